@@ -9,7 +9,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for file in FILES {
         println!("cargo:rerun-if-changed={file}");
     }
-    println!("cargo:rustc-env=KVD_BUILD_COMMIT={}", commit().unwrap_or_default());
+    println!("cargo:rustc-env=KVD_BUILD_COMMIT={}", find_commit_hash().unwrap_or_default());
     let descriptors = protox::Compiler::new(["."])?
         .include_imports(true)
         .include_source_info(true)
@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Returns the commit hash that `--version` prints. Only release builds query git, because watching
 /// `HEAD` would rebuild the whole workspace after every commit.
-fn commit() -> Option<String> {
+fn find_commit_hash() -> Option<String> {
     println!("cargo:rerun-if-env-changed=KVD_COMMIT");
     if let Some(commit) = env::var("KVD_COMMIT").ok().filter(|commit| !commit.is_empty()) {
         return Some(commit);
@@ -45,18 +45,18 @@ fn commit() -> Option<String> {
     if env::var("PROFILE").ok()? != "release" || !Path::new("../.git").exists() {
         return None;
     }
-    let branch = git(&["symbolic-ref", "--quiet", "HEAD"]);
+    let branch = run_git(&["symbolic-ref", "--quiet", "HEAD"]);
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
-        let path = git(&["rev-parse", "--git-path", name])?;
+        let path = run_git(&["rev-parse", "--git-path", name])?;
         // Cargo would treat a missing file as changed at every build.
         if Path::new(&path).exists() {
             println!("cargo:rerun-if-changed={path}");
         }
     }
-    git(&["rev-parse", "--short=7", "HEAD"])
+    run_git(&["rev-parse", "--short=7", "HEAD"])
 }
 
-fn git(args: &[&str]) -> Option<String> {
+fn run_git(args: &[&str]) -> Option<String> {
     let output = Command::new("git").args(args).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -14,23 +14,23 @@ const KEYSPACE_COMMANDS: [&str; 19] = [
 
 /// Adds the connection flags of the current invocation to a suggested command. `text` is either a
 /// kvctl command or a sentence that ends with a colon followed by a kvctl command.
-pub(crate) fn with_current_flags(text: &str) -> String {
+pub(crate) fn add_current_flags(text: &str) -> String {
     let at = match text.find(": kvctl ") {
         _ if text.starts_with("kvctl ") => 0,
         Some(colon) => colon + 2,
         None => return text.to_owned(),
     };
-    let typed = Cli::try_parse_from(std::env::args_os()).map(|cli| cli.global);
+    let global_args = Cli::try_parse_from(std::env::args_os()).map(|cli| cli.global);
     let (words, command) = text.split_at(at);
-    words.to_owned() + &with_flags(command, &typed.unwrap_or_default())
+    words.to_owned() + &add_global_flags(command, &global_args.unwrap_or_default())
 }
 
 /// Returns the current command line, quoted for a shell, with `flag` added.
-pub(crate) fn rerun_with(flag: &str) -> String {
-    command_line_with(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()), flag)
+pub(crate) fn format_rerun_command(flag: &str) -> String {
+    format_command_line(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()), flag)
 }
 
-fn command_line_with(args: impl Iterator<Item = String>, flag: &str) -> String {
+fn format_command_line(args: impl Iterator<Item = String>, flag: &str) -> String {
     // `--no-input` is redundant once the added flag has removed the need for a prompt.
     let kept = args.skip(1).filter(|arg| arg != "--no-input");
     let mut words: Vec<String> = kept.map(|arg| quoted(&arg)).collect();
@@ -42,20 +42,21 @@ fn command_line_with(args: impl Iterator<Item = String>, flag: &str) -> String {
 
 /// Returns `command` with the connection and keyspace flags from `global_args` added. Flags that
 /// `command` already contains are not added again.
-fn with_flags(command: &str, typed: &GlobalArgs) -> String {
+fn add_global_flags(command: &str, global_args: &GlobalArgs) -> String {
     let rest = command.strip_prefix("kvctl ").unwrap_or(command);
     let words: Vec<&str> = rest.split(' ').collect();
     let has = |flag: &str| words.iter().any(|word| word.split('=').next() == Some(flag));
     let file = |path: &Path| path.display().to_string();
-    let profile = typed.profile.iter().map(|name| ("--profile", name.clone()));
-    let endpoints = typed.endpoint.iter().map(|endpoint| ("--endpoint", endpoint.clone()));
-    let ca = typed.tls_ca.iter().map(|path| ("--tls-ca", file(path)));
-    let cert = typed.tls_cert.iter().map(|path| ("--tls-cert", file(path)));
-    let key = typed.tls_key.iter().map(|path| ("--tls-key", file(path)));
+    let profile = global_args.profile.iter().map(|name| ("--profile", name.clone()));
+    let endpoints = global_args.endpoint.iter().map(|endpoint| ("--endpoint", endpoint.clone()));
+    let ca = global_args.tls_ca.iter().map(|path| ("--tls-ca", file(path)));
+    let cert = global_args.tls_cert.iter().map(|path| ("--tls-cert", file(path)));
+    let key = global_args.tls_key.iter().map(|path| ("--tls-key", file(path)));
     let uses_keyspace = KEYSPACE_COMMANDS.contains(&words[0])
         && !has("--keyspace")
         && !words.iter().any(|word| word.starts_with("-k"));
-    let keyspace = typed.keyspace.iter().filter(|_| uses_keyspace).map(|it| ("-k", it.clone()));
+    let keyspace =
+        global_args.keyspace.iter().filter(|_| uses_keyspace).map(|it| ("-k", it.clone()));
     let flags = profile.chain(endpoints).chain(ca).chain(cert).chain(key).chain(keyspace);
     let needed = flags.filter(|(flag, _)| !has(flag));
     let arguments: String =
@@ -73,26 +74,27 @@ mod tests {
 
     #[test]
     fn suggested_commands_repeat_connection_flags() {
-        let typed = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap().global;
-        let flags = typed("kvctl get k -k logs --endpoint a:1,b:2 --tls-ca ca.pem --yes");
+        let global_args = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap().global;
+        let flags = global_args("kvctl get k -k logs --endpoint a:1,b:2 --tls-ca ca.pem --yes");
         assert_eq!(
-            with_flags("kvctl get k --sibling 0", &flags),
+            add_global_flags("kvctl get k --sibling 0", &flags),
             "kvctl --endpoint a:1 --endpoint b:2 --tls-ca ca.pem -k logs get k --sibling 0"
         );
-        let elsewhere = with_flags("kvctl --endpoint HOST:PORT status", &flags);
+        let elsewhere = add_global_flags("kvctl --endpoint HOST:PORT status", &flags);
         assert_eq!(elsewhere, "kvctl --tls-ca ca.pem --endpoint HOST:PORT status");
-        let none = typed("kvctl get k --timeout 3s -o json");
-        assert_eq!(with_flags("kvctl ops list", &none), "kvctl ops list");
+        let none = global_args("kvctl get k --timeout 3s -o json");
+        assert_eq!(add_global_flags("kvctl ops list", &none), "kvctl ops list");
         assert_eq!(
-            with_current_flags("to wait for it: kvctl ops wait op-1"),
+            add_current_flags("to wait for it: kvctl ops wait op-1"),
             "to wait for it: kvctl ops wait op-1"
         );
     }
 
     #[test]
     fn rerun_command_is_quoted_for_the_shell() {
-        let again =
-            |args: &[&str], flag| command_line_with(args.iter().map(|arg| (*arg).to_owned()), flag);
+        let again = |args: &[&str], flag| {
+            format_command_line(args.iter().map(|arg| (*arg).to_owned()), flag)
+        };
         assert_eq!(
             again(&["/bin/kvctl", "cluster", "init", "--name", "it's", "n1=a:1"], "--yes"),
             r"kvctl cluster init --name 'it'\''s' n1=a:1 --yes"
@@ -107,7 +109,7 @@ mod tests {
     /// command to run.
     const PROSE_MARKERS: [&str; 4] = ["a", "this", "newer", "one"];
 
-    fn is_incomplete(error: &clap::Error) -> bool {
+    fn is_incomplete_command_error(error: &clap::Error) -> bool {
         use clap::error::ErrorKind::{
             DisplayHelpOnMissingArgumentOrSubcommand, MissingRequiredArgument, MissingSubcommand,
         };
@@ -123,7 +125,7 @@ mod tests {
         arguments.retain(|it| !PROSE_MARKERS.contains(&it.before.as_str()));
         documented_commands::assert_all_parse(&arguments, 200, |it| {
             match Cli::try_parse_from(&it.words) {
-                Err(error) if it.is_inline && is_incomplete(&error) => Ok(()),
+                Err(error) if it.is_inline && is_incomplete_command_error(&error) => Ok(()),
                 parsed => parsed.map(drop),
             }
         });

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
     use proto::v1::Mode;
 
-    fn every_change() -> Vec<ChangeKind> {
+    fn sample_changes_of_every_kind() -> Vec<ChangeKind> {
         let name = || "x".to_owned();
         let member = || NewMember { name: name(), address: "h:1".into(), ..Default::default() };
         let strict = Mode::Strict as i32;
@@ -245,7 +245,7 @@ mod tests {
     /// A change must round-trip through a plan file exactly, because the plan's digest covers it.
     #[test]
     fn every_change_round_trips_through_json() {
-        for kind in every_change() {
+        for kind in sample_changes_of_every_kind() {
             let wire = v1::Change { change: Some(kind) };
             let json = serde_json::to_string(&Change::from_wire(&wire).unwrap()).unwrap();
             let back: Change = serde_json::from_str(&json).unwrap();

@@ -47,8 +47,8 @@ pub(crate) struct Settings {
     /// The timeout given on the command line. For a command that waits, it limits the total wait.
     pub wait_timeout: Option<Duration>,
     pub connect_timeout: Duration,
-    pub stdout: Stream,
-    pub stderr: Stream,
+    pub stdout: StreamProperties,
+    pub stderr: StreamProperties,
     pub ascii: bool,
     pub quiet: bool,
     pub verbose: bool,
@@ -69,7 +69,7 @@ pub(crate) struct Settings {
 
 /// The display properties of an output stream.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stream {
+pub(crate) struct StreamProperties {
     /// The terminal width in columns, or `None` if the stream is not a terminal. Output is fitted
     /// to the width only on a terminal.
     pub columns: Option<usize>,
@@ -94,8 +94,8 @@ impl InterruptNotice {
 
     /// Sets whether Ctrl-C is ignored. It is ignored while a child process, such as an editor, is
     /// using the terminal.
-    pub(crate) fn ignore_interrupts(&self, held: bool) {
-        self.ignores_interrupts.store(held, Ordering::SeqCst);
+    pub(crate) fn ignore_interrupts(&self, ignore: bool) {
+        self.ignores_interrupts.store(ignore, Ordering::SeqCst);
     }
 
     /// Returns whether Ctrl-C is currently ignored.
@@ -112,7 +112,7 @@ impl InterruptNotice {
             let _ = writeln!(
                 io::stderr(),
                 "\n{}",
-                crate::printable::printable(&advice::with_current_flags(text))
+                crate::printable::escape_control_chars(&advice::add_current_flags(text))
             );
         }
     }
@@ -149,13 +149,13 @@ impl Settings {
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Self, Failure> {
         let env = filled(env);
-        let (file, guards, folder) = read(&env)?;
+        let (file, guards, folder) = read_config_file(&env)?;
         let requested = flags.profile.clone().or_else(|| env("KVCTL_PROFILE"));
         let named = requested.clone().or_else(|| file.profiles.profile.clone());
         let guard = |name: &String| guards.profiles.get(name).is_some_and(|guard| guard.protected);
         let protected = named.clone().filter(guard);
         let profile = file.profiles.get(requested.as_deref());
-        let profile = profile.map_err(|why| Failure::new(Exit::Usage, "CONFIG", why))?;
+        let profile = profile.map_err(|reason| Failure::new(Exit::Usage, "CONFIG", reason))?;
         let defaults = file.profiles.defaults;
         let given = ClientFiles {
             ca: flags.tls_ca.clone(),
@@ -170,16 +170,18 @@ impl Settings {
             )
         })?;
 
-        let endpoints = non_empty(flags.endpoint.clone())
-            .or_else(|| env("KVCTL_ENDPOINTS").and_then(|list| non_empty(split(&list))))
+        let endpoints = none_if_empty(flags.endpoint.clone())
+            .or_else(|| {
+                env("KVCTL_ENDPOINTS").and_then(|list| none_if_empty(split_comma_list(&list)))
+            })
             .or(profile.endpoints)
             .or(defaults.endpoints)
             .unwrap_or_else(|| vec!["127.0.0.1".to_owned()]);
-        let timeout = duration("timeout", env("KVCTL_TIMEOUT").or(file.timeout))?;
-        let connect_timeout = duration("connect_timeout", file.connect_timeout)?;
-        let color = color(flags, &env, file.color)?;
-        let format = parse_choice("output", env("KVCTL_OUTPUT").or(file.output))?;
-        let stream = |columns: Option<(Width, Height)>, is_terminal: bool| Stream {
+        let timeout = parse_duration_setting("timeout", env("KVCTL_TIMEOUT").or(file.timeout))?;
+        let connect_timeout = parse_duration_setting("connect_timeout", file.connect_timeout)?;
+        let color = resolve_color(flags, &env, file.color)?;
+        let format = parse_enum_setting("output", env("KVCTL_OUTPUT").or(file.output))?;
+        let stream = |columns: Option<(Width, Height)>, is_terminal: bool| StreamProperties {
             columns: columns.map(|(Width(columns), _)| columns.into()),
             color: match color {
                 Color::Always => true,
@@ -217,7 +219,8 @@ impl Settings {
             unattended: flags.no_input
                 || env("CI").is_some_and(|ci| ci == "true")
                 || !(io::stdin().is_terminal() && io::stderr().is_terminal()),
-            seeds: directory(&env, "XDG_STATE_HOME", ".local/state").map(|dir| dir.join("seeds")),
+            seeds: resolve_xdg_directory(&env, "XDG_STATE_HOME", ".local/state")
+                .map(|dir| dir.join("seeds")),
             tls,
             tls_files: files,
             interrupt_notice: InterruptNotice::default(),
@@ -231,13 +234,13 @@ impl Settings {
 }
 
 /// Reads the config file. Returns its contents, its protected profiles and its directory.
-fn read(
+fn read_config_file(
     env: &impl Fn(&str) -> Option<String>,
 ) -> Result<(ConfigFile, ProfileProtections, Option<PathBuf>), Failure> {
     let Some((path, must_exist)) = config_path(env) else {
         return Ok(Default::default());
     };
-    let text = read_config(&path, must_exist).map_err(|why| config_error(&path, &why))?;
+    let text = read_config(&path, must_exist).map_err(|reason| config_error(&path, &reason))?;
     let unusable = |error: toml::de::Error| config_error(&path, &error.to_string());
     let file = toml::from_str(&text).map_err(unusable)?;
     let guards = toml::from_str(&text).map_err(unusable)?;
@@ -259,18 +262,22 @@ fn is_confirmed(
                 || "no profile is active".to_owned(),
                 |it| format!("the active profile is {it}"),
             );
-            let what = format!("--confirm {named} does not match the active profile");
-            Err(Failure::usage(what).why(is).state("nothing was changed"))
+            let message = format!("--confirm {named} does not match the active profile");
+            Err(Failure::usage(message).why(is).state("nothing was changed"))
         }
     }
 }
 
-fn config_error(path: &Path, why: &str) -> Failure {
+fn config_error(path: &Path, reason: &str) -> Failure {
     Failure::new(Exit::Usage, "CONFIG", format!("cannot use config file {}", path.display()))
-        .why(why.trim())
+        .why(reason.trim())
 }
 
-fn directory(env: &impl Fn(&str) -> Option<String>, xdg: &str, fallback: &str) -> Option<PathBuf> {
+fn resolve_xdg_directory(
+    env: &impl Fn(&str) -> Option<String>,
+    xdg: &str,
+    fallback: &str,
+) -> Option<PathBuf> {
     let base = env(xdg).map(PathBuf::from).or_else(|| {
         let home = env("HOME")?;
         Some(Path::new(&home).join(fallback))
@@ -278,16 +285,16 @@ fn directory(env: &impl Fn(&str) -> Option<String>, xdg: &str, fallback: &str) -
     base.map(|base| base.join("kvctl"))
 }
 
-fn non_empty(list: Vec<String>) -> Option<Vec<String>> {
+fn none_if_empty(list: Vec<String>) -> Option<Vec<String>> {
     let list: Vec<String> = list.into_iter().filter(|item| !item.is_empty()).collect();
     (!list.is_empty()).then_some(list)
 }
 
-fn split(list: &str) -> Vec<String> {
+fn split_comma_list(list: &str) -> Vec<String> {
     list.split(',').map(|item| item.trim().to_owned()).collect()
 }
 
-fn color(
+fn resolve_color(
     flags: &GlobalArgs,
     env: &impl Fn(&str) -> Option<String>,
     file: Option<String>,
@@ -301,17 +308,21 @@ fn color(
     if env("CLICOLOR_FORCE").is_some_and(|force| force != "0") {
         return Ok(Color::Always);
     }
-    Ok(parse_choice("color", file)?.unwrap_or_default())
+    Ok(parse_enum_setting("color", file)?.unwrap_or_default())
 }
 
-fn duration(name: &str, text: Option<String>) -> Result<Option<Duration>, Failure> {
+fn parse_duration_setting(name: &str, text: Option<String>) -> Result<Option<Duration>, Failure> {
     text.map(|text| {
-        parse_duration(&text).map_err(|why| Failure::usage(format!("invalid {name} setting {text:?}: {why}")))
+        parse_duration(&text)
+            .map_err(|reason| Failure::usage(format!("invalid {name} setting {text:?}: {reason}")))
     })
     .transpose()
 }
 
-fn parse_choice<T: ValueEnum>(name: &str, text: Option<String>) -> Result<Option<T>, Failure> {
+fn parse_enum_setting<T: ValueEnum>(
+    name: &str,
+    text: Option<String>,
+) -> Result<Option<T>, Failure> {
     text.map(|text| {
         T::from_str(&text, false)
             .map_err(|_| Failure::usage(format!("invalid {name} setting {text:?}")))
@@ -335,7 +346,7 @@ mod tests {
         protected = true
     "#;
 
-    fn resolve(flags: &GlobalArgs, vars: &[(&str, &str)]) -> Result<Settings, Failure> {
+    fn resolve_with_env(flags: &GlobalArgs, vars: &[(&str, &str)]) -> Result<Settings, Failure> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("config.toml");
         std::fs::write(&path, FILE).unwrap();
@@ -349,13 +360,13 @@ mod tests {
     #[test]
     fn precedence_is_flag_then_environment_then_profile_then_file() {
         let mut flags = GlobalArgs::default();
-        let settings = resolve(&flags, &[]).unwrap();
+        let settings = resolve_with_env(&flags, &[]).unwrap();
         assert_eq!(settings.endpoints, ["file:1"]);
         assert_eq!(settings.keyspace, "of-file");
         assert_eq!(settings.timeout, Duration::from_secs(3));
 
         let prod = ("KVCTL_PROFILE", "prod");
-        let settings = resolve(&flags, &[prod]).unwrap();
+        let settings = resolve_with_env(&flags, &[prod]).unwrap();
         assert_eq!(settings.endpoints, ["prod:1", "prod2:7400"]);
         assert_eq!(settings.cluster_id.as_deref(), Some("5d0c91e2"));
         assert_eq!(settings.keyspace, "of-file");
@@ -367,7 +378,7 @@ mod tests {
             ("KVCTL_TIMEOUT", "500ms"),
             ("KVCTL_OUTPUT", "json"),
         ];
-        let settings = resolve(&flags, &vars).unwrap();
+        let settings = resolve_with_env(&flags, &vars).unwrap();
         assert_eq!(settings.endpoints, ["a:1", "b:2"]);
         assert_eq!(settings.keyspace, "of-env");
         assert_eq!(settings.format, Format::Json);
@@ -376,7 +387,7 @@ mod tests {
         flags.endpoint = vec!["[::1]".into()];
         flags.keyspace = Some("of-flag".into());
         flags.output = Some(Format::Tsv);
-        let settings = resolve(&flags, &vars).unwrap();
+        let settings = resolve_with_env(&flags, &vars).unwrap();
         assert_eq!(settings.endpoints, ["[::1]:7400"]);
         assert_eq!(settings.keyspace, "of-flag");
         assert_eq!(settings.format, Format::Tsv);
@@ -390,7 +401,7 @@ mod tests {
             ..GlobalArgs::default()
         };
         let yes = |flags: &GlobalArgs, profile: &str| {
-            let settings = resolve(flags, &[("KVCTL_PROFILE", profile)])?;
+            let settings = resolve_with_env(flags, &[("KVCTL_PROFILE", profile)])?;
             Ok::<_, Failure>((settings.yes, settings.protected))
         };
         let live = Some("live".to_owned());
@@ -399,7 +410,7 @@ mod tests {
         assert_eq!(yes(&flags(true, None), "prod").unwrap(), (true, None));
         assert_eq!(yes(&flags(false, Some("prod")), "prod").unwrap(), (true, None));
         assert_eq!(yes(&flags(true, Some("prod")), "live").unwrap_err().exit, Exit::Usage);
-        let nameless = resolve(&flags(false, Some("live")), &[]);
+        let nameless = resolve_with_env(&flags(false, Some("live")), &[]);
         assert_eq!(nameless.unwrap_err().exit, Exit::Usage);
     }
 
@@ -414,7 +425,7 @@ mod tests {
     #[test]
     fn colour_follows_the_highest_precedence_setting() {
         let colored = |flags: &GlobalArgs, vars: &[(&str, &str)]| {
-            let settings = resolve(flags, vars).unwrap();
+            let settings = resolve_with_env(flags, vars).unwrap();
             (settings.stdout.color, settings.stderr.color)
         };
         let force = ("CLICOLOR_FORCE", "1");
@@ -427,7 +438,9 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_usage_errors() {
-        let exit = |vars: &[(&str, &str)]| resolve(&GlobalArgs::default(), vars).unwrap_err().exit;
+        let exit = |vars: &[(&str, &str)]| {
+            resolve_with_env(&GlobalArgs::default(), vars).unwrap_err().exit
+        };
         assert_eq!(exit(&[("KVCTL_PROFILE", "nope")]), Exit::Usage);
         assert_eq!(exit(&[("KVCTL_TIMEOUT", "soon")]), Exit::Usage);
         assert_eq!(exit(&[("KVCTL_OUTPUT", "xml")]), Exit::Usage);

@@ -5,12 +5,12 @@ use crate::advice;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::printable::printable;
+use crate::printable::escape_control_chars;
 use proto::shell::quoted;
 use std::io::{self, BufRead, Write};
 
 /// A confirmation prompt.
-pub(crate) struct Question {
+pub(crate) struct ConfirmationPrompt {
     /// The action that needs confirmation, such as "creating cluster prod".
     pub action: String,
     /// Lines that describe the action, printed before the question.
@@ -20,15 +20,15 @@ pub(crate) struct Question {
 }
 
 /// Fails if the user cannot be prompted and `--yes` was not given.
-pub(crate) fn require_confirmable(settings: &Settings, what: &str) -> Result<(), Failure> {
+pub(crate) fn require_confirmable(settings: &Settings, action: &str) -> Result<(), Failure> {
     if settings.yes || !settings.unattended {
         return Ok(());
     }
-    let command = advice::rerun_with(&confirmation_flag(settings));
+    let command = advice::format_rerun_command(&confirmation_flag(settings));
     Err(Failure::new(
         Exit::Unconfirmed,
         "CONFIRMATION_NEEDED",
-        format!("{what} requires confirmation"),
+        format!("{action} requires confirmation"),
     )
     .why("cannot prompt because there is no terminal, CI=true is set, or --no-input was given")
     .state("nothing was changed")
@@ -38,24 +38,33 @@ pub(crate) fn require_confirmable(settings: &Settings, what: &str) -> Result<(),
 
 /// Asks the user to confirm an action, unless a flag has already confirmed it. Fails if the action
 /// is not confirmed.
-pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(), Failure> {
+pub(crate) async fn confirm(
+    settings: &Settings,
+    question: ConfirmationPrompt,
+) -> Result<(), Failure> {
     require_confirmable(settings, &question.action)?;
     if settings.yes {
         return Ok(());
     }
-    let shown: String = question.details.iter().map(|line| printable(line) + "\n").collect();
+    let shown: String =
+        question.details.iter().map(|line| escape_control_chars(line) + "\n").collect();
     let choice = match &settings.protected {
         Some(profile) => format!("The profile is protected. Type {profile} to continue:"),
         None => "[y/N]".to_owned(),
     };
-    let _ = write!(io::stderr(), "{shown}{} {} ", printable(&question.prompt), printable(&choice));
+    let _ = write!(
+        io::stderr(),
+        "{shown}{} {} ",
+        escape_control_chars(&question.prompt),
+        escape_control_chars(&choice)
+    );
     // Read on a separate thread, so that Ctrl-C works while the prompt is waiting.
     let answer = tokio::task::spawn_blocking(|| {
         let mut line = String::new();
         io::stdin().lock().read_line(&mut line).map(|_| line)
     });
     match answer.await {
-        Ok(Ok(line)) if is_yes(settings, line.trim()) => Ok(()),
+        Ok(Ok(line)) if is_affirmative_answer(settings, line.trim()) => Ok(()),
         _ => {
             let declined = Failure::new(Exit::Unconfirmed, "DECLINED", "confirmation declined");
             Err(declined.state("nothing was changed"))
@@ -67,7 +76,11 @@ pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(
 pub(crate) async fn confirm_if_protected(settings: &Settings, what: &str) -> Result<(), Failure> {
     let Some(profile) = &settings.protected else { return Ok(()) };
     let ask = format!("Continue {what} in profile {profile}?");
-    confirm(settings, Question { action: what.to_owned(), details: Vec::new(), prompt: ask }).await
+    confirm(
+        settings,
+        ConfirmationPrompt { action: what.to_owned(), details: Vec::new(), prompt: ask },
+    )
+    .await
 }
 
 /// Returns the flag that confirms an action without a prompt.
@@ -78,7 +91,7 @@ pub(crate) fn confirmation_flag(settings: &Settings) -> String {
     }
 }
 
-fn is_yes(settings: &Settings, answer: &str) -> bool {
+fn is_affirmative_answer(settings: &Settings, answer: &str) -> bool {
     match &settings.protected {
         Some(profile) => answer == profile,
         None => ["y", "yes"].contains(&answer.to_lowercase().as_str()),

@@ -120,14 +120,14 @@ impl Connection {
     pub(crate) async fn call<R: Rpc>(
         &self,
         action: &str,
-        kind: RetryPolicy,
+        policy: RetryPolicy,
         request: impl Fn(Duration) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
         let attempt =
             |client: &Client, budget| client.send(Box::new(request(budget)), Some(budget));
         // Boxed, so that the retry loop is not inlined into every caller.
-        let reply = self.retry(action, kind, &attempt).boxed().await?;
-        R::decode_reply(reply).map_err(|status| decode_failure(&status, action, kind))
+        let reply = self.retry(action, policy, &attempt).boxed().await?;
+        R::decode_reply(reply).map_err(|status| decode_error_to_failure(&status, action, policy))
     }
 
     /// Calls `request` until it succeeds or fails with an error that cannot be retried, failing
@@ -135,37 +135,38 @@ impl Connection {
     async fn retry<T>(
         &self,
         action: &str,
-        kind: RetryPolicy,
+        policy: RetryPolicy,
         request: Attempt<'_, T>,
     ) -> Result<T, Failure> {
         let deadline = Instant::now() + self.settings.timeout;
-        let first = self.ensure_connected(None, &|| self.candidates(&[])).await;
-        let mut link = first.map_err(|unreached| unreached.failure())?;
+        let first = self.ensure_connected(None, &|| self.candidate_endpoints(&[])).await;
+        let mut link = first.map_err(|unreached| unreached.to_failure())?;
         // Nodes that reject requests, with their reasons.
         let mut closed: Vec<(String, String)> = Vec::new();
         let mut best_status: Option<Status> = None;
         let (mut has_retried, mut in_doubt) = (false, false);
         let failure = loop {
-            let status = match attempt(&link, deadline, request).await {
+            let status = match run_attempt(&link, deadline, request).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
-            in_doubt |= kind != RetryPolicy::Read && self::is_in_doubt(&status);
+            in_doubt |= policy != RetryPolicy::Read && self::may_have_taken_effect(&status);
             let at = link.client.endpoint().to_owned();
             let why_closed =
-                rejection_reason(&status).filter(|_| kind != RetryPolicy::Once || !in_doubt);
-            let is_lost = is_lost(&status) && kind != RetryPolicy::Once && !has_retried;
+                rejection_reason(&status).filter(|_| policy != RetryPolicy::Once || !in_doubt);
+            let is_lost =
+                is_connection_lost(&status) && policy != RetryPolicy::Once && !has_retried;
             if !(why_closed.is_some() || is_lost) || Instant::now() >= deadline {
                 break Failure::from_status(&status, action);
             }
-            let mut others = self.candidates(&[&at]);
+            let mut others = self.candidate_endpoints(&[&at]);
             match why_closed {
-                Some(why) => {
+                Some(reason) => {
                     closed.retain(|(closed, _)| *closed != at);
-                    closed.push((at.clone(), why.to_owned()));
+                    closed.push((at.clone(), reason.to_owned()));
                     if best_status
                         .as_ref()
-                        .is_none_or(|it| rejection_rank(it) < rejection_rank(&status))
+                        .is_none_or(|it| rejection_priority(it) < rejection_priority(&status))
                     {
                         best_status = Some(status.clone());
                     }
@@ -184,7 +185,7 @@ impl Connection {
                 Err(unreached) => unreached,
             };
             if why_closed.is_none() {
-                break unreached.failure();
+                break unreached.to_failure();
             }
             // A different node may be serving the same address by now.
             if !has_retried
@@ -197,23 +198,24 @@ impl Connection {
             let failure = Failure::from_status(best_status.as_ref().unwrap_or(&status), action);
             break if closed.len() > 1 { failure.why(join_reasons(&closed)) } else { failure };
         };
-        Err(if in_doubt { failure.outcome_unknown() } else { failure })
+        Err(if in_doubt { failure.with_unknown_outcome() } else { failure })
     }
 
     /// Fetches the connected node's view of the cluster, without events.
-    pub(crate) async fn view(&self) -> Result<ClusterView, Failure> {
+    pub(crate) async fn fetch_view(&self) -> Result<ClusterView, Failure> {
         self.request_view(false).boxed().await
     }
 
     /// Fetches the cluster view, asking the connected node to probe every other node first. Older
     /// nodes ignore the probe request.
-    pub(crate) async fn probed_view(&self) -> Result<ClusterView, Failure> {
+    pub(crate) async fn fetch_probed_view(&self) -> Result<ClusterView, Failure> {
         self.request_view(true).boxed().await
     }
 
-    async fn request_view(&self, ask: bool) -> Result<ClusterView, Failure> {
+    async fn request_view(&self, probe: bool) -> Result<ClusterView, Failure> {
         let fetch_cluster_view = |client: &Client, budget| {
-            let (at, view) = (client.endpoint().to_owned(), fetch_view(client, budget, ask));
+            let (at, view) =
+                (client.endpoint().to_owned(), send_view_request(client, budget, probe));
             view.map(move |view| match view {
                 Ok(view) if view.id.is_empty() => Err(blank_node_status(&at)),
                 other => other,
@@ -223,7 +225,7 @@ impl Connection {
         let mut view = self
             .retry("fetching the cluster state", RetryPolicy::Read, &fetch_cluster_view)
             .await?;
-        sort_names(&mut view);
+        sort_view_by_name(&mut view);
         self.cache_seeds(&view);
         Ok(view)
     }
@@ -240,7 +242,7 @@ impl Connection {
         if let Some(link) = link
             && let Ok(Ok(view)) = tokio::time::timeout(
                 SEED_REFRESH_TIMEOUT,
-                fetch_view(&link.client, SEED_REFRESH_TIMEOUT, false),
+                send_view_request(&link.client, SEED_REFRESH_TIMEOUT, false),
             )
             .await
         {
@@ -279,7 +281,7 @@ impl Connection {
         let link = self.current.lock().await.link.clone();
         if let Some(link) = link {
             let at = link.client.endpoint().to_owned();
-            let others = || [self.candidates(&[&at]), vec![at.clone()]].concat();
+            let others = || [self.candidate_endpoints(&[&at]), vec![at.clone()]].concat();
             let _ = self.ensure_connected(Some(&link), &others).await;
         }
     }
@@ -303,10 +305,10 @@ impl Connection {
         if candidates.is_empty() {
             return Err(ConnectFailure::default());
         }
-        if let Some((when, why)) = &current.failed
+        if let Some((when, reason)) = &current.failed
             && *when >= asked
         {
-            return Err(why.clone());
+            return Err(reason.clone());
         }
         match self.connect_to_any(&candidates).boxed().await {
             Ok(client) => {
@@ -327,7 +329,7 @@ impl Connection {
 
     /// Returns the endpoints to try: the configured endpoints followed by the cached addresses,
     /// excluding any in `without`.
-    fn candidates(&self, without: &[&str]) -> Vec<String> {
+    fn candidate_endpoints(&self, without: &[&str]) -> Vec<String> {
         let kept = self.cached_seeds().map(|kept| kept.addresses).unwrap_or_default();
         let mut candidates: Vec<String> = Vec::new();
         for endpoint in self.settings.endpoints.iter().chain(&kept) {
@@ -344,7 +346,7 @@ impl Connection {
         let found = std::sync::Mutex::new(None::<NodeRejection>);
         let worst = &found;
         let accept = |client: Client| async move {
-            let Err((why, it)) = self.check_cluster(&client).await else {
+            let Err((reason, it)) = self.check_cluster(&client).await else {
                 return Ok(());
             };
             if let Ok(mut found) = worst.lock()
@@ -352,7 +354,7 @@ impl Connection {
             {
                 *found = Some(it);
             }
-            Err(DialError::from(why))
+            Err(DialError::from(reason))
         };
         let reached =
             Client::connect_where(&dial, candidates, self.connect_timeout(), accept).await;
@@ -373,7 +375,7 @@ impl Connection {
         else {
             return Ok(());
         };
-        let asked = fetch_view(client, self.connect_timeout(), false);
+        let asked = send_view_request(client, self.connect_timeout(), false);
         let view = tokio::time::timeout(self.connect_timeout(), asked)
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
@@ -406,8 +408,8 @@ impl NodeRejection {
 
 impl ConnectFailure {
     /// Builds the error, with the reason for each node and a suggested action.
-    fn failure(&self) -> Failure {
-        let why = join_reasons(&self.nodes.tried);
+    fn to_failure(&self) -> Failure {
+        let reason = join_reasons(&self.nodes.tried);
         let elsewhere = "kvctl --endpoint HOST:PORT status";
         match &self.rejection {
             Some(NodeRejection::WrongCluster(expected)) => {
@@ -430,16 +432,16 @@ impl ConnectFailure {
                 "TLS",
                 "could not establish a TLS connection to any node",
             )
-            .advice(tls_advice(&why)),
+            .advice(suggest_tls_fix(&reason)),
             None => Failure::new(Exit::Unreachable, "UNREACHABLE", "no node reachable")
                 .advice(elsewhere),
         }
-        .why(why)
+        .why(reason)
     }
 }
 
 /// Sorts the nodes and keyspaces of a cluster view by name, in natural order.
-pub(crate) fn sort_names(view: &mut ClusterView) {
+pub(crate) fn sort_view_by_name(view: &mut ClusterView) {
     natural::sort_by_name(&mut view.nodes, |node| &node.name);
     natural::sort_by_name(&mut view.keyspaces, |it| {
         it.keyspace.as_ref().map_or("", |keyspace| &keyspace.name)
@@ -454,12 +456,12 @@ pub(crate) fn sort_names(view: &mut ClusterView) {
 
 /// Joins the endpoints and their failure reasons into one line.
 fn join_reasons(tried: &[(String, String)]) -> String {
-    tried.iter().map(|(at, why)| format!("{at} {why}")).collect::<Vec<_>>().join("; ")
+    tried.iter().map(|(at, reason)| format!("{at} {reason}")).collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the timeout to send to the server, in milliseconds. It is slightly shorter than the
 /// client's timeout, so that the server's error arrives before the client times out.
-pub(crate) fn server_ms(budget: Duration) -> u32 {
+pub(crate) fn server_timeout_ms(budget: Duration) -> u32 {
     let ms = u32::try_from(budget.as_millis()).unwrap_or(u32::MAX);
     (ms - (ms / 20).clamp(1.min(ms), 250)).max(1)
 }
@@ -476,20 +478,24 @@ fn blank_node_status(at: &str) -> Status {
     })
 }
 
-async fn attempt<T>(link: &Link, deadline: Instant, request: Attempt<'_, T>) -> Result<T, Status> {
+async fn run_attempt<T>(
+    link: &Link,
+    deadline: Instant,
+    request: Attempt<'_, T>,
+) -> Result<T, Status> {
     let budget = deadline.saturating_duration_since(Instant::now());
     let reply = tokio::time::timeout(budget, request(&link.client, budget)).await;
     reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")))
 }
 
-fn fetch_view(client: &Client, budget: Duration, ask: bool) -> Reply<ClusterView> {
-    client.call(GetClusterRequest { events_since: u64::MAX, ask }, Some(budget)).boxed()
+fn send_view_request(client: &Client, budget: Duration, probe: bool) -> Reply<ClusterView> {
+    client.call(GetClusterRequest { events_since: u64::MAX, ask: probe }, Some(budget)).boxed()
 }
 
 /// Returns the error for a reply that cannot be decoded. The node may have applied a write.
-fn decode_failure(status: &Status, action: &str, kind: RetryPolicy) -> Failure {
+fn decode_error_to_failure(status: &Status, action: &str, policy: RetryPolicy) -> Failure {
     let failure = Failure::from_status(status, action);
-    if kind == RetryPolicy::Read { failure } else { failure.outcome_unknown() }
+    if policy == RetryPolicy::Read { failure } else { failure.with_unknown_outcome() }
 }
 
 /// Returns a description of the rejection if `status` shows that the node is rejecting all
@@ -507,7 +513,7 @@ fn rejection_reason(status: &Status) -> Option<&'static str> {
 /// Returns the reporting priority of a node's rejection, so that the reported error does not depend
 /// on which node was tried last. A draining node has the highest priority because it may soon
 /// recover, and an uninitialized node has the lowest.
-fn rejection_rank(closed: &Status) -> u8 {
+fn rejection_priority(closed: &Status) -> u8 {
     match proto::error::detail(closed).map(|detail| detail.code()) {
         Some(ErrorCode::Draining) => 2,
         Some(ErrorCode::Removed) => 1,
@@ -516,12 +522,12 @@ fn rejection_rank(closed: &Status) -> u8 {
 }
 
 /// Returns whether `status` indicates a lost connection.
-fn is_lost(status: &Status) -> bool {
+fn is_connection_lost(status: &Status) -> bool {
     proto::error::detail(status).is_none() && Exit::from_status(status) == Exit::Unreachable
 }
 
 /// Returns whether the call may have taken effect despite the error.
-fn is_in_doubt(status: &Status) -> bool {
+fn may_have_taken_effect(status: &Status) -> bool {
     match proto::error::detail(status) {
         Some(detail) => detail.outcome() == Outcome::Unknown,
         None => matches!(Exit::from_status(status), Exit::Unreachable | Exit::TimedOut),
@@ -529,22 +535,22 @@ fn is_in_doubt(status: &Status) -> bool {
 }
 
 /// Suggests a fix for a TLS failure, based on which side rejected the other.
-fn tls_advice(why: &str) -> &'static str {
-    if why.contains("does not use TLS") {
+fn suggest_tls_fix(reason: &str) -> &'static str {
+    if reason.contains("does not use TLS") {
         "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
          --tls-cert"
-    } else if why.contains("requires TLS") || why.contains("speaks TLS") {
+    } else if reason.contains("requires TLS") || reason.contains("speaks TLS") {
         // The first phrase comes from the dialer, and the second from a node's listener.
         "kvctl --tls-ca FILE status"
-    } else if why.contains("our certificate") || why.contains("client certificate") {
+    } else if reason.contains("our certificate") || reason.contains("client certificate") {
         "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\
          kvctl --tls-cert FILE --tls-key FILE status"
-    } else if why.contains("not signed by a trusted CA") {
+    } else if reason.contains("not signed by a trusted CA") {
         "specify the CA that signed the node certificates\nkvctl --tls-ca FILE status"
-    } else if why.contains("expired") || why.contains("not valid yet") {
+    } else if reason.contains("expired") || reason.contains("not valid yet") {
         "install new certificates on the nodes and send SIGHUP to reload them, or correct this \
          machine's clock"
-    } else if why.contains("presented a certificate for") {
+    } else if reason.contains("presented a certificate for") {
         "issue node certificates for this host name, or connect using a name in the current certificates\n\
          kvctl --endpoint HOST:PORT status"
     } else {
@@ -559,7 +565,7 @@ mod tests {
     #[test]
     fn server_timeout_is_shorter_than_the_client_timeout() {
         for (ms, expected) in [(10_000, 9_750), (1_000, 950), (10, 9), (1, 1)] {
-            assert_eq!(server_ms(Duration::from_millis(ms)), expected);
+            assert_eq!(server_timeout_ms(Duration::from_millis(ms)), expected);
         }
     }
 
@@ -571,21 +577,26 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert!(is_lost(&Status::unavailable("x")) && !is_lost(&Status::deadline_exceeded("x")));
+        assert!(
+            is_connection_lost(&Status::unavailable("x"))
+                && !is_connection_lost(&Status::deadline_exceeded("x"))
+        );
         for code in [ErrorCode::Draining, ErrorCode::Removed, ErrorCode::Blank] {
-            assert!(rejection_reason(&detail(code)).is_some() && !is_lost(&detail(code)));
+            assert!(
+                rejection_reason(&detail(code)).is_some() && !is_connection_lost(&detail(code))
+            );
         }
         assert!(rejection_reason(&detail(ErrorCode::QuorumUnmet)).is_none());
-        assert!(is_in_doubt(&Status::deadline_exceeded("x")));
-        assert!(!is_in_doubt(&detail(ErrorCode::QuorumUnmet)));
+        assert!(may_have_taken_effect(&Status::deadline_exceeded("x")));
+        assert!(!may_have_taken_effect(&detail(ErrorCode::QuorumUnmet)));
     }
 
     #[test]
     fn tls_advice_matches_the_reason() {
-        for why in ["requires TLS: specify the CA", "speaks TLS: connect over https"] {
-            assert_eq!(tls_advice(why), "kvctl --tls-ca FILE status", "{why}");
+        for reason in ["requires TLS: specify the CA", "speaks TLS: connect over https"] {
+            assert_eq!(suggest_tls_fix(reason), "kvctl --tls-ca FILE status", "{reason}");
         }
-        for (why, advice) in [
+        for (reason, advice) in [
             ("does not use TLS", "remove --tls-ca"),
             ("requires a client certificate", "use a client certificate"),
             ("rejected our certificate: it has expired or is not valid yet", "use a client"),
@@ -594,7 +605,7 @@ mod tests {
             ("presented a certificate that is not valid yet", "install new certificates"),
             ("presented a certificate for a different name", "issue node certificates"),
         ] {
-            assert!(tls_advice(why).starts_with(advice), "{why}");
+            assert!(suggest_tls_fix(reason).starts_with(advice), "{reason}");
         }
     }
 }

@@ -3,8 +3,8 @@
 
 use crate::advice;
 use crate::exit::Exit;
-use crate::printable::printable;
-use crate::replica::Replica;
+use crate::printable::escape_control_chars;
+use crate::replica::ReplicaResponse;
 use proto::v1::{ErrorDetail, Outcome, ReplicaAnswer};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -67,7 +67,7 @@ pub(crate) struct FailureDetails {
     /// Suggested commands that can be run without modification, one per line.
     #[serde(rename = "try")]
     tries: String,
-    /// The outcome of a write: `applied`, `not_applied` or `unknown`.
+    /// The outcome of a write: `applied`, `mark_not_applied` or `unknown`.
     outcome: Option<&'static str>,
     /// The exit code.
     exit: u8,
@@ -78,7 +78,7 @@ pub(crate) struct FailureDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     needed: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaResponse>,
     /// Additional fields that are specific to some errors.
     #[serde(flatten)]
     fields: Map<String, Value>,
@@ -116,22 +116,22 @@ impl Failure {
 
     /// Creates a failure from the gRPC status of a failed call. `action` describes the call, such
     /// as "get user:42".
-    pub(crate) fn from_status(status: &Status, doing: &str) -> Self {
+    pub(crate) fn from_status(status: &Status, action: &str) -> Self {
         let exit = Exit::from_status(status);
         if let Some(detail) = proto::error::detail(status) {
-            return Self::from_detail(exit, detail, doing);
+            return Self::from_detail(exit, detail, action);
         }
         match exit {
             Exit::TimedOut => {
-                Self::new(exit, "DEADLINE_EXCEEDED", format!("{doing}: request timed out"))
+                Self::new(exit, "DEADLINE_EXCEEDED", format!("{action}: request timed out"))
                     .advice("increase --timeout\nkvctl status")
             }
             Exit::Unreachable => {
-                Self::new(exit, "CONNECTION_LOST", format!("{doing}: the connection was lost"))
+                Self::new(exit, "CONNECTION_LOST", format!("{action}: the connection was lost"))
                     .why(proto::client::root_cause(status))
                     .advice("retry the command\nkvctl status")
             }
-            _ => Self::new(exit, "INTERNAL", format!("{doing} failed")).why(format!(
+            _ => Self::new(exit, "INTERNAL", format!("{action} failed")).why(format!(
                 "{:?}: {}",
                 status.code(),
                 status.message()
@@ -139,12 +139,12 @@ impl Failure {
         }
     }
 
-    fn from_detail(exit: Exit, detail: ErrorDetail, doing: &str) -> Self {
+    fn from_detail(exit: Exit, detail: ErrorDetail, action: &str) -> Self {
         let outcome = Some(detail.outcome()).filter(|o| *o != Outcome::Unspecified);
         let mut failure = Self::new(exit, proto::error::code_name(detail.code()), detail.what);
         let words = &mut failure.message;
         if words.what.is_empty() {
-            words.what = format!("{doing} failed");
+            words.what = format!("{action} failed");
         }
         words.why = detail.why;
         words.state = detail.state;
@@ -157,7 +157,8 @@ impl Failure {
         }
         if let Some(force_flag) = words.advice.split(' ').find(|word| word.starts_with("--force="))
         {
-            words.advice = format!("{}\n{}", words.advice, advice::rerun_with(force_flag));
+            words.advice =
+                format!("{}\n{}", words.advice, advice::format_rerun_command(force_flag));
         }
         failure
     }
@@ -195,7 +196,7 @@ impl Failure {
 
     /// Marks the outcome of a write as unknown, meaning that it may have been stored even though it
     /// was not acknowledged.
-    pub(crate) fn outcome_unknown(mut self) -> Self {
+    pub(crate) fn with_unknown_outcome(mut self) -> Self {
         self.message.outcome = Some(Outcome::Unknown);
         if self.message.state.is_empty() {
             self.message.state =
@@ -236,7 +237,7 @@ impl Failure {
             exit: self.exit as u8,
             acks: counted.then_some(words.acks),
             needed: counted.then_some(words.needed),
-            replicas: words.replicas.iter().map(Replica::from_answer).collect(),
+            replicas: words.replicas.iter().map(ReplicaResponse::from_answer).collect(),
             fields: words.fields.clone(),
         }
     }
@@ -248,9 +249,10 @@ impl Failure {
     }
 
     /// Prints the failure on stderr and returns its exit code. Prints nothing for a broken pipe.
-    pub(crate) fn report(&self, shape: ErrorFormat) -> Exit {
+    pub(crate) fn report(&self, format: ErrorFormat) -> Exit {
         if self.exit != Exit::BrokenPipe {
-            let text = if shape.json { self.render_json() + "\n" } else { self.render_text(shape) };
+            let text =
+                if format.json { self.render_json() + "\n" } else { self.render_text(format) };
             let _ = io::stderr().write_all(text.as_bytes());
         }
         self.exit
@@ -263,21 +265,21 @@ impl Failure {
             .advice
             .lines()
             .filter(|line| !line.is_empty())
-            .map(advice::with_current_flags);
+            .map(advice::add_current_flags);
         lines.partition(|line| !proto::shell::is_command(line))
     }
 
-    fn render_text(&self, shape: ErrorFormat) -> String {
+    fn render_text(&self, format: ErrorFormat) -> String {
         let words = &self.message;
-        let (on, off) = if shape.color { ("\x1b[1;31m", "\x1b[0m") } else { ("", "") };
-        let what = printable(&words.what);
+        let (on, off) = if format.color { ("\x1b[1;31m", "\x1b[0m") } else { ("", "") };
+        let what = escape_control_chars(&words.what);
         let mut text = format!("{on}error[{}]{off}: {what}\n", words.code);
         for line in &words.lines {
-            text += &format!("  {}\n", printable(line));
+            text += &format!("  {}\n", escape_control_chars(line));
         }
         let mut part = |name: &str, content: &str| {
             if !content.is_empty() {
-                text += &format!("  {name:<5}  {}\n", printable(content));
+                text += &format!("  {name:<5}  {}\n", escape_control_chars(content));
             }
         };
         part("why", &words.why);
@@ -285,13 +287,13 @@ impl Failure {
         let (help, tries) = self.split_advice();
         help.iter().for_each(|line| part("help", line));
         tries.iter().for_each(|line| part("try", line));
-        if shape.verbose {
+        if format.verbose {
             part("exit", &(self.exit as u8).to_string());
             if let Some(outcome) = words.outcome {
                 part("write", &format!("outcome {}", outcome_name(outcome)));
             }
             for answer in &words.replicas {
-                let replica = Replica::from_answer(answer);
+                let replica = ReplicaResponse::from_answer(answer);
                 part("node", &replica.to_string());
             }
         }
@@ -306,7 +308,7 @@ impl fmt::Display for Failure {
 }
 
 /// Prints an argument parsing error from clap and returns the usage exit code.
-pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
+pub(crate) fn report_usage_error(error: &clap::Error, json: bool) -> Exit {
     if !json {
         let _ = error.print();
         return Exit::Usage;
@@ -314,8 +316,8 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     let text = error.render().to_string();
     let what = text.split("\n\n").next().unwrap_or_default();
     let what = what.trim().trim_start_matches("error: ").replace('\n', " ");
-    let shape = ErrorFormat { json, ..ErrorFormat::default() };
-    Failure::usage(what).advice("kvctl help").report(shape)
+    let format = ErrorFormat { json, ..ErrorFormat::default() };
+    Failure::usage(what).advice("kvctl help").report(format)
 }
 
 fn outcome_name(outcome: Outcome) -> &'static str {
@@ -332,7 +334,7 @@ mod tests {
     use super::*;
     use proto::v1::ErrorCode;
 
-    fn quorum_failure() -> Failure {
+    fn sample_quorum_failure() -> Failure {
         let detail = ErrorDetail {
             code: ErrorCode::QuorumUnmet as i32,
             what: "put k needed W=2, got 1".into(),
@@ -345,14 +347,14 @@ mod tests {
         Failure::from_status(&proto::error::status(&detail), "put k")
     }
 
-    fn json(failure: &Failure) -> Value {
+    fn to_json_value(failure: &Failure) -> Value {
         serde_json::from_str(&failure.render_json()).unwrap()
     }
 
     #[test]
     fn text_output_shows_description_cause_and_suggestions() {
-        let failure =
-            quorum_failure().advice("when n2 is back\nkvctl sta\x1b[2Jtus\nkvctl nodes list");
+        let failure = sample_quorum_failure()
+            .advice("when n2 is back\nkvctl sta\x1b[2Jtus\nkvctl nodes list");
         assert_eq!(
             failure.render_text(ErrorFormat::default()),
             "error[QUORUM_UNMET]: put k needed W=2, got 1\n  why    n2 is down\n  help   when n2 is back\n  try    kvctl sta\\x1b[2Jtus\n  try    kvctl nodes list\n"
@@ -361,16 +363,17 @@ mod tests {
 
     #[test]
     fn json_output_is_one_object() {
-        let error = &json(&quorum_failure())["error"];
+        let error = &to_json_value(&sample_quorum_failure())["error"];
         assert_eq!(error["code"], "QUORUM_UNMET");
         assert_eq!(error["outcome"], "unknown");
         assert_eq!((error["exit"].as_u64(), error["acks"].as_u64()), (Some(5), Some(1)));
     }
 
     #[test]
-    fn lost_write_reports_unknown_outcome() {
-        let failure = Failure::from_status(&Status::unavailable("gone"), "put k").outcome_unknown();
+    fn write_on_a_lost_connection_reports_unknown_outcome() {
+        let failure =
+            Failure::from_status(&Status::unavailable("gone"), "put k").with_unknown_outcome();
         assert_eq!(failure.exit, Exit::Unreachable);
-        assert_eq!(json(&failure)["error"]["outcome"], "unknown");
+        assert_eq!(to_json_value(&failure)["error"]["outcome"], "unknown");
     }
 }

@@ -28,7 +28,7 @@ pub(crate) enum Exit {
 }
 
 /// Every exit code and its meaning, as printed by `kvctl help exit-codes`.
-pub(crate) const MEANINGS: [(Exit, &str); 16] = [
+pub(crate) const EXIT_CODE_MEANINGS: [(Exit, &str); 16] = [
     (Exit::Ok, "success"),
     (Exit::Internal, "unexpected error; please report it"),
     (Exit::Usage, "invalid usage or configuration"),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn several_failures_keep_their_code_only_if_all_match() {
+    fn multiple_failures_keep_their_exit_code_only_if_all_codes_match() {
         use Exit::{NotFound, Ok, Partial, QuorumUnmet};
         assert_eq!(Exit::from_outcomes(5, &[]), Ok);
         assert_eq!(Exit::from_outcomes(0, &[QuorumUnmet, QuorumUnmet]), QuorumUnmet);
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn each_code_is_listed_once() {
-        let codes: Vec<u8> = MEANINGS.iter().map(|(exit, _)| *exit as u8).collect();
+        let codes: Vec<u8> = EXIT_CODE_MEANINGS.iter().map(|(exit, _)| *exit as u8).collect();
         let mut sorted = codes.clone();
         sorted.dedup();
         assert!(codes.is_sorted() && sorted == codes);

@@ -22,7 +22,7 @@ type ErrorText = String;
 
 /// Settings for opening HTTP/1.1 connections.
 #[derive(Clone)]
-pub(crate) struct Dial {
+pub(crate) struct HttpDialer {
     tls: Option<Arc<ClientConfig>>,
     timeout: Duration,
 }
@@ -40,9 +40,10 @@ pub(crate) struct HttpResponse {
     pub body: Bytes,
 }
 
-impl Dial {
+impl HttpDialer {
     pub(crate) fn new(settings: &Settings) -> Result<Self, ErrorText> {
-        let tls = settings.tls.as_ref().map(|_| tls_config(&settings.tls_files)).transpose()?;
+        let tls =
+            settings.tls.as_ref().map(|_| build_tls_config(&settings.tls_files)).transpose()?;
         Ok(Self { tls, timeout: settings.connect_timeout })
     }
 
@@ -62,12 +63,12 @@ impl Dial {
     async fn establish(&self, address: &str) -> Result<Connection, ErrorText> {
         let tcp = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         tcp.set_nodelay(true).map_err(|error| error.to_string())?;
-        let Some(tls) = &self.tls else { return start_http(tcp, address).await };
+        let Some(tls) = &self.tls else { return perform_http_handshake(tcp, address).await };
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
         let secured = TlsConnector::from(Arc::clone(tls)).connect(name, tcp).await;
-        start_http(secured.map_err(|error| error.to_string())?, address).await
+        perform_http_handshake(secured.map_err(|error| error.to_string())?, address).await
     }
 }
 
@@ -97,7 +98,7 @@ impl Connection {
     }
 }
 
-async fn start_http<S>(stream: S, address: &str) -> Result<Connection, ErrorText>
+async fn perform_http_handshake<S>(stream: S, address: &str) -> Result<Connection, ErrorText>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -109,7 +110,7 @@ where
 }
 
 /// Builds the TLS configuration for HTTP/1.1 from the same files that gRPC uses.
-fn tls_config(files: &ClientFiles) -> Result<Arc<ClientConfig>, ErrorText> {
+fn build_tls_config(files: &ClientFiles) -> Result<Arc<ClientConfig>, ErrorText> {
     let ca = files.ca.as_deref().ok_or("no CA certificate is configured")?;
     let trusted = roots(ca).map_err(|error| error.to_string())?;
     let own = match (&files.cert, &files.key) {

@@ -17,11 +17,11 @@ use std::os::unix::ffi::OsStringExt;
 const FILE_NAME_BYTES_MAX: usize = 200;
 
 /// Parses and validates a command's single key.
-pub(crate) fn parse_one(given: KeyArg) -> Result<Bytes, Failure> {
+pub(crate) fn parse_one(arg: KeyArg) -> Result<Bytes, Failure> {
     let many = KeyArgs {
-        keys: given.key.into_iter().collect(),
-        key_b64: given.key_b64.into_iter().collect(),
-        key_hex: given.key_hex.into_iter().collect(),
+        keys: arg.key.into_iter().collect(),
+        key_b64: arg.key_b64.into_iter().collect(),
+        key_hex: arg.key_hex.into_iter().collect(),
     };
     match <[Bytes; 1]>::try_from(self::parse_many(many)?) {
         Ok([key]) => Ok(key),
@@ -30,21 +30,21 @@ pub(crate) fn parse_one(given: KeyArg) -> Result<Bytes, Failure> {
 }
 
 /// Parses and validates a command's keys.
-pub(crate) fn parse_many(given: KeyArgs) -> Result<Vec<Bytes>, Failure> {
-    let literal = given.keys.into_iter().map(|key| Ok(key.into_vec()));
-    let base64 = given.key_b64.iter().map(|text| from_base64(text));
-    let hex = given.key_hex.iter().map(|text| from_hex(text));
-    literal.chain(base64).chain(hex).map(|key| check(key?)).collect()
+pub(crate) fn parse_many(arg: KeyArgs) -> Result<Vec<Bytes>, Failure> {
+    let literal = arg.keys.into_iter().map(|key| Ok(key.into_vec()));
+    let base64 = arg.key_b64.iter().map(|text| from_base64(text));
+    let hex = arg.key_hex.iter().map(|text| from_hex(text));
+    literal.chain(base64).chain(hex).map(|key| validate(key?)).collect()
 }
 
 /// Converts an optional key prefix argument to bytes. An absent prefix becomes an empty byte
 /// string.
-pub(crate) fn prefix(given: Option<OsString>) -> Bytes {
-    given.map_or_else(Bytes::new, |text| text.into_vec().into())
+pub(crate) fn parse_prefix(arg: Option<OsString>) -> Bytes {
+    arg.map_or_else(Bytes::new, |text| text.into_vec().into())
 }
 
 /// Rejects a key that is empty or too long.
-pub(crate) fn check(key: Vec<u8>) -> Result<Bytes, Failure> {
+pub(crate) fn validate(key: Vec<u8>) -> Result<Bytes, Failure> {
     match key.len() {
         0 => Err(Failure::usage("a key must not be empty")),
         1..=KEY_BYTES_MAX => Ok(key.into()),
@@ -55,25 +55,26 @@ pub(crate) fn check(key: Vec<u8>) -> Result<Bytes, Failure> {
 }
 
 /// Formats a key for display. Non-printable bytes become `\xNN`, and a backslash becomes `\\`.
-pub(crate) fn show(key: &[u8]) -> String {
-    let mut shown = String::with_capacity(key.len());
+pub(crate) fn to_display_string(key: &[u8]) -> String {
+    let mut output = String::with_capacity(key.len());
     for chunk in key.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
-                '\\' => shown.push_str("\\\\"),
-                c if c.is_control() => {
-                    c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| escape(&mut shown, byte))
-                }
-                c => shown.push(c),
+                '\\' => output.push_str("\\\\"),
+                c if c.is_control() => c
+                    .encode_utf8(&mut [0; 4])
+                    .bytes()
+                    .for_each(|byte| push_escaped_byte(&mut output, byte)),
+                c => output.push(c),
             }
         }
-        chunk.invalid().iter().for_each(|byte| escape(&mut shown, *byte));
+        chunk.invalid().iter().for_each(|byte| push_escaped_byte(&mut output, *byte));
     }
-    shown
+    output
 }
 
 /// Formats a key as a command-line argument that passes through a shell unchanged.
-pub(crate) fn shell_argument(key: &[u8]) -> String {
+pub(crate) fn to_shell_argument(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.starts_with('-') && !text.chars().any(char::is_control) => quoted(text),
         _ => format!("--key-hex {}", hex(key)),
@@ -83,7 +84,7 @@ pub(crate) fn shell_argument(key: &[u8]) -> String {
 /// Converts a key to a file name by percent-encoding it, or by hashing it if the encoded name would
 /// be too long. The `~` character is also encoded, so that a suffix such as `~0` always denotes a
 /// sibling index.
-pub(crate) fn file_name(key: &[u8]) -> String {
+pub(crate) fn to_file_name(key: &[u8]) -> String {
     let mut name = String::with_capacity(key.len());
     for (position, byte) in key.iter().enumerate() {
         match byte {
@@ -100,8 +101,8 @@ pub(crate) fn file_name(key: &[u8]) -> String {
     name
 }
 
-fn escape(shown: &mut String, byte: u8) {
-    let _ = write!(shown, "\\x{byte:02x}");
+fn push_escaped_byte(output: &mut String, byte: u8) {
+    let _ = write!(output, "\\x{byte:02x}");
 }
 
 #[cfg(test)]
@@ -111,44 +112,44 @@ mod tests {
 
     #[test]
     fn displayed_keys_escape_control_characters() {
-        assert_eq!(show("user:42/ä".as_bytes()), "user:42/ä");
-        assert_eq!(show(b"a\0b\x1b[2J\xff\\"), "a\\x00b\\x1b[2J\\xff\\\\");
-        assert_eq!(show("\u{9b}".as_bytes()), "\\xc2\\x9b");
+        assert_eq!(to_display_string("user:42/ä".as_bytes()), "user:42/ä");
+        assert_eq!(to_display_string(b"a\0b\x1b[2J\xff\\"), "a\\x00b\\x1b[2J\\xff\\\\");
+        assert_eq!(to_display_string("\u{9b}".as_bytes()), "\\xc2\\x9b");
     }
 
     #[test]
     fn shell_arguments_preserve_the_key() {
-        assert_eq!(shell_argument(b"user:42"), "user:42");
-        assert_eq!(shell_argument(b"it's; a key"), r"'it'\''s; a key'");
-        assert_eq!(shell_argument(b"-5"), "--key-hex 2d35");
-        assert_eq!(shell_argument(b"a\n"), "--key-hex 610a");
-        assert_eq!(shell_argument(b"\xff"), "--key-hex ff");
+        assert_eq!(to_shell_argument(b"user:42"), "user:42");
+        assert_eq!(to_shell_argument(b"it's; a key"), r"'it'\''s; a key'");
+        assert_eq!(to_shell_argument(b"-5"), "--key-hex 2d35");
+        assert_eq!(to_shell_argument(b"a\n"), "--key-hex 610a");
+        assert_eq!(to_shell_argument(b"\xff"), "--key-hex ff");
     }
 
     #[test]
-    fn keys_become_file_names() {
-        assert_eq!(file_name(b"user:42"), "user%3A42");
-        assert_eq!(file_name(b"../etc/a~1"), "%2E.%2Fetc%2Fa%7E1");
-        assert!(file_name(&[b'/'; 100]).starts_with("sha256-"));
+    fn keys_are_encoded_as_file_names() {
+        assert_eq!(to_file_name(b"user:42"), "user%3A42");
+        assert_eq!(to_file_name(b"../etc/a~1"), "%2E.%2Fetc%2Fa%7E1");
+        assert!(to_file_name(&[b'/'; 100]).starts_with("sha256-"));
     }
 
     #[test]
     fn key_length_is_validated() {
-        assert!(check(vec![]).is_err());
-        assert!(check(vec![0; KEY_BYTES_MAX]).is_ok());
-        assert!(check(vec![0; KEY_BYTES_MAX + 1]).is_err());
+        assert!(validate(vec![]).is_err());
+        assert!(validate(vec![0; KEY_BYTES_MAX]).is_ok());
+        assert!(validate(vec![0; KEY_BYTES_MAX + 1]).is_err());
     }
 
     proptest! {
         #[test]
-        fn distinct_short_keys_have_distinct_file_names_and_displays(
+        fn distinct_short_keys_have_distinct_file_names_and_display_strings(
             a in prop::collection::vec(any::<u8>(), 1..30),
             b in prop::collection::vec(any::<u8>(), 1..30),
         ) {
-            prop_assert_eq!(show(&a) == show(&b), a == b);
-            prop_assert_eq!(file_name(&a) == file_name(&b), a == b);
-            prop_assert!(!file_name(&a).contains(['/', '\0', '~']));
-            prop_assert!(!show(&a).chars().any(char::is_control));
+            prop_assert_eq!(to_display_string(&a) == to_display_string(&b), a == b);
+            prop_assert_eq!(to_file_name(&a) == to_file_name(&b), a == b);
+            prop_assert!(!to_file_name(&a).contains(['/', '\0', '~']));
+            prop_assert!(!to_display_string(&a).chars().any(char::is_control));
         }
     }
 }

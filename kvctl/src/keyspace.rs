@@ -69,8 +69,8 @@ pub(crate) fn mode_from_name(name: &str) -> Result<Mode, Failure> {
         "strict" => Ok(Mode::Strict),
         "linearizable" => Ok(Mode::Linearizable),
         other => {
-            let what = format!("invalid mode {other}: expected sloppy, strict or linearizable");
-            Err(Failure::usage(what))
+            let message = format!("invalid mode {other}: expected sloppy, strict or linearizable");
+            Err(Failure::usage(message))
         }
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r_and_w_are_majorities_unless_they_are_given() {
+    fn r_and_w_default_to_a_majority_of_n() {
         let quorum = |policy: KeyspaceOptions| {
             let keyspace = keyspace_from_options("k", &policy, 3);
             (keyspace.n, keyspace.r, keyspace.w)

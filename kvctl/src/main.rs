@@ -12,6 +12,7 @@ mod context;
 mod counter;
 mod error;
 mod exit;
+mod help_groups;
 mod http;
 mod key;
 mod keyspace;
@@ -41,9 +42,9 @@ fn main() -> ExitCode {
     if commands::completions::complete_if_requested() {
         return Exit::Ok.into();
     }
-    let cli = match args::groups::parse_process_args() {
+    let cli = match help_groups::parse_process_args() {
         Ok(cli) => cli,
-        Err(error) => return cli_error(&error).into(),
+        Err(error) => return handle_clap_error(&error).into(),
     };
     let settings = match Settings::resolve(&cli.global, &|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
@@ -76,12 +77,12 @@ fn run(
         ) else {
             return Err(Failure::internal("failed to install signal handlers"));
         };
-        let parting = settings.interrupt_notice.clone();
+        let interrupt_notice = settings.interrupt_notice.clone();
         let mut running = tokio::spawn(commands::run(settings, command));
         let exit = loop {
             tokio::select! {
                 done = &mut running => return done.unwrap_or_else(|panic| Err(Failure::internal(panic.to_string()))),
-                _ = interrupt.recv() => if !parting.is_ignoring_interrupts() { break Exit::Interrupted },
+                _ = interrupt.recv() => if !interrupt_notice.is_ignoring_interrupts() { break Exit::Interrupted },
                 _ = terminate.recv() => break Exit::Terminated,
             }
         };
@@ -89,15 +90,15 @@ fn run(
         // Wait for the task, because clearing its progress bar would erase a message printed below
         // the bar.
         let _ = tokio::time::timeout(STOP_TIMEOUT, running).await;
-        parting.print();
+        interrupt_notice.print();
         Ok(exit)
     })
 }
 
 /// Prints help and version output to stdout, and reports any other clap result as a usage error.
-fn cli_error(error: &clap::Error) -> Exit {
+fn handle_clap_error(error: &clap::Error) -> Exit {
     if error.use_stderr() {
-        return error::usage(error, output::is_json_requested());
+        return error::report_usage_error(error, output::is_json_requested());
     }
     match output::write(error.render().to_string().as_bytes()) {
         Ok(()) => Exit::Ok,

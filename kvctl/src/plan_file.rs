@@ -106,12 +106,12 @@ pub(crate) struct Loss {
 #[derive(Debug, Deserialize)]
 struct PlanFile {
     schema: String,
-    cluster: Option<Cluster>,
+    cluster: Option<ClusterIdentity>,
     data: Plan,
 }
 
 #[derive(Debug, Deserialize)]
-struct Cluster {
+struct ClusterIdentity {
     name: String,
     id: String,
 }
@@ -166,7 +166,7 @@ impl Plan {
 
     /// Converts the plan's effects to protobuf, for formatting with [`proto::plan`]. The result
     /// omits the changes, so it cannot be applied.
-    pub(crate) fn summary(&self) -> v1::Plan {
+    pub(crate) fn to_proto_summary(&self) -> v1::Plan {
         v1::Plan {
             partition_bits_before: self.partition_bits_before,
             partition_bits_after: self.partition_bits_after,
@@ -202,7 +202,7 @@ impl Plan {
     }
 
     /// Converts the plan's changes to protobuf.
-    pub(crate) fn wire_changes(&self) -> Result<Vec<v1::Change>, Failure> {
+    pub(crate) fn changes_to_wire(&self) -> Result<Vec<v1::Change>, Failure> {
         self.changes.iter().map(Change::to_wire).collect()
     }
 
@@ -223,12 +223,13 @@ impl SavedPlan {
         let shown = path.display();
         let text = crate::text::read(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
-                let what = format!("plan file {shown} does not exist");
-                Failure::new(Exit::NotFound, "PLAN_UNKNOWN", what)
+                let message = format!("plan file {shown} does not exist");
+                Failure::new(Exit::NotFound, "PLAN_UNKNOWN", message)
             }
             _ => Failure::usage(format!("failed to read plan {shown}: {error}")),
         })?;
-        let no_plan = |why: String| Failure::usage(format!("invalid plan file {shown}")).why(why);
+        let no_plan =
+            |reason: String| Failure::usage(format!("invalid plan file {shown}")).why(reason);
         let file: PlanFile =
             serde_json::from_str(&text).map_err(|error| no_plan(error.to_string()))?;
         if file.schema != SCHEMA {
@@ -245,11 +246,11 @@ impl SavedPlan {
         if id == self.cluster_id {
             return Ok(());
         }
-        let what = format!(
+        let message = format!(
             "the plan is for cluster {}, but the connected cluster is {}",
             self.cluster, view.name
         );
-        Err(Failure::new(Exit::Refused, "CLUSTER_MISMATCH", what)
+        Err(Failure::new(Exit::Refused, "CLUSTER_MISMATCH", message)
             .why(format!(
                 "the plan's cluster ID is {}, and the connected cluster's ID is {id}",
                 self.cluster_id
@@ -261,7 +262,7 @@ impl SavedPlan {
 
 /// Writes a plan document to a file atomically.
 pub(crate) fn write(path: &Path, document: &dyn erased_serde::Serialize) -> Result<(), Failure> {
-    write_file(path, crate::output::json_pretty(document)?.as_bytes())
+    write_file(path, crate::output::to_pretty_json(document)?.as_bytes())
 }
 
 impl BaseLayout {
@@ -355,7 +356,7 @@ pub(crate) mod tests {
     use proto::v1::{LayoutRef, PlanLoss, PlanNode};
 
     /// Returns a plan that adds one node and removes a dead one.
-    pub(crate) fn sample() -> Plan {
+    pub(crate) fn sample_plan() -> Plan {
         let node = |name: &str, copies: (u32, u32), shares: (f64, f64)| PlanNode {
             node: name.into(),
             zone: "a".into(),
@@ -412,9 +413,9 @@ pub(crate) mod tests {
         let path = folder.path().join("p.json");
         let view =
             ClusterView { name: "prod".into(), id: vec![7; 16].into(), ..Default::default() };
-        write(&path, &Envelope::from_view(SCHEMA, &view, sample())).unwrap();
+        write(&path, &Envelope::from_view(SCHEMA, &view, sample_plan())).unwrap();
         let saved = SavedPlan::read(&path).unwrap();
-        assert_eq!(saved.plan, sample());
+        assert_eq!(saved.plan, sample_plan());
         assert_eq!(saved.plan.digest_bytes().unwrap(), [0x9f; 16]);
         assert_eq!(saved.plan.short_name(), "9f9f9f9f");
         saved.check_cluster(&view).unwrap();

@@ -3,7 +3,7 @@
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::note;
+use crate::output::print_note;
 use std::time::{Duration, Instant};
 
 /// The initial pause between polls. It is short because many operations finish immediately.
@@ -51,7 +51,7 @@ impl Poller {
     }
 
     /// Sleeps until the next poll. Returns false if the deadline has passed.
-    pub(crate) async fn pause(&mut self) -> bool {
+    pub(crate) async fn sleep_until_next_poll(&mut self) -> bool {
         let left = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if left == Some(Duration::ZERO) {
             return false;
@@ -67,23 +67,23 @@ impl Poller {
     ///
     /// While waiting for a cluster to start, also prints the cause of each new failure, because the
     /// address may be wrong.
-    pub(crate) async fn tolerate<T>(
+    pub(crate) async fn handle_poll_result<T>(
         &mut self,
         connection: &Connection,
-        answer: Result<T, Failure>,
+        result: Result<T, Failure>,
     ) -> Result<Option<T>, Failure> {
-        match answer {
-            Ok(answer) => {
+        match result {
+            Ok(result) => {
                 self.failures = 0;
                 self.last_error.clear();
-                Ok(Some(answer))
+                Ok(Some(result))
             }
             Err(failure) if self.is_tolerated(&failure) => {
-                let why = failure.summary();
-                if self.awaits_startup && self.last_error != why {
-                    note(connection.settings(), &format!("waiting: {why}"));
+                let reason = failure.summary();
+                if self.awaits_startup && self.last_error != reason {
+                    print_note(connection.settings(), &format!("waiting: {reason}"));
                 }
-                self.last_error = why;
+                self.last_error = reason;
                 self.failures = self.failures.saturating_add(1);
                 connection.switch_node().await;
                 Ok(None)
@@ -116,9 +116,9 @@ mod tests {
     async fn polling_stops_at_the_deadline() {
         let mut poller = Poller::new(Some(Duration::from_millis(20)));
         let start = Instant::now();
-        while poller.pause().await {}
+        while poller.sleep_until_next_poll().await {}
         assert!((20..2_000).contains(&start.elapsed().as_millis()));
-        assert!(Poller::new(None).pause().await);
+        assert!(Poller::new(None).sleep_until_next_poll().await);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Makes untrusted text safe to print on a terminal.
 
 /// Escapes control characters so that untrusted text cannot control the terminal.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn escape_control_chars(text: &str) -> String {
     if !text.chars().any(char::is_control) {
         return text.to_owned();
     }

@@ -8,7 +8,7 @@ use std::fmt;
 
 /// One replica's response to a request.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Replica {
+pub(crate) struct ReplicaResponse {
     pub node: String,
     pub verdict: &'static str,
     pub latency_us: Option<u64>,
@@ -17,7 +17,7 @@ pub(crate) struct Replica {
     pub repaired: bool,
 }
 
-impl Replica {
+impl ReplicaResponse {
     pub(crate) fn from_answer(answer: &ReplicaAnswer) -> Self {
         let verdict = match answer.verdict() {
             Verdict::Unspecified => "unknown",
@@ -41,14 +41,14 @@ impl Replica {
     }
 
     /// Formats the replica's latency for display.
-    pub(crate) fn latency(&self) -> String {
+    pub(crate) fn format_latency(&self) -> String {
         self.latency_us.map_or_else(|| "-".to_owned(), |us| format!("{:.1}ms", us as f64 / 1e3))
     }
 }
 
-impl fmt::Display for Replica {
+impl fmt::Display for ReplicaResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.node, self.verdict, self.latency())?;
+        write!(f, "{} {} {}", self.node, self.verdict, self.format_latency())?;
         if !self.error.is_empty() {
             write!(f, " ({})", self.error)?;
         }

@@ -2,7 +2,7 @@
 //! if the configured endpoint is down.
 
 use crate::time::now_ms;
-use crate::value::sha256;
+use crate::value::sha256_hex;
 use proto::format::hex;
 use proto::v1::ClusterView;
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,7 @@ impl Seeds {
 
     /// Reads the cache entry for these endpoints. Returns `None` if it is missing or unreadable.
     pub(crate) fn read(folder: &Path, endpoints: &[String]) -> Option<Self> {
-        let text = std::fs::read(path(folder, endpoints)).ok()?;
+        let text = std::fs::read(cache_file_path(folder, endpoints)).ok()?;
         serde_json::from_slice(&text).ok()
     }
 
@@ -44,7 +44,7 @@ impl Seeds {
             return;
         };
         if std::fs::create_dir_all(folder).is_ok() {
-            let _ = crate::value::write_file(&path(folder, endpoints), &text);
+            let _ = crate::value::write_file(&cache_file_path(folder, endpoints), &text);
         }
     }
 
@@ -56,10 +56,10 @@ impl Seeds {
 
 /// Returns the path of the cache file for a set of endpoints. The order of the endpoints does not
 /// affect the path.
-pub(crate) fn path(folder: &Path, endpoints: &[String]) -> PathBuf {
+pub(crate) fn cache_file_path(folder: &Path, endpoints: &[String]) -> PathBuf {
     let mut sorted = endpoints.to_vec();
     sorted.sort_unstable();
-    let name = &sha256(sorted.join(",").as_bytes())[..16];
+    let name = &sha256_hex(sorted.join(",").as_bytes())[..16];
     folder.join(format!("{name}.json"))
 }
 
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_found_again_under_the_same_endpoints() {
+    fn seeds_are_cached_per_set_of_endpoints() {
         let folder = tempfile::tempdir().unwrap();
         let seeds = Seeds { cluster_id: "5d".into(), addresses: vec!["a:1".into()], at_ms: 1_000 };
         let endpoints = ["x:1".to_owned(), "y:1".to_owned()];

@@ -64,10 +64,10 @@ impl<R: Read> Utf16Reader<R> {
     }
 
     /// Decodes the next chunk. Returns false at the end of the input.
-    fn advance(&mut self) -> io::Result<bool> {
+    fn decode_next_chunk(&mut self) -> io::Result<bool> {
         let length = self.source.read(&mut self.chunk)?;
         if length == 0 && !self.pending.is_empty() {
-            return Err(invalid("the input ends in the middle of a character"));
+            return Err(invalid_utf16_error("the input ends in the middle of a character"));
         }
         self.pending.extend_from_slice(&self.chunk[..length]);
         let unit = |pair: &[u8]| match self.big_endian {
@@ -80,7 +80,8 @@ impl<R: Read> Utf16Reader<R> {
             units.pop();
         }
         self.pending.drain(..units.len() * 2);
-        let text = String::from_utf16(&units).map_err(|_| invalid("unpaired surrogate"))?;
+        let text =
+            String::from_utf16(&units).map_err(|_| invalid_utf16_error("unpaired surrogate"))?;
         self.text = Cursor::new(text);
         Ok(length > 0)
     }
@@ -90,15 +91,15 @@ impl<R: Read> Read for Utf16Reader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.text.read(into)?;
-            if read > 0 || into.is_empty() || !self.advance()? {
+            if read > 0 || into.is_empty() || !self.decode_next_chunk()? {
                 return Ok(read);
             }
         }
     }
 }
 
-fn invalid(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("invalid UTF-16: {why}"))
+fn invalid_utf16_error(reason: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("invalid UTF-16: {reason}"))
 }
 
 #[cfg(test)]
@@ -116,7 +117,7 @@ mod tests {
         }
     }
 
-    fn utf16(text: &str, big_endian: bool) -> Vec<u8> {
+    fn encode_as_utf16(text: &str, big_endian: bool) -> Vec<u8> {
         let bytes = |unit: u16| if big_endian { unit.to_be_bytes() } else { unit.to_le_bytes() };
         text.encode_utf16().flat_map(bytes).collect()
     }
@@ -136,10 +137,10 @@ mod tests {
             for bytes in [
                 text.clone().into_bytes(),
                 marked.clone().into_bytes(),
-                utf16(&text, false),
-                utf16(&text, true),
-                utf16(&marked, false),
-                utf16(&marked, true),
+                encode_as_utf16(&text, false),
+                encode_as_utf16(&text, true),
+                encode_as_utf16(&marked, false),
+                encode_as_utf16(&marked, true),
             ] {
                 prop_assert_eq!(decode(bytes, read_size).unwrap(), text.as_str());
             }
@@ -153,7 +154,7 @@ mod tests {
 
     #[test]
     fn truncated_utf16_is_an_error() {
-        let mut bytes = utf16("\u{feff}a😀", false);
+        let mut bytes = encode_as_utf16("\u{feff}a😀", false);
         bytes.pop();
         assert_eq!(decode(bytes.clone(), 3).unwrap_err().kind(), ErrorKind::InvalidData);
         bytes.pop();

@@ -14,7 +14,7 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 /// Formats a timestamp as RFC 3339 in UTC with milliseconds, such as `2026-11-23T14:02:07.250Z`.
-pub(crate) fn rfc3339(unix_ms: u64) -> String {
+pub(crate) fn format_rfc3339(unix_ms: u64) -> String {
     let seconds = i64::try_from(unix_ms / 1_000).unwrap_or(i64::MAX);
     let Ok(instant) = UtcDateTime::from_unix_timestamp(seconds) else {
         return LATEST.to_owned();
@@ -24,7 +24,7 @@ pub(crate) fn rfc3339(unix_ms: u64) -> String {
 }
 
 /// Formats a timestamp's time of day in UTC, such as `14:02:07Z`.
-pub(crate) fn time_of_day(unix_ms: u64) -> String {
+pub(crate) fn format_time_of_day(unix_ms: u64) -> String {
     format!("{}Z", clock(unix_ms))
 }
 
@@ -44,8 +44,8 @@ mod tests {
             (u64::MAX, LATEST),
             (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
         ] {
-            assert_eq!(rfc3339(ms), text);
+            assert_eq!(format_rfc3339(ms), text);
         }
-        assert_eq!(time_of_day(1_795_442_527_250), "14:02:07Z");
+        assert_eq!(format_time_of_day(1_795_442_527_250), "14:02:07Z");
     }
 }

@@ -70,11 +70,11 @@ impl Difference {
 impl Topology {
     /// Reads and validates a topology file.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
-        let unusable = |why: String| {
-            Failure::usage(format!("cannot use topology file {}", path.display())).why(why)
+        let unusable = |reason: String| {
+            Failure::usage(format!("cannot use topology file {}", path.display())).why(reason)
         };
         let text = crate::text::read(path).map_err(|error| unusable(error.to_string()))?;
-        Self::parse(&text).map_err(|why| unusable(why.trim().to_owned()))
+        Self::parse(&text).map_err(|reason| unusable(reason.trim().to_owned()))
     }
 
     fn parse(text: &str) -> Result<Self, String> {
@@ -91,10 +91,10 @@ impl Topology {
 
     /// Returns the changes needed to make the cluster match the declaration: additions,
     /// modifications and removals.
-    pub(crate) fn differences(&self, layout: &LayoutView) -> Vec<Difference> {
+    pub(crate) fn diff(&self, layout: &LayoutView) -> Vec<Difference> {
         let mut found = Vec::new();
         if let Some(nodes) = &self.nodes {
-            found.extend(nodes.iter().filter_map(|node| node.difference(&layout.members)));
+            found.extend(nodes.iter().filter_map(|node| node.diff(&layout.members)));
             let listed = |member: &&Member| nodes.iter().any(|node| node.name == member.name);
             let mut gone: Vec<&Member> = layout.members.iter().filter(|it| !listed(it)).collect();
             natural::sort_by_name(&mut gone, |member| &member.name);
@@ -104,34 +104,38 @@ impl Topology {
             }));
         }
         if let Some(keyspaces) = &self.keyspaces {
-            found.extend(keyspaces.iter().filter_map(|one| one.difference(&layout.keyspaces)));
+            found.extend(keyspaces.iter().filter_map(|one| one.diff(&layout.keyspaces)));
             let listed = |name: &str| keyspaces.iter().any(|keyspace| keyspace.name == name);
             let names = layout.keyspaces.iter().map(|keyspace| &keyspace.name);
             let gone = names.filter(|name| *name != DEFAULT && !listed(name));
             found.extend(gone.map(|name| {
-                Difference::new(ChangeKind::DropKeyspace(name.clone()), format!("- keyspace {name}"))
+                Difference::new(
+                    ChangeKind::DropKeyspace(name.clone()),
+                    format!("- keyspace {name}"),
+                )
             }));
         }
         if let Some(spread) = self.spread.filter(|spread| *spread != layout.spread) {
-            let words = format!("~ spread {} -> {spread}", layout.spread);
-            found.push(Difference::new(ChangeKind::Spread(spread), words));
+            let description = format!("~ spread {} -> {spread}", layout.spread);
+            found.push(Difference::new(ChangeKind::Spread(spread), description));
         }
         found
     }
 }
 
 impl DeclaredNode {
-    fn difference(&self, members: &[Member]) -> Option<Difference> {
+    fn diff(&self, members: &[Member]) -> Option<Difference> {
         let name = self.name.clone();
         let address = with_port(&self.address);
         let Some(member) = members.iter().find(|member| member.name == name) else {
             let zone = self.zone.clone().unwrap_or_default();
             let weight = self.weight.unwrap_or_default();
             let shown = if zone.is_empty() { DEFAULT } else { &zone };
-            let words = format!("+ node {name} {address} zone {shown} weight {}", weight.max(1));
+            let description =
+                format!("+ node {name} {address} zone {shown} weight {}", weight.max(1));
             return Some(Difference::new(
                 ChangeKind::Add(NewMember { name, address, zone, weight }),
-                words,
+                description,
             ));
         };
         let set = SetNode {
@@ -140,20 +144,20 @@ impl DeclaredNode {
             zone: self.zone.clone().filter(|zone| *zone != member.zone),
             address: Some(address).filter(|address| *address != member.address),
         };
-        let mut words = format!("~ node {name}");
-        words += &describe_change("address", &member.address, set.address.as_ref());
-        words += &describe_change("zone", &member.zone, set.zone.as_ref());
-        words += &describe_change("weight", &member.weight, set.weight.as_ref());
+        let mut description = format!("~ node {name}");
+        description += &describe_change("address", &member.address, set.address.as_ref());
+        description += &describe_change("zone", &member.zone, set.zone.as_ref());
+        description += &describe_change("weight", &member.weight, set.weight.as_ref());
         let same = set == SetNode { node: name, ..Default::default() };
-        (!same).then(|| Difference::new(ChangeKind::Set(set), words))
+        (!same).then(|| Difference::new(ChangeKind::Set(set), description))
     }
 }
 
 impl DeclaredKeyspace {
-    fn difference(&self, keyspaces: &[Keyspace]) -> Option<Difference> {
+    fn diff(&self, keyspaces: &[Keyspace]) -> Option<Difference> {
         let name = self.name.clone();
         let mode = self.mode.as_deref().and_then(|mode| mode_from_name(mode).ok());
-        let Some(is) = keyspaces.iter().find(|keyspace| keyspace.name == name) else {
+        let Some(current) = keyspaces.iter().find(|keyspace| keyspace.name == name) else {
             let mode = mode.map(|mode| match mode {
                 Mode::Strict => ModeArg::Strict,
                 Mode::Linearizable => ModeArg::Linearizable,
@@ -168,29 +172,33 @@ impl DeclaredKeyspace {
             };
             let created = keyspace_from_options(&name, &policy, DEFAULT_N);
             let (n, r, w, mode) = (created.n, created.r, created.w, mode_name(created.mode()));
-            let words = format!("+ keyspace {name} N={n} R={r} W={w} {mode}");
-            return Some(Difference::new(ChangeKind::CreateKeyspace(created), words));
+            let description = format!("+ keyspace {name} N={n} R={r} W={w} {mode}");
+            return Some(Difference::new(ChangeKind::CreateKeyspace(created), description));
         };
         let set = SetKeyspace {
             name: name.clone(),
-            n: self.n.filter(|n| *n != is.n),
-            r: self.r.filter(|r| *r != is.r),
-            w: self.w.filter(|w| *w != is.w),
-            mode: mode.filter(|mode| *mode != is.mode()).map(|mode| mode as i32),
+            n: self.n.filter(|n| *n != current.n),
+            r: self.r.filter(|r| *r != current.r),
+            w: self.w.filter(|w| *w != current.w),
+            mode: mode.filter(|mode| *mode != current.mode()).map(|mode| mode as i32),
         };
-        let mut words = format!("~ keyspace {name}");
-        words += &describe_change("N", &is.n, set.n.as_ref());
-        words += &describe_change("R", &is.r, set.r.as_ref());
-        words += &describe_change("W", &is.w, set.w.as_ref());
+        let mut description = format!("~ keyspace {name}");
+        description += &describe_change("N", &current.n, set.n.as_ref());
+        description += &describe_change("R", &current.r, set.r.as_ref());
+        description += &describe_change("W", &current.w, set.w.as_ref());
         let mode = set.mode.map(|_| mode_name(set.mode()));
-        words += &describe_change("mode", &mode_name(is.mode()), mode.as_ref());
+        description += &describe_change("mode", &mode_name(current.mode()), mode.as_ref());
         let same = set == SetKeyspace { name, ..Default::default() };
-        (!same).then(|| Difference::new(ChangeKind::SetKeyspace(set), words))
+        (!same).then(|| Difference::new(ChangeKind::SetKeyspace(set), description))
     }
 }
 
-fn describe_change<T: std::fmt::Display>(what: &str, is: &T, desired: Option<&T>) -> String {
-    desired.map_or_else(String::new, |desired| format!(" {what} {is} -> {desired}"))
+fn describe_change<T: std::fmt::Display>(
+    setting: &str,
+    current: &T,
+    desired: Option<&T>,
+) -> String {
+    desired.map_or_else(String::new, |desired| format!(" {setting} {current} -> {desired}"))
 }
 
 fn check_unique<'a>(noun: &str, mut names: impl Iterator<Item = &'a String>) -> Result<(), String> {
@@ -205,7 +213,7 @@ fn check_unique<'a>(noun: &str, mut names: impl Iterator<Item = &'a String>) -> 
 mod tests {
     use super::*;
 
-    fn layout() -> LayoutView {
+    fn sample_layout() -> LayoutView {
         let member = |name: &str, zone: &str, weight| Member {
             name: name.into(),
             address: format!("{name}:7400"),
@@ -230,7 +238,7 @@ mod tests {
     }
 
     fn describe_differences(text: &str) -> Vec<String> {
-        let found = Topology::parse(text).unwrap().differences(&layout());
+        let found = Topology::parse(text).unwrap().diff(&sample_layout());
         found.into_iter().map(|difference| difference.description).collect()
     }
 
@@ -251,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_add_remove_and_update_to_match_the_file() {
+    fn diff_lists_the_additions_removals_and_updates_needed_to_match_the_file() {
         let other = r#"
             spread = 3
             nodes = [{ name = "n1", address = "n1", zone = "c", weight = 2 }, { name = "n3", address = "n3" }]
@@ -272,7 +280,7 @@ mod tests {
             "~ spread 2 -> 3",
         ];
         assert_eq!(describe_differences(other), expected);
-        let found = Topology::parse(other).unwrap().differences(&layout());
+        let found = Topology::parse(other).unwrap().diff(&sample_layout());
         let set =
             SetNode { node: "n1".into(), weight: Some(2), zone: Some("c".into()), address: None };
         assert_eq!(found[0].change.change, Some(ChangeKind::Set(set)));

@@ -1,6 +1,6 @@
 //! Reads, verifies, encodes and displays binary values.
 
-use crate::args::Put;
+use crate::args::PutArgs;
 use crate::error::Failure;
 use crate::exit::Exit;
 use base64::Engine;
@@ -24,7 +24,7 @@ pub(crate) const SENDABLE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64 * 1024;
 
 /// Reads the value for a put from the argument, a file, an encoded flag or stdin. Fails if more
 /// than one source was specified.
-pub(crate) async fn read_put_value(put: &mut Put) -> Result<Bytes, Failure> {
+pub(crate) async fn read_put_value(put: &mut PutArgs) -> Result<Bytes, Failure> {
     let literal = put.value.take();
     let flags = put.value_file.is_some() || put.value_b64.is_some() || put.value_hex.is_some();
     if literal.is_some() && flags {
@@ -55,7 +55,7 @@ pub(crate) fn check_size(length: usize) -> Result<(), Failure> {
 }
 
 /// Computes the checksum that the server reports for this key and value.
-pub(crate) fn checksum(key: &[u8], value: &[u8]) -> u32 {
+pub(crate) fn compute_checksum(key: &[u8], value: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
     hasher.update(value);
@@ -63,28 +63,28 @@ pub(crate) fn checksum(key: &[u8], value: &[u8]) -> u32 {
 }
 
 /// Fails if a value does not match the checksum recorded when it was written.
-pub(crate) fn verify(key: &[u8], sibling: &Sibling) -> Result<(), Failure> {
-    let found = checksum(key, &sibling.value);
+pub(crate) fn verify_checksum(key: &[u8], sibling: &Sibling) -> Result<(), Failure> {
+    let found = compute_checksum(key, &sibling.value);
     if found == sibling.checksum {
         return Ok(());
     }
-    let what = format!(
+    let message = format!(
         "the value of {} is corrupt: its checksum is {found:08x}, expected {:08x}",
-        crate::key::show(key),
+        crate::key::to_display_string(key),
         sibling.checksum
     );
-    Err(Failure::new(Exit::Internal, "CHECKSUM_MISMATCH", what)
+    Err(Failure::new(Exit::Internal, "CHECKSUM_MISMATCH", message)
         .state("nothing was written to stdout")
         .advice("retry through another node with --endpoint HOST:PORT"))
 }
 
 /// Returns the SHA-256 hash in hex.
-pub(crate) fn sha256(bytes: &[u8]) -> String {
+pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
     hex(&Sha256::digest(bytes))
 }
 
 /// Encodes bytes as padded base64 with the standard alphabet.
-pub(crate) fn base64(bytes: &[u8]) -> String {
+pub(crate) fn to_base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
 }
 
 /// Returns the first characters of a text value on one line, or an empty string for a binary value.
-pub(crate) fn preview(bytes: &[u8]) -> String {
+pub(crate) fn format_preview(bytes: &[u8]) -> String {
     const SHOWN: usize = 40;
     if !is_text(bytes) {
         return String::new();
@@ -135,9 +135,9 @@ async fn read_file(path: &Path) -> Result<Bytes, Failure> {
 }
 
 async fn read_stdin(is_explicit: bool) -> Result<Bytes, Failure> {
-    if !is_explicit && let Some(why) = stdin_rejection_reason() {
+    if !is_explicit && let Some(reason) = stdin_rejection_reason() {
         return Err(Failure::usage("no value was given")
-            .why(why)
+            .why(reason)
             .advice("kvctl put KEY VALUE\nkvctl put KEY < FILE"));
     }
     let mut value = Vec::new();
@@ -176,9 +176,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_survive_hex_and_base64(bytes: Vec<u8>) {
+        fn bytes_round_trip_through_hex_and_base64(bytes: Vec<u8>) {
             prop_assert_eq!(&from_hex(&hex(&bytes)).unwrap(), &bytes);
-            prop_assert_eq!(&from_base64(&base64(&bytes)).unwrap(), &bytes);
+            prop_assert_eq!(&from_base64(&to_base64(&bytes)).unwrap(), &bytes);
         }
     }
 
@@ -197,16 +197,16 @@ mod tests {
             checksum: crc32fast::hash(b"keyvalue"),
             ..Default::default()
         };
-        assert!(verify(b"key", &sibling).is_ok());
-        assert_eq!(verify(b"yek", &sibling).unwrap_err().code(), "CHECKSUM_MISMATCH");
+        assert!(verify_checksum(b"key", &sibling).is_ok());
+        assert_eq!(verify_checksum(b"yek", &sibling).unwrap_err().code(), "CHECKSUM_MISMATCH");
         sibling.checksum ^= 1;
-        assert!(verify(b"key", &sibling).is_err());
+        assert!(verify_checksum(b"key", &sibling).is_err());
     }
 
     #[test]
     fn preview_is_one_line_of_text_or_empty() {
-        assert_eq!(preview(b"a\nb"), "a b");
-        assert_eq!(preview(b"a\x1b[2J"), "");
-        assert_eq!(preview(&[b'x'; 41]), format!("{}…", "x".repeat(40)));
+        assert_eq!(format_preview(b"a\nb"), "a b");
+        assert_eq!(format_preview(b"a\x1b[2J"), "");
+        assert_eq!(format_preview(&[b'x'; 41]), format!("{}…", "x".repeat(40)));
     }
 }

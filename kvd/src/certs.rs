@@ -47,11 +47,11 @@ pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
     };
     let nodes: Vec<String> = or(&flags.nodes, &["n1", "n2", "n3"]);
     let clients: Vec<String> = or(&flags.clients, &["admin"]);
-    generate(&flags.out, &nodes, &flags.hosts, &clients, flags.days)?;
-    let shown = |file: PathBuf| quoted(&file.display().to_string());
+    generate_certificates(&flags.out, &nodes, &flags.hosts, &clients, flags.days)?;
+    let quote_path = |file: PathBuf| quoted(&file.display().to_string());
     let files = |name: &str| {
         let CertPaths { cert, key } = CertPaths::new(&flags.out, name);
-        (shown(cert), shown(key))
+        (quote_path(cert), quote_path(key))
     };
     let (ca, ca_key) = files("ca");
     let mut output =
@@ -70,7 +70,7 @@ pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
 
 /// Generates node and client certificates in `dir`. The signing CA is also generated if `dir` does
 /// not already contain one.
-pub fn generate(
+pub fn generate_certificates(
     dir: &Path,
     nodes: &[String],
     hosts: &[String],
@@ -96,10 +96,10 @@ pub fn generate(
         let defaults = [NODE_NAME, name, "localhost", "127.0.0.1", "::1"];
         let mut names: Vec<String> = defaults.iter().map(|name| (*name).to_owned()).collect();
         names.extend(hosts.iter().cloned());
-        sign(dir, &issuer, name, names, days)?;
+        issue_certificate(dir, &issuer, name, names, days)?;
     }
     for name in clients {
-        sign(dir, &issuer, name, Vec::new(), days)?;
+        issue_certificate(dir, &issuer, name, Vec::new(), days)?;
     }
     Ok(())
 }
@@ -116,7 +116,7 @@ fn load_or_create_ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
         return Issuer::from_ca_cert_pem(&read(&cert)?, pair)
             .with_context(|| format!("invalid CA certificate in {}", cert.display()));
     }
-    let mut params = params(Vec::new(), CA_DAYS)?;
+    let mut params = build_certificate_params(Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     // The random suffix helps users distinguish between several development CAs.
@@ -124,12 +124,12 @@ fn load_or_create_ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     params.distinguished_name.push(DnType::CommonName, name);
     let pair = KeyPair::generate()?;
     let output = params.self_signed(&pair)?;
-    write(&key, &pair.serialize_pem(), 0o600)?;
-    write(&cert, &output.pem(), 0o644)?;
+    write_pem_file(&key, &pair.serialize_pem(), 0o600)?;
+    write_pem_file(&cert, &output.pem(), 0o644)?;
     Ok(Issuer::new(params, pair))
 }
 
-fn sign(
+fn issue_certificate(
     dir: &Path,
     issuer: &Issuer<'static, KeyPair>,
     name: &str,
@@ -137,7 +137,7 @@ fn sign(
     days: u32,
 ) -> anyhow::Result<()> {
     let is_node = !names.is_empty();
-    let mut params = params(names, days)?;
+    let mut params = build_certificate_params(names, days)?;
     params.distinguished_name.push(DnType::CommonName, name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // Nodes also need client authentication, because they connect to each other.
@@ -148,11 +148,11 @@ fn sign(
     let pair = KeyPair::generate()?;
     let output = params.signed_by(&pair, issuer)?;
     let files = CertPaths::new(dir, name);
-    write(&files.key, &pair.serialize_pem(), 0o600)?;
-    write(&files.cert, &output.pem(), 0o644)
+    write_pem_file(&files.key, &pair.serialize_pem(), 0o600)?;
+    write_pem_file(&files.cert, &output.pem(), 0o644)
 }
 
-fn params(names: Vec<String>, days: u32) -> anyhow::Result<CertificateParams> {
+fn build_certificate_params(names: Vec<String>, days: u32) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     let now = SystemTime::UNIX_EPOCH + Duration::from_millis(clock::now_ms());
@@ -163,7 +163,7 @@ fn params(names: Vec<String>, days: u32) -> anyhow::Result<CertificateParams> {
 
 /// Writes a PEM file. An existing file keeps its owner and mode, so that the account that runs the
 /// node can still read it.
-fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+fn write_pem_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     proto::file::write(path, text.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", path.display()))
 }

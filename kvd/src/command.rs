@@ -9,27 +9,29 @@ use std::process::ExitCode;
 /// Runs the selected command. Returns exit code 0 after a clean stop, 2 for invalid flags or
 /// configuration, and 1 for any other failure.
 pub fn run() -> ExitCode {
-    let cli = Cli::read();
+    let cli = Cli::parse_or_exit();
     let _end = stderr::start();
     match cli.command {
-        Some(Command::Dev(flags)) => finish(block_on(dev::run(flags))),
-        Some(Command::Certs { what: CertsCommand::Dev(flags) }) => finish(certs::run(&flags)),
+        Some(Command::Dev(flags)) => report_outcome(block_on(dev::run(flags))),
+        Some(Command::Certs { what: CertsCommand::Dev(flags) }) => {
+            report_outcome(certs::run(&flags))
+        }
         Some(Command::Config { what }) => match inspect::run(what) {
-            Err(error) if error.is::<ConfigError>() => fail(&error, 2),
-            outcome => finish(outcome),
+            Err(error) if error.is::<ConfigError>() => report_error(&error, 2),
+            outcome => report_outcome(outcome),
         },
         None => match Config::resolve(cli.flags) {
             Ok(config) => run_node(config),
-            Err(error) => fail(&error, 2),
+            Err(error) => report_error(&error, 2),
         },
     }
 }
 
 fn run_node(config: Config) -> ExitCode {
     if let Err(error) = logging::start(config.log_format, &config.log) {
-        return fail(&error, 2);
+        return report_error(&error, 2);
     }
-    finish(block_on(server::run(config)))
+    report_outcome(block_on(server::run(config)))
 }
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
@@ -43,14 +45,14 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
     outcome
 }
 
-fn finish(outcome: anyhow::Result<()>) -> ExitCode {
+fn report_outcome(outcome: anyhow::Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&format!("{error:#}"), 1),
+        Err(error) => report_error(&format!("{error:#}"), 1),
     }
 }
 
-fn fail(error: &dyn std::fmt::Display, code: u8) -> ExitCode {
+fn report_error(error: &dyn std::fmt::Display, code: u8) -> ExitCode {
     stderr::print_line(&format!("kvd: {error}"));
     ExitCode::from(code)
 }

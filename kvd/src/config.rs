@@ -25,10 +25,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Default interval between anti-entropy rounds with each peer.
-const REPAIR_EVERY: Option<Duration> = Some(Duration::from_secs(600));
+const DEFAULT_REPAIR_INTERVAL: Option<Duration> = Some(Duration::from_secs(600));
 
 /// Default maximum lifetime of a connection.
-const CONNECTION_AGE: Option<Duration> = Some(Duration::from_secs(3600));
+const DEFAULT_CONNECTION_AGE: Option<Duration> = Some(Duration::from_secs(3600));
 
 /// Default for `--connects-per-second-max`.
 const CONNECTS_PER_SECOND: NonZeroU32 = NonZeroU32::new(256).unwrap();
@@ -50,7 +50,7 @@ pub struct Cli {
 
 impl Cli {
     /// Parses the command line and environment. Exits the process if they are invalid.
-    pub fn read() -> Self {
+    pub fn parse_or_exit() -> Self {
         proto::env::parse()
     }
 }
@@ -384,9 +384,10 @@ impl Config {
     /// Builds the configuration. Flags and environment variables override the file, which overrides
     /// the defaults.
     pub fn resolve(flags: Flags) -> Result<Self, ConfigError> {
-        let file = flags.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        let file = flags.config.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
         let file = file.with_memory_limit(platform::memory_limit_bytes());
-        let listen = flags.listen.or(file.listen).map_or(default_listen(), |listen| listen.0);
+        let listen =
+            flags.listen.or(file.listen).map_or(default_listen_address(), |listen| listen.0);
         let advertise = flags.advertise.or(file.advertise).map(|advertise| advertise.0);
         if advertise.is_none() && listen.ip().is_unspecified() {
             return Err(ConfigError::Combination(
@@ -394,7 +395,7 @@ impl Config {
                  that other nodes use to reach this node",
             ));
         }
-        let tls = tls_files(
+        let tls = resolve_tls_files(
             flags.tls_cert.or(file.tls_cert),
             flags.tls_key.or(file.tls_key),
             flags.tls_ca.or(file.tls_ca),
@@ -415,7 +416,8 @@ impl Config {
                  kvd certs dev --out certs",
             ));
         }
-        let age = flags.connection_age.or(file.connection_age).map_or(CONNECTION_AGE, |it| it.0);
+        let age =
+            flags.connection_age.or(file.connection_age).map_or(DEFAULT_CONNECTION_AGE, |it| it.0);
         let Some(age) = age else {
             return Err(ConfigError::Combination(
                 "connection_age cannot be off, because existing connections would keep using old \
@@ -476,7 +478,10 @@ impl Config {
                 flags.transfer_mib_per_second.or(file.transfer_mib_per_second).unwrap_or(64),
             ) * 1024
                 * 1024,
-            repair_every: flags.repair_every.or(file.repair_every).map_or(REPAIR_EVERY, |it| it.0),
+            repair_every: flags
+                .repair_every
+                .or(file.repair_every)
+                .map_or(DEFAULT_REPAIR_INTERVAL, |it| it.0),
             gc_after: flags
                 .gc_after
                 .or(file.gc_after)
@@ -494,7 +499,7 @@ impl Config {
 
 /// Builds the TLS file configuration. Fails unless the certificate, key and CA are either all set
 /// or all unset.
-fn tls_files(
+fn resolve_tls_files(
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
     ca: Option<PathBuf>,
@@ -510,60 +515,76 @@ fn tls_files(
     }
 }
 
-fn default_listen() -> SocketAddr {
+fn default_listen_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], proto::DEFAULT_PORT))
 }
 
-fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
+fn read_config_file(path: &Path) -> Result<ConfigFile, ConfigError> {
     let text =
         std::fs::read_to_string(path).map_err(|error| ConfigError::Read(path.to_owned(), error))?;
     toml::from_str(&text).map_err(|error| ConfigError::Parse(path.to_owned(), error.to_string()))
 }
 
-fn cache_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "cache_mib", 1_048_576)
-}
-
-fn disk_warn_percent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
-    Ok(bounded_integer(deserializer, "disk_warn_percent", 100)?.map(|percent| percent as u8))
-}
-
-fn disk_full_percent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
-    Ok(bounded_integer(deserializer, "disk_full_percent", 101)?.map(|percent| percent as u8))
-}
-
-fn write_buffer_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "write_buffer_mib", 65_536)
-}
-
-fn hint_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "hint_mib", 16_777_216)
-}
-
-fn transfer_mib_per_second<'de, D: Deserializer<'de>>(
+fn deserialize_cache_mib<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "transfer_mib_per_second", 65_536)
+    deserialize_bounded_integer(deserializer, "cache_mib", 1_048_576)
 }
 
-fn connections_max<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "connections_max", 1_000_000)
+fn deserialize_disk_warn_percent<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u8>, D::Error> {
+    Ok(deserialize_bounded_integer(deserializer, "disk_warn_percent", 100)?
+        .map(|percent| percent as u8))
 }
 
-fn connections_per_address_max<'de, D: Deserializer<'de>>(
+fn deserialize_disk_full_percent<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u8>, D::Error> {
+    Ok(deserialize_bounded_integer(deserializer, "disk_full_percent", 101)?
+        .map(|percent| percent as u8))
+}
+
+fn deserialize_write_buffer_mib<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "connections_per_address_max", 1_000_000)
+    deserialize_bounded_integer(deserializer, "write_buffer_mib", 65_536)
 }
 
-fn connects_per_second_max<'de, D: Deserializer<'de>>(
+fn deserialize_hint_mib<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "connects_per_second_max", 1_000_000)
+    deserialize_bounded_integer(deserializer, "hint_mib", 16_777_216)
 }
 
-fn client_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
-    match bounded_integer(deserializer, "client_mib", 1_048_576)? {
+fn deserialize_transfer_mib_per_second<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    deserialize_bounded_integer(deserializer, "transfer_mib_per_second", 65_536)
+}
+
+fn deserialize_connections_max<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    deserialize_bounded_integer(deserializer, "connections_max", 1_000_000)
+}
+
+fn deserialize_connections_per_address_max<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    deserialize_bounded_integer(deserializer, "connections_per_address_max", 1_000_000)
+}
+
+fn deserialize_connects_per_second_max<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    deserialize_bounded_integer(deserializer, "connects_per_second_max", 1_000_000)
+}
+
+fn deserialize_client_mib<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    match deserialize_bounded_integer(deserializer, "client_mib", 1_048_576)? {
         Some(mib @ ..64) => {
             Err(de::Error::custom(format!("client_mib must be between 64 and 1048576, got {mib}")))
         }
@@ -571,21 +592,23 @@ fn client_mib<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>,
     }
 }
 
-fn log_slow_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+fn deserialize_log_slow_ms<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
     match u32::deserialize(deserializer)? {
         ms @ ..=60_000 => Ok(Some(ms)),
         ms => Err(de::Error::custom(format!("log_slow_ms must be between 0 and 60000, got {ms}"))),
     }
 }
 
-fn scrub_mib_per_second<'de, D: Deserializer<'de>>(
+fn deserialize_scrub_mib_per_second<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
-    bounded_integer(deserializer, "scrub_mib_per_second", 65_536)
+    deserialize_bounded_integer(deserializer, "scrub_mib_per_second", 65_536)
 }
 
 /// Deserializes an integer between 1 and `max`.
-fn bounded_integer<'de, D: Deserializer<'de>>(
+fn deserialize_bounded_integer<'de, D: Deserializer<'de>>(
     deserializer: D,
     name: &str,
     max: u32,
@@ -604,9 +627,9 @@ impl FromStr for ListenAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        text.parse()
-            .map(Self)
-            .map_err(|_| format!("invalid listen address {text:?}: expected IP:PORT, such as 127.0.0.1:7400"))
+        text.parse().map(Self).map_err(|_| {
+            format!("invalid listen address {text:?}: expected IP:PORT, such as 127.0.0.1:7400")
+        })
     }
 }
 
@@ -622,8 +645,10 @@ impl FromStr for AdvertisedAddress {
         let port = port.and_then(|(_, port)| port.parse::<u16>().ok()).filter(|port| *port > 0);
         match port {
             Some(_) => Ok(Self(text.to_owned())),
-            None => Err(format!("invalid advertised address {text:?}: expected HOST:PORT, such as \
-                 db1.example.net:7400")),
+            None => Err(format!(
+                "invalid advertised address {text:?}: expected HOST:PORT, such as \
+                 db1.example.net:7400"
+            )),
         }
     }
 }
@@ -688,7 +713,7 @@ mod documented_commands;
 mod tests {
     use super::*;
 
-    fn flags_with_config_file(text: &str) -> (tempfile::TempDir, Flags) {
+    fn make_flags_with_config_file(text: &str) -> (tempfile::TempDir, Flags) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kvd.toml");
         std::fs::write(&path, text).unwrap();
@@ -697,7 +722,8 @@ mod tests {
 
     #[test]
     fn flags_override_file_and_file_overrides_defaults() {
-        let (_dir, flags) = flags_with_config_file("listen = \"127.0.0.1:9000\"\ncache_mib = 7\n");
+        let (_dir, flags) =
+            make_flags_with_config_file("listen = \"127.0.0.1:9000\"\ncache_mib = 7\n");
         let flags = Flags { listen: Some("127.0.0.1:9001".parse().unwrap()), ..flags };
         let config = Config::resolve(flags).unwrap();
         assert_eq!(config.listen.port(), 9001);
@@ -706,7 +732,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_value_error_names_file_line_key_and_allowed_range() {
+    fn invalid_value_error_includes_location_and_allowed_range() {
         for (text, expected) in [
             ("\nlisten = \"here\"\n", &["kvd.toml", "line 2", "listen", "expected IP:PORT"][..]),
             ("listne = 1\n", &["line 1", "listne", "listen"]),
@@ -717,7 +743,7 @@ mod tests {
                 &["line 1", "scrub_mib_per_second must be between 1 and 65536"],
             ),
         ] {
-            let (_dir, flags) = flags_with_config_file(text);
+            let (_dir, flags) = make_flags_with_config_file(text);
             let error = Config::resolve(flags).unwrap_err().to_string();
             assert!(expected.iter().all(|part| error.contains(part)), "{error}");
         }
@@ -744,9 +770,9 @@ mod tests {
 
     #[test]
     fn non_loopback_address_requires_tls_or_insecure_flag() {
-        let why = |flags: Flags| Config::resolve(flags).unwrap_err().to_string();
+        let resolve_error = |flags: Flags| Config::resolve(flags).unwrap_err().to_string();
         let open = Flags { listen: Some("10.0.0.1:7400".parse().unwrap()), ..Default::default() };
-        assert!(why(open.clone()).contains("--insecure"));
+        assert!(resolve_error(open.clone()).contains("--insecure"));
         assert!(Config::resolve(Flags { insecure: Some(true), ..open.clone() }).is_ok());
         let tls = Flags {
             tls_cert: Some("c".into()),
@@ -755,11 +781,16 @@ mod tests {
             ..open
         };
         assert!(Config::resolve(tls.clone()).unwrap().tls.is_some());
-        assert!(why(Flags { tls_ca: None, ..tls }).contains("all of"));
+        assert!(resolve_error(Flags { tls_ca: None, ..tls }).contains("all of"));
         let access = Some("a.toml".into());
-        assert!(why(Flags { access, ..Default::default() }).contains("--access requires"));
+        assert!(
+            resolve_error(Flags { access, ..Default::default() }).contains("--access requires")
+        );
         let age = Some("off".parse().unwrap());
-        assert!(why(Flags { connection_age: age, ..Default::default() }).contains("cannot be off"));
+        assert!(
+            resolve_error(Flags { connection_age: age, ..Default::default() })
+                .contains("cannot be off")
+        );
     }
 
     #[test]

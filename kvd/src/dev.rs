@@ -56,18 +56,24 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create directory {}", flags.dir.display()))?;
     let settings = load_or_create_settings(&flags)?;
     let cert_dir = settings.tls.then(|| ensure_certificates(&flags.dir, &settings)).transpose()?;
-    let (ended, mut exits) = mpsc::channel(usize::from(settings.nodes));
+    let (exit_sender, mut exits) = mpsc::channel(usize::from(settings.nodes));
     let mut stops = Vec::new();
     for index in 0..settings.nodes {
-        stops.push(start_node(&flags.dir, &settings, index, cert_dir.as_ref(), ended.clone())?);
+        stops.push(start_node(
+            &flags.dir,
+            &settings,
+            index,
+            cert_dir.as_ref(),
+            exit_sender.clone(),
+        )?);
     }
-    drop(ended);
+    drop(exit_sender);
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let came_up = tokio::select! {
-        outcome = bring_up(&settings, cert_dir.as_ref()) => outcome.map(|()| true),
+        outcome = bootstrap_cluster(&settings, cert_dir.as_ref()) => outcome.map(|()| true),
         ending = exits.recv() => match ending {
-            Some((name, how)) => Err(anyhow!("{name} {how}; see its log above")),
+            Some((name, exit_description)) => Err(anyhow!("{name} {exit_description}; see its log above")),
             None => Ok(false),
         },
         _ = interrupt.recv() => Ok(false),
@@ -81,13 +87,13 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
                 tokio::select! {
                     _ = interrupt.recv() => break Ok(()),
                     _ = terminate.recv() => break Ok(()),
-                    Some((name, how)) = exits.recv() => {
+                    Some((name, exit_description)) = exits.recv() => {
                         left -= 1;
-                        let next = match was_removed(&settings, cert_dir.as_ref(), &name).await {
+                        let next = match is_node_removed(&settings, cert_dir.as_ref(), &name).await {
                             true => "It was removed from the cluster and cannot be restarted".into(),
-                            false => format!("To start it again:  {}", restart_command(&flags.dir, &settings, cert_dir.as_ref(), &name)),
+                            false => format!("To start it again:  {}", format_restart_command(&flags.dir, &settings, cert_dir.as_ref(), &name)),
                         };
-                        print_line(&format!("{name} {how}. {next}"));
+                        print_line(&format!("{name} {exit_description}. {next}"));
                         if left == 0 {
                             break Err(anyhow!("all nodes have exited"));
                         }
@@ -152,13 +158,13 @@ struct CertDir {
 }
 
 impl CertDir {
-    fn client(&self) -> anyhow::Result<Option<ClientTls>> {
+    fn load_client_tls(&self) -> anyhow::Result<Option<ClientTls>> {
         let own = certs::CertPaths::new(&self.dir, ADMIN);
         let ca = Some(certs::CertPaths::new(&self.dir, "ca").cert);
         Ok(ClientTls::load(&ClientFiles { ca, cert: Some(own.cert), key: Some(own.key) })?)
     }
 
-    fn args(&self, name: &str) -> Vec<String> {
+    fn build_tls_args(&self, name: &str) -> Vec<String> {
         let certs::CertPaths { cert, key } = certs::CertPaths::new(&self.dir, name);
         let ca = certs::CertPaths::new(&self.dir, "ca").cert;
         let flags = [("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)];
@@ -173,21 +179,21 @@ impl CertDir {
 fn ensure_certificates(dir: &Path, settings: &DevSettings) -> anyhow::Result<CertDir> {
     let dir = dir.join("certs");
     let absent = |name: &String| !certs::CertPaths::new(&dir, name).cert.exists();
-    let nodes: Vec<String> = (0..settings.nodes).map(name).filter(absent).collect();
+    let nodes: Vec<String> = (0..settings.nodes).map(format_node_name).filter(absent).collect();
     let clients: Vec<String> = [ADMIN.to_owned()].into_iter().filter(absent).collect();
-    certs::generate(&dir, &nodes, &[], &clients, CERTS_DAYS)?;
+    certs::generate_certificates(&dir, &nodes, &[], &clients, CERTS_DAYS)?;
     Ok(CertDir { dir })
 }
 
-fn name(index: u16) -> String {
+fn format_node_name(index: u16) -> String {
     format!("n{}", index + 1)
 }
 
-fn address(settings: &DevSettings, index: u16) -> String {
+fn format_node_address(settings: &DevSettings, index: u16) -> String {
     format!("127.0.0.1:{}", settings.base_port + index)
 }
 
-fn zone(settings: &DevSettings, index: u16) -> String {
+fn format_zone_name(settings: &DevSettings, index: u16) -> String {
     format!("z{}", index % settings.zones + 1)
 }
 
@@ -199,14 +205,14 @@ fn start_node(
     settings: &DevSettings,
     index: u16,
     cert_dir: Option<&CertDir>,
-    ended: mpsc::Sender<NodeExit>,
+    exit_sender: mpsc::Sender<NodeExit>,
 ) -> anyhow::Result<tokio::process::ChildStdin> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("--stop-with-stdin")
-        .args(["--listen", &address(settings, index)])
+        .args(["--listen", &format_node_address(settings, index)])
         .arg("--data-dir")
-        .arg(dir.join(name(index)))
-        .args(cert_dir.map(|it| it.args(&name(index))).unwrap_or_default())
+        .arg(dir.join(format_node_name(index)))
+        .args(cert_dir.map(|it| it.build_tls_args(&format_node_name(index))).unwrap_or_default())
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -217,14 +223,14 @@ fn start_node(
         .spawn()?;
     let stdin = child.stdin.take().context("failed to capture the node's standard input")?;
     let log = child.stderr.take().context("failed to capture the node's standard error")?;
-    let label = label(index);
+    let label = format_log_prefix(index);
     tokio::spawn(async move {
         let mut lines = BufReader::new(log).split(b'\n');
         while let Ok(Some(line)) = lines.next_segment().await {
             print_line(&format!("{label} {}", String::from_utf8_lossy(&line)));
         }
-        let how = wait_for_exit(&mut child).await;
-        let _ = ended.send((name(index), how)).await; // the receiver may have been dropped
+        let exit_description = wait_for_exit(&mut child).await;
+        let _ = exit_sender.send((format_node_name(index), exit_description)).await; // the receiver may have been dropped
     });
     Ok(stdin)
 }
@@ -243,17 +249,21 @@ async fn wait_for_exit(child: &mut Child) -> String {
 
 /// Waits until every node responds, initializes the cluster if the nodes are blank, and waits until
 /// every node sees all others as up.
-async fn bring_up(settings: &DevSettings, cert_dir: Option<&CertDir>) -> anyhow::Result<()> {
-    let dial = Dial { tls: cert_dir.map(CertDir::client).transpose()?.flatten(), from: None };
+async fn bootstrap_cluster(
+    settings: &DevSettings,
+    cert_dir: Option<&CertDir>,
+) -> anyhow::Result<()> {
+    let dial =
+        Dial { tls: cert_dir.map(CertDir::load_client_tls).transpose()?.flatten(), from: None };
     let mut clients = Vec::new();
     for index in 0..settings.nodes {
-        clients.push(wait_until_responding(&dial, &address(settings, index)).await?);
+        clients.push(wait_until_responding(&dial, &format_node_address(settings, index)).await?);
     }
     if fetch_cluster_view(&clients[0]).await?.id.is_empty() {
         let members = (0..settings.nodes).map(|index| NewMember {
-            name: name(index),
-            address: address(settings, index),
-            zone: zone(settings, index),
+            name: format_node_name(index),
+            address: format_node_address(settings, index),
+            zone: format_zone_name(settings, index),
             weight: 1,
         });
         let request = InitClusterRequest {
@@ -309,11 +319,11 @@ async fn wait_until_responding(dial: &Dial, address: &str) -> anyhow::Result<Cli
 /// Returns whether a node that exited has been removed from the cluster. If the node is still
 /// leaving, this function waits briefly for the removal to complete. It returns `false` on timeout,
 /// because the node was then interrupted while leaving and should be restarted.
-async fn was_removed(settings: &DevSettings, cert_dir: Option<&CertDir>, node: &str) -> bool {
-    let Ok(tls) = cert_dir.map(CertDir::client).transpose() else { return false };
+async fn is_node_removed(settings: &DevSettings, cert_dir: Option<&CertDir>, node: &str) -> bool {
+    let Ok(tls) = cert_dir.map(CertDir::load_client_tls).transpose() else { return false };
     let dial = Dial { tls: tls.flatten(), from: None };
-    let others = (0..settings.nodes).filter(|index| name(*index) != node);
-    let others: Vec<String> = others.map(|index| address(settings, index)).collect();
+    let others = (0..settings.nodes).filter(|index| format_node_name(*index) != node);
+    let others: Vec<String> = others.map(|index| format_node_address(settings, index)).collect();
     let check = async {
         let client = Client::connect_by(&dial, &others, REMOVAL_CHECK_TIMEOUT).await.ok()?;
         loop {
@@ -330,13 +340,15 @@ async fn was_removed(settings: &DevSettings, cert_dir: Option<&CertDir>, node: &
 
 fn print_instructions(dir: &Path, settings: &DevSettings, cert_dir: Option<&CertDir>) {
     let nodes: Vec<String> = (0..settings.nodes)
-        .map(|index| format!("{} {}", name(index), address(settings, index)))
+        .map(|index| {
+            format!("{} {}", format_node_name(index), format_node_address(settings, index))
+        })
         .collect();
     print_line(&format!("cluster {CLUSTER_NAME} is up: {}", nodes.join(", ")));
     print_line(&format!("data is stored in {} and persists across restarts", dir.display()));
     let mut exports = Vec::new();
     if settings.base_port != proto::DEFAULT_PORT {
-        exports.push(format!("KVCTL_ENDPOINTS={}", address(settings, 0)));
+        exports.push(format!("KVCTL_ENDPOINTS={}", format_node_address(settings, 0)));
     }
     if let Some(CertDir { dir }) = cert_dir {
         let own = certs::CertPaths::new(dir, ADMIN);
@@ -357,31 +369,32 @@ fn print_instructions(dir: &Path, settings: &DevSettings, cert_dir: Option<&Cert
     print_line("Ctrl-C stops all nodes");
 }
 
-fn restart_command(
+fn format_restart_command(
     dir: &Path,
     settings: &DevSettings,
     cert_dir: Option<&CertDir>,
     node: &str,
 ) -> String {
-    let index = (0..settings.nodes).find(|index| name(*index) == node).unwrap_or(0);
+    let index = (0..settings.nodes).find(|index| format_node_name(*index) == node).unwrap_or(0);
     let data_dir = quoted(&dir.join(node).display().to_string());
-    let mut line = format!("kvd --data-dir {data_dir} --listen {}", address(settings, index));
-    for arg in cert_dir.map(|it| it.args(node)).unwrap_or_default() {
+    let mut line =
+        format!("kvd --data-dir {data_dir} --listen {}", format_node_address(settings, index));
+    for arg in cert_dir.map(|it| it.build_tls_args(node)).unwrap_or_default() {
         line += &format!(" {}", quoted(&arg));
     }
     line
 }
 
 /// Returns the node's name as a log prefix, coloured if standard error is a terminal.
-fn label(index: u16) -> String {
+fn format_log_prefix(index: u16) -> String {
     let colours = [36, 33, 35, 32, 34, 31];
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     match std::io::stderr().is_terminal() && !plain {
         true => format!(
             "\x1b[{}m{:>3}\x1b[0m",
             colours[usize::from(index) % colours.len()],
-            name(index)
+            format_node_name(index)
         ),
-        false => format!("{:>3}", name(index)),
+        false => format!("{:>3}", format_node_name(index)),
     }
 }

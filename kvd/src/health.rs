@@ -21,13 +21,13 @@ pub fn check_ready(node: &Node) -> Result<(), Failure> {
 }
 
 /// A publisher that reports a node's readiness through the gRPC health service.
-pub struct Health {
+pub struct HealthPublisher {
     node: Arc<Node>,
     reporter: HealthReporter,
     last_status: Mutex<Option<ServingStatus>>,
 }
 
-impl Health {
+impl HealthPublisher {
     /// Creates the health publisher and its gRPC service, initialized with the node's current
     /// status. The admin service is reported as serving for as long as the process runs.
     pub async fn new(node: Arc<Node>) -> (Arc<Self>, HealthServer<impl health_server::Health>) {

@@ -2,7 +2,7 @@
 
 use crate::api::{AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService};
 use crate::config::Config;
-use crate::health::Health;
+use crate::health::HealthPublisher;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
@@ -126,14 +126,14 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         hint_bytes_max: config.hint_bytes_max,
     };
     let store = Store::open(&mut directory, Arc::new(disk), &options)?;
-    panics::install_hook(shards::is_guarded);
+    panics::install_hook(shards::is_catching_redb_panics);
     // Install the signal handlers before the node announces itself or serves a request. The default
     // action would terminate the process without draining, and the node would restart with a new
     // incarnation.
     let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let hangup = signal(SignalKind::hangup())?;
     let (incarnation, start) = (directory.incarnation(), directory.start().count);
-    let outgoing = source_address(listener.local_addr()?.ip(), &own_address);
+    let outgoing = select_source_address(listener.local_addr()?.ip(), &own_address);
     let access = (access, config.access.clone());
     let security =
         Security::new(tls.clone(), access, directory.path(), config.limits.age, outgoing);
@@ -152,8 +152,8 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     );
     log_security_status(&config, tls.as_deref());
     warn_if_over_memory_limit(&config);
-    exchange::resume(&node).map_err(|why| anyhow!(why))?;
-    levels::load(&node);
+    exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
+    levels::load_announcements(&node);
     match node.cluster() {
         Ok(cluster) => tracing::info!(
             name = node.name(),
@@ -170,9 +170,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     }
 
     let daemon = start_subsystems(&node, &config);
-    node.spawn(reload_on_hangup(Arc::clone(&node), hangup));
+    node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
 
-    let (health, health_service) = Health::new(Arc::clone(&node)).await;
+    let (health, health_service) = HealthPublisher::new(Arc::clone(&node)).await;
     node.spawn(Arc::clone(&health).publish_changes());
     let addresses = MemberAddresses::new(Arc::clone(&node));
     addresses.resolve_at_startup().await;
@@ -180,14 +180,16 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let acceptor = Listener::new(tls, config.limits, Arc::clone(&addresses) as _);
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
     let accepted = acceptor.start(listener, client_threads.handle().clone());
-    let services = services(&daemon, health_service)?;
+    let services = build_grpc_routes(&daemon, health_service)?;
     let memory = ClientMemory::new(config.client_bytes);
     let serve = |incoming| {
-        let (intake, stats) = (Arc::clone(&node.admission), Arc::clone(&node.stats));
-        let memory = MemoryLayer { memory: Arc::clone(&memory), admission: intake, stats };
+        let (admission_control, stats) = (Arc::clone(&node.admission), Arc::clone(&node.stats));
+        let memory =
+            MemoryLayer { memory: Arc::clone(&memory), admission: admission_control, stats };
         let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::All };
         let handler: PortHandler = Either::Left(memory.layer(http.layer(services.clone())));
-        server(&node, &config, config.tls.is_some(), handler).run(ReceiverStream::new(incoming))
+        build_http_server(&node, &config, config.tls.is_some(), handler)
+            .run(ReceiverStream::new(incoming))
     };
     if let Some(listener) = metrics_listener {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
@@ -196,7 +198,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         let accepted = acceptor.start(listener, client_threads.handle().clone());
         let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::Metrics };
         let handler: PortHandler = Either::Right(http.layer(Routes::default()));
-        let server = server(&node, &config, false, handler);
+        let server = build_http_server(&node, &config, false, handler);
         client_threads.handle().spawn(serve_metrics(server, accepted));
     }
     node.spawn(serve_links(Arc::clone(&daemon), accepted.links));
@@ -212,7 +214,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             tracing::info!(why, "draining");
             Ok(())
         }
-        () = daemon.planner.moves.wait_until_departed() => Ok(()),
+        () = daemon.planner.rebalancer.wait_until_departed() => Ok(()),
         why = wait_for_storage_failure(&store) => {
             tracing::error!(why, "storage stopped after an error; shutting down the node");
             Err(anyhow!("storage stopped: {why}"))
@@ -238,7 +240,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             "storage stopped while draining; the node will start with a new incarnation"
         ));
     };
-    node.identity.directory().record_clean_shutdown(mark)?;
+    node.identity.lock_directory().record_clean_shutdown(mark)?;
     tracing::info!("stopped");
     Ok(())
 }
@@ -254,7 +256,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let moves = Rebalancer::new(node, (&tree, &scrub, &hints), config.transfer_bytes_per_second);
     {
         let (moves, repair) = (Arc::clone(&moves), Arc::clone(&repair));
-        node.set_status(move || status::status(&moves, &repair)); // sent to peers in heartbeats
+        node.set_status_callback(move || status::collect_node_stats(&moves, &repair)); // sent to peers in heartbeats
     }
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
@@ -265,13 +267,13 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(Arc::clone(&repair).run());
     node.spawn(Arc::clone(&scrub).run());
     node.spawn(Arc::clone(&gc).run());
-    node.spawn(ttl_purge::run(Arc::clone(node), Arc::clone(&tree)));
-    node.spawn(lease_expiry::run(Arc::clone(node), Arc::clone(&tree)));
-    node.spawn(rebalance::run(Arc::clone(&moves)));
-    node.spawn(rebalance::sweep(Arc::clone(&moves)));
+    node.spawn(ttl_purge::run_ttl_purge(Arc::clone(node), Arc::clone(&tree)));
+    node.spawn(lease_expiry::run_lease_expiry(Arc::clone(node), Arc::clone(&tree)));
+    node.spawn(rebalance::run_rebalancer(Arc::clone(&moves)));
+    node.spawn(rebalance::run_cleanup_loop(Arc::clone(&moves)));
     node.spawn(partitions::count_existing_hints(Arc::clone(node)));
     node.spawn(compact::report_completions(Arc::clone(node)));
-    node.spawn(disk::monitor(Arc::clone(node), config.watermarks));
+    node.spawn(disk::monitor_disk_usage(Arc::clone(node), config.watermarks));
     node.spawn(certs::watch_expiry(Arc::clone(node)));
     node.spawn(Arc::clone(&node.admission).run_limit_adjustment());
     node.spawn(report_log_failures(Arc::clone(node)));
@@ -283,7 +285,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         hints,
         scrub,
         gc,
-        planner: Planner { node: Arc::clone(node), moves, repair },
+        planner: Planner { node: Arc::clone(node), rebalancer: moves, repair },
         node: Arc::clone(node),
     })
 }
@@ -291,7 +293,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
 /// Returns the source IP address for outgoing peer connections. This is the listen address if it
 /// equals the advertised address, and `None` otherwise. A fixed source address lets firewalls
 /// identify the node that opened a connection.
-fn source_address(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
+fn select_source_address(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
     let advertised: SocketAddr = advertised.parse().ok()?;
     (advertised.ip() == listens_on && !listens_on.is_unspecified()).then_some(listens_on)
 }
@@ -319,7 +321,7 @@ fn raise_open_file_limit(connections: usize) {
 /// Records logging failures and recoveries as node events, which operators can still read while log
 /// output is being dropped.
 async fn report_log_failures(node: Arc<Node>) {
-    let mut trouble = stderr::drop_reason();
+    let mut trouble = stderr::subscribe_to_drop_reason();
     trouble.mark_changed(); // logging may have failed before this task started
     let mut was_in_trouble = false;
     while trouble.changed().await.is_ok() {
@@ -328,11 +330,11 @@ async fn report_log_failures(node: Arc<Node>) {
             continue;
         }
         was_in_trouble = !why.is_empty();
-        let (level, what) = match was_in_trouble {
+        let (level, message) = match was_in_trouble {
             true => (Level::Degraded, format!("log lines are being dropped: {why}")),
             false => (Level::Ok, "logging has recovered".to_owned()),
         };
-        node.events.add(level, what);
+        node.events.add(level, message);
         tokio::time::sleep(LOG_FAILURE_REPORT_INTERVAL).await; // a slow log reader can make the state flap
     }
 }
@@ -340,7 +342,7 @@ async fn report_log_failures(node: Arc<Node>) {
 /// Logs a warning if the configured memory budgets exceed the process's memory limit, because the
 /// process would be killed when it reached the limit.
 fn warn_if_over_memory_limit(config: &Config) {
-    let (needed, limit) = (config.memory_bytes(), platform::memory_limit_bytes());
+    let (needed, limit) = (config.estimate_peak_memory_bytes(), platform::memory_limit_bytes());
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
         tracing::warn!(
             "this node may use up to {} MiB of memory, but its limit is {} MiB; lower --cache-mib, \
@@ -370,7 +372,7 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
 }
 
 /// Reloads the certificates and the access file on every SIGHUP.
-async fn reload_on_hangup(node: Arc<Node>, mut hangup: Signal) {
+async fn reload_on_sighup(node: Arc<Node>, mut hangup: Signal) {
     while hangup.recv().await.is_some() {
         // `reload` reports both success and failure in the node's event list.
         tokio::task::block_in_place(|| {
@@ -386,7 +388,7 @@ async fn reload_on_hangup(node: Arc<Node>, mut hangup: Signal) {
 }
 
 /// Builds the routes for all gRPC services.
-fn services(
+fn build_grpc_routes(
     daemon: &Arc<Daemon>,
     health: tonic_health::pb::health_server::HealthServer<
         impl tonic_health::pb::health_server::Health,
@@ -428,7 +430,7 @@ async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<InboundLin
 }
 
 /// Builds the HTTP server for one port.
-fn server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H> {
+fn build_http_server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H> {
     let (origins, hosts) = (config.allowed_origins.clone(), config.allowed_hosts.clone());
     let browsers =
         Arc::new(BrowserPolicy { origins, hosts, advertised: node.address.clone(), is_tls });
@@ -436,7 +438,7 @@ fn server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H
 }
 
 async fn wait_for_storage_failure(store: &Store) -> String {
-    let mut stopped = store.stopped();
+    let mut stopped = store.subscribe_to_stop();
     let why = stopped.wait_for(Option::is_some).await.map(|why| why.clone());
     why.ok().flatten().unwrap_or_else(|| "the writer thread exited".into())
 }
@@ -468,9 +470,13 @@ mod tests {
     #[test]
     fn source_address_is_used_only_if_listen_and_advertised_addresses_match() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        assert_eq!(source_address(ip("10.0.0.1"), "10.0.0.1:7400"), Some(ip("10.0.0.1")));
-        assert_eq!(source_address(ip("0.0.0.0"), "10.0.0.1:7400"), None);
-        assert_eq!(source_address(ip("127.0.0.1"), "203.0.113.7:7400"), None, "behind a tunnel");
-        assert_eq!(source_address(ip("10.0.0.1"), "db1.example.net:7400"), None);
+        assert_eq!(select_source_address(ip("10.0.0.1"), "10.0.0.1:7400"), Some(ip("10.0.0.1")));
+        assert_eq!(select_source_address(ip("0.0.0.0"), "10.0.0.1:7400"), None);
+        assert_eq!(
+            select_source_address(ip("127.0.0.1"), "203.0.113.7:7400"),
+            None,
+            "behind a tunnel"
+        );
+        assert_eq!(select_source_address(ip("10.0.0.1"), "db1.example.net:7400"), None);
     }
 }

@@ -107,9 +107,9 @@ fn measure_cpu_usage() {
         let written = std::thread::spawn(move || std::io::copy(&mut out, &mut std::io::sink()));
         // Exclude startup, connecting and the first frame from the measurement.
         std::thread::sleep(Duration::from_secs(3));
-        let before = cpu_time_ms(pid.trim());
+        let before = read_cpu_time_ms(pid.trim());
         std::thread::sleep(MEASUREMENT_TIME);
-        let used = cpu_time_ms(pid.trim()) - before;
+        let used = read_cpu_time_ms(pid.trim()) - before;
         let part = used as f64 / MEASUREMENT_TIME.as_millis() as f64 * 100.0;
         println!("{name:<10} {used:>5} ms = {part:.2} % of a core");
         drop(child.stdin.take());
@@ -120,7 +120,7 @@ fn measure_cpu_usage() {
 }
 
 /// Returns the CPU time that a process has used, in milliseconds, with a resolution of 10 ms.
-fn cpu_time_ms(pid: &str) -> u64 {
+fn read_cpu_time_ms(pid: &str) -> u64 {
     let stat =
         std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("kvtop is still running");
     let fields = stat.rsplit(')').next().unwrap_or_default();

@@ -37,24 +37,25 @@ fn main() -> Result<()> {
         _ => bail!("usage: pictures RECORDING DIRECTORY [light]"),
     };
     let theme = Theme { palette: Palette::Rgb, background, ascii: false };
-    let mut app = replay(recording).with_context(|| format!("failed to replay {recording}"))?;
+    let mut app =
+        replay_recording(recording).with_context(|| format!("failed to replay {recording}"))?;
     for (name, view) in [("kvtop-overview.svg", Action::Overview), ("kvtop-ring.svg", Action::Ring)]
     {
         app.update(Event::Key(view), app.now);
         let mut frame = Buffer::empty(TERMINAL);
         kvtop::view::render(&app, &theme, TERMINAL, &mut frame);
         let path = Path::new(directory).join(name);
-        std::fs::write(&path, to_svg(&frame, background))
+        std::fs::write(&path, frame_to_svg(&frame, background))
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
 
 /// Returns the dashboard state at the end of a recording.
-fn replay(path: &str) -> Result<App> {
+fn replay_recording(path: &str) -> Result<App> {
     let mut recording = RecordingReader::new(BufReader::new(File::open(path)?))?;
     let mut app = App::new(&[], 1_000, 0);
-    while let Some((time, event)) = recording.read()? {
+    while let Some((time, event)) = recording.read_record()? {
         app.update(Event::Replayed(event, time), time);
     }
     ensure!(app.samples > 0, "the recording contains no samples");
@@ -70,7 +71,7 @@ struct CellStyle {
 }
 
 /// Converts a rendered frame to an SVG document.
-fn to_svg(frame: &Buffer, background: Background) -> String {
+fn frame_to_svg(frame: &Buffer, background: Background) -> String {
     let (fg, bg) = match background {
         Background::Light => ((50, 52, 56), (250, 250, 248)),
         _ => ((205, 207, 211), (22, 24, 28)),
@@ -81,15 +82,16 @@ fn to_svg(frame: &Buffer, background: Background) -> String {
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {svg_width} {svg_height}\" \
          font-family=\"DejaVu Sans Mono, Menlo, Consolas, monospace\" font-size=\"{FONT_SIZE}\">\
          <rect width=\"{svg_width}\" height=\"{svg_height}\" fill=\"{}\"/>\n",
-        hex(bg)
+        format_hex_color(bg)
     );
     for (row, cells) in frame.content.chunks(width).enumerate() {
         let styles: Vec<CellStyle> = cells.iter().map(|cell| resolve_style(cell, fg, bg)).collect();
         let mut from = 0;
         while from < width {
-            let kind = glyph_kind(cells[from].symbol());
-            let same =
-                |at: &usize| styles[*at] == styles[from] && glyph_kind(cells[*at].symbol()) == kind;
+            let kind = classify_glyph(cells[from].symbol());
+            let same = |at: &usize| {
+                styles[*at] == styles[from] && classify_glyph(cells[*at].symbol()) == kind
+            };
             let to = (from..width).take_while(same).last().unwrap_or(from) + 1;
             draw_run(&mut out, &cells[from..to], styles[from], (from, row), bg);
             from = to;
@@ -109,7 +111,7 @@ fn draw_run(
 ) {
     let (x, y, width) = (column * CELL.0, row * CELL.1, cells.len() * CELL.0);
     let mut block = |y: f64, height: f64, color: Rgb| {
-        let color = hex(color);
+        let color = format_hex_color(color);
         let _ = writeln!(
             out,
             "<rect x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" fill=\"{color}\"/>"
@@ -118,14 +120,14 @@ fn draw_run(
     if style.bg != page_bg {
         block(y as f64, CELL.1 as f64, style.bg);
     }
-    if let Some((from, to)) = block_extent(cells[0].symbol()) {
+    if let Some((from, to)) = block_vertical_extent(cells[0].symbol()) {
         let high = CELL.1 as f64;
         return block(y as f64 + from * high, (to - from) * high, style.fg);
     }
-    if glyph_kind(cells[0].symbol()) == GlyphKind::Braille {
+    if classify_glyph(cells[0].symbol()) == GlyphKind::Braille {
         return draw_braille(out, cells, style.fg, (x, y));
     }
-    if glyph_kind(cells[0].symbol()) == GlyphKind::Border {
+    if classify_glyph(cells[0].symbol()) == GlyphKind::Border {
         return draw_borders(out, cells, style.fg, (x, y));
     }
     let text: String = cells.iter().map(Cell::symbol).collect();
@@ -143,7 +145,7 @@ fn draw_run(
         "<text x=\"{}\" y=\"{}\" textLength=\"{text_width}\" fill=\"{}\"{weight}>{escaped}</text>",
         x + start * CELL.0,
         y + 14,
-        hex(style.fg)
+        format_hex_color(style.fg)
     );
 }
 
@@ -163,7 +165,7 @@ fn draw_borders(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize
         to("│└┘├┤┴┼┊", format!("M{} {y}h1v10h-1z", middle.0));
         to("│┌┐├┤┬┼┊", format!("M{} {}h1v9h-1z", middle.0, middle.1));
     }
-    let _ = writeln!(out, "<path d=\"{path}\" fill=\"{}\"/>", hex(fg));
+    let _ = writeln!(out, "<path d=\"{path}\" fill=\"{}\"/>", format_hex_color(fg));
 }
 
 /// Draws the braille characters of a chart, with a dashed line for each column of dots.
@@ -181,7 +183,7 @@ fn draw_braille(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize
         }
     }
     let dashes = "stroke-width=\"2\" stroke-dasharray=\"2 2.5\"";
-    let _ = writeln!(out, "<path d=\"{path}\" stroke=\"{}\" {dashes}/>", hex(fg));
+    let _ = writeln!(out, "<path d=\"{path}\" stroke=\"{}\" {dashes}/>", format_hex_color(fg));
 }
 
 /// The kind of character in a cell, which determines how it is drawn.
@@ -193,8 +195,8 @@ enum GlyphKind {
     Block(f64, f64),
 }
 
-fn glyph_kind(symbol: &str) -> GlyphKind {
-    match (block_extent(symbol), symbol.chars().next()) {
+fn classify_glyph(symbol: &str) -> GlyphKind {
+    match (block_vertical_extent(symbol), symbol.chars().next()) {
         (Some((from, to)), _) => GlyphKind::Block(from, to),
         (None, Some('\u{2800}'..='\u{28ff}')) => GlyphKind::Braille,
         (None, Some('\u{2500}'..='\u{257f}')) => GlyphKind::Border,
@@ -203,7 +205,7 @@ fn glyph_kind(symbol: &str) -> GlyphKind {
 }
 
 /// Returns the top and bottom of a block character as fractions of the cell height.
-fn block_extent(symbol: &str) -> Option<(f64, f64)> {
+fn block_vertical_extent(symbol: &str) -> Option<(f64, f64)> {
     const HEIGHTS: [&str; 8] = ["▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
     if symbol == "▀" {
         return Some((0.0, 0.5));
@@ -229,6 +231,6 @@ fn resolve_style(cell: &Cell, fg: Rgb, bg: Rgb) -> CellStyle {
     CellStyle { fg, bg, bold: has(Modifier::BOLD) }
 }
 
-fn hex((r, g, b): Rgb) -> String {
+fn format_hex_color((r, g, b): Rgb) -> String {
     format!("#{r:02x}{g:02x}{b:02x}")
 }

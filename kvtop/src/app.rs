@@ -238,7 +238,7 @@ impl App {
                 self.handle_action(action)
             }
             Event::Typed(edit) => self.handle_edit(edit),
-            Event::Click(ClickTarget::DialogItem(place)) => self.click_in_dialog(place),
+            Event::Click(ClickTarget::DialogItem(index)) => self.handle_dialog_click(index),
             Event::Click(target) => {
                 self.handle_click(target);
                 Effect::None
@@ -251,16 +251,16 @@ impl App {
                 self.finish_drag();
                 Effect::None
             }
-            Event::AdminResponse(number, answer) => {
-                self.handle_response(number, answer);
+            Event::AdminResponse(number, response) => {
+                self.handle_admin_response(number, response);
                 Effect::None
             }
             Event::CommandOutput(run, lines) => {
                 self.append_output(run, lines);
                 Effect::None
             }
-            Event::CommandExited(run, how) => {
-                self.record_exit(run, how);
+            Event::CommandExited(run, exit_status) => {
+                self.record_exit(run, exit_status);
                 Effect::None
             }
             Event::Completions(words, candidates) => {
@@ -299,18 +299,18 @@ impl App {
     }
 
     /// Returns the time elapsed since the last cluster sample was received.
-    pub fn age(&self) -> Option<Millis> {
+    pub fn last_sample_age(&self) -> Option<Millis> {
         self.live.as_ref().map(|cluster| self.now.saturating_sub(cluster.received_at))
     }
 
     /// Returns the selected node.
-    pub fn node(&self) -> Option<&Node> {
+    pub fn selected_node(&self) -> Option<&Node> {
         let selected = self.selected.as_ref()?;
         self.cluster()?.nodes.iter().find(|node| node.uid == *selected)
     }
 
     /// Switches to `screen`, closing the help and re-sorting the nodes.
-    pub fn show(&mut self, screen: Screen) {
+    pub fn show_screen(&mut self, screen: Screen) {
         self.help = None;
         self.screen = screen;
         self.reset_order();
@@ -322,7 +322,7 @@ impl App {
     pub fn required_details(&self) -> DetailQuery {
         let details = self.screen.required_details();
         let layout = details.layout && self.is_ring_outdated();
-        let keyspace = self.keyspace().filter(|_| self.screen == Screen::Keyspaces);
+        let keyspace = self.selected_keyspace().filter(|_| self.screen == Screen::Keyspaces);
         DetailQuery { layout, keyspace: keyspace.map(str::to_owned), ..details }
     }
 
@@ -336,7 +336,7 @@ impl App {
             ops: true,
             safety: true,
             events: true,
-            keyspace: self.keyspace().map(str::to_owned),
+            keyspace: self.selected_keyspace().map(str::to_owned),
         }
     }
 
@@ -345,7 +345,7 @@ impl App {
     }
 
     /// Returns the displayed nodes in display order.
-    pub fn nodes(&self) -> Vec<&Node> {
+    pub fn visible_nodes(&self) -> Vec<&Node> {
         let Some(cluster) = self.cluster() else {
             return Vec::new();
         };
@@ -357,11 +357,11 @@ impl App {
     /// Returns the index of the selected node in [`Self::nodes`].
     pub fn selected_row(&self) -> Option<usize> {
         let selected = self.selected.as_ref()?;
-        self.nodes().iter().position(|node| node.uid == *selected)
+        self.visible_nodes().iter().position(|node| node.uid == *selected)
     }
 
     /// Returns the name of the node at `endpoint`, or `endpoint` itself if the node is unknown.
-    pub fn name_of<'a>(&'a self, endpoint: &'a str) -> &'a str {
+    pub fn endpoint_display_name<'a>(&'a self, endpoint: &'a str) -> &'a str {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         nodes
             .filter(|node| node.view.address == endpoint)
@@ -388,9 +388,9 @@ impl App {
             Action::Help => self.help = if self.help.is_some() { None } else { Some(0) },
             Action::Escape if self.help.is_some() => self.help = None,
             Action::Escape if self.range.is_some() => self.range = None,
-            Action::Escape if self.screen == Screen::Node => self.show(self.previous_screen),
+            Action::Escape if self.screen == Screen::Node => self.show_screen(self.previous_screen),
             Action::Escape if self.selected.is_none() => self.set_filter(""),
-            Action::Escape => self.select(None),
+            Action::Escape => self.select_node(None),
             Action::Down => self.move_cursor(1),
             Action::Up => self.move_cursor(-1),
             Action::First => self.move_cursor(isize::MIN),
@@ -405,20 +405,20 @@ impl App {
             Action::Filter => {}
             Action::Sort => self.sort_by_next_column(),
             Action::Reverse => self.sort_by(self.sort, !self.reversed),
-            Action::Overview => self.show(Screen::Overview),
-            Action::Ring => self.show(Screen::Ring),
-            Action::Lag => self.show(Screen::Lag),
-            Action::Nodes => self.show(Screen::Nodes),
-            Action::Keyspaces => self.show(Screen::Keyspaces),
-            Action::Requests => self.show(Screen::Requests),
-            Action::Moves => self.show(Screen::Moves),
-            Action::Log => self.show(Screen::Log),
-            Action::Enter => self.open_node(),
+            Action::Overview => self.show_screen(Screen::Overview),
+            Action::Ring => self.show_screen(Screen::Ring),
+            Action::Lag => self.show_screen(Screen::Lag),
+            Action::Nodes => self.show_screen(Screen::Nodes),
+            Action::Keyspaces => self.show_screen(Screen::Keyspaces),
+            Action::Requests => self.show_screen(Screen::Requests),
+            Action::Moves => self.show_screen(Screen::Moves),
+            Action::Log => self.show_screen(Screen::Log),
+            Action::Enter => self.open_node_details(),
             Action::Pause => self.toggle_pause(),
             Action::Back => self.step_back(),
             Action::Forward => self.step_forward(),
             Action::CycleSpan => self.cycle_span(),
-            Action::Copy => return self.copy(self.equivalent_command()),
+            Action::Copy => return self.copy_command(self.equivalent_command()),
             Action::Admin => self.open_dialog(),
             Action::Command => self.open_shell(),
             Action::Left | Action::Right => {}
@@ -438,10 +438,10 @@ impl App {
 
     fn handle_edit(&mut self, edit: Edit) -> Effect {
         if self.shell.line.is_some() {
-            return self.type_command(edit);
+            return self.handle_prompt_edit(edit);
         }
         if let Some(dialog) = self.dialog.take() {
-            return self.type_in_dialog(dialog, edit);
+            return self.handle_dialog_edit(dialog, edit);
         }
         let mut text = self.filter.text().to_owned();
         match edit {
@@ -459,18 +459,20 @@ impl App {
     fn handle_click(&mut self, target: ClickTarget) {
         match target {
             ClickTarget::Key(_) | ClickTarget::DialogItem(_) => {}
-            ClickTarget::Node(uid) if self.selected.as_ref() == Some(&uid) => self.open_node(),
-            ClickTarget::Node(uid) => self.select(Some(uid)),
+            ClickTarget::Node(uid) if self.selected.as_ref() == Some(&uid) => {
+                self.open_node_details()
+            }
+            ClickTarget::Node(uid) => self.select_node(Some(uid)),
             ClickTarget::Sort(sort) => {
                 let again = self.sort == Some(sort);
                 self.sort_by(Some(sort), again && !self.reversed);
             }
-            ClickTarget::Time(moment) => self.click_time(moment),
+            ClickTarget::Time(moment) => self.handle_time_click(moment),
         }
     }
 
     /// Returns the log entries that match the filter, newest first.
-    pub fn events(&self) -> Vec<&LogEntry> {
+    pub fn visible_log_entries(&self) -> Vec<&LogEntry> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let matches = |entry: &&LogEntry| self.filter.matches(&entry.search_text(), |_| None);
         cluster.log.newest_first().filter(matches).collect()

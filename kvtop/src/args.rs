@@ -209,7 +209,7 @@ impl Args {
     /// # Errors
     ///
     /// Returns a message if the configuration file, the profile or the TLS files are unusable.
-    pub fn connect_options(
+    pub fn resolve_connect_options(
         &self,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<ConnectOptions, String> {
@@ -218,7 +218,7 @@ impl Args {
         let mut guards = ProfileProtections::default();
         let mut folder = None;
         if let Some((path, must_exist)) = config_path(&variable) {
-            let config_error = |why: String| format!("config file {}: {why}", path.display());
+            let config_error = |reason: String| format!("config file {}: {reason}", path.display());
             let text = read_config(&path, must_exist).map_err(config_error)?;
             profiles = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
             guards = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
@@ -260,7 +260,7 @@ impl Args {
     }
 
     /// Selects the theme from the flags and the environment variables.
-    pub fn theme(&self, variable: impl Fn(&str) -> Option<String>) -> Theme {
+    pub fn select_theme(&self, variable: impl Fn(&str) -> Option<String>) -> Theme {
         let set = filled(variable);
         let term = set("TERM").unwrap_or_default();
         let mono = match self.color {
@@ -317,7 +317,11 @@ fn parse_interval(text: &str) -> Result<Millis, String> {
 
 fn parse_sampling_time(text: &str) -> Result<Duration, String> {
     let time = parse_duration(text)?;
-    if time <= Duration::from_secs(3_600) { Ok(time) } else { Err("expected a duration of at most 1h".into()) }
+    if time <= Duration::from_secs(3_600) {
+        Ok(time)
+    } else {
+        Err("expected a duration of at most 1h".into())
+    }
 }
 
 fn parse_speed(text: &str) -> Result<f64, String> {
@@ -349,12 +353,12 @@ mod documented_commands;
 mod tests {
     use super::*;
 
-    fn theme(args: &[&str], variables: &[(&str, &str)]) -> Theme {
+    fn select_theme_with(args: &[&str], variables: &[(&str, &str)]) -> Theme {
         let args = Args::parse_from([&["kvtop"], args].concat());
         let find = |name: &str| {
             variables.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned())
         };
-        args.theme(find)
+        args.select_theme(find)
     }
 
     #[test]
@@ -375,27 +379,30 @@ mod tests {
     }
 
     #[test]
-    fn color_flag_overrides_no_color_and_terminal() {
+    fn color_flag_overrides_environment_variables() {
         let utf8 = ("LANG", "en_US.UTF-8");
-        assert_eq!(theme(&[], &[utf8, ("NO_COLOR", "1")]).palette, Palette::Mono);
+        assert_eq!(select_theme_with(&[], &[utf8, ("NO_COLOR", "1")]).palette, Palette::Mono);
         assert_eq!(
-            theme(&["--color", "always"], &[utf8, ("NO_COLOR", "1")]).palette,
+            select_theme_with(&["--color", "always"], &[utf8, ("NO_COLOR", "1")]).palette,
             Palette::Ansi16
         );
         assert_eq!(
-            theme(&["--color", "never"], &[("COLORTERM", "truecolor")]).palette,
+            select_theme_with(&["--color", "never"], &[("COLORTERM", "truecolor")]).palette,
             Palette::Mono
         );
-        assert_eq!(theme(&[], &[("TERM", "xterm-256color")]).palette, Palette::Indexed);
-        assert_eq!(theme(&[], &[("NO_COLOR", ""), ("COLORTERM", "24bit")]).palette, Palette::Rgb);
+        assert_eq!(select_theme_with(&[], &[("TERM", "xterm-256color")]).palette, Palette::Indexed);
+        assert_eq!(
+            select_theme_with(&[], &[("NO_COLOR", ""), ("COLORTERM", "24bit")]).palette,
+            Palette::Rgb
+        );
     }
 
     #[test]
-    fn ascii_is_used_if_terminal_lacks_unicode() {
-        assert!(theme(&[], &[]).ascii);
-        assert!(theme(&[], &[("LANG", "C")]).ascii);
-        assert!(theme(&[], &[("LANG", "en_US.UTF-8"), ("TERM", "linux")]).ascii);
-        assert!(!theme(&[], &[("LC_ALL", "C.utf8"), ("LANG", "C")]).ascii);
+    fn ascii_is_used_if_terminal_does_not_support_unicode() {
+        assert!(select_theme_with(&[], &[]).ascii);
+        assert!(select_theme_with(&[], &[("LANG", "C")]).ascii);
+        assert!(select_theme_with(&[], &[("LANG", "en_US.UTF-8"), ("TERM", "linux")]).ascii);
+        assert!(!select_theme_with(&[], &[("LC_ALL", "C.utf8"), ("LANG", "C")]).ascii);
     }
 
     #[test]

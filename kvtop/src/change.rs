@@ -20,9 +20,9 @@ pub enum AdminAction {
 
 impl AdminAction {
     /// Returns the equivalent kvctl command.
-    pub fn command(&self) -> String {
+    pub fn equivalent_command(&self) -> String {
         match self {
-            Self::Change(change) => change_command(change),
+            Self::Change(change) => format_change_command(change),
             Self::SetServing { node, on: true } => format!("kvctl nodes undrain {}", quoted(node)),
             Self::SetServing { node, on: false } => format!("kvctl nodes drain {}", quoted(node)),
             Self::SetTransferring { op, on: true } => format!("kvctl ops resume {}", quoted(op)),
@@ -72,7 +72,7 @@ impl AdminAction {
     }
 }
 
-fn change_command(change: &ChangeKind) -> String {
+fn format_change_command(change: &ChangeKind) -> String {
     let dead = |dead: bool| if dead { " --dead" } else { "" };
     match change {
         ChangeKind::Add(NewMember { name, address, zone, .. }) => {
@@ -216,13 +216,13 @@ mod tests {
         let replace = Form::Replace { node: "n 7".into(), dead: true };
         let action = replace.parse_input(" n16=10.0.1.16:7400 ").unwrap();
         let command = "kvctl nodes replace 'n 7' --with n16=10.0.1.16:7400 --dead";
-        assert_eq!((action.command().as_str(), action.target()), (command, "n 7"));
+        assert_eq!((action.equivalent_command().as_str(), action.target()), (command, "n 7"));
         for invalid in ["", "n16", "=h:1", "n16=h", "n16=:7400", "n16=h:port"] {
             assert!(replace.parse_input(invalid).is_err(), "{invalid}");
         }
         let add = |zones: &[&str], text: &str| {
             let zones = zones.iter().map(|zone| (*zone).to_owned()).collect();
-            Form::Add { zones }.parse_input(text).map(|action| action.command())
+            Form::Add { zones }.parse_input(text).map(|action| action.equivalent_command())
         };
         let command = || Ok("kvctl nodes add n4=h:1 --zone b".to_owned());
         assert_eq!(add(&["a", "b"], "n4=h:1 b"), command());
@@ -231,6 +231,9 @@ mod tests {
         assert!(add(&["a", "b"], "n4=h:1").is_err(), "the zone is ambiguous");
         let weight = Form::Weight { node: "n1".into() };
         assert!(weight.parse_input("0").is_err() && weight.parse_input("-1").is_err());
-        assert_eq!(weight.parse_input("2").unwrap().command(), "kvctl nodes set n1 --weight 2");
+        assert_eq!(
+            weight.parse_input("2").unwrap().equivalent_command(),
+            "kvctl nodes set n1 --weight 2"
+        );
     }
 }

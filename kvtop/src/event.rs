@@ -42,8 +42,8 @@ impl Event {
     /// Translates a key press into an event, or returns `None` if the key is not bound. If `typing`
     /// is true, text editing keys take precedence over action bindings.
     pub fn from_key(key: KeyEvent, typing: bool) -> Option<Self> {
-        let action = keymap::action(key).map(Self::Key);
-        match keymap::edit(key).filter(|_| typing) {
+        let action = keymap::action_for_key(key).map(Self::Key);
+        match keymap::edit_for_key(key).filter(|_| typing) {
             Some(edit) => Some(Self::Typed(edit)),
             None => action,
         }

@@ -9,7 +9,7 @@ mod details;
 mod events;
 mod replay;
 
-pub use replay::{ReplayClock, replay};
+pub use replay::{ReplayClock, start_replay};
 
 use crate::args::ConnectOptions;
 use crate::change::AdminRequest;
@@ -42,7 +42,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum idle timeout of the sample stream. The effective timeout is this value or three sampling
 /// intervals, whichever is longer.
-const SILENCE_MIN: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// The largest cluster size, in nodes, for which the full event logs are requested. For larger
 /// clusters, only the last 30 minutes of events are requested.
@@ -64,13 +64,13 @@ pub struct FeedHandle {
 impl FeedHandle {
     /// Sends an admin request to the currently connected node. Requests are never queued for a
     /// later connection.
-    pub fn send_request(&self, number: u64, request: AdminRequest) {
+    pub fn send_request(&self, request_id: u64, request: AdminRequest) {
         let Some(responses) = self.responses.upgrade() else { return };
         let client = self.node.borrow().clone();
         tokio::spawn(async move {
-            let answer = change::send_request(client, request).await;
+            let response = change::send_request(client, request).await;
             // Sending fails only if the input loop has exited.
-            let _ = responses.send(Event::AdminResponse(number, answer)).await;
+            let _ = responses.send(Event::AdminResponse(request_id, response)).await;
         });
     }
 
@@ -80,10 +80,10 @@ impl FeedHandle {
     }
 
     /// Sets the extra data that the feed polls in addition to the cluster samples.
-    pub fn set_details(&self, wanted: DetailQuery) {
+    pub fn set_details(&self, requested: DetailQuery) {
         self.details.send_if_modified(|now| {
-            let changes = *now != wanted;
-            *now = wanted;
+            let changes = *now != requested;
+            *now = requested;
             changes
         });
     }
@@ -93,7 +93,7 @@ impl FeedHandle {
 pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (pace, paced) = watch::channel(interval);
-    let (want, wanted) = watch::channel(DetailQuery::default());
+    let (want, requested) = watch::channel(DetailQuery::default());
     let (connected, node) = watch::channel(None);
     let responses = sender.downgrade();
     let follower = ClusterWatcher {
@@ -102,7 +102,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
         discovered: Vec::new(),
         cluster: None,
         interval: paced,
-        details: wanted,
+        details: requested,
         connected,
         events: sender,
     };
@@ -133,7 +133,7 @@ struct NodeConnection {
 
 impl ClusterWatcher {
     async fn run(mut self) {
-        let mut pause = BACKOFF_MIN;
+        let mut backoff = BACKOFF_MIN;
         let mut lost = None;
         while !self.events.is_closed() {
             let found = tokio::select! {
@@ -146,28 +146,29 @@ impl ClusterWatcher {
                     self.connected.send_replace(Some(found.client.clone()));
                     let (samples, why) = self.stream_samples(found).await;
                     self.connected.send_replace(None);
-                    self.emit(FeedEvent::Lost { endpoint: endpoint.clone(), reason: why }).await;
+                    self.emit_event(FeedEvent::Lost { endpoint: endpoint.clone(), reason: why })
+                        .await;
                     lost = Some(endpoint);
                     samples > 1
                 }
                 None => {
-                    self.emit(FeedEvent::Exhausted).await;
+                    self.emit_event(FeedEvent::Exhausted).await;
                     false
                 }
             };
             if lasted {
-                pause = BACKOFF_MIN;
+                backoff = BACKOFF_MIN;
                 continue;
             }
-            sleep(jittered(pause)).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
+            sleep(apply_jitter(backoff)).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
     /// Connects to the first node that responds. A node that belongs to another cluster or to no
     /// cluster is used only if no member of the monitored cluster responds.
     async fn connect_to_any(&self, lost: Option<&str>) -> Option<NodeConnection> {
-        let endpoints = self.endpoints(lost);
+        let endpoints = self.ordered_endpoints(lost);
         let total = endpoints.len();
         let mut waiting = (1..).zip(endpoints).peekable();
         let mut racing = FuturesUnordered::new();
@@ -175,9 +176,13 @@ impl ClusterWatcher {
         loop {
             match waiting.next() {
                 Some((position, endpoint)) => {
-                    self.emit(FeedEvent::Trying { endpoint: endpoint.clone(), position, total })
-                        .await;
-                    racing.push(connect(endpoint, &self.tls));
+                    self.emit_event(FeedEvent::Trying {
+                        endpoint: endpoint.clone(),
+                        position,
+                        total,
+                    })
+                    .await;
+                    racing.push(connect_to_node(endpoint, &self.tls));
                 }
                 None if racing.is_empty() => return foreign_node,
                 None => {}
@@ -190,7 +195,7 @@ impl ClusterWatcher {
                 Some(Ok(found)) if self.is_monitored_cluster(&found.view) => return Some(found),
                 Some(Ok(found)) => foreign_node = foreign_node.or(Some(found)),
                 Some(Err((endpoint, why))) => {
-                    self.emit(FeedEvent::Failed { endpoint, reason: why }).await
+                    self.emit_event(FeedEvent::Failed { endpoint, reason: why }).await
                 }
                 None => {}
             }
@@ -203,8 +208,13 @@ impl ClusterWatcher {
         let mut admin = found.client.admin();
         // Dropping the set aborts the polling task when this connection ends.
         let mut pollers = JoinSet::new();
-        let (client, wanted) = (found.client.clone(), self.details.clone());
-        pollers.spawn(details::run(client, wanted, events_start(&found.view), self.events.clone()));
+        let (client, requested) = (found.client.clone(), self.details.clone());
+        pollers.spawn(details::poll_details(
+            client,
+            requested,
+            choose_events_start_time(&found.view),
+            self.events.clone(),
+        ));
         let mut last_event = self.forward_sample(found.view).await;
         let mut samples = 1;
         loop {
@@ -216,7 +226,7 @@ impl ClusterWatcher {
                 Ok(Err(status)) => return (samples, status.message().to_owned()),
                 Err(_) => return (samples, "did not respond".into()),
             };
-            let silence = SILENCE_MIN.max(Duration::from_millis(3 * interval));
+            let silence = IDLE_TIMEOUT_MIN.max(Duration::from_millis(3 * interval));
             loop {
                 let message = tokio::select! {
                     message = timeout(silence, stream.message()) => message,
@@ -241,7 +251,7 @@ impl ClusterWatcher {
     async fn forward_sample(&mut self, view: ClusterView) -> u64 {
         self.discover_members(&view);
         let last_event = view.events.iter().map(|event| event.seq).max().unwrap_or(0);
-        self.emit(FeedEvent::Sample(Box::new(view))).await;
+        self.emit_event(FeedEvent::Sample(Box::new(view))).await;
         last_event
     }
 
@@ -249,10 +259,10 @@ impl ClusterWatcher {
         if !view.id.is_empty() {
             self.cluster = Some(view.id.to_vec());
         }
-        let up = |wanted: bool| {
+        let up = |requested: bool| {
             let nodes = view.nodes.iter();
             nodes
-                .filter(move |node| (node.state() == NodeState::Up) == wanted)
+                .filter(move |node| (node.state() == NodeState::Up) == requested)
                 .map(|node| node.address.clone())
         };
         self.discovered = up(true).chain(up(false)).filter(|address| !address.is_empty()).collect();
@@ -265,7 +275,7 @@ impl ClusterWatcher {
     /// Returns the deduplicated endpoints in the order in which to try them: members that are up,
     /// then the other members, then the configured endpoints. The endpoint `lost`, whose connection
     /// just failed, is moved to the end.
-    fn endpoints(&self, lost: Option<&str>) -> Vec<String> {
+    fn ordered_endpoints(&self, lost: Option<&str>) -> Vec<String> {
         let mut endpoints: Vec<String> = Vec::new();
         for endpoint in self.discovered.iter().chain(&self.configured) {
             if !endpoints.contains(endpoint) {
@@ -276,7 +286,7 @@ impl ClusterWatcher {
         endpoints
     }
 
-    async fn emit(&self, feed: FeedEvent) {
+    async fn emit_event(&self, feed: FeedEvent) {
         // Sending fails only if the input loop has exited, which `run` detects.
         let _ = self.events.send(Event::Feed(feed)).await;
     }
@@ -284,14 +294,17 @@ impl ClusterWatcher {
 
 /// Returns the timestamp from which to fetch log events. In a large cluster only recent events are
 /// fetched, because the nodes together retain more events than a user could read.
-fn events_start(view: &ClusterView) -> events::StartTime {
+fn choose_events_start_time(view: &ClusterView) -> events::StartTime {
     let all = view.nodes.len() <= ALL_EVENTS_NODES_MAX;
     events::StartTime(if all { 0 } else { view.observed_at_ms.saturating_sub(HISTORY_SPAN) })
 }
 
 /// Connects to a node and fetches its view of the cluster. A hung process still accepts
 /// connections, so the attempt succeeds only once the node has responded.
-async fn connect(endpoint: String, tls: &ClientFiles) -> Result<NodeConnection, (String, String)> {
+async fn connect_to_node(
+    endpoint: String,
+    tls: &ClientFiles,
+) -> Result<NodeConnection, (String, String)> {
     let dial = match ClientTls::load(tls) {
         Ok(tls) => Dial { tls, from: None },
         Err(error) => {
@@ -305,8 +318,9 @@ async fn connect(endpoint: String, tls: &ClientFiles) -> Result<NodeConnection, 
     let client = match Client::connect_by(&dial, at, RESPONSE_TIMEOUT).await {
         Ok(client) => client,
         Err(unreachable) => {
-            let why = unreachable.tried.into_iter().map(|(_, why)| why).next().unwrap_or_default();
-            return Err((endpoint, why));
+            let reason =
+                unreachable.tried.into_iter().map(|(_, reason)| reason).next().unwrap_or_default();
+            return Err((endpoint, reason));
         }
     };
     let response = timeout(RESPONSE_TIMEOUT, client.call(GetClusterRequest::default(), None)).await;
@@ -321,9 +335,9 @@ async fn connect(endpoint: String, tls: &ClientFiles) -> Result<NodeConnection, 
 
 /// Returns a random duration between 50% and 100% of `backoff`, so that multiple dashboards do not
 /// reconnect in lockstep.
-fn jittered(pause: Duration) -> Duration {
+fn apply_jitter(backoff: Duration) -> Duration {
     let random = getrandom::u64().unwrap_or(0) as f64 / u64::MAX as f64;
-    pause.mul_f64(0.5 + random / 2.0)
+    backoff.mul_f64(0.5 + random / 2.0)
 }
 
 #[cfg(test)]
@@ -331,7 +345,7 @@ mod tests {
     use super::*;
     use proto::v1::NodeView;
 
-    fn watcher() -> ClusterWatcher {
+    fn make_watcher() -> ClusterWatcher {
         ClusterWatcher {
             configured: vec!["a:1".into(), "seed:9".into()],
             tls: ClientFiles::default(),
@@ -346,7 +360,7 @@ mod tests {
 
     #[test]
     fn node_without_a_cluster_is_not_preferred() {
-        let mut follower = watcher();
+        let mut follower = make_watcher();
         let of = |id: &'static [u8]| ClusterView { id: id.into(), ..Default::default() };
         assert!(
             !follower.is_monitored_cluster(&of(b"")) && follower.is_monitored_cluster(&of(b"1"))
@@ -365,8 +379,8 @@ mod tests {
             state: state as i32,
             ..Default::default()
         };
-        let mut follower = watcher();
-        assert_eq!(follower.endpoints(None), ["a:1", "seed:9"]);
+        let mut follower = make_watcher();
+        assert_eq!(follower.ordered_endpoints(None), ["a:1", "seed:9"]);
         follower.discover_members(&ClusterView {
             nodes: vec![
                 node("a:1", NodeState::Up),
@@ -375,6 +389,6 @@ mod tests {
             ],
             ..Default::default()
         });
-        assert_eq!(follower.endpoints(Some("a:1")), ["c:1", "b:1", "seed:9", "a:1"]);
+        assert_eq!(follower.ordered_endpoints(Some("a:1")), ["c:1", "b:1", "seed:9", "a:1"]);
     }
 }

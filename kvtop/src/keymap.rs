@@ -335,7 +335,7 @@ pub const BINDINGS: [Binding; 34] = [
 ];
 
 /// Returns the action bound to `key`, if any.
-pub fn action(key: KeyEvent) -> Option<Action> {
+pub fn action_for_key(key: KeyEvent) -> Option<Action> {
     if key.kind == KeyEventKind::Release {
         return None;
     }
@@ -346,7 +346,7 @@ pub fn action(key: KeyEvent) -> Option<Action> {
 }
 
 /// Returns the editing operation that `key` performs during text input, if any.
-pub fn edit(key: KeyEvent) -> Option<Edit> {
+pub fn edit_for_key(key: KeyEvent) -> Option<Edit> {
     if key.kind == KeyEventKind::Release {
         return None;
     }
@@ -374,7 +374,7 @@ mod tests {
         for binding in &BINDINGS {
             for code in binding.codes {
                 let key = KeyEvent::new(*code, KeyModifiers::NONE);
-                assert_eq!(action(key), Some(binding.action), "{code:?}");
+                assert_eq!(action_for_key(key), Some(binding.action), "{code:?}");
             }
         }
     }
@@ -382,7 +382,7 @@ mod tests {
     #[test]
     fn control_c_quits_and_other_control_keys_do_nothing() {
         let control = |c| KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL);
-        assert_eq!(action(control('c')), Some(Action::Quit));
-        assert_eq!(action(control('j')), None);
+        assert_eq!(action_for_key(control('c')), Some(Action::Quit));
+        assert_eq!(action_for_key(control('j')), None);
     }
 }

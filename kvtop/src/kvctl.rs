@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_split_like_in_a_shell() {
+    fn line_is_split_using_shell_quoting_rules() {
         let of = |line| words(line).unwrap();
         assert_eq!(of(r#"  put 'a b' "c \" d"e\ f '' "#), ["put", "a b", "c \" de f", ""]);
         assert_eq!(of(""), [""; 0]);

@@ -50,11 +50,11 @@ fn print_error(message: &str) {
 fn run(args: Args) -> Result<u8> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let theme = args.theme(|name| std::env::var(name).ok());
-    let options = match args.connect_options(|name| std::env::var(name).ok()) {
+    let theme = args.select_theme(|name| std::env::var(name).ok());
+    let options = match args.resolve_connect_options(|name| std::env::var(name).ok()) {
         Ok(options) => options,
-        Err(why) => {
-            print_error(&why);
+        Err(reason) => {
+            print_error(&reason);
             return Ok(EXIT_USAGE);
         }
     };
@@ -71,21 +71,23 @@ fn run(args: Args) -> Result<u8> {
 async fn print_one_frame(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
     let (endpoints, source) = (options.endpoints.clone(), EventSource::open(&args, options)?);
     let mut app = App::new(&endpoints, args.interval, source.now());
-    app.show(args.view.screen());
+    app.show_screen(args.view.screen());
     source.feed.set_details(app.required_details());
     let clock = source.clock;
-    let app = match once::collect(app, source.feed, args.sampling, || current_time(clock)).await {
+    let app = match once::collect_samples(app, source.feed, args.sampling, || current_time(clock))
+        .await
+    {
         Ok(app) => app,
-        Err(why) => {
-            print_error(&why);
+        Err(reason) => {
+            print_error(&reason);
             return Ok(EXIT_UNREACHABLE);
         }
     };
     let size = args.size.or_else(terminal_size).unwrap_or((80, 24));
     let printed = match args.output {
-        OutputFormat::Text => once::text(&app, &theme, size),
-        OutputFormat::Ansi => once::ansi(&app, &theme, size),
-        OutputFormat::Json => format!("{:#}\n", once::json(&app)),
+        OutputFormat::Text => once::render_text(&app, &theme, size),
+        OutputFormat::Ansi => once::render_ansi(&app, &theme, size),
+        OutputFormat::Json => format!("{:#}\n", once::render_json(&app)),
     };
     match stdout().write_all(printed.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -115,12 +117,12 @@ async fn run_event_loop(
     runner: &mut CommandRunner,
 ) -> Result<u8> {
     let mut signals = Signals::new()?;
-    let rights = args.permissions(&options);
+    let permissions = args.permissions(&options);
     let (endpoints, mut source) = (options.endpoints.clone(), EventSource::open(&args, options)?);
     let mut screen = TerminalSession::enter().context("failed to initialize the terminal")?;
     let mut app = App::new(&endpoints, args.interval, source.now());
-    app.permissions = rights;
-    app.show(args.view.screen());
+    app.permissions = permissions;
+    app.show_screen(args.view.screen());
     let mut click_map = screen.draw(|area, buf| view::render(&app, &theme, area, buf))?;
     let mut keys = EventStream::new();
     let mut tick = tokio::time::interval(TICK);
@@ -145,11 +147,11 @@ async fn run_event_loop(
             Effect::Quit => return Ok(0),
             Effect::Interval(interval) => source.feed.set_interval(interval),
             Effect::Mouse(on) => screen.set_mouse_capture(on)?,
-            Effect::Copy(text) => screen.copy(&text)?,
+            Effect::Copy(text) => screen.copy_to_clipboard(&text)?,
             Effect::Send(number, request) => source.feed.send_request(number, request),
-            Effect::Run(number, words) => runner.run(number, words, app.addresses()),
+            Effect::Run(number, words) => runner.run(number, words, app.kvctl_endpoints()),
             Effect::Stop => runner.stop(),
-            Effect::Complete(words) => runner.complete(words, app.addresses()),
+            Effect::Complete(words) => runner.request_completions(words, app.kvctl_endpoints()),
             Effect::None => {}
         }
         source.request_details(&app);
@@ -188,7 +190,7 @@ impl EventSource {
         let (feed, clock) = match &args.replay {
             None => (feed::start(options, args.interval), None),
             Some(path) => {
-                let played = feed::replay(path, args.speed);
+                let played = feed::start_replay(path, args.speed);
                 let (feed, clock) =
                     played.with_context(|| format!("failed to replay {}", path.display()))?;
                 (feed, Some(clock))
@@ -215,7 +217,7 @@ impl EventSource {
     /// full, recording stops but the dashboard keeps running.
     fn record(&mut self, event: &Event) {
         if let (Event::Feed(feed), Some(recorder)) = (event, &mut self.recorder)
-            && recorder.append(feed, now()).is_err()
+            && recorder.append(feed, unix_time_millis()).is_err()
         {
             self.recorder = None;
         }
@@ -272,16 +274,16 @@ impl Signals {
 }
 
 fn current_time(recorded: Option<feed::ReplayClock>) -> Millis {
-    recorded.map_or_else(now, |clock| clock.now(Instant::now()))
+    recorded.map_or_else(unix_time_millis, |clock| clock.now(Instant::now()))
 }
 
-fn now() -> Millis {
+fn unix_time_millis() -> Millis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as Millis)
 }
 
 fn terminal_size() -> Option<(u16, u16)> {
-    stdout().is_terminal().then(terminal::size)
+    stdout().is_terminal().then(terminal::detect_size)
 }
 
 /// Panics if `KVTOP_TEST_PANIC` is set, so that a test can check that the terminal is restored. Has

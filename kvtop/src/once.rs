@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::event::{Event, FeedEvent};
 use crate::feed;
-use crate::state::{Cluster, Lag, Millis, Node, Severity, mode_name, worst_lags};
+use crate::state::{Cluster, Lag, Millis, Node, Severity, compute_worst_lags, mode_name};
 use crate::view::{self, theme::Theme};
 use proto::format::hex;
 use proto::op::progress;
@@ -25,7 +25,7 @@ const EXTRA_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Collects cluster samples for the duration given by `sampling`. Returns an error message if no
 /// node is reachable.
-pub async fn collect(
+pub async fn collect_samples(
     mut app: App,
     mut feed: feed::FeedHandle,
     sampling: Duration,
@@ -36,9 +36,9 @@ pub async fn collect(
     loop {
         let event = match timeout_at(until, feed.events.recv()).await {
             Ok(Some(event)) => event,
-            Ok(None) | Err(_) if app.samples == 0 => return Err(unreachable_message(&app)),
+            Ok(None) | Err(_) if app.samples == 0 => return Err(format_unreachable_message(&app)),
             Ok(None) => return Ok(app),
-            Err(_) if !is_complete(&app) && Instant::now() < rates_until => {
+            Err(_) if !has_all_frame_data(&app) && Instant::now() < rates_until => {
                 until = rates_until;
                 continue;
             }
@@ -48,22 +48,22 @@ pub async fn collect(
         let exhausted = matches!(event, Event::Feed(FeedEvent::Exhausted));
         app.update(event, clock());
         if exhausted && first {
-            return Err(unreachable_message(&app));
+            return Err(format_unreachable_message(&app));
         }
         if first && app.samples > 0 {
             until = Instant::now() + sampling;
             rates_until = until + EXTRA_WAIT_MAX;
-        } else if until == rates_until && is_complete(&app) {
+        } else if until == rates_until && has_all_frame_data(&app) {
             return Ok(app);
         }
     }
 }
 
 /// Renders the frame as plain text without trailing spaces.
-pub fn text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
+pub fn render_text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
     let buf = render_frame(app, theme, size);
     let mut text = String::new();
-    for row in rows(&buf) {
+    for row in buffer_rows(&buf) {
         let line: String = row.iter().map(|cell| cell.symbol()).collect();
         text.push_str(line.trim_end());
         text.push('\n');
@@ -72,13 +72,13 @@ pub fn text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
 }
 
 /// Renders the frame with ANSI colors and text attributes.
-pub fn ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
+pub fn render_ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
     let buf = render_frame(app, theme, size);
     let mut text = String::new();
-    for row in rows(&buf) {
+    for row in buffer_rows(&buf) {
         let mut style = String::new();
         for cell in row {
-            let needed = sgr_parameters(cell.fg, cell.bg, cell.modifier);
+            let needed = format_sgr_parameters(cell.fg, cell.bg, cell.modifier);
             if needed != style {
                 // Writing to a string cannot fail.
                 let _ = write!(text, "\x1b[0{needed}m");
@@ -93,7 +93,7 @@ pub fn ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
 
 /// Returns the data that the frame displays, as JSON. Unknown values are encoded as `null`, and
 /// 64-bit IDs as strings.
-pub fn json(app: &App) -> Value {
+pub fn render_json(app: &App) -> Value {
     let Some(cluster) = app.cluster() else {
         return Value::Null;
     };
@@ -119,7 +119,7 @@ pub fn json(app: &App) -> Value {
             "agreed": view.layout_agreed,
             "up": cluster.up_count(),
         },
-        "live_copies": live_replicas_json(cluster),
+        "live_copies": live_replicas_to_json(cluster),
         "requests": {
             "nodes_counted": counted,
             "gets_per_s": rates.map(|rates| rates.gets),
@@ -130,19 +130,19 @@ pub fn json(app: &App) -> Value {
             "put_p50_us": cluster.history.put_latency(from, to, 0.5),
             "put_p99_us": cluster.history.put_latency(from, to, 0.99),
         },
-        "nodes": app.nodes().into_iter().map(|it| node_json(app, cluster, it)).collect::<Vec<_>>(),
+        "nodes": app.visible_nodes().into_iter().map(|it| node_to_json(app, cluster, it)).collect::<Vec<_>>(),
         "lagging_partitions": cluster.partitions(app.now).map(|reply| {
-            let lags = worst_lags(reply, view.observed_at_ms);
+            let lags = compute_worst_lags(reply, view.observed_at_ms);
             lags.iter().filter(|lag| matches!(lag, Lag::Since { .. })).count()
         }),
-        "keyspaces": view.keyspaces.iter().map(keyspace_json).collect::<Vec<_>>(),
-        "ops": view.ops.iter().map(op_summary_json).collect::<Vec<_>>(),
+        "keyspaces": view.keyspaces.iter().map(keyspace_to_json).collect::<Vec<_>>(),
+        "ops": view.ops.iter().map(op_summary_to_json).collect::<Vec<_>>(),
         "moves": cluster.operations(app.now).map(|moves| {
-            moves.reply.ops.iter().map(op_json).collect::<Vec<_>>()
+            moves.make_ops_reply.ops.iter().map(op_to_json).collect::<Vec<_>>()
         }),
         "placement": cluster.ring().map(|ring| json!({
             "ring": ring.depth,
-            "partitions": ring.partitions(),
+            "partitions": ring.partition_count(),
             "copies": ring.n,
             "zones_wanted": ring.required_zones,
             "partitions_in_too_few_zones": ring.under_spread,
@@ -156,26 +156,26 @@ pub fn json(app: &App) -> Value {
 
 /// Returns whether enough data has arrived to print the frame: request rates, and all details that
 /// the view needs.
-fn is_complete(app: &App) -> bool {
+fn has_all_frame_data(app: &App) -> bool {
     let needed = app.required_details();
     app.cluster().is_some_and(|cluster| {
         cluster.total_rates().0.is_some()
             && !needed.layout
             && (!needed.events || cluster.log.coverage().is_some())
-            && (!needed.safety || cluster.has_safety(app.now))
+            && (!needed.safety || cluster.has_stop_safety(app.now))
             && needed
                 .keyspace
                 .as_ref()
                 .is_none_or(|it| cluster.quorum_options(it, app.now).is_some())
             && (!needed.ops || cluster.operations(app.now).is_some())
             && (!needed.partitions || cluster.partitions(app.now).is_some())
-            && (!needed.repair || cluster.repair(app.now).is_some())
+            && (!needed.repair || cluster.repair_status(app.now).is_some())
     })
 }
 
-fn unreachable_message(app: &App) -> String {
+fn format_unreachable_message(app: &App) -> String {
     match &app.failure {
-        Some((endpoint, why)) => format!("no node reachable: {endpoint} {why}"),
+        Some((endpoint, reason)) => format!("no node reachable: {endpoint} {reason}"),
         None => "no node reachable".into(),
     }
 }
@@ -187,12 +187,12 @@ fn render_frame(app: &App, theme: &Theme, (columns, rows): (u16, u16)) -> Buffer
     buf
 }
 
-fn rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui_core::buffer::Cell]> {
+fn buffer_rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui_core::buffer::Cell]> {
     buf.content.chunks(usize::from(buf.area.width.max(1)))
 }
 
 /// Returns the parameters of an SGR escape sequence, each preceded by `;`.
-fn sgr_parameters(fg: Color, bg: Color, modifier: Modifier) -> String {
+fn format_sgr_parameters(fg: Color, bg: Color, modifier: Modifier) -> String {
     let modifiers = [(Modifier::BOLD, ";1"), (Modifier::DIM, ";2"), (Modifier::REVERSED, ";7")];
     let mut codes: String = modifiers
         .into_iter()
@@ -215,14 +215,14 @@ fn sgr_parameters(fg: Color, bg: Color, modifier: Modifier) -> String {
     codes
 }
 
-fn live_replicas_json(cluster: &Cluster) -> Value {
+fn live_replicas_to_json(cluster: &Cluster) -> Value {
     let Some(copies) = cluster.live_replicas() else {
         return Value::Null;
     };
-    json!({ "wanted": copies.n, "partitions": copies.partitions(), "by_live_copies": copies.count })
+    json!({ "wanted": copies.n, "partitions": copies.partition_count(), "by_live_copies": copies.count })
 }
 
-fn keyspace_json(view: &KeyspaceView) -> Value {
+fn keyspace_to_json(view: &KeyspaceView) -> Value {
     let settings = view.keyspace.clone().unwrap_or_default();
     json!({
         "name": settings.name,
@@ -238,7 +238,7 @@ fn keyspace_json(view: &KeyspaceView) -> Value {
 }
 
 /// Converts the summary of a running operation, which is part of every cluster sample, to JSON.
-fn op_summary_json(op: &OpSummary) -> Value {
+fn op_summary_to_json(op: &OpSummary) -> Value {
     json!({
         "op": op.id,
         "line": op.line,
@@ -252,7 +252,7 @@ fn op_summary_json(op: &OpSummary) -> Value {
 
 /// Converts an operation to JSON. The total size, transfer rate and ETA are `null` until they are
 /// known.
-fn op_json(op: &Op) -> Value {
+fn op_to_json(op: &Op) -> Value {
     let known = |value: u64| (value > 0).then_some(value);
     json!({
         "op": op.id,
@@ -284,13 +284,13 @@ fn op_json(op: &Op) -> Value {
     })
 }
 
-fn node_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
+fn node_to_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
     let now = cluster.view.observed_at_ms;
     let lag = reported_lag(node);
     let seen = &node.view;
     let load = node.load.as_ref();
     let stats = seen.stats.as_ref();
-    let safety = cluster.safety(&seen.name, app.displayed_time());
+    let safety = cluster.stop_safety(&seen.name, app.displayed_time());
     json!({
         "name": seen.name,
         "uid": hex(&seen.uid),
@@ -322,7 +322,7 @@ fn node_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
         "lag_keys": lag.map(|lag| lag.keys),
         "lag_bytes": lag.map(|lag| lag.bytes),
         "lag_drain_per_s": cluster.lag_history(node).and_then(|track| track.drain_rate()),
-        "checked_ms": node.checked_at().map(|at| now.saturating_sub(at)),
+        "checked_ms": node.last_verified_at().map(|at| now.saturating_sub(at)),
         "lost_data": stats.map(|stats| stats.lost_data),
         "rtt_us": (seen.latency_us > 0).then_some(seen.latency_us),
         "gets_per_s": load.map(|load| load.rates.gets),
@@ -330,7 +330,7 @@ fn node_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
         "failures_per_s": load.map(|load| load.rates.failures),
         "get_p99_us": load.and_then(|load| load.get_p99()),
         "put_p99_us": load.and_then(|load| load.put_p99()),
-        "disk_used": node.disk_used(),
+        "disk_used": node.disk_used_ratio(),
         "data_bytes": stats.map(|stats| stats.data_bytes),
         "keys": stats.map(|stats| stats.keys),
         "stats_at_ms": stats.map(|_| seen.stats_at_ms),

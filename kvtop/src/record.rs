@@ -64,17 +64,17 @@ impl<R: Read> RecordingReader<R> {
         let read = from.read_exact(&mut head);
         match read {
             Ok(()) if head == *MAGIC => Ok(Self { input: from }),
-            Ok(()) if head[..5] == MAGIC[..5] => {
-                Err(invalid_data("the recording was made by an incompatible version of kvtop"))
-            }
+            Ok(()) if head[..5] == MAGIC[..5] => Err(invalid_data_error(
+                "the recording was made by an incompatible version of kvtop",
+            )),
             Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error),
-            _ => Err(invalid_data("the file is not a kvtop recording")),
+            _ => Err(invalid_data_error("the file is not a kvtop recording")),
         }
     }
 
     /// Returns the next record, or `None` at the end of the file. A truncated final record is
     /// treated as the end of the file.
-    pub fn read(&mut self) -> io::Result<Option<(Millis, FeedEvent)>> {
+    pub fn read_record(&mut self) -> io::Result<Option<(Millis, FeedEvent)>> {
         let mut head = [0; 13];
         if !was_fully_read(self.input.read_exact(&mut head))? {
             return Ok(None);
@@ -82,7 +82,7 @@ impl<R: Read> RecordingReader<R> {
         let [time @ .., kind, a, b, c, d] = head;
         let length = u32::from_le_bytes([a, b, c, d]);
         if length > RECORD_BYTES_MAX {
-            return Err(invalid_data(
+            return Err(invalid_data_error(
                 "corrupt recording: a record exceeds the maximum message size",
             ));
         }
@@ -92,7 +92,7 @@ impl<R: Read> RecordingReader<R> {
             return Ok(None);
         }
         let feed = decode_event(kind, &body)
-            .ok_or_else(|| invalid_data("corrupt recording: failed to decode a record"))?;
+            .ok_or_else(|| invalid_data_error("corrupt recording: failed to decode a record"))?;
         Ok(Some((Millis::from_le_bytes(time), feed)))
     }
 }
@@ -104,8 +104,8 @@ fn was_fully_read(read: io::Result<()>) -> io::Result<bool> {
     }
 }
 
-fn invalid_data(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, why)
+fn invalid_data_error(reason: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, reason)
 }
 
 fn encode_event(feed: &FeedEvent) -> (u8, Vec<u8>) {
@@ -210,10 +210,10 @@ mod tests {
         let mut recording = RecordingReader::new(&file[..]).unwrap();
         for (at, feed) in (0..).zip(sample_events()) {
             let (then, again) =
-                recording.read().unwrap().expect("the recording has another record");
+                recording.read_record().unwrap().expect("the recording has another record");
             assert_eq!((then, format!("{again:?}")), (at, format!("{feed:?}")));
         }
-        assert!(recording.read().unwrap().is_none());
+        assert!(recording.read_record().unwrap().is_none());
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
         let file = sample_recording();
         for length in MAGIC.len()..file.len() {
             let mut recording = RecordingReader::new(&file[..length]).unwrap();
-            while recording.read().unwrap().is_some() {}
+            while recording.read_record().unwrap().is_some() {}
         }
         assert!(RecordingReader::new(&b"kvtop\0\0\x09"[..]).is_err());
         assert!(
@@ -230,10 +230,13 @@ mod tests {
         );
         let mut corrupt = file;
         corrupt[MAGIC.len() + 8] = 99;
-        assert!(RecordingReader::new(&corrupt[..]).unwrap().read().is_err(), "unknown record kind");
+        assert!(
+            RecordingReader::new(&corrupt[..]).unwrap().read_record().is_err(),
+            "unknown record kind"
+        );
         corrupt[MAGIC.len() + 9..MAGIC.len() + 13].fill(0xff);
         assert!(
-            RecordingReader::new(&corrupt[..]).unwrap().read().is_err(),
+            RecordingReader::new(&corrupt[..]).unwrap().read_record().is_err(),
             "invalid record length"
         );
     }

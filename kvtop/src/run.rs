@@ -59,13 +59,13 @@ impl CommandRunner {
 
     /// Runs kvctl with the arguments `words`, and tags its events with `run_id`. `discovered` lists
     /// the addresses of the known nodes.
-    pub fn run(&mut self, number: u64, words: Vec<String>, discovered: Vec<String>) {
+    pub fn run(&mut self, run_id: u64, words: Vec<String>, discovered: Vec<String>) {
         self.stop();
-        let (command, sender) = (self.command(discovered), self.sender.clone());
+        let (command, sender) = (self.build_command(discovered), self.sender.clone());
         self.running = Some(tokio::spawn(async move {
-            let exit_status = run_to_completion(command, &words, number, &sender).await;
+            let exit_status = run_to_completion(command, &words, run_id, &sender).await;
             // Sending fails only if the input loop has exited.
-            let _ = sender.send(Event::CommandExited(number, exit_status)).await;
+            let _ = sender.send(Event::CommandExited(run_id, exit_status)).await;
         }));
     }
 
@@ -86,8 +86,8 @@ impl CommandRunner {
     }
 
     /// Requests completions for the last of `words` through kvctl's shell completion interface.
-    pub fn complete(&self, words: Vec<String>, discovered: Vec<String>) {
-        let (mut command, sender) = (self.command(discovered), self.sender.clone());
+    pub fn request_completions(&self, words: Vec<String>, discovered: Vec<String>) {
+        let (mut command, sender) = (self.build_command(discovered), self.sender.clone());
         command.env("KVCTL_COMPLETE", "bash").env("_CLAP_IFS", "\n");
         command.env("_CLAP_COMPLETE_INDEX", words.len().to_string());
         command.args(["--", "kvctl"]).args(&words);
@@ -101,8 +101,8 @@ impl CommandRunner {
         });
     }
 
-    fn command(&self, discovered: Vec<String>) -> Command {
-        let mut command = Command::new(kvctl_path());
+    fn build_command(&self, discovered: Vec<String>) -> Command {
+        let mut command = Command::new(find_kvctl_path());
         let mut endpoints =
             if discovered.is_empty() { self.configured_endpoints.clone() } else { discovered };
         endpoints.truncate(ENDPOINTS_MAX);
@@ -118,7 +118,7 @@ impl CommandRunner {
 
 /// Returns the path of the kvctl binary. Prefers the binary in the same directory as kvtop, because
 /// the two are installed together, and otherwise relies on a `PATH` lookup.
-fn kvctl_path() -> PathBuf {
+fn find_kvctl_path() -> PathBuf {
     let own = std::env::current_exe().ok();
     let beside = own.and_then(|own| Some(own.parent()?.join("kvctl")));
     beside.filter(|path| path.is_file()).unwrap_or_else(|| "kvctl".into())
@@ -128,21 +128,21 @@ fn kvctl_path() -> PathBuf {
 async fn run_to_completion(
     mut command: Command,
     words: &[String],
-    number: u64,
+    run_id: u64,
     sender: &mpsc::Sender<Event>,
 ) -> String {
     let mut child = match command.args(words).spawn() {
         Ok(child) => child,
         Err(error) => {
             let program = command.as_std().get_program().display();
-            let why =
+            let reason =
                 format!("failed to run {program}: {error}; install it next to kvtop or in PATH");
-            let _ = sender.send(Event::CommandOutput(number, vec![why])).await;
+            let _ = sender.send(Event::CommandOutput(run_id, vec![reason])).await;
             return "not run".into();
         }
     };
     let (out, err) = (child.stdout.take(), child.stderr.take());
-    tokio::join!(forward_output(out, number, sender), forward_output(err, number, sender));
+    tokio::join!(forward_output(out, run_id, sender), forward_output(err, run_id, sender));
     match child.wait().await {
         Ok(status) => describe_exit(status),
         Err(error) => error.to_string(),
@@ -155,7 +155,7 @@ fn describe_exit(status: ExitStatus) -> String {
 
 async fn forward_output(
     from: Option<impl AsyncRead + Unpin>,
-    number: u64,
+    run_id: u64,
     sender: &mpsc::Sender<Event>,
 ) {
     let Some(mut from) = from else { return };
@@ -163,13 +163,13 @@ async fn forward_output(
     while let Ok(read @ 1..) = from.read(&mut part).await {
         let complete = lines.push(&part[..read]);
         if !complete.is_empty()
-            && sender.send(Event::CommandOutput(number, complete)).await.is_err()
+            && sender.send(Event::CommandOutput(run_id, complete)).await.is_err()
         {
             return;
         }
     }
     if let Some(last) = lines.finish() {
-        let _ = sender.send(Event::CommandOutput(number, vec![last])).await;
+        let _ = sender.send(Event::CommandOutput(run_id, vec![last])).await;
     }
 }
 
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_reassembled_and_long_lines_truncated() {
+    fn splitter_reassembles_lines_and_truncates_long_ones() {
         let mut lines = LineSplitter::default();
         assert_eq!(lines.push("one\ntw\u{f6}".as_bytes()), ["one"]);
         assert_eq!(lines.push(b"!\n\n\x1b[31m\tred\n"), ["tw\u{f6}!", "", "\\u{1b}[31m    red"]);

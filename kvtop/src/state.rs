@@ -19,14 +19,14 @@ mod timeline;
 mod what_if;
 
 pub use details::{
-    DetailQuery, RepairSummary, count_by_other_live_replicas, partitions_below_quorum_without,
-    worst_lags, worst_replica_lag,
+    DetailQuery, RepairSummary, compute_worst_lags, count_by_other_live_replicas,
+    find_worst_replica_lag, partitions_below_quorum_if_stopped,
 };
 pub use filter::Filter;
 pub use history::{Gauges, History, Point};
 pub use lag::{CHECKED_WARN_AGE, LAG_SPAN, LAG_THRESHOLDS, Lag, LagHistory};
 pub use log::{Log, LogCoverage, LogEntry};
-pub use moves::{Operations, is_changing, is_moving, is_transfer_complete};
+pub use moves::{Operations, is_affected_by_operation, is_moving, is_transfer_complete};
 pub use node_series::{NodeMetric, NodeSeries};
 use proto::natural;
 pub use rates::{Load, Rates};
@@ -34,7 +34,7 @@ pub use ring::{Member, Ring};
 pub use sample_history::SampleHistory;
 pub use sort::SortColumn;
 pub use timeline::{HISTORY_SPAN, Slices, Window};
-pub use what_if::{QuorumOptions, alternatives, mode_name};
+pub use what_if::{QuorumOptions, alternative_quorum_settings, mode_name};
 
 use details::Details;
 use proto::v1::{ClusterView, KeyspaceView, Membership, NodeState, NodeView};
@@ -152,12 +152,12 @@ impl Cluster {
         let before = self.received_at;
         let mut point = Point::new(before, now);
         let seen = std::mem::take(&mut view.nodes);
-        let members: BTreeSet<Uid> = seen.iter().map(uid_of).collect();
+        let members: BTreeSet<Uid> = seen.iter().map(node_uid).collect();
         self.counters.retain(|uid, _| members.contains(uid));
         self.lags.retain(|uid, _| members.contains(uid));
         self.node_series.retain(|uid, _| members.contains(uid));
         for seen in &seen {
-            let track = self.lags.entry(uid_of(seen)).or_default();
+            let track = self.lags.entry(node_uid(seen)).or_default();
             track.record(seen.lag.as_ref(), view.observed_at_ms);
         }
         self.nodes = seen
@@ -217,8 +217,8 @@ impl Cluster {
     }
 
     /// Returns the quorum size of the `default` keyspace, which is the larger of R and W.
-    pub fn quorum(&self) -> Option<usize> {
-        let keyspace = default_keyspace(&self.view)?.keyspace.as_ref()?;
+    pub fn default_quorum_size(&self) -> Option<usize> {
+        let keyspace = find_default_keyspace(&self.view)?.keyspace.as_ref()?;
         Some(keyspace.r.max(keyspace.w) as usize)
     }
 
@@ -243,14 +243,14 @@ impl Cluster {
         let fresh = seen.state() == NodeState::Up
             && observed_at.saturating_sub(seen.stats_at_ms) <= STATS_AGE_MAX;
         let stats = seen.stats.as_ref().filter(|_| fresh)?;
-        let Some(track) = self.counters.get_mut(&uid_of(seen)) else {
-            self.counters.insert(uid_of(seen), CounterTracker::new(stats, seen.stats_at_ms));
+        let Some(track) = self.counters.get_mut(&node_uid(seen)) else {
+            self.counters.insert(node_uid(seen), CounterTracker::new(stats, seen.stats_at_ms));
             return None;
         };
         let is_new_report = track.update(stats, seen.stats_at_ms, gap_max);
         let load = track.load.clone();
         if let Some(load) = &load {
-            point.add(load, is_new_report);
+            point.add_load(load, is_new_report);
         }
         load
     }
@@ -263,7 +263,7 @@ impl Node {
             _ => false,
         };
         Self {
-            uid: uid_of(&seen),
+            uid: node_uid(&seen),
             load,
             ring_differs,
             is_connected: seen.name == view.viewpoint,
@@ -304,7 +304,7 @@ impl Node {
     /// Returns the relative deviation of the node's share of the data from its fair share. For
     /// example, -0.12 means 12% below the fair share. Returns `None` if the fair share is zero or
     /// undefined.
-    pub fn deviation(&self) -> Option<f64> {
+    pub fn share_deviation(&self) -> Option<f64> {
         let fair = self.view.fair_ratio;
         (fair > 0.0 && fair.is_finite()).then(|| self.view.share_ratio / fair - 1.0)
     }
@@ -317,20 +317,20 @@ impl Node {
             NodeState::Up => u8::from(self.is_joining_or_leaving()),
             _ => 2,
         };
-        let percent = (self.deviation().unwrap_or(0.0).abs() * 100.0).round();
+        let percent = (self.share_deviation().unwrap_or(0.0).abs() * 100.0).round();
         (rank, percent as Millis)
     }
 
     pub fn share_severity(&self) -> Severity {
         // Round as the display does, so that a node shown at 10% is flagged and one at 9% is not.
         let shown = |deviation: f64| (deviation.abs() * 100.0).round() / 100.0;
-        self.deviation().map_or(Severity::Ok, |deviation| {
+        self.share_deviation().map_or(Severity::Ok, |deviation| {
             Severity::from_thresholds(shown(deviation), SHARE_THRESHOLDS)
         })
     }
 
     /// Returns the fraction of the disk in use, as last reported.
-    pub fn disk_used(&self) -> Option<f64> {
+    pub fn disk_used_ratio(&self) -> Option<f64> {
         let stats = self.view.stats.as_ref()?;
         let total = stats.disk_total_bytes;
         (total > 0).then(|| total.saturating_sub(stats.disk_free_bytes) as f64 / total as f64)
@@ -360,7 +360,7 @@ pub struct LiveReplicas {
     /// The replication factor.
     pub n: usize,
     /// The minimum number of live replicas that a partition needs to serve both reads and writes.
-    pub quorum: usize,
+    pub default_quorum_size: usize,
     /// The histogram buckets: `count[i]` is the number of partitions with `i` live replicas, for
     /// `i` from 0 to `n`.
     pub count: Vec<usize>,
@@ -369,20 +369,20 @@ pub struct LiveReplicas {
 impl LiveReplicas {
     fn from_view(view: &ClusterView) -> Option<Self> {
         let most = view.live_copies.iter().copied().max()?;
-        let settings = default_keyspace(view).and_then(|view| view.keyspace.as_ref());
+        let settings = find_default_keyspace(view).and_then(|view| view.keyspace.as_ref());
         let n = settings.map_or(usize::from(most), |keyspace| keyspace.n as usize).clamp(1, 255);
         // If fallbacks serve requests, one live replica is enough.
-        let served = default_keyspace(view).is_some_and(|view| view.by_fallbacks > 0);
+        let served = find_default_keyspace(view).is_some_and(|view| view.by_fallbacks > 0);
         let quorum = settings.filter(|_| !served);
         let quorum = quorum.map_or(1, |keyspace| keyspace.r.max(keyspace.w) as usize);
         let mut count = vec![0; n + 1];
         for live in &view.live_copies {
             count[usize::from(*live).min(n)] += 1;
         }
-        Some(Self { n, quorum, count })
+        Some(Self { n, default_quorum_size: quorum, count })
     }
 
-    pub fn partitions(&self) -> usize {
+    pub fn partition_count(&self) -> usize {
         self.count.iter().sum()
     }
 
@@ -390,7 +390,7 @@ impl LiveReplicas {
     pub fn severity(&self, live: usize) -> Severity {
         if live >= self.n {
             Severity::Ok
-        } else if live >= self.quorum.max(1) {
+        } else if live >= self.default_quorum_size.max(1) {
             Severity::Warn
         } else {
             Severity::Critical
@@ -409,16 +409,20 @@ fn compute_gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
     Gauges {
         lag: lags.max().map(|age| age as f64),
         hints: kept.reduce(|a, b| a + b),
-        disk: nodes.iter().filter_map(Node::disk_used).reduce(f64::max).map(|used| used * 100.0),
+        disk: nodes
+            .iter()
+            .filter_map(Node::disk_used_ratio)
+            .reduce(f64::max)
+            .map(|used| used * 100.0),
         transfer_progress: moved.reduce(f64::min).map(|ratio| ratio * 100.0),
     }
 }
 
-fn default_keyspace(view: &ClusterView) -> Option<&KeyspaceView> {
+fn find_default_keyspace(view: &ClusterView) -> Option<&KeyspaceView> {
     view.keyspaces.iter().find(|view| view.keyspace.as_ref().is_some_and(|k| k.name == "default"))
 }
 
-fn uid_of(node: &NodeView) -> Uid {
+fn node_uid(node: &NodeView) -> Uid {
     if node.uid.is_empty() {
         return node.name.clone().into_bytes();
     }
@@ -431,7 +435,7 @@ mod tests {
     use proto::v1::{Keyspace, NodeStats};
 
     #[test]
-    fn too_few_replicas_are_critical_unless_fallbacks_serve() {
+    fn partition_below_quorum_is_critical_unless_fallbacks_are_used() {
         let level = |by_fallbacks, live| {
             let keyspace =
                 Keyspace { name: "default".into(), n: 3, r: 2, w: 2, ..Default::default() };

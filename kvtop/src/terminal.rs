@@ -38,7 +38,7 @@ impl TerminalSession {
         crossterm::style::force_color_output(true);
         let earlier = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            restore();
+            restore_terminal();
             earlier(panic);
         }));
         ACTIVE.store(true, Ordering::SeqCst);
@@ -50,7 +50,7 @@ impl TerminalSession {
         match taken {
             Ok(terminal) => Ok(Self { terminal, area }),
             Err(error) => {
-                restore();
+                restore_terminal();
                 Err(error)
             }
         }
@@ -71,8 +71,8 @@ impl TerminalSession {
     }
 
     /// Copies text to the clipboard through the terminal.
-    pub fn copy(&mut self, text: &str) -> io::Result<()> {
-        stdout().write_all(clipboard_sequence(text).as_bytes())?;
+    pub fn copy_to_clipboard(&mut self, text: &str) -> io::Result<()> {
+        stdout().write_all(encode_clipboard_sequence(text).as_bytes())?;
         stdout().flush()
     }
 
@@ -84,14 +84,14 @@ impl TerminalSession {
 
 /// Returns the OSC 52 escape sequence that copies `text` to the clipboard. OSC 52 also works in
 /// remote sessions.
-fn clipboard_sequence(text: &str) -> String {
+fn encode_clipboard_sequence(text: &str) -> String {
     format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))
 }
 
 /// Returns the terminal size in columns and rows. Some terminals, such as serial consoles, report
 /// no size. In that case the `COLUMNS` and `LINES` environment variables are used, or 80x24 if they
 /// are not set.
-pub fn size() -> (u16, u16) {
+pub fn detect_size() -> (u16, u16) {
     let reported = crossterm::terminal::size().unwrap_or((0, 0));
     let variable = |name: &str| std::env::var(name).ok();
     size_with_fallback(reported, variable)
@@ -112,18 +112,18 @@ fn size_with_fallback(
 }
 
 fn screen_area() -> Rect {
-    let (columns, rows) = size();
+    let (columns, rows) = detect_size();
     Rect::new(0, 0, columns, rows)
 }
 
 impl Drop for TerminalSession {
     fn drop(&mut self) {
-        restore();
+        restore_terminal();
     }
 }
 
 /// Restores the terminal to its original state. Repeated calls have no effect.
-fn restore() {
+fn restore_terminal() {
     if ACTIVE.swap(false, Ordering::SeqCst) {
         // Errors are ignored because there is nowhere left to report them.
         let _ = write_exit_sequence(&mut stdout());
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaving_ends_the_alternate_screen_and_shows_the_cursor() {
+    fn exit_sequence_leaves_alternate_screen_and_shows_cursor() {
         let mut out = Vec::new();
         write_exit_sequence(&mut out).unwrap();
         let out = String::from_utf8(out).unwrap();
@@ -160,12 +160,12 @@ mod tests {
 
     #[test]
     fn clipboard_sequence_is_base64_osc52() {
-        assert_eq!(clipboard_sequence("kvctl status"), "\x1b]52;c;a3ZjdGwgc3RhdHVz\x07");
+        assert_eq!(encode_clipboard_sequence("kvctl status"), "\x1b]52;c;a3ZjdGwgc3RhdHVz\x07");
     }
 
     #[test]
     fn restore_does_nothing_if_terminal_was_not_set_up() {
-        restore();
+        restore_terminal();
         assert!(!ACTIVE.load(Ordering::SeqCst));
     }
 }

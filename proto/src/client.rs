@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 /// How long a connection attempt may be pending before the next endpoint is tried in parallel.
-const RACE_STEP: Duration = Duration::from_millis(200);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// A connection to one node.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ impl Client {
             let endpoint = endpoint.clone();
             async move {
                 let connected = async {
-                    let channel = dial.channel(&endpoint, timeout, with_keepalive).await?;
+                    let channel = dial.channel(&endpoint, timeout, enable_keepalive).await?;
                     let client = Self { channel, endpoint };
                     accept(client.clone()).await.map(|()| client)
                 };
@@ -90,7 +90,7 @@ impl Client {
             }
             let outcome = tokio::select! {
                 outcome = racing.next() => outcome,
-                () = tokio::time::sleep(RACE_STEP), if waiting.len() > 0 => None,
+                () = tokio::time::sleep(ATTEMPT_DELAY), if waiting.len() > 0 => None,
             };
             match outcome {
                 Some((_, Ok(client))) => return Ok(client),
@@ -142,7 +142,7 @@ impl Client {
     }
 }
 
-fn with_keepalive(endpoint: Endpoint) -> Endpoint {
+fn enable_keepalive(endpoint: Endpoint) -> Endpoint {
     // Without a keepalive a half-open connection would hang until the request's deadline.
     endpoint
         .http2_keep_alive_interval(Duration::from_secs(10))
@@ -173,13 +173,13 @@ mod tests {
 
     /// Starts a test listener and returns its address. If `sends_settings` is set, the listener
     /// sends an HTTP/2 SETTINGS frame on each accepted connection.
-    async fn listen(greets: bool) -> String {
+    async fn start_listener(sends_settings: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             let mut taken = Vec::new();
             while let Ok((mut stream, _)) = listener.accept().await {
-                if greets {
+                if sends_settings {
                     let _ = stream.write_all(SETTINGS).await;
                 }
                 taken.push(stream);
@@ -189,8 +189,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failing_and_silent_endpoints_add_little_delay() {
-        let (silent, good) = (listen(false).await, listen(true).await);
+    async fn unreachable_endpoints_do_not_block_connecting() {
+        let (silent, good) = (start_listener(false).await, start_listener(true).await);
         let refusing = tokio::net::TcpSocket::new_v4().unwrap();
         refusing.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let mut endpoints = vec![refusing.local_addr().unwrap().to_string(); 20];
@@ -203,7 +203,8 @@ mod tests {
 
     #[tokio::test]
     async fn rejected_endpoint_is_skipped_and_reported() {
-        let (wrong, right) = (listen(true).await, listen(true).await);
+        let (rejected_endpoint, accepted_endpoint) =
+            (start_listener(true).await, start_listener(true).await);
         let refuse = |refused: &str| {
             let refused = refused.to_owned();
             move |client: Client| {
@@ -213,10 +214,11 @@ mod tests {
             }
         };
         let (dial, long) = (Dial::default(), Duration::from_secs(30));
-        let both = [wrong.clone(), right.clone()];
-        let client = Client::connect_where(&dial, &both, long, refuse(&wrong)).await.unwrap();
-        assert_eq!(client.endpoint(), right);
-        let none = Client::connect_where(&dial, &both[..1], long, refuse(&wrong)).await;
-        assert_eq!(none.unwrap_err().tried, [(wrong, "is another's".to_owned())]);
+        let both = [rejected_endpoint.clone(), accepted_endpoint.clone()];
+        let client =
+            Client::connect_where(&dial, &both, long, refuse(&rejected_endpoint)).await.unwrap();
+        assert_eq!(client.endpoint(), accepted_endpoint);
+        let none = Client::connect_where(&dial, &both[..1], long, refuse(&rejected_endpoint)).await;
+        assert_eq!(none.unwrap_err().tried, [(rejected_endpoint, "is another's".to_owned())]);
     }
 }

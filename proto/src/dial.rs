@@ -56,7 +56,7 @@ pub struct DialError {
 }
 
 impl DialError {
-    fn tls(why: impl Into<String>) -> Self {
+    fn new_tls(why: impl Into<String>) -> Self {
         Self { why: why.into(), is_tls: true }
     }
 }
@@ -133,10 +133,10 @@ impl Dial {
         let connector = TlsConnector::from(tls.config());
         let name = match tls.name() {
             Some(name) => name.clone(),
-            None => server_name(address)?,
+            None => parse_server_name(address)?,
         };
         match connector.connect(name, tcp).await {
-            Ok(secured) => Ok(Box::new(secured)),
+            Ok(uses_tls) => Ok(Box::new(uses_tls)),
             Err(error) => Err(DialError { why: words(&error), is_tls: is_of_tls(&error) }),
         }
     }
@@ -175,18 +175,18 @@ async fn with_timeout<T>(
 }
 
 /// Returns the host part of `host:port` as a TLS server name.
-fn server_name(address: &str) -> Result<ServerName<'static>, DialError> {
+fn parse_server_name(address: &str) -> Result<ServerName<'static>, DialError> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        DialError::tls(format!("cannot be used with TLS: {host:?} is not a valid server name"))
+        DialError::new_tls(format!("cannot be used with TLS: {host:?} is not a valid server name"))
     })
 }
 
 /// Sends the HTTP/2 preface, then reads and validates the server's greeting.
 async fn exchange_greetings(
     mut stream: Box<dyn Stream>,
-    secured: bool,
+    uses_tls: bool,
 ) -> Result<Connection, DialError> {
     let mut greeting = Vec::with_capacity(GREETING_BYTES);
     // An HTTP/2 server sends its greeting unprompted, but a TLS-only server responds only after it
@@ -208,20 +208,23 @@ async fn exchange_greetings(
     match greeting.get(3) {
         Some(&FRAME_SETTINGS) => {
             // A server that rejects the connection immediately sends SETTINGS and GOAWAY together.
-            let next =
-                greeting.get(FRAME_HEADER_BYTES + payload_length(&greeting)..).unwrap_or_default();
+            let next = greeting
+                .get(FRAME_HEADER_BYTES + decode_payload_length(&greeting)..)
+                .unwrap_or_default();
             if next.get(3) == Some(&FRAME_GOAWAY) {
-                return Err(goaway_error(next));
+                return Err(goaway_to_error(next));
             }
         }
-        Some(&FRAME_GOAWAY) => return Err(goaway_error(&greeting)),
-        _ if greeting.is_empty() && secured => {
+        Some(&FRAME_GOAWAY) => return Err(goaway_to_error(&greeting)),
+        _ if greeting.is_empty() && uses_tls => {
             let why = "closed the connection: it may be at its connection limit or shutting down";
             return Err(why.to_owned().into());
         }
         _ if greeting.is_empty() => return Err("closed the connection".to_owned().into()),
         _ if greeting[0] == TLS_ALERT => {
-            return Err(DialError::tls("requires TLS: specify the CA that signed its certificate"));
+            return Err(DialError::new_tls(
+                "requires TLS: specify the CA that signed its certificate",
+            ));
         }
         _ => return Err("is not a kvd node: it does not use HTTP/2".to_owned().into()),
     }
@@ -234,37 +237,39 @@ fn is_greeting_complete(greeting: &[u8]) -> bool {
     match greeting {
         [TLS_ALERT, ..] => true,
         [_, _, _, FRAME_SETTINGS | FRAME_GOAWAY, ..] => {
-            greeting.len() >= FRAME_HEADER_BYTES + payload_length(greeting).min(GREETING_BYTES / 2)
+            greeting.len()
+                >= FRAME_HEADER_BYTES + decode_payload_length(greeting).min(GREETING_BYTES / 2)
         }
         _ => greeting.len() > 3,
     }
 }
 
 /// Returns the payload length of the HTTP/2 frame at the start of `frame`.
-fn payload_length(frame: &[u8]) -> usize {
+fn decode_payload_length(frame: &[u8]) -> usize {
     frame.iter().take(3).fold(0, |length, byte| length << 8 | usize::from(*byte))
 }
 
 /// Encodes the HTTP/2 frames that a server sends to reject a plaintext client. They are an empty
 /// SETTINGS frame, followed by a GOAWAY frame whose debug data is `message`.
-pub fn sending_away(words: &str) -> Vec<u8> {
-    let words = &words.as_bytes()[..words.len().min(GREETING_BYTES / 2)];
-    let length = (8 + words.len()) as u16;
+pub fn sending_away(message: &str) -> Vec<u8> {
+    let message = &message.as_bytes()[..message.len().min(GREETING_BYTES / 2)];
+    let length = (8 + message.len()) as u16;
     let mut frames = vec![0, 0, 0, FRAME_SETTINGS, 0, 0, 0, 0, 0];
     frames.extend([0]);
     frames.extend(length.to_be_bytes());
     frames.extend([FRAME_GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, INADEQUATE_SECURITY]);
-    frames.extend(words);
+    frames.extend(message);
     frames
 }
 
 /// Converts a GOAWAY frame to an error, using its debug data as the message.
-fn goaway_error(goaway: &[u8]) -> DialError {
+fn goaway_to_error(goaway: &[u8]) -> DialError {
     // The debug data follows the header, the last stream ID and the error code.
-    let end = goaway.len().min(FRAME_HEADER_BYTES + payload_length(goaway));
-    let words = goaway.get(FRAME_HEADER_BYTES + 8..end);
-    let words = String::from_utf8_lossy(words.unwrap_or_default());
-    let why = if words.is_empty() { "closed the connection".into() } else { words.into_owned() };
+    let end = goaway.len().min(FRAME_HEADER_BYTES + decode_payload_length(goaway));
+    let message = goaway.get(FRAME_HEADER_BYTES + 8..end);
+    let message = String::from_utf8_lossy(message.unwrap_or_default());
+    let why =
+        if message.is_empty() { "closed the connection".into() } else { message.into_owned() };
     let is_tls = goaway.get(FRAME_HEADER_BYTES + 7) == Some(&INADEQUATE_SECURITY);
     DialError { why, is_tls }
 }
@@ -402,7 +407,7 @@ mod tests {
 
     #[test]
     fn server_name_excludes_the_port() {
-        let name = |address| server_name(address).map(|name| name.to_str().into_owned());
+        let name = |address| parse_server_name(address).map(|name| name.to_str().into_owned());
         assert_eq!(name("db1.example.net:7400").unwrap(), "db1.example.net");
         assert_eq!(name("127.0.0.1:7400").unwrap(), "127.0.0.1");
         assert_eq!(name("[::1]:7400").unwrap(), "::1");

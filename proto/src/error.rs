@@ -48,8 +48,8 @@ struct Any {
 /// Builds the gRPC status for an error, with `detail` embedded. The detail is truncated if
 /// necessary to fit the header size limit of common clients.
 pub fn status(detail: &ErrorDetail) -> Status {
-    let whole = pack(detail);
-    if header_bytes(&whole) <= HEADERS_BYTES_MAX {
+    let whole = encode_status(detail);
+    if compute_header_list_size(&whole) <= HEADERS_BYTES_MAX {
         return whole;
     }
     let mut short = detail.clone();
@@ -64,8 +64,8 @@ pub fn status(detail: &ErrorDetail) -> Status {
     }
     let mut text_bytes = HEADERS_BYTES_MAX;
     loop {
-        let status = pack(&short);
-        if header_bytes(&status) <= HEADERS_BYTES_MAX {
+        let status = encode_status(&short);
+        if compute_header_list_size(&status) <= HEADERS_BYTES_MAX {
             return status;
         }
         if text_bytes < TEXT_BYTES_MIN {
@@ -78,7 +78,7 @@ pub fn status(detail: &ErrorDetail) -> Status {
         text_bytes /= 2;
         let texts = [&mut short.what, &mut short.why, &mut short.state, &mut short.advice];
         let of_replicas = short.replicas.iter_mut().flat_map(|it| [&mut it.node, &mut it.error]);
-        texts.into_iter().chain(of_replicas).for_each(|text| shorten(text, text_bytes));
+        texts.into_iter().chain(of_replicas).for_each(|text| truncate_middle(text, text_bytes));
     }
 }
 
@@ -88,7 +88,7 @@ const TEXT_BYTES_MIN: usize = 128;
 
 /// Shortens `text` to about `bytes_max` bytes by replacing its middle with an ellipsis. The start
 /// and end are kept because they are the most informative parts.
-fn shorten(text: &mut String, bytes_max: usize) {
+fn truncate_middle(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         let head = text.floor_char_boundary(bytes_max / 3 * 2);
         let tail = text.ceil_char_boundary(text.len() - bytes_max / 4);
@@ -96,14 +96,14 @@ fn shorten(text: &mut String, bytes_max: usize) {
     }
 }
 
-fn header_bytes(status: &Status) -> usize {
+fn compute_header_list_size(status: &Status) -> usize {
     let response = status.clone().into_http::<()>();
     let headers = response.headers().iter();
     let bytes = headers.map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
     bytes.sum::<usize>() + OTHER_HEADERS_BYTES
 }
 
-fn pack(detail: &ErrorDetail) -> Status {
+fn encode_status(detail: &ErrorDetail) -> Status {
     let code = grpc_code(detail.code());
     let message = match detail.why.as_str() {
         "" => detail.what.clone(),
@@ -219,7 +219,7 @@ mod tests {
 
     /// Generates arbitrary strings, including characters that triple in size when they are
     /// percent-encoded in a header.
-    fn text() -> impl Strategy<Value = String> {
+    fn arbitrary_text() -> impl Strategy<Value = String> {
         let letter = prop::sample::select(vec!["a", "\\x00", "\n", "%", "é", "…", "🦀"]);
         (letter, 0_usize..10_000).prop_map(|(letter, bytes)| letter.repeat(bytes / letter.len()))
     }
@@ -245,8 +245,8 @@ mod tests {
     proptest! {
         #[test]
         fn truncated_error_fits_header_limit_and_keeps_essential_fields(
-            texts in prop::collection::vec(text(), 4),
-            replicas in prop::collection::vec((text(), text(), text()), 0..30),
+            texts in prop::collection::vec(arbitrary_text(), 4),
+            replicas in prop::collection::vec((arbitrary_text(), arbitrary_text(), arbitrary_text()), 0..30),
             context in 0_usize..70_000,
         ) {
             let [what, why, state, advice] = texts.try_into().unwrap();
@@ -266,7 +266,7 @@ mod tests {
                 current: None,
             };
             let status = status(&sent);
-            prop_assert!(header_bytes(&status) <= HEADERS_BYTES_MAX, "{}", header_bytes(&status));
+            prop_assert!(compute_header_list_size(&status) <= HEADERS_BYTES_MAX, "{}", compute_header_list_size(&status));
             let received = detail(&status).unwrap();
             prop_assert_eq!(
                 (received.code, received.outcome, received.acks, received.needed),

@@ -30,13 +30,16 @@ const SELINUX_LABEL: &[u8] = b"security.selinux";
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let found = match symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let new = write_and_sync(temp_file_beside(path, Permissions::from_mode(mode))?, bytes)?;
+            let new = write_and_sync(
+                create_temp_file_in_same_dir(path, Permissions::from_mode(mode))?,
+                bytes,
+            )?;
             return Ok(new.persist(path).map(drop)?);
         }
         found => found?,
     };
     if let Some(mut standard) =
-        path.metadata().ok().and_then(|reached| matching_std_stream(&reached))
+        path.metadata().ok().and_then(|target_metadata| find_matching_std_stream(&target_metadata))
     {
         return standard.write_all(bytes);
     }
@@ -61,7 +64,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
             return Ok(());
         }
     }
-    overwrite(&mut target, bytes)
+    overwrite_in_place(&mut target, bytes)
 }
 
 /// Writes `bytes` to a temporary file and syncs it. Syncing before the rename ensures that a crash
@@ -74,7 +77,7 @@ fn write_and_sync(mut new: NamedTempFile, bytes: &[u8]) -> io::Result<NamedTempF
 
 /// Overwrites an open file with `bytes`. Space is allocated first and the file is truncated last,
 /// so the file is unchanged if the disk is full.
-fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
+fn overwrite_in_place(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     let (before, after) = (file.metadata()?.len(), bytes.len() as u64);
     if after > 0 {
         match fallocate(&*file, FallocateFlags::empty(), 0, after) {
@@ -94,11 +97,12 @@ fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
 /// Returns a handle to standard output or standard error if that stream refers to the file
 /// described by `target_metadata`. The caller must write through this handle, because writes
 /// through a separate descriptor and through the stream would overwrite each other.
-fn matching_std_stream(reached: &Metadata) -> Option<File> {
+fn find_matching_std_stream(target_metadata: &Metadata) -> Option<File> {
     let same = |stream: BorrowedFd<'_>| {
         let stream = File::from(stream.try_clone_to_owned().ok()?);
         let found = stream.metadata().ok()?;
-        ((found.dev(), found.ino()) == (reached.dev(), reached.ino())).then_some(stream)
+        ((found.dev(), found.ino()) == (target_metadata.dev(), target_metadata.ino()))
+            .then_some(stream)
     };
     same(io::stdout().as_fd()).or_else(|| same(io::stderr().as_fd()))
 }
@@ -109,7 +113,7 @@ fn create_replacement(path: &Path, found: &Metadata) -> Option<NamedTempFile> {
     if !found.is_file() || found.nlink() > 1 || has_attributes(path) {
         return None;
     }
-    let new = temp_file_beside(path, Permissions::from_mode(0o600)).ok()?;
+    let new = create_temp_file_in_same_dir(path, Permissions::from_mode(0o600)).ok()?;
     let created = new.as_file().metadata().ok()?;
     if (created.uid(), created.gid()) != (found.uid(), found.gid()) {
         fchown(new.as_file(), Some(found.uid()), Some(found.gid())).ok()?;
@@ -139,7 +143,10 @@ fn has_attributes(_path: &Path) -> bool {
     true
 }
 
-fn temp_file_beside(path: &Path, permissions: Permissions) -> io::Result<NamedTempFile> {
+fn create_temp_file_in_same_dir(
+    path: &Path,
+    permissions: Permissions,
+) -> io::Result<NamedTempFile> {
     let folder = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let folder = folder.unwrap_or(Path::new("."));
     tempfile::Builder::new().permissions(permissions).tempfile_in(folder)
@@ -152,7 +159,7 @@ mod tests {
     use std::os::unix::fs::symlink;
     use std::process::{Command, Stdio};
 
-    fn mode(path: &Path) -> u32 {
+    fn read_file_mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().mode() & 0o7777
     }
 
@@ -161,12 +168,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("f");
         write(&path, b"one", 0o640).unwrap();
-        assert_eq!(mode(&path) & !0o640, 0);
+        assert_eq!(read_file_mode(&path) & !0o640, 0);
         for kept in [0o600, 0o664] {
             fs::set_permissions(&path, Permissions::from_mode(kept)).unwrap();
             let before = File::open(&path).unwrap();
             write(&path, b"2", 0o644).unwrap();
-            assert_eq!((fs::read(&path).unwrap().as_slice(), mode(&path)), (&b"2"[..], kept));
+            assert_eq!(
+                (fs::read(&path).unwrap().as_slice(), read_file_mode(&path)),
+                (&b"2"[..], kept)
+            );
             let other = fs::metadata(&path).unwrap().ino() != before.metadata().unwrap().ino();
             assert!(other, "existing readers must keep the old file");
         }
@@ -188,7 +198,10 @@ mod tests {
         assert!(at("link").is_symlink() && at("ahead").is_symlink());
         assert_eq!(fs::read_to_string(at("target")).unwrap(), "other name");
         assert_eq!(fs::read_to_string(at("new")).unwrap(), "ahead");
-        assert_eq!((mode(&at("target")), fs::metadata(at("target")).unwrap().nlink()), (0o600, 2));
+        assert_eq!(
+            (read_file_mode(&at("target")), fs::metadata(at("target")).unwrap().nlink()),
+            (0o600, 2)
+        );
         assert!(write(folder.path(), b"", 0o644).is_err(), "writing to a directory must fail");
     }
 
@@ -205,7 +218,10 @@ mod tests {
             drop(program.stdin.take());
             assert!(program.wait().unwrap().success());
             written.unwrap();
-            assert_eq!((fs::read(at("cat")).unwrap(), mode(&at("cat"))), (b"new".into(), 0o755));
+            assert_eq!(
+                (fs::read(at("cat")).unwrap(), read_file_mode(&at("cat"))),
+                (b"new".into(), 0o755)
+            );
             assert!(at("link").is_symlink());
             fs::remove_file(at("cat")).unwrap();
         }

@@ -13,7 +13,7 @@ const COMPACT_ROLLOVER: f64 = 1023.5;
 
 /// Formats a byte count in binary units, such as `412 B` or `51.2 MiB`.
 pub fn size(bytes: u64) -> String {
-    match size_unit(bytes, ROLLOVER) {
+    match select_size_unit(bytes, ROLLOVER) {
         ("B", _) => format!("{bytes} B"),
         (unit, scale) => format!("{:.1} {unit}", bytes as f64 / scale),
     }
@@ -21,7 +21,7 @@ pub fn size(bytes: u64) -> String {
 
 /// Formats a byte count for a narrow column, such as `412B`, `4.1GiB` or `51MiB`.
 pub fn size_compact(bytes: u64) -> String {
-    let (unit, scale) = size_unit(bytes, COMPACT_ROLLOVER);
+    let (unit, scale) = select_size_unit(bytes, COMPACT_ROLLOVER);
     let value = bytes as f64 / scale;
     let decimals = usize::from(unit != "B" && value < 9.95);
     format!("{value:.decimals$}{unit}")
@@ -29,12 +29,12 @@ pub fn size_compact(bytes: u64) -> String {
 
 /// Formats completed and total bytes in the same unit, such as `57.1/91.6 GiB`.
 pub fn size_progress(done: u64, total: u64) -> String {
-    progress(done, total, ROLLOVER, " ")
+    format_byte_progress(done, total, ROLLOVER, " ")
 }
 
 /// Formats completed and total bytes for a narrow column, such as `57.1/91.6GiB`.
 pub fn size_progress_compact(done: u64, total: u64) -> String {
-    progress(done, total, COMPACT_ROLLOVER, "")
+    format_byte_progress(done, total, COMPACT_ROLLOVER, "")
 }
 
 /// Formats a count followed by a singular or plural noun, such as `1 partition` or `2 partitions`.
@@ -54,9 +54,9 @@ pub fn rate(per_second: f64) -> String {
         r if r < 0.05 => "<0.1".into(),
         r if r < 9.95 => format!("{r:.1}"),
         r if r < 999.5 => format!("{r:.0}"),
-        r if r < 999_500.0 => scaled(r / 1e3, "k"),
-        r if r < 999_500_000.0 => scaled(r / 1e6, "M"),
-        r => scaled(r / 1e9, "G"),
+        r if r < 999_500.0 => format_three_significant_digits(r / 1e3, "k"),
+        r if r < 999_500_000.0 => format_three_significant_digits(r / 1e6, "M"),
+        r => format_three_significant_digits(r / 1e9, "G"),
     }
 }
 
@@ -93,7 +93,7 @@ pub fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns the smallest unit in which `bytes` is below `rollover`, and that unit's size in bytes.
-fn size_unit(bytes: u64, rollover: f64) -> (&'static str, f64) {
+fn select_size_unit(bytes: u64, rollover: f64) -> (&'static str, f64) {
     let (mut unit, mut scale) = (0, 1.0);
     while bytes as f64 / scale >= rollover && unit + 1 < SIZE_UNITS.len() {
         (unit, scale) = (unit + 1, scale * 1024.0);
@@ -101,8 +101,8 @@ fn size_unit(bytes: u64, rollover: f64) -> (&'static str, f64) {
     (SIZE_UNITS[unit], scale)
 }
 
-fn progress(done: u64, total: u64, rollover: f64, gap: &str) -> String {
-    match size_unit(total.max(done), rollover) {
+fn format_byte_progress(done: u64, total: u64, rollover: f64, gap: &str) -> String {
+    match select_size_unit(total.max(done), rollover) {
         ("B", _) => format!("{done}/{total}{gap}B"),
         (unit, scale) => {
             format!("{:.1}/{:.1}{gap}{unit}", done as f64 / scale, total as f64 / scale)
@@ -110,7 +110,7 @@ fn progress(done: u64, total: u64, rollover: f64, gap: &str) -> String {
     }
 }
 
-fn scaled(value: f64, unit: &str) -> String {
+fn format_three_significant_digits(value: f64, unit: &str) -> String {
     match value {
         v if v < 9.995 => format!("{v:.2}{unit}"),
         v if v < 99.95 => format!("{v:.1}{unit}"),

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 pub fn order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a, b);
     loop {
-        let (one, other) = (leading_digits(left), leading_digits(right));
+        let (one, other) = (take_leading_digits(left), take_leading_digits(right));
         let found = match (one.is_empty(), other.is_empty()) {
             (false, false) => {
                 (left, right) = (&left[one.len()..], &right[other.len()..]);
@@ -41,7 +41,7 @@ pub fn sort(names: &mut [String]) {
     sort_by_name(names, |name| name.as_str());
 }
 
-fn leading_digits(text: &str) -> &str {
+fn take_leading_digits(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     &text[..end]
 }

@@ -18,18 +18,18 @@ pub fn progress(op: &Op) -> f64 {
         let moving = op.pairs.iter().flat_map(|pair| &pair.moving);
         let moving: f64 = moving.map(|it| it.progress_ratio).filter(|it| it.is_finite()).sum();
         match (op.copies_total, op.transitions_total) {
-            (0, total) => fraction_done(op.transitions_closed as f64, total),
-            (total, _) => fraction_done(op.copies_done as f64 + moving, total),
+            (0, total) => compute_fraction_done(op.transitions_closed as f64, total),
+            (total, _) => compute_fraction_done(op.copies_done as f64 + moving, total),
         }
     };
-    reported_progress(op.progress_ratio).or_else(by_copies).unwrap_or(0.0)
+    normalize_reported_progress(op.progress_ratio).or_else(by_copies).unwrap_or(0.0)
 }
 
 /// Returns the progress of an operation from its summary in the cluster view, or `None` if it is
 /// unknown.
 pub fn summary_progress(op: &OpSummary) -> Option<f64> {
-    reported_progress(op.progress_ratio)
-        .or_else(|| fraction_done(op.copies_done as f64, op.copies_total))
+    normalize_reported_progress(op.progress_ratio)
+        .or_else(|| compute_fraction_done(op.copies_done as f64, op.copies_total))
 }
 
 /// Returns the number of the operation's partition transfers and other steps that are stalled.
@@ -37,15 +37,15 @@ pub fn stuck_count(op: &Op) -> u64 {
     op.stuck.iter().map(|stuck| 1 + u64::from(stuck.more)).fold(0, u64::saturating_add)
 }
 
-fn reported_progress(ratio: Option<f64>) -> Option<f64> {
-    ratio.filter(|ratio| ratio.is_finite()).map(clamp_incomplete)
+fn normalize_reported_progress(ratio: Option<f64>) -> Option<f64> {
+    ratio.filter(|ratio| ratio.is_finite()).map(clamp_below_completion)
 }
 
-fn fraction_done(done: f64, total: u64) -> Option<f64> {
-    (total > 0).then(|| clamp_incomplete(done / total as f64))
+fn compute_fraction_done(done: f64, total: u64) -> Option<f64> {
+    (total > 0).then(|| clamp_below_completion(done / total as f64))
 }
 
-fn clamp_incomplete(ratio: f64) -> f64 {
+fn clamp_below_completion(ratio: f64) -> f64 {
     ratio.clamp(0.0, 0.99)
 }
 
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_progress_is_reported_estimated_or_unknown() {
+    fn summary_progress_prefers_reported_ratio_over_estimate() {
         let summary = |copies_done, copies_total, progress_ratio| {
             let op = OpSummary { copies_done, copies_total, progress_ratio, ..Default::default() };
             summary_progress(&op)

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn only_words_that_a_shell_would_change_are_quoted() {
+    fn only_words_with_special_characters_are_quoted() {
         for plain in ["n1=10.0.0.1:7400", "--force=data-loss", "a/b_c,d@e%f+g"] {
             assert_eq!(quoted(plain), plain);
         }

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 
 /// Sorts `items` like [`slice::sort_by`].
 pub fn by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
-    for (a, b) in swaps(items.len(), &|a, b| compare(&items[a], &items[b])) {
+    for (a, b) in compute_sort_swaps(items.len(), &|a, b| compare(&items[a], &items[b])) {
         items.swap(a, b);
     }
 }
@@ -20,7 +20,10 @@ pub fn by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
 
 /// Computes the sequence of swaps that sorts a slice of `len` items. `compare` receives the
 /// original indices of two items.
-fn swaps(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<(usize, usize)> {
+fn compute_sort_swaps(
+    len: usize,
+    compare: &dyn Fn(usize, usize) -> Ordering,
+) -> Vec<(usize, usize)> {
     let mut sources: Vec<usize> = (0..len).collect();
     sources.sort_by(|a, b| compare(*a, *b));
     // Follow each cycle of the permutation. A position that is its own source is final.

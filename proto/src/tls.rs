@@ -76,7 +76,7 @@ impl ClientTls {
                 )),
             };
         };
-        let own = match (&files.cert, &files.key) {
+        let identity = match (&files.cert, &files.key) {
             (None, None) => None,
             (Some(cert), Some(key)) => Some((certificates(cert)?, key_for(key, cert)?)),
             _ => {
@@ -85,7 +85,7 @@ impl ClientTls {
                 ));
             }
         };
-        let config = client_config(roots(ca)?, own);
+        let config = client_config(roots(ca)?, identity);
         let config = config.map_err(|why| {
             TlsError::Content(files.cert.clone().unwrap_or_else(|| ca.clone()), why)
         })?;
@@ -111,13 +111,13 @@ impl ClientTls {
 /// client certificate, the client presents `identity`.
 pub fn client_config(
     roots: RootCertStore,
-    own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 ) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .with_root_certificates(roots);
-    let mut config = match own {
+    let mut config = match identity {
         Some((chain, key)) => {
             builder.with_client_auth_cert(chain, key).map_err(|error| mismatch(&error))?
         }
@@ -147,7 +147,7 @@ pub fn mismatch(error: &Error) -> String {
 ///
 /// Fails if the file cannot be read or contains no certificate.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read(file)?;
+    let text = read_tls_file(file)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
@@ -162,7 +162,7 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
 ///
 /// Fails if the file cannot be read or contains no private key.
 pub fn key_for(file: &Path, cert: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read(file)?;
+    let text = read_tls_file(file)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
         let why = match error {
             pem::Error::NoItemsFound => {
@@ -192,7 +192,7 @@ pub fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
+fn read_tls_file(file: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(file).map_err(|error| TlsError::Read(file.to_owned(), error))
 }
 
@@ -227,7 +227,7 @@ impl Facts {
             .map_err(|error| format!("is a malformed certificate: {error}"))?;
         let others = parsed.subject_alternative_name().ok().flatten();
         let others = others.iter().flat_map(|others| &others.value.general_names);
-        let names: Vec<String> = others.filter_map(general_name_text).collect();
+        let names: Vec<String> = others.filter_map(format_general_name).collect();
         let common = |name: &x509_parser::x509::X509Name<'_>| {
             let common = name.iter_common_name().next()?;
             Some(common.as_str().ok()?.to_owned())
@@ -258,7 +258,7 @@ impl Facts {
     }
 }
 
-fn general_name_text(name: &GeneralName<'_>) -> Option<String> {
+fn format_general_name(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => match bytes.len() {
@@ -386,32 +386,32 @@ pub fn span(seconds: u64) -> String {
 mod tests {
     use super::*;
 
-    fn describe(error: Error) -> String {
+    fn describe_as_io_error(error: Error) -> String {
         words(&io::Error::other(error))
     }
 
     #[test]
-    fn tls_errors_describe_the_remote_side() {
+    fn tls_error_messages_name_the_peer_problem() {
         let name = ServerName::try_from("db1.example.net").unwrap();
         let presented =
             vec!["DnsName(\"db2.example.net\")".to_owned(), format!("DnsName(\"{NODE_NAME}\")")];
         let expected = name.clone();
-        let wrong = CertificateError::NotValidForNameContext { expected, presented };
+        let name_mismatch = CertificateError::NotValidForNameContext { expected, presented };
         assert_eq!(
-            describe(Error::InvalidCertificate(wrong)),
+            describe_as_io_error(Error::InvalidCertificate(name_mismatch)),
             "presented a certificate for db2.example.net, not for db1.example.net"
         );
         let node = ServerName::try_from(NODE_NAME).unwrap();
         let presented = vec!["DnsName(\"app\")".to_owned()];
-        let wrong = CertificateError::NotValidForNameContext { expected: node, presented };
+        let name_mismatch = CertificateError::NotValidForNameContext { expected: node, presented };
         assert!(
-            describe(Error::InvalidCertificate(wrong))
+            describe_as_io_error(Error::InvalidCertificate(name_mismatch))
                 .ends_with("for app, which is not a node certificate")
         );
         let alert = Error::AlertReceived(AlertDescription::CertificateRequired);
-        assert_eq!(describe(alert), "requires a client certificate");
+        assert_eq!(describe_as_io_error(alert), "requires a client certificate");
         assert_eq!(
-            describe(Error::InvalidMessage(InvalidMessage::InvalidContentType)),
+            describe_as_io_error(Error::InvalidMessage(InvalidMessage::InvalidContentType)),
             "does not use TLS"
         );
         assert_eq!(

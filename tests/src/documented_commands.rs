@@ -32,7 +32,7 @@ pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
             let code = read(&file);
             let code = code.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
             texts.extend(
-                string_literals(code)
+                extract_string_literals(code)
                     .iter()
                     .map(|text| (file.clone(), fill_placeholders(text), false)),
             );
@@ -40,13 +40,15 @@ pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
             let comments = code.lines().filter_map(|line| line.trim_start().strip_prefix("/// "));
             let comments = comments.collect::<Vec<_>>().join("\n");
             texts.extend(
-                examples(&comments).into_iter().map(|(it, named)| (file.clone(), it, named)),
+                extract_examples(&comments)
+                    .into_iter()
+                    .map(|(it, named)| (file.clone(), it, named)),
             );
         }
     }
     let docs = files(&root.join("docs"), "md").into_iter().chain([root.join("README.md")]);
     for file in docs {
-        let shown = examples(&read(&file)).into_iter();
+        let shown = extract_examples(&read(&file)).into_iter();
         texts.extend(shown.map(|(it, named)| (file.clone(), it, named)));
     }
     let of = |(file, text, is_inline): (PathBuf, String, bool)| {
@@ -65,10 +67,10 @@ pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
 /// Asserts that at least `min_count` commands were found and that `parse` accepts all of them.
 pub(crate) fn assert_all_parse<E: Display>(
     documented: &[DocumentedCommand],
-    least: usize,
+    min_count: usize,
     parse: impl Fn(&DocumentedCommand) -> Result<(), E>,
 ) {
-    assert!(documented.len() >= least, "only {} commands were found", documented.len());
+    assert!(documented.len() >= min_count, "only {} commands were found", documented.len());
     let wrong = |it: &DocumentedCommand| {
         let line = format!("{}: {}", it.location, it.words.join(" "));
         if it.words.iter().any(|word| word.contains('…')) {
@@ -85,19 +87,19 @@ fn read(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
 }
 
-fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
+fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).expect("failed to read the directory");
     let of = |path: PathBuf| match path.is_dir() {
         true if path.ends_with("tests") => Vec::new(),
-        true => files(&path, ending),
-        false if path.extension().is_some_and(|it| it == ending) => vec![path],
+        true => files(&path, extension),
+        false if path.extension().is_some_and(|it| it == extension) => vec![path],
         false => Vec::new(),
     };
     entries.flat_map(|entry| of(entry.expect("failed to read a directory entry").path())).collect()
 }
 
 /// Returns the contents of each string literal in Rust source code.
-fn string_literals(code: &str) -> Vec<String> {
+fn extract_string_literals(code: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut rest = code;
     while let Some(at) = rest.find(['"', '\'', '/']) {
@@ -158,7 +160,7 @@ fn fill_placeholders(text: &str) -> String {
 /// Extracts candidate commands from a Markdown page: lines with a shell prompt, all lines of `sh`
 /// blocks, and inline code. The boolean is true for inline code, which may be an incomplete
 /// command.
-fn examples(page: &str) -> Vec<(String, bool)> {
+fn extract_examples(page: &str) -> Vec<(String, bool)> {
     let mut found = Vec::new();
     for (at, part) in page.split("```").enumerate() {
         if at % 2 == 1 {
@@ -244,7 +246,8 @@ mod tests {
     #[test]
     fn examples_include_prompts_scripts_and_inline_code() {
         let page = "a `b c`\n```sh\n# d\ne f\n```\n```console\n$ g\nh\n```\n```text\ni\n```\n";
-        let found = examples(page).into_iter().map(|(text, named)| format!("{text} {named}"));
+        let found =
+            extract_examples(page).into_iter().map(|(text, named)| format!("{text} {named}"));
         assert_eq!(found.collect::<Vec<_>>(), ["b c true", "e f false", "g false"]);
     }
 
@@ -253,7 +256,7 @@ mod tests {
         let code = r##"let a = '"'; // "not this"
             f::<'a>("one \"two\" \
                 three", r#"fo"ur"#)"##;
-        assert_eq!(string_literals(code), ["one \"two\" three", "fo\"ur"]);
+        assert_eq!(extract_string_literals(code), ["one \"two\" three", "fo\"ur"]);
         assert_eq!(fill_placeholders("kvctl get {key:?} {{}}"), "kvctl get 1 {}");
     }
 }

@@ -184,11 +184,11 @@ struct PowerCutTool(PathBuf);
 
 impl PowerCutTool {
     fn build(dir: &Path) -> Self {
-        Self(compile(dir, "cut", include_str!("faults/cut.c"), &[]))
+        Self(compile_c_source(dir, "cut", include_str!("faults/cut.c"), &[]))
     }
 }
 
-fn compile(dir: &Path, name: &str, source: &str, flags: &[&str]) -> PathBuf {
+fn compile_c_source(dir: &Path, name: &str, source: &str, flags: &[&str]) -> PathBuf {
     let (from, to) = (dir.join(format!("{name}.c")), dir.join(name));
     fs::write(&from, source).expect("failed to write the C source file");
     run_checked(Command::new("cc").args(["-O2", "-Wall"]).args(flags).arg("-o").args([&to, &from]));
@@ -207,30 +207,31 @@ impl Shim {
     /// Compiles the library into `dir`.
     pub fn build(dir: &Path) -> Self {
         PRELOAD.assert_declared();
-        let library = compile(dir, "shim.so", include_str!("faults/shim.c"), &["-shared", "-fPIC"]);
+        let library =
+            compile_c_source(dir, "shim.so", include_str!("faults/shim.c"), &["-shared", "-fPIC"]);
         Self { library }
     }
 
     /// Returns environment variables that inject a torn write. The `nth` write to a file whose path
     /// contains `path_fragment` is only half completed, and the process is then killed.
-    pub fn torn_write(&self, part: &str, nth: u32) -> Environment {
-        self.env_with("KVD_SHIM_TEAR", format!("{part}:{nth}"))
+    pub fn torn_write_env(&self, path_fragment: &str, nth: u32) -> Environment {
+        self.env_with("KVD_SHIM_TEAR", format!("{path_fragment}:{nth}"))
     }
 
     /// Returns environment variables that make sync calls report success without syncing.
-    pub fn ignored_sync(&self) -> Environment {
+    pub fn ignored_sync_env(&self) -> Environment {
         self.env_with("KVD_SHIM_LYING_SYNC", "1".into())
     }
 
     /// Returns environment variables that shift the wall clock by `days`. A negative value shifts
     /// it backward.
-    pub fn clock_ahead(&self, days: i64) -> Environment {
-        self.clock_ahead_seconds(days * 24 * 60 * 60)
+    pub fn clock_offset_days_env(&self, days: i64) -> Environment {
+        self.clock_offset_seconds_env(days * 24 * 60 * 60)
     }
 
     /// Returns environment variables that shift the wall clock by `seconds`. A negative value
     /// shifts it backward.
-    pub fn clock_ahead_seconds(&self, seconds: i64) -> Environment {
+    pub fn clock_offset_seconds_env(&self, seconds: i64) -> Environment {
         self.env_with("KVD_SHIM_CLOCK_S", seconds.to_string())
     }
 
@@ -305,9 +306,9 @@ impl SyscallFault {
         if attached {
             return Ok(failing);
         }
-        let why = fs::read_to_string(&errors).unwrap_or_default();
-        assert!(why.contains("not permitted"), "strace exited: {why}");
-        Err(UnmetRequirement::new(why))
+        let reason = fs::read_to_string(&errors).unwrap_or_default();
+        assert!(reason.contains("not permitted"), "strace exited: {reason}");
+        Err(UnmetRequirement::new(reason))
     }
 }
 

@@ -363,8 +363,8 @@ impl History {
     pub fn to_lines(&self) -> serde_json::Result<String> {
         let mut lines = Vec::new();
         for op in &self.ops {
-            lines.push((op.invoked_ns, op.invocation()));
-            lines.extend(op.ended_ns.map(|at_ns| (at_ns, op.completion(at_ns))));
+            lines.push((op.invoked_ns, op.to_invocation_line()));
+            lines.extend(op.ended_ns.map(|at_ns| (at_ns, op.to_completion_line(at_ns))));
         }
         lines.sort_by_key(|(at_ns, _)| *at_ns);
         let mut text = serde_json::to_string(&HistoryLine::Begin(self.run.clone()))? + "\n";
@@ -381,9 +381,13 @@ impl History {
         let mut ops = BTreeMap::new();
         for (at, line) in text.lines().enumerate() {
             let line = serde_json::from_str(line).with_context(|| format!("line {}", at + 1))?;
-            read_line(line, &mut run, &mut ops).with_context(|| format!("line {}", at + 1))?;
+            apply_history_line(line, &mut run, &mut ops)
+                .with_context(|| format!("line {}", at + 1))?;
         }
-        Ok(Self { run: run.context("invalid history: the begin line is missing")?, ops: ops.into_values().collect() })
+        Ok(Self {
+            run: run.context("invalid history: the begin line is missing")?,
+            ops: ops.into_values().collect(),
+        })
     }
 
     /// Writes the history to a file.
@@ -399,12 +403,12 @@ impl History {
 }
 
 impl Op {
-    fn invocation(&self) -> HistoryLine {
+    fn to_invocation_line(&self) -> HistoryLine {
         let (session, key, action) = (self.session, self.key.clone(), self.action.clone());
         HistoryLine::Invoke { at_ns: self.invoked_ns, op: self.id, session, key, action }
     }
 
-    fn completion(&self, at_ns: u64) -> HistoryLine {
+    fn to_completion_line(&self, at_ns: u64) -> HistoryLine {
         let (op, nodes) = (self.id, self.nodes.clone());
         match self.outcome.clone() {
             Outcome::Ok(answer) => HistoryLine::Ok { at_ns, op, nodes, answer },
@@ -414,7 +418,7 @@ impl Op {
     }
 }
 
-fn read_line(
+fn apply_history_line(
     line: HistoryLine,
     run: &mut Option<RunInfo>,
     ops: &mut BTreeMap<u64, Op>,
@@ -441,8 +445,9 @@ fn read_line(
             (op, at_ns, nodes, Outcome::Indeterminate(why))
         }
     };
-    let op =
-        ops.get_mut(&id).with_context(|| format!("invalid history: operation {id} completes but was never invoked"))?;
+    let op = ops.get_mut(&id).with_context(|| {
+        format!("invalid history: operation {id} completes but was never invoked")
+    })?;
     (op.ended_ns, op.nodes, op.outcome) = (Some(ended_ns), asked, outcome);
     Ok(())
 }

@@ -12,16 +12,17 @@ const TYPES: [&str; 7] = ["null", "boolean", "integer", "number", "string", "arr
 ///
 /// # Panics
 /// If the schema is malformed or has an unsupported keyword.
-pub fn violations(schema: &Value, document: &Value) -> Vec<String> {
-    check_schema(schema);
+pub fn find_violations(schema: &Value, document: &Value) -> Vec<String> {
+    assert_schema_supported(schema);
     validate(schema, document, "")
 }
 
-fn check_schema(schema: &Value) {
+fn assert_schema_supported(schema: &Value) {
     if schema.is_boolean() {
         return;
     }
-    for (keyword, argument) in schema.as_object().expect("a schema must be an object or a boolean") {
+    for (keyword, argument) in schema.as_object().expect("a schema must be an object or a boolean")
+    {
         match (keyword.as_str(), argument) {
             ("$schema" | "title" | "description" | "format", Value::String(_))
             | ("minimum" | "maximum", Value::Number(_))
@@ -29,10 +30,14 @@ fn check_schema(schema: &Value) {
             | ("const" | "default", _) => {}
             ("required", Value::Array(names)) if names.iter().all(Value::is_string) => {}
             ("type", names)
-                if one_or_many(names).iter().all(|it| TYPES.iter().any(|t| it == t)) => {}
-            ("properties", Value::Object(schemas)) => schemas.values().for_each(check_schema),
-            ("anyOf" | "oneOf", Value::Array(schemas)) => schemas.iter().for_each(check_schema),
-            ("items" | "additionalProperties", schema) => check_schema(schema),
+                if as_value_slice(names).iter().all(|it| TYPES.iter().any(|t| it == t)) => {}
+            ("properties", Value::Object(schemas)) => {
+                schemas.values().for_each(assert_schema_supported)
+            }
+            ("anyOf" | "oneOf", Value::Array(schemas)) => {
+                schemas.iter().for_each(assert_schema_supported)
+            }
+            ("items" | "additionalProperties", schema) => assert_schema_supported(schema),
             _ => panic!("unsupported schema keyword {keyword}: {argument}"),
         }
     }
@@ -44,7 +49,7 @@ fn validate(schema: &Value, value: &Value, path: &str) -> Vec<String> {
     };
     let mut found = Vec::new();
     for (keyword, argument) in keywords {
-        let arguments = one_or_many(argument);
+        let arguments = as_value_slice(argument);
         let matches = || arguments.iter().filter(|it| validate(it, value, path).is_empty()).count();
         let holds = match (keyword.as_str(), value) {
             ("type", _) => arguments.iter().any(|name| has_type(value, name)),
@@ -88,7 +93,7 @@ fn has_type(value: &Value, name: &Value) -> bool {
     }
 }
 
-fn one_or_many(value: &Value) -> &[Value] {
+fn as_value_slice(value: &Value) -> &[Value] {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
@@ -98,7 +103,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn every_keyword_accepts_and_rejects() {
+    fn every_keyword_accepts_valid_and_rejects_invalid_documents() {
         let closed = json!({"properties": {"a": {"type": "null"}}, "additionalProperties": false});
         let numbers = json!([{"type": "number"}, {"type": "integer"}]);
         for (schema, valid, invalid) in [
@@ -115,14 +120,14 @@ mod tests {
             (closed.clone(), json!({"a": null}), json!({"a": 1})),
             (closed, json!({}), json!({"b": null})),
         ] {
-            assert_eq!(violations(&schema, &valid), [""; 0], "{schema}");
-            assert_eq!(violations(&schema, &invalid).len(), 1, "{schema}");
+            assert_eq!(find_violations(&schema, &valid), [""; 0], "{schema}");
+            assert_eq!(find_violations(&schema, &invalid).len(), 1, "{schema}");
         }
     }
 
     #[test]
     #[should_panic(expected = "unsupported schema keyword pattern")]
-    fn an_unsupported_keyword_panics_even_if_the_document_does_not_reach_it() {
-        violations(&json!({"properties": {"a": {"pattern": "x"}}}), &json!({}));
+    fn unsupported_keyword_panics_even_for_an_absent_property() {
+        find_violations(&json!({"properties": {"a": {"pattern": "x"}}}), &json!({}));
     }
 }

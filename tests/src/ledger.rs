@@ -61,10 +61,15 @@ impl Ledger {
     ///
     /// # Panics
     /// Panics if neither happens within [`WAIT_TIMEOUT`].
-    pub async fn write(&mut self, client: &Client, w: Option<u32>, enough: usize) -> Vec<Status> {
+    pub async fn write(
+        &mut self,
+        client: &Client,
+        w: Option<u32>,
+        target_count: usize,
+    ) -> Vec<Status> {
         let (count, bytes) = (&self.acknowledged, self.value_bytes);
         let deadline = Instant::now() + WAIT_TIMEOUT;
-        let until = count.load(Ordering::Relaxed).saturating_add(enough);
+        let until = count.load(Ordering::Relaxed).saturating_add(target_count);
         let writers = self.writers.iter_mut().map(|writer| async move {
             while count.load(Ordering::Relaxed) < until {
                 assert!(
@@ -87,7 +92,7 @@ impl Ledger {
     /// If a key has a value that was never written, or cannot be read within [`WAIT_TIMEOUT`].
     pub async fn find_lost_writes(&self, client: &Client, r: Option<u32>) -> Vec<String> {
         let mut lost = Vec::new();
-        for (key, known) in self.writers.iter().flat_map(|writer| &writer.keys) {
+        for (key, key_state) in self.writers.iter().flat_map(|writer| &writer.keys) {
             let get = GetRequest {
                 key: key.clone().into(),
                 r,
@@ -104,12 +109,12 @@ impl Ledger {
             };
             let found: Vec<u64> = siblings
                 .iter()
-                .map(|sibling| self.write_number(key, known, &sibling.value))
+                .map(|sibling| self.parse_write_number(key, key_state, &sibling.value))
                 .collect();
-            let sure = known.acknowledged.as_ref().map(|(number, _)| *number);
+            let sure = key_state.acknowledged.as_ref().map(|(number, _)| *number);
             // An indeterminate write either replaced the previous write or was not applied.
             let is_there = found == sure.as_slice()
-                || !found.is_empty() && found == known.indeterminate.as_slice();
+                || !found.is_empty() && found == key_state.indeterminate.as_slice();
             if !is_there {
                 lost.push(format!("{key}: expected write {sure:?}, found {found:?}"));
             }
@@ -118,10 +123,11 @@ impl Ledger {
     }
 
     /// Returns the sequence number of the write that stored `value` under `key`.
-    fn write_number(&self, key: &str, known: &KeyState, value: &[u8]) -> u64 {
+    fn parse_write_number(&self, key: &str, key_state: &KeyState, value: &[u8]) -> u64 {
         let text = String::from_utf8_lossy(value);
         let number = text.split('#').nth(1).and_then(|number| number.parse::<u64>().ok());
-        let last = known.indeterminate.max(known.acknowledged.as_ref().map(|(number, _)| *number));
+        let last =
+            key_state.indeterminate.max(key_state.acknowledged.as_ref().map(|(number, _)| *number));
         let written = number.filter(|number| {
             Some(*number) <= last && value == make_value(key, *number, self.value_bytes)
         });
@@ -143,21 +149,22 @@ impl Writer {
         self.next += 1;
         let mut keys = (number..).map(|turn| format!("w{}-k{}", self.name, turn % KEYS_PER_WRITER));
         let in_doubt = |key: &String| self.keys.get(key).is_some_and(|k| k.indeterminate.is_some());
-        let key =
-            keys.find(|key| !in_doubt(key)).expect("every key of this writer has an indeterminate write");
-        let known = self.keys.entry(key.clone()).or_default();
+        let key = keys
+            .find(|key| !in_doubt(key))
+            .expect("every key of this writer has an indeterminate write");
+        let key_state = self.keys.entry(key.clone()).or_default();
         let put = PutRequest {
             key: key.clone().into(),
             value: make_value(&key, number, bytes).into(),
-            context: known.acknowledged.clone().unwrap_or_default().1,
+            context: key_state.acknowledged.clone().unwrap_or_default().1,
             w,
             timeout_ms: TIMEOUT_MS,
             ..Default::default()
         };
         match client.kv().put(put).await {
-            Ok(reply) => known.acknowledged = Some((number, reply.into_inner().context)),
+            Ok(reply) => key_state.acknowledged = Some((number, reply.into_inner().context)),
             Err(error) => {
-                known.indeterminate = Some(number);
+                key_state.indeterminate = Some(number);
                 return Err(error);
             }
         }

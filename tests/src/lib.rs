@@ -49,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Panics
 /// Panics after [`WAIT_TIMEOUT`], with `description` in the message.
-pub fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
         if let Some(found) = poll() {
@@ -58,7 +58,7 @@ pub fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
         let waited = begun.elapsed();
         assert!(
             waited < WAIT_TIMEOUT,
-            "timed out after {} s waiting for {what}",
+            "timed out after {} s waiting for {description}",
             WAIT_TIMEOUT.as_secs()
         );
         std::thread::sleep((waited / 20).clamp(POLL_INTERVAL, 10 * POLL_INTERVAL));
@@ -66,7 +66,7 @@ pub fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
 }
 
 /// Calls `check` repeatedly for the duration of `period`, to verify that a condition keeps holding.
-pub fn throughout(period: Duration, mut check: impl FnMut()) {
+pub fn assert_throughout(period: Duration, mut check: impl FnMut()) {
     let started = Instant::now();
     while started.elapsed() < period {
         check();
@@ -76,7 +76,7 @@ pub fn throughout(period: Duration, mut check: impl FnMut()) {
 
 /// Returns `full` if `KVD_FULL_SIZE` is set, as it is in `.ci/release`, and `default` otherwise.
 /// Tests use this function to scale their workloads.
-pub fn size<T>(default: T, full: T) -> T {
+pub fn select_size<T>(default: T, full: T) -> T {
     let is_full = std::env::var_os("KVD_FULL_SIZE").is_some_and(|value| !value.is_empty());
     if is_full { full } else { default }
 }
@@ -86,18 +86,18 @@ pub fn size<T>(default: T, full: T) -> T {
 ///
 /// # Panics
 /// If all attempts fail. The message includes each attempt's error.
-pub fn try_three_times<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+pub fn try_three_times<T>(description: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
     let mut errors = Vec::new();
     while errors.len() < 3 {
         match attempt() {
             Ok(found) => return found,
-            Err(why) => {
-                eprintln!("{what}, attempt {}: {why}", errors.len() + 1);
-                errors.push(why);
+            Err(error) => {
+                eprintln!("{description}, attempt {}: {error}", errors.len() + 1);
+                errors.push(error);
             }
         }
     }
-    panic!("{what}: {errors:?}");
+    panic!("{description}: {errors:?}");
 }
 
 /// Returns `len` random bytes from the operating system's random number generator.

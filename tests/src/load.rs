@@ -87,7 +87,7 @@ impl Default for LoadOptions {
             last_write_wins: false,
             sessions: 8,
             keys: 20,
-            per_second: Some(crate::size(100, 400)),
+            per_second: Some(crate::select_size(100, 400)),
             get_percent: 50,
             delete_percent: 10,
             blind_percent: 20,
@@ -103,13 +103,13 @@ impl Default for LoadOptions {
 
 /// A running load generator, which stops when it is dropped.
 pub struct Load {
-    shared: Arc<SharedState>,
+    shared: Arc<SharedLoadState>,
     sessions: Vec<JoinHandle<()>>,
     /// A dedicated runtime, so that the load continues while the test manipulates the cluster.
     runtime: Runtime,
 }
 
-struct SharedState {
+struct SharedLoadState {
     options: LoadOptions,
     /// The name and address of each node.
     nodes: Vec<(String, String)>,
@@ -134,7 +134,7 @@ impl Load {
             last_write_wins: newest_wins,
             ..
         } = options.clone();
-        let shared = Arc::new(SharedState {
+        let shared = Arc::new(SharedLoadState {
             nodes: named.collect(),
             recorder: Recorder::new(RunInfo { seed, keyspace, strict, reads_few, newest_wins }),
             writes: AtomicU64::new(0),
@@ -167,13 +167,13 @@ impl Load {
 
     /// Multiplies the request rate by `BOOST_FACTOR`, or restores the normal rate. Tests use the
     /// boost to shorten phases that only need to accumulate operations.
-    pub fn set_boost(&self, is_hurried: bool) {
-        self.shared.is_boosted.store(is_hurried, Ordering::Relaxed);
+    pub fn set_boost(&self, is_boosted: bool) {
+        self.shared.is_boosted.store(is_boosted, Ordering::Relaxed);
     }
 
     /// Returns whether more than `count` gets and more than `count` puts have succeeded. If the
     /// load includes deletes, the same applies to them.
-    pub fn has_completed_of_each_kind(&self, count: usize) -> bool {
+    pub fn has_successes_of_each_kind(&self, count: usize) -> bool {
         let summary = Summary::from_history(&self.shared.recorder.history());
         let deletes = (self.shared.options.delete_percent > 0).then_some("delete");
         ["get", "put"].into_iter().chain(deletes).all(|kind| summary.stats_for(kind).ok > count)
@@ -224,7 +224,7 @@ struct KeyContext {
 }
 
 struct Session {
-    shared: Arc<SharedState>,
+    shared: Arc<SharedLoadState>,
     number: u32,
     rng: Rng,
     /// Open connections, by node index.
@@ -240,9 +240,9 @@ struct AttemptError {
 }
 
 impl Session {
-    fn new(shared: Arc<SharedState>, number: u32) -> Self {
+    fn new(shared: Arc<SharedLoadState>, number: u32) -> Self {
         // Scramble the seed, so that one session does not repeat another's sequence at an offset.
-        let rng = Rng::new(Rng::new(shared.options.seed ^ (u64::from(number) << 32)).bits());
+        let rng = Rng::new(Rng::new(shared.options.seed ^ (u64::from(number) << 32)).next_u64());
         Self { shared, number, rng, connections: BTreeMap::new(), contexts: BTreeMap::new() }
     }
 
@@ -252,8 +252,8 @@ impl Session {
             options.per_second.map(|rate| Duration::from_secs(1) * options.sessions / rate.max(1));
         while !self.shared.stop.load(Ordering::Relaxed) {
             let began = Instant::now();
-            let (key, action, known) = self.choose_operation();
-            let Some(ok) = self.run_operation(&key, action, known, None).await else {
+            let (key, action, key_context) = self.choose_operation();
+            let Some(ok) = self.run_operation(&key, action, key_context, None).await else {
                 return; // the history is full
             };
             let factor =
@@ -266,7 +266,7 @@ impl Session {
     }
 
     async fn read_all(mut self, n: u32) {
-        for key in (0..self.shared.options.keys).map(key_name) {
+        for key in (0..self.shared.options.keys).map(format_key_name) {
             let until = Instant::now() + FINAL_READ_TIMEOUT;
             loop {
                 match self.run_operation(&key, Action::Final, KeyContext::default(), Some(n)).await
@@ -284,16 +284,17 @@ impl Session {
     fn choose_operation(&mut self) -> (String, Action, KeyContext) {
         let LoadOptions { keys, get_percent, delete_percent, blind_percent, seed, .. } =
             self.shared.options;
-        let key = key_name(self.rng.below(keys));
+        let key = format_key_name(self.rng.below(keys));
         // Always draw all three numbers, so that one result does not shift later choices.
-        let [get, delete, blind] =
-            [get_percent, delete_percent, blind_percent].map(|percent| self.rng.percent(percent));
-        let known = self.contexts.get(&key).cloned().unwrap_or_default();
-        if get || (delete && known.context.is_empty()) {
+        let [get, delete, blind] = [get_percent, delete_percent, blind_percent]
+            .map(|percent| self.rng.percent_chance(percent));
+        let key_context = self.contexts.get(&key).cloned().unwrap_or_default();
+        if get || (delete && key_context.context.is_empty()) {
             return (key, Action::Get, KeyContext::default());
         }
-        let known = if blind && !delete { KeyContext::default() } else { known };
-        let (covers, context) = (known.covers.clone(), context_id(&known.context));
+        let key_context = if blind && !delete { KeyContext::default() } else { key_context };
+        let (covers, context) =
+            (key_context.covers.clone(), format_context_id(&key_context.context));
         let action = match delete {
             true => Action::Delete { covers, context },
             false => {
@@ -301,7 +302,7 @@ impl Session {
                 Action::Put { value: format!("w{seed}-{number}"), covers, context }
             }
         };
-        (key, action, known)
+        (key, action, key_context)
     }
 
     /// Runs and records one operation. Returns whether it succeeded, or `None` if the history is
@@ -310,17 +311,18 @@ impl Session {
         &mut self,
         key: &str,
         action: Action,
-        known: KeyContext,
+        key_context: KeyContext,
         r: Option<u32>,
     ) -> Option<bool> {
         let shared = Arc::clone(&self.shared);
-        let mut request = self.request(key, &action, known.context.clone(), r);
+        let mut request = self.build_request(key, &action, key_context.context.clone(), r);
         let id = shared.recorder.invoke(self.number, key, action.clone())?;
         let (nodes, outcome) = self.send_with_retries(&mut request).await;
         let outcome = match outcome {
             Ok(reply) => {
-                let (answer, now_known) = apply_reply(&shared.options, &action, known, reply);
-                self.contexts.insert(key.to_owned(), now_known);
+                let (answer, new_context) =
+                    apply_reply(&shared.options, &action, key_context, reply);
+                self.contexts.insert(key.to_owned(), new_context);
                 Outcome::Ok(answer)
             }
             Err(AttemptError { reason: why, is_indeterminate: true }) => {
@@ -335,10 +337,17 @@ impl Session {
         Some(ok)
     }
 
-    fn request(&mut self, key: &str, action: &Action, context: Bytes, r: Option<u32>) -> Request {
+    fn build_request(
+        &mut self,
+        key: &str,
+        action: &Action,
+        context: Bytes,
+        r: Option<u32>,
+    ) -> Request {
         let options = &self.shared.options;
         let (keyspace, key) = (options.keyspace.clone(), key.to_owned().into());
-        let request_id = [self.rng.bits().to_be_bytes(), self.rng.bits().to_be_bytes()].concat();
+        let request_id =
+            [self.rng.next_u64().to_be_bytes(), self.rng.next_u64().to_be_bytes()].concat();
         let request_id = request_id.into();
         match action {
             Action::Get | Action::Final => {
@@ -366,7 +375,7 @@ impl Session {
         let LoadOptions { tries, deadline, .. } = self.shared.options;
         let (count, until) = (self.shared.nodes.len(), Instant::now() + deadline);
         let first = self.rng.below(count);
-        let (mut asked, mut failed) =
+        let (mut tried_nodes, mut failed) =
             (Vec::new(), AttemptError { reason: String::new(), is_indeterminate: false });
         let mut left = tries;
         for turn in 0..count.max(tries as usize) {
@@ -376,7 +385,7 @@ impl Session {
                 Ok(transport) => {
                     let tried = self.send_attempt(node, transport, request, attempt_timeout).await;
                     if !tried.as_ref().is_err_and(AttemptError::is_connection_refused) {
-                        asked.push(self.shared.nodes[node].0.clone());
+                        tried_nodes.push(self.shared.nodes[node].0.clone());
                         left -= 1;
                     }
                     tried
@@ -384,7 +393,7 @@ impl Session {
                 Err(why) => Err(AttemptError { reason: why, is_indeterminate: false }),
             };
             match tried {
-                Ok(reply) => return (asked, Ok(reply)),
+                Ok(reply) => return (tried_nodes, Ok(reply)),
                 Err(AttemptError { reason: why, is_indeterminate: in_doubt }) => {
                     failed.is_indeterminate |= in_doubt;
                     failed.reason += &format!("{}: {why}; ", self.shared.nodes[node].0);
@@ -394,7 +403,7 @@ impl Session {
                 break;
             }
         }
-        (asked, Err(failed))
+        (tried_nodes, Err(failed))
     }
 
     async fn connect(
@@ -469,39 +478,39 @@ fn apply_reply(
         Reply::Get(reply) => {
             let versions = reply.siblings.iter().map(|sibling| {
                 let value = parse_value_name(&sibling.value, options.value_bytes);
-                Version { value, dot: dot(sibling.dot) }
+                Version { value, dot: dot_from_proto(sibling.dot) }
             });
             let versions: Vec<Version> = versions.collect();
-            let context = context_id(&reply.context);
-            let known = KeyContext { context: reply.context, covers: versions.clone() };
-            (OpResponse { versions, dot: None, context }, known)
+            let context = format_context_id(&reply.context);
+            let key_context = KeyContext { context: reply.context, covers: versions.clone() };
+            (OpResponse { versions, dot: None, context }, key_context)
         }
         Reply::Write(reply) => {
-            let dot = dot(reply.dot);
+            let dot = dot_from_proto(reply.dot);
             let covers = match action {
                 // The context covers this put, and transitively the versions that the put covered.
                 Action::Put { value, .. } => vec![Version { value: value.clone(), dot }],
                 _ => sent.covers,
             };
-            let context = context_id(&reply.context);
+            let context = format_context_id(&reply.context);
             let answer = OpResponse { versions: Vec::new(), dot: Some(dot), context };
             (answer, KeyContext { context: reply.context, covers })
         }
     }
 }
 
-fn dot(dot: Option<v1::Dot>) -> Dot {
+fn dot_from_proto(dot: Option<v1::Dot>) -> Dot {
     let dot = dot.unwrap_or_default();
     Dot { actor: dot.actor, counter: dot.counter }
 }
 
-fn key_name(key: usize) -> String {
+fn format_key_name(key: usize) -> String {
     format!("k{key}")
 }
 
 /// Returns a short identifier for a causal context, consisting of its last eight bytes in
 /// hexadecimal.
-fn context_id(context: &Bytes) -> String {
+fn format_context_id(context: &Bytes) -> String {
     let seal = &context[context.len().saturating_sub(8)..];
     proto::format::hex(seal)
 }
@@ -512,11 +521,11 @@ fn make_value(name: &str, bytes: usize) -> Vec<u8> {
     let mut value = name.as_bytes().to_vec();
     let mut rng =
         Rng::new(value.iter().fold(0, |sum, byte| (sum * 31 + u64::from(*byte)) % (1 << 40)));
-    let is_large = rng.percent(50);
+    let is_large = rng.percent_chance(50);
     if value.len() < bytes {
         value.push(b'.');
         while is_large && value.len() < bytes {
-            value.extend_from_slice(&rng.bits().to_le_bytes());
+            value.extend_from_slice(&rng.next_u64().to_le_bytes());
         }
         value.resize(bytes, b'.');
     }
@@ -566,7 +575,7 @@ impl Summary {
     pub fn from_history(history: &History) -> Self {
         let mut summary = Self::default();
         for op in &history.ops {
-            summary.kinds.entry(kind(op)).or_default().add(op);
+            summary.kinds.entry(op_kind_name(op)).or_default().add(op);
         }
         for counts in summary.kinds.values_mut() {
             counts.latencies_us.sort_unstable();
@@ -588,10 +597,10 @@ impl OpStats {
             Outcome::Indeterminate(_) => &mut self.indeterminate,
         };
         *count += 1;
-        if let Outcome::DefiniteFail(why) | Outcome::Indeterminate(why) = &op.outcome
+        if let Outcome::DefiniteFail(reason) | Outcome::Indeterminate(reason) = &op.outcome
             && self.error_samples.len() < ERROR_SAMPLES_MAX
         {
-            self.error_samples.push(why.clone());
+            self.error_samples.push(reason.clone());
         }
         let took_ns = op.ended_ns.map(|ended_ns| ended_ns - op.invoked_ns);
         self.latencies_us.extend(took_ns.map(|ns| ns / 1000));
@@ -604,13 +613,13 @@ impl OpStats {
     }
 
     /// Returns a latency quantile, such as 0.5 for the median or 1.0 for the maximum.
-    pub fn quantile_us(&self, part: f64) -> u64 {
+    pub fn quantile_us(&self, quantile: f64) -> u64 {
         let last = self.latencies_us.len().saturating_sub(1);
-        self.latencies_us.get((last as f64 * part) as usize).copied().unwrap_or(0)
+        self.latencies_us.get((last as f64 * quantile) as usize).copied().unwrap_or(0)
     }
 }
 
-fn kind(op: &Op) -> &'static str {
+fn op_kind_name(op: &Op) -> &'static str {
     match op.action {
         Action::Get => "get",
         Action::Final => "final",
@@ -624,14 +633,14 @@ impl fmt::Display for Summary {
         writeln!(f, "kind        ok  failed  unknown   success   p50 ms   p99 ms   max ms")?;
         for (kind, counts) in &self.kinds {
             let OpStats { ok, failed, indeterminate, .. } = counts;
-            let answered = counts.availability() * 100.0;
-            write!(f, "{kind:<6} {ok:>7} {failed:>7} {indeterminate:>8} {answered:>8.2}%")?;
-            for part in [0.5, 0.99, 1.0] {
-                write!(f, " {:>8.1}", counts.quantile_us(part) as f64 / 1e3)?;
+            let success_percent = counts.availability() * 100.0;
+            write!(f, "{kind:<6} {ok:>7} {failed:>7} {indeterminate:>8} {success_percent:>8.2}%")?;
+            for quantile in [0.5, 0.99, 1.0] {
+                write!(f, " {:>8.1}", counts.quantile_us(quantile) as f64 / 1e3)?;
             }
             writeln!(f)?;
-            for why in &counts.error_samples {
-                writeln!(f, "       {why}")?;
+            for reason in &counts.error_samples {
+                writeln!(f, "       {reason}")?;
             }
         }
         Ok(())
@@ -676,14 +685,15 @@ mod tests {
             let dot = Some(v1::Dot { actor: 1, counter: 2 });
             Reply::Write(v1::WriteReply { context: "c1".into(), dot, ..Default::default() })
         };
-        let (answer, known) = apply_reply(&LoadOptions::default(), &put, sent.clone(), reply());
+        let (answer, key_context) =
+            apply_reply(&LoadOptions::default(), &put, sent.clone(), reply());
         assert_eq!(
-            (answer.dot, &known.context[..]),
+            (answer.dot, &key_context.context[..]),
             (Some(Dot { actor: 1, counter: 2 }), &b"c1"[..])
         );
-        assert_eq!(known.covers, [version("w7-1")]);
+        assert_eq!(key_context.covers, [version("w7-1")]);
         let delete = Action::Delete { covers: sent.covers.clone(), context: String::new() };
-        let (_, known) = apply_reply(&LoadOptions::default(), &delete, sent, reply());
-        assert_eq!(known.covers, [version("w7-0")]);
+        let (_, key_context) = apply_reply(&LoadOptions::default(), &delete, sent, reply());
+        assert_eq!(key_context.covers, [version("w7-0")]);
     }
 }

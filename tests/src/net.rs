@@ -38,7 +38,7 @@ pub fn with_private_network(test: impl FnOnce(&Net) + Send) {
     try_with_private_network(test).expect("failed to create a private network");
 }
 
-pub(crate) fn probe() -> Result<(), UnmetRequirement> {
+pub(crate) fn probe_network_namespace() -> Result<(), UnmetRequirement> {
     require_linux()?;
     require_root()?;
     require_tools(&["unshare", "nft", "ip"])?;
@@ -57,7 +57,7 @@ impl Net {
     /// Moves this thread into a new network namespace.
     fn enter() -> Result<Self, UnmetRequirement> {
         let holder = NamespaceHolder::start()?;
-        enter(&holder.link())?;
+        enter_namespace(&holder.namespace_path())?;
         drop(holder); // this thread now keeps the namespace alive
         run_checked(Command::new("ip").args(["link", "set", "lo", "up"]));
         // The kernel may lack nftables support.
@@ -68,16 +68,16 @@ impl Net {
     }
 
     /// Starts a cluster of `count` nodes in this network.
-    pub fn cluster(&self, count: usize) -> Cluster {
-        self.cluster_with(count, |_| {})
+    pub fn start_cluster(&self, count: usize) -> Cluster {
+        self.start_cluster_with(count, |_| {})
     }
 
     /// Like [`Self::start_cluster`], but calls `prepare` on each node before its first start.
-    pub fn cluster_with(&self, count: usize, mut prepare: impl FnMut(&mut Node)) -> Cluster {
+    pub fn start_cluster_with(&self, count: usize, mut prepare: impl FnMut(&mut Node)) -> Cluster {
         assert!(count <= NODES_MAX);
         let mut position = 0;
         Cluster::start_with(count, |node| {
-            node.address = format!("{}:{PORT}", host(position));
+            node.address = format!("{}:{PORT}", node_ip(position));
             position += 1;
             prepare(node);
         })
@@ -85,45 +85,45 @@ impl Net {
 
     /// Drops all packets between nodes `a` and `b`. Nodes are given by index, where 0 is n1.
     pub fn cut(&self, a: usize, b: usize) {
-        self.add([drop_rule(a, b), drop_rule(b, a)]);
+        self.add_rules([format_drop_rule(a, b), format_drop_rule(b, a)]);
     }
 
     /// Drops all packets from node `from` to node `to`. Packets from `to` still arrive, but their
     /// TCP acknowledgements are lost.
     pub fn cut_one_way(&self, from: usize, to: usize) {
-        self.add([drop_rule(from, to)]);
+        self.add_rules([format_drop_rule(from, to)]);
     }
 
     /// Partitions the network by dropping all packets between the two groups of nodes.
     pub fn split(&self, one: &[usize], other: &[usize]) {
         let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
-        self.add(pairs.flat_map(|(a, b)| [drop_rule(a, b), drop_rule(b, a)]));
+        self.add_rules(pairs.flat_map(|(a, b)| [format_drop_rule(a, b), format_drop_rule(b, a)]));
     }
 
     /// Randomly drops the given percentage of packets between nodes.
     pub fn set_packet_loss(&self, percent: u8) {
-        let nodes = format!("{}-{}", host(0), host(NODES_MAX - 1));
+        let nodes = format!("{}-{}", node_ip(0), node_ip(NODES_MAX - 1));
         let between = format!("ip saddr {nodes} ip daddr {nodes}");
-        self.add([format!("{between} numgen random mod 100 < {percent} drop")]);
+        self.add_rules([format!("{between} numgen random mod 100 < {percent} drop")]);
     }
 
     /// Removes all network faults.
     pub fn heal(&self) {
         let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
         rules.clear();
-        apply(&rules);
+        apply_rules(&rules);
     }
 
-    fn add(&self, more: impl IntoIterator<Item = String>) {
+    fn add_rules(&self, more: impl IntoIterator<Item = String>) {
         let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
         rules.extend(more);
-        apply(&rules);
+        apply_rules(&rules);
     }
 }
 
 /// Moves the current thread into the network namespace at `link`, a path under `/proc`.
 #[cfg(target_os = "linux")]
-fn enter(link: &str) -> Result<(), UnmetRequirement> {
+fn enter_namespace(link: &str) -> Result<(), UnmetRequirement> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     use std::os::fd::AsFd;
     let link = fs::File::open(link).expect("failed to open the network namespace");
@@ -137,22 +137,22 @@ fn enter(link: &str) -> Result<(), UnmetRequirement> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn enter(_: &str) -> Result<(), UnmetRequirement> {
+fn enter_namespace(_: &str) -> Result<(), UnmetRequirement> {
     Err(UnmetRequirement::new("network namespaces require Linux"))
 }
 
 /// Returns the IP address of the node with the given index.
-pub fn host(position: usize) -> String {
+pub fn node_ip(position: usize) -> String {
     format!("127.0.0.{}", position + 2)
 }
 
-fn drop_rule(from: usize, to: usize) -> String {
-    format!("ip saddr {} ip daddr {} drop", host(from), host(to))
+fn format_drop_rule(from: usize, to: usize) -> String {
+    format!("ip saddr {} ip daddr {} drop", node_ip(from), node_ip(to))
 }
 
 /// Atomically replaces all firewall rules. The rules use the input hook, because dropping a packet
 /// in the output hook would report an error to the sender.
-fn apply(rules: &[String]) {
+fn apply_rules(rules: &[String]) {
     let mut script = "delete table inet kvd\ntable inet kvd {\n chain input {\n".to_owned();
     script += "  type filter hook input priority 0; policy accept;\n";
     rules.iter().for_each(|rule| script += &format!("  {rule}\n"));
@@ -182,19 +182,19 @@ impl NamespaceHolder {
             if holder.0.try_wait().expect("failed to poll the child process").is_some() {
                 return Some(false);
             }
-            (fs::read_link(holder.link()).ok()? != ours).then_some(true)
+            (fs::read_link(holder.namespace_path()).ok()? != ours).then_some(true)
         });
         if entered {
             return Ok(holder);
         }
-        let mut why = String::new();
+        let mut reason = String::new();
         let mut stderr = holder.0.stderr.take().expect("stderr is piped");
-        let _ = std::io::Read::read_to_string(&mut stderr, &mut why); // best effort
-        assert!(why.contains("not permitted"), "unshare exited: {why}");
-        Err(UnmetRequirement::new(why.trim()))
+        let _ = std::io::Read::read_to_string(&mut stderr, &mut reason); // best effort
+        assert!(reason.contains("not permitted"), "unshare exited: {reason}");
+        Err(UnmetRequirement::new(reason.trim()))
     }
 
-    fn link(&self) -> String {
+    fn namespace_path(&self) -> String {
         format!("/proc/{}/ns/net", self.0.id())
     }
 }

@@ -55,7 +55,7 @@ impl CertSpec {
         }
     }
 
-    fn params(&self) -> CertificateParams {
+    fn to_params(&self) -> CertificateParams {
         let mut params =
             CertificateParams::new(self.names.clone()).expect("invalid subject alternative name");
         params.distinguished_name = DistinguishedName::new();
@@ -84,8 +84,8 @@ impl Ca {
 
     /// Creates an intermediate CA that is signed by this CA. Certificate files issued by the
     /// intermediate CA include the certificate chain.
-    pub fn intermediate(&self, leaf: &CertSpec) -> Self {
-        let params = CertSpec { is_ca: true, ..leaf.clone() }.params();
+    pub fn create_intermediate(&self, leaf: &CertSpec) -> Self {
+        let params = CertSpec { is_ca: true, ..leaf.clone() }.to_params();
         let key = KeyPair::generate().expect("failed to generate a key");
         let pem =
             params.signed_by(&key, &self.issuer).expect("failed to sign the certificate").pem();
@@ -99,10 +99,12 @@ impl Ca {
     }
 
     /// Issues a certificate and writes `FILE.pem` and `FILE-key.pem` to `dir`.
-    pub fn sign(&self, dir: &Path, file: &str, leaf: &CertSpec) -> (PathBuf, PathBuf) {
+    pub fn issue_certificate(&self, dir: &Path, file: &str, leaf: &CertSpec) -> (PathBuf, PathBuf) {
         let pair = KeyPair::generate().expect("failed to generate a key");
-        let made =
-            leaf.params().signed_by(&pair, &self.issuer).expect("failed to sign the certificate");
+        let made = leaf
+            .to_params()
+            .signed_by(&pair, &self.issuer)
+            .expect("failed to sign the certificate");
         let cert = dir.join(format!("{file}.pem"));
         let key = dir.join(format!("{file}-key.pem"));
         write_atomically(&cert, &(made.pem() + &self.chain_pem));

@@ -23,10 +23,12 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Panics
 /// Panics if the binary has not been built. `cargo test --workspace` builds all binaries.
-pub fn binary(name: &str) -> PathBuf {
+pub fn binary_path(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("failed to locate the test executable");
-    let profile_dir =
-        test.parent().and_then(Path::parent).expect("the test executable must be in target/PROFILE/deps");
+    let profile_dir = test
+        .parent()
+        .and_then(Path::parent)
+        .expect("the test executable must be in target/PROFILE/deps");
     let path = profile_dir.join(name);
     assert!(path.exists(), "{} is not built: run cargo test --workspace", path.display());
     path
@@ -64,7 +66,7 @@ impl Node {
     pub fn new(dir: &Path, name: &str) -> Self {
         Self {
             name: name.into(),
-            address: free_address(),
+            address: reserve_address(),
             data_dir: dir.join(name),
             disk_full_percent: 101,
             cache_mib: 16,
@@ -80,7 +82,7 @@ impl Node {
 
     /// Enables TLS, using the certificate in `certs` that is named after the node.
     pub fn enable_tls(&mut self, certs: &Path) {
-        let own = client_files(certs, &self.name);
+        let own = client_tls_files(certs, &self.name);
         self.env.retain(|(name, _)| !name.starts_with("KVD_TLS_"));
         let files = [("KVD_TLS_CA", own.ca), ("KVD_TLS_CERT", own.cert), ("KVD_TLS_KEY", own.key)];
         let path = |file: Option<PathBuf>| {
@@ -96,7 +98,7 @@ impl Node {
                 true => return,
                 // Another process took the port after it was reserved.
                 false if self.log().contains("cannot listen") && !self.data_dir.exists() => {
-                    self.address = free_address();
+                    self.address = reserve_address();
                 }
                 false => panic!("{} did not start:\n{}", self.name, self.log()),
             }
@@ -114,7 +116,7 @@ impl Node {
                 return Some(false);
             }
             // The node binds its port before it opens its store.
-            let is_open = reports_listening(&self.log()[log_offset..]);
+            let is_open = has_listening_message(&self.log()[log_offset..]);
             (is_open && std::net::TcpStream::connect(&self.address).is_ok()).then_some(true)
         })
     }
@@ -132,7 +134,7 @@ impl Node {
             .append(true)
             .open(&self.log)
             .expect("failed to open the log file");
-        let child = Command::new(self.program.clone().unwrap_or_else(|| binary("kvd")))
+        let child = Command::new(self.program.clone().unwrap_or_else(|| binary_path("kvd")))
             .args(["--listen", &self.address, "--log", "kvd=debug,info"])
             .arg("--data-dir")
             .arg(&self.data_dir)
@@ -194,12 +196,15 @@ impl Node {
 
     /// Returns a description of any panic or unexpected exit of this node, including those before a
     /// restart.
-    pub fn failure(&mut self) -> Option<String> {
+    pub fn describe_failure(&mut self) -> Option<String> {
         self.record_exit();
         let log = self.log();
         let panic = log.lines().find(|line| line.contains("panicked")).map(str::to_owned);
         let exit = self.unexpected_exit.map(|status| format!("exited unexpectedly ({status})"));
-        panic.or(exit).filter(|_| !self.may_fail).map(|what| format!("{}: {what}", self.name))
+        panic
+            .or(exit)
+            .filter(|_| !self.may_fail)
+            .map(|description| format!("{}: {description}", self.name))
     }
 
     /// Records the exit status if the process has exited unexpectedly. Exit code 0 is always
@@ -213,14 +218,14 @@ impl Node {
 
 /// Returns whether `log` contains the message that a node logs when it starts listening. The
 /// wording of earlier releases is also recognized.
-pub fn reports_listening(log: &str) -> bool {
+pub fn has_listening_message(log: &str) -> bool {
     log.contains(" listening ") || log.contains(" listens ")
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
-        if let Some(failure) = self.failure().filter(|_| !std::thread::panicking()) {
+        if let Some(failure) = self.describe_failure().filter(|_| !std::thread::panicking()) {
             panic!("{failure}\n{}", self.log());
         }
     }
@@ -249,12 +254,12 @@ impl Cluster {
 
     /// Like [`Self::start`], but calls `prepare` on each node before its first start.
     pub fn start_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
-        Self::blank_with(count, prepare).init()
+        Self::start_blank_with(count, prepare).init()
     }
 
     /// Like [`Self::start_with`], but enables TLS with certificates from `kvd certs dev`.
     pub fn start_tls_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
-        Self::blank_tls_with(count, prepare).init()
+        Self::start_blank_tls_with(count, prepare).init()
     }
 
     /// Forms a cluster from the running nodes.
@@ -264,27 +269,27 @@ impl Cluster {
             cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address)).collect();
         let init = cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]);
         let done = run(init.with_args(&members));
-        assert!(done.status.success(), "{}", text(&done.stderr));
+        assert!(done.status.success(), "{}", to_string_lossy(&done.stderr));
         cluster
     }
 
     /// Starts `count` nodes without forming a cluster.
-    pub fn blank(count: usize) -> Self {
-        Self::blank_with(count, |_| {})
+    pub fn start_blank(count: usize) -> Self {
+        Self::start_blank_with(count, |_| {})
     }
 
     /// Like [`Self::start_blank`], but calls `prepare` on each node before its first start.
-    pub fn blank_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
+    pub fn start_blank_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         Self::start_blank_in(dir, ClientFiles::default(), count, prepare)
     }
 
     /// Like [`Self::start_blank_with`], but enables TLS with certificates from `kvd certs dev`.
-    pub fn blank_tls_with(count: usize, mut prepare: impl FnMut(&mut Node)) -> Self {
+    pub fn start_blank_tls_with(count: usize, mut prepare: impl FnMut(&mut Node)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let certs = dir.path().join("certs");
         make_certs(&certs, count, &["admin"]);
-        let files = client_files(&certs, "admin");
+        let files = client_tls_files(&certs, "admin");
         Self::start_blank_in(dir, files, count, |node| {
             node.enable_tls(&certs);
             prepare(node);
@@ -388,8 +393,8 @@ impl Cluster {
 
     /// Reads the local copy of a key in the `default` keyspace from the node named `node_name`. The
     /// request is sent through the node at index `via`.
-    pub fn read_copy(&self, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
-        self.read_copy_in("default", via, on, key)
+    pub fn read_copy(&self, via: usize, node_name: &str, key: &[u8]) -> ReadCopyReply {
+        self.read_copy_in("default", via, node_name, key)
     }
 
     /// Reads the local copy of a key in `keyspace` from the node named `node_name`. The request is
@@ -397,11 +402,17 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if the request fails for any other reason.
-    pub fn read_copy_in(&self, keyspace: &str, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
-        let (node, keyspace) = (on.into(), keyspace.into());
+    pub fn read_copy_in(
+        &self,
+        keyspace: &str,
+        via: usize,
+        node_name: &str,
+        key: &[u8],
+    ) -> ReadCopyReply {
+        let (node, keyspace) = (node_name.into(), keyspace.into());
         let request = ReadCopyRequest { node, keyspace, key: key.to_vec().into() };
         let client = self.client(via);
-        eventually(&format!("the copy on {on}"), || {
+        eventually(&format!("the copy on {node_name}"), || {
             let request = request.clone();
             let reply = self.block_on(async { client.admin().read_copy(request).await });
             let reply = reply.map(tonic::Response::into_inner);
@@ -415,7 +426,8 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // Collect failures before the directory is removed, because it contains the logs.
-        let failures: Vec<String> = self.nodes.iter_mut().filter_map(Node::failure).collect();
+        let failures: Vec<String> =
+            self.nodes.iter_mut().filter_map(Node::describe_failure).collect();
         if !std::thread::panicking() && failures.is_empty() {
             return;
         }
@@ -441,7 +453,7 @@ pub struct Kvctl {
 impl Kvctl {
     /// Creates a command with its own `HOME`, so that the user's files do not affect the test.
     pub fn new(home: &Path, endpoints: &str, args: &[&str]) -> Self {
-        let mut command = Command::new(binary("kvctl"));
+        let mut command = Command::new(binary_path("kvctl"));
         command
             .args(args)
             .env_clear()
@@ -503,7 +515,7 @@ pub fn run(kvctl: Kvctl) -> Output {
 /// If the command fails.
 pub fn run_ok(kvctl: Kvctl) -> Vec<u8> {
     let output = run(kvctl);
-    assert!(output.status.success(), "{}: {}", output.status, text(&output.stderr));
+    assert!(output.status.success(), "{}: {}", output.status, to_string_lossy(&output.stderr));
     output.stdout
 }
 
@@ -511,8 +523,9 @@ pub fn run_ok(kvctl: Kvctl) -> Vec<u8> {
 ///
 /// # Panics
 /// If the process has exited.
-pub fn memory_kib(pid: u32) -> (u64, u64) {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("failed to read the process status from /proc");
+pub fn read_memory_usage_kib(pid: u32) -> (u64, u64) {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))
+        .expect("failed to read the process status from /proc");
     let number = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok());
@@ -522,23 +535,23 @@ pub fn memory_kib(pid: u32) -> (u64, u64) {
 }
 
 /// Converts bytes to a string, replacing invalid UTF-8.
-pub fn text(bytes: &[u8]) -> String {
+pub fn to_string_lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Runs `kvd certs dev` to generate certificates for the given clients and for nodes `n1`, `n2` and
 /// so on.
 pub fn make_certs(dir: &Path, nodes: usize, clients: &[&str]) {
-    let mut command = Command::new(binary("kvd"));
+    let mut command = Command::new(binary_path("kvd"));
     command.args(["certs", "dev", "--out"]).arg(dir);
     command.args((1..=nodes).map(|number| format!("--node=n{number}")));
     command.args(clients.iter().map(|client| format!("--client={client}")));
     let made = command.output().expect("failed to start kvd");
-    assert!(made.status.success(), "{}", text(&made.stderr));
+    assert!(made.status.success(), "{}", to_string_lossy(&made.stderr));
 }
 
 /// Returns the paths of the TLS files for `name` in `dir`.
-pub fn client_files(dir: &Path, name: &str) -> ClientFiles {
+pub fn client_tls_files(dir: &Path, name: &str) -> ClientFiles {
     ClientFiles {
         ca: Some(dir.join("ca.pem")),
         cert: Some(dir.join(format!("{name}.pem"))),
@@ -552,14 +565,17 @@ pub fn client_files(dir: &Path, name: &str) -> ClientFiles {
 /// # Panics
 /// Panics if the node's name is not `n` followed by a number.
 pub fn assign_own_address(node: &mut Node) {
-    let number: u8 =
-        node.name.trim_start_matches('n').parse().expect("the node name must be n followed by a number");
+    let number: u8 = node
+        .name
+        .trim_start_matches('n')
+        .parse()
+        .expect("the node name must be n followed by a number");
     node.address = node.address.replacen("127.0.0.1:", &format!("127.0.0.{}:", number + 1), 1);
 }
 
 /// Reserves a port with [`reserve_ports`] and returns a loopback address with that port.
-pub fn free_address() -> String {
-    format!("127.0.0.1:{}", free_ports(1))
+pub fn reserve_address() -> String {
+    format!("127.0.0.1:{}", reserve_ports(1))
 }
 
 /// Reserves `count` consecutive ports for the lifetime of this process, and returns the first port.
@@ -567,7 +583,7 @@ pub fn free_address() -> String {
 /// The ports are below the ephemeral range. Each reservation is held by a UDP socket that is bound
 /// to the same port number. Concurrent tests therefore cannot take a node's TCP port while the node
 /// is down.
-pub fn free_ports(count: u16) -> u16 {
+pub fn reserve_ports(count: u16) -> u16 {
     static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let reserve = |port: u16| {
         let marker = UdpSocket::bind(("127.0.0.1", port)).ok()?;

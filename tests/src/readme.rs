@@ -12,7 +12,7 @@ pub struct Step {
 }
 
 /// Returns the language and the lines of each fenced code block in a Markdown text.
-pub fn blocks(markdown: &str) -> Vec<(&str, Vec<&str>)> {
+pub fn parse_code_blocks(markdown: &str) -> Vec<(&str, Vec<&str>)> {
     let mut blocks = Vec::new();
     let mut lines = markdown.lines();
     while let Some(line) = lines.next() {
@@ -24,9 +24,10 @@ pub fn blocks(markdown: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// Returns the steps in the `console` blocks of a Markdown text, in order.
-pub fn steps(markdown: &str) -> Vec<Step> {
+pub fn parse_steps(markdown: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    let consoles = blocks(markdown).into_iter().filter(|(language, _)| *language == "console");
+    let consoles =
+        parse_code_blocks(markdown).into_iter().filter(|(language, _)| *language == "console");
     for line in consoles.flat_map(|(_, lines)| lines) {
         if let Some(command) = line.strip_prefix("$ ") {
             steps.push(Step { command: command.to_owned(), expected: Vec::new() });
@@ -38,14 +39,16 @@ pub fn steps(markdown: &str) -> Vec<Step> {
 }
 
 /// Returns whether the `printed` lines match the `expected` patterns.
-pub fn matches(expected: &[String], printed: &[&str]) -> bool {
+pub fn output_matches(expected: &[String], printed: &[&str]) -> bool {
     match expected {
         [] => printed.is_empty(),
         [any, rest @ ..] if any == "..." => {
-            (0..=printed.len()).any(|n| matches(rest, &printed[n..]))
+            (0..=printed.len()).any(|n| output_matches(rest, &printed[n..]))
         }
         [line, rest @ ..] => match printed {
-            [first, others @ ..] => line_matches(line, first.trim_end()) && matches(rest, others),
+            [first, others @ ..] => {
+                line_matches(line, first.trim_end()) && output_matches(rest, others)
+            }
             [] => false,
         },
     }
@@ -68,7 +71,7 @@ mod tests {
     #[test]
     fn steps_are_parsed_from_console_blocks() {
         let text = "words\n```console\n$ one\nout\n$ two\n```\n```sh\n$ not\n```\n";
-        let found = steps(text);
+        let found = parse_steps(text);
         assert_eq!(found.len(), 2);
         assert_eq!(found[0], Step { command: "one".into(), expected: vec!["out".into()] });
     }
@@ -77,7 +80,7 @@ mod tests {
     fn wildcards_match_substrings_and_whole_lines() {
         let is = |expected: &[&str], printed: &[&str]| {
             let expected: Vec<String> = expected.iter().map(|line| (*line).to_owned()).collect();
-            matches(&expected, printed)
+            output_matches(&expected, printed)
         };
         assert!(is(&["a [..] c", "...", "z"], &["a b c", "y", "z"]));
         assert!(is(&["...", "z"], &["z"]) && is(&["[..]ü[..]"], &["für"]));

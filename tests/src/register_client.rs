@@ -2,7 +2,7 @@
 //! [`crate::check::linearizability`].
 
 use crate::check::linearizability::{Observation, Step};
-use crate::process::text;
+use crate::process::to_string_lossy;
 use crate::rng::Rng;
 use bytes::Bytes;
 use proto::client::Client;
@@ -20,7 +20,7 @@ pub async fn run_client(
     (client_id, keys): (u64, usize),
     (dial, nodes): (Dial, Vec<String>),
     mut rng: Rng,
-    began: Instant,
+    started_at: Instant,
     (should_stop, done): (&AtomicBool, &AtomicU64),
 ) -> Vec<(usize, Step)> {
     let mut clients: Vec<Option<Client>> = nodes.iter().map(|_| None).collect();
@@ -38,7 +38,7 @@ pub async fn run_client(
         number += 1;
         done.fetch_add(1, Ordering::Relaxed);
         let (keyspace, name, timeout_ms) = ("locks".to_owned(), format!("any-{key}"), 1000);
-        let asked = began.elapsed().as_nanos() as u64;
+        let asked = started_at.elapsed().as_nanos() as u64;
         let choice = rng.below(8);
         if choice < 4 {
             let key_bytes = name.into();
@@ -47,11 +47,11 @@ pub async fn run_client(
                 clients[at] = None;
                 continue;
             };
-            let (answered, reply) = (Some(began.elapsed().as_nanos() as u64), reply.into_inner());
-            let state = reply
-                .siblings
-                .first()
-                .map(|it| text(&it.value).parse().expect("the stored value is not a number"));
+            let (answered, reply) =
+                (Some(started_at.elapsed().as_nanos() as u64), reply.into_inner());
+            let state = reply.siblings.first().map(|it| {
+                to_string_lossy(&it.value).parse().expect("the stored value is not a number")
+            });
             seen[key] = state.map(|state| (state, reply.context));
             steps.push((
                 key,
@@ -89,7 +89,7 @@ pub async fn run_client(
             (kv.put(put).await, Some(number))
         };
         let found = required_state.map_or(Observation::Any, Observation::Exactly);
-        let answered = Some(began.elapsed().as_nanos() as u64);
+        let answered = Some(started_at.elapsed().as_nanos() as u64);
         let step = match outcome {
             Ok(_) => Step {
                 invoked_at: asked,

@@ -39,7 +39,7 @@ impl UnmetRequirement {
 
 /// Requires a private network namespace for injecting network faults. See [`crate::net`].
 pub const NETWORK: Requirement =
-    Requirement { name: "a network namespace", probe: crate::net::probe };
+    Requirement { name: "a network namespace", probe: crate::net::probe_network_namespace };
 
 /// Requires permission to mount a tmpfs. See [`Mount::tmpfs`].
 pub const TMPFS: Requirement =
@@ -90,7 +90,9 @@ pub const PYTHON_GRPC: Requirement =
 pub const OLD_RELEASE: Requirement = Requirement {
     name: "an earlier release",
     probe: || {
-        env_var("KVD_OLD").map(drop).ok_or_else(|| UnmetRequirement::new("KVD_OLD is not set"))
+        read_nonempty_env_var("KVD_OLD")
+            .map(drop)
+            .ok_or_else(|| UnmetRequirement::new("KVD_OLD is not set"))
     },
 };
 
@@ -111,21 +113,25 @@ impl Requirement {
     }
 }
 
-pub(crate) fn declare(needs: &'static [Requirement]) {
-    assert!(DECLARED.set(needs).is_ok(), "requirements were already declared: each process must run only one test");
+pub(crate) fn declare_requirements(needs: &'static [Requirement]) {
+    assert!(
+        DECLARED.set(needs).is_ok(),
+        "requirements were already declared: each process must run only one test"
+    );
 }
 
 /// Returns a description of the first unmet requirement, or `None` if all are met. The description
 /// is returned as an error if the requirement is mandatory in CI.
-pub(crate) fn reason_to_skip(needs: &[Requirement]) -> Result<Option<String>, String> {
+pub(crate) fn find_skip_reason(needs: &[Requirement]) -> Result<Option<String>, String> {
     static PROBED: Mutex<BTreeMap<&str, Result<(), UnmetRequirement>>> =
         Mutex::new(BTreeMap::new());
     for need in needs {
         let mut probed = PROBED.lock().unwrap_or_else(PoisonError::into_inner);
         let Err(unmet) = probed.entry(need.name).or_insert_with(need.probe) else { continue };
         let reason = format!("needs {}: {}", need.name, unmet.reason.lines().next().unwrap_or(""));
-        let is_required = unmet.ci_waiver.is_some_and(|waiver| env_var(waiver).is_none());
-        return match is_required && env_var("CI").is_some() {
+        let is_required =
+            unmet.ci_waiver.is_some_and(|waiver| read_nonempty_env_var(waiver).is_none());
+        return match is_required && read_nonempty_env_var("CI").is_some() {
             true => Err(format!("{reason}. CI must provide it: see the tools step of .ci/run")),
             false => Ok(Some(reason)),
         };
@@ -141,7 +147,7 @@ pub fn require_tools(names: &[&str]) -> Result<(), UnmetRequirement> {
     let ci_waiver = Some("KVD_CI_NO_REAL_FAULTS");
     names
         .iter()
-        .try_for_each(|name| optional_tool(name))
+        .try_for_each(|name| require_optional_tool(name))
         .map_err(|it| UnmetRequirement { ci_waiver, ..it })
 }
 
@@ -149,7 +155,7 @@ pub fn require_tools(names: &[&str]) -> Result<(), UnmetRequirement> {
 ///
 /// # Errors
 /// Returns an error if the program is missing.
-pub fn optional_tool(name: &str) -> Result<(), UnmetRequirement> {
+pub fn require_optional_tool(name: &str) -> Result<(), UnmetRequirement> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_found = std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
     is_found.then_some(()).ok_or_else(|| UnmetRequirement::new(format!("{name} is not installed")))
@@ -166,17 +172,17 @@ pub fn require_root() -> Result<(), UnmetRequirement> {
 }
 
 /// Returns the Python interpreter: `KVD_PYTHON` if set, otherwise `python3`.
-pub fn python() -> String {
-    env_var("KVD_PYTHON").unwrap_or_else(|| "python3".to_owned())
+pub fn python_interpreter() -> String {
+    read_nonempty_env_var("KVD_PYTHON").unwrap_or_else(|| "python3".to_owned())
 }
 
 /// Returns the path of an earlier release's `kvd`, from `KVD_OLD`.
 ///
 /// # Panics
 /// If the test has not declared [`OLD_RELEASE`].
-pub fn old_release() -> PathBuf {
+pub fn old_release_path() -> PathBuf {
     OLD_RELEASE.assert_declared();
-    env_var("KVD_OLD").expect("the runner has checked that KVD_OLD is set").into()
+    read_nonempty_env_var("KVD_OLD").expect("the runner has checked that KVD_OLD is set").into()
 }
 
 pub(crate) fn require_linux() -> Result<(), UnmetRequirement> {
@@ -186,16 +192,16 @@ pub(crate) fn require_linux() -> Result<(), UnmetRequirement> {
 }
 
 fn require_python_modules(modules: &str) -> Result<(), UnmetRequirement> {
-    let mut command = Command::new(python());
+    let mut command = Command::new(python_interpreter());
     command.args(["-c", &format!("import {modules}")]).stderr(Stdio::null());
     let reason = match command.status() {
         Ok(status) if status.success() => return Ok(()),
-        Ok(_) => format!("{} cannot import {modules}", python()),
-        Err(_) => format!("{} is not installed", python()),
+        Ok(_) => format!("{} cannot import {modules}", python_interpreter()),
+        Err(_) => format!("{} is not installed", python_interpreter()),
     };
     Err(UnmetRequirement { reason, ci_waiver: Some("KVD_CI_NO_PYTHON") })
 }
 
-fn env_var(name: &str) -> Option<String> {
+fn read_nonempty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

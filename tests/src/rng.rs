@@ -13,7 +13,7 @@ impl Rng {
     }
 
     /// Returns 64 random bits.
-    pub fn bits(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -23,11 +23,11 @@ impl Rng {
 
     /// Returns a random number less than `end`, which must not be 0.
     pub fn below(&mut self, end: usize) -> usize {
-        (self.bits() % end as u64) as usize
+        (self.next_u64() % end as u64) as usize
     }
 
     /// Returns true with the given probability, in percent.
-    pub fn percent(&mut self, probability: u8) -> bool {
+    pub fn percent_chance(&mut self, probability: u8) -> bool {
         self.below(100) < usize::from(probability)
     }
 }
@@ -37,7 +37,7 @@ impl Rng {
 ///
 /// # Panics
 /// If `KVD_SEED` is not a number.
-pub fn test_seed() -> u64 {
+pub fn choose_test_seed() -> u64 {
     let seed = match std::env::var("KVD_SEED") {
         Ok(given) => given.parse().expect("KVD_SEED must be an unsigned integer"),
         // Keep the seed short, because it is part of every value's name.

@@ -9,7 +9,7 @@ use crate::check;
 use crate::eventually;
 use crate::load::{Load, LoadOptions, Summary};
 use crate::process::{Cluster, Node, run_ok};
-use crate::rng::test_seed;
+use crate::rng::choose_test_seed;
 use proto::client::Client;
 use proto::v1::{
     GetClusterRequest, HintsRequest, LocateRequest, NodeState, ReadCopyRequest, RepairRequest,
@@ -94,7 +94,7 @@ impl Scenario {
         }
         let create = ["keyspaces", "create", "strict", "--mode", "strict"];
         run_ok(cluster.kvctl(&[&create, &quorum[..]].concat()));
-        let seed = test_seed();
+        let seed = choose_test_seed();
         let sloppy = LoadOptions { seed, deadline: DEADLINE, ..LoadOptions::default() };
         // Use a different seed, so that a value leaking from one keyspace into the other is
         // detected.
@@ -149,7 +149,7 @@ impl Scenario {
         for load in &self.loads {
             load.set_boost(true);
         }
-        let has_enough = |load: &Load| load.has_completed_of_each_kind(OPERATIONS_OF_EACH_KIND);
+        let has_enough = |load: &Load| load.has_successes_of_each_kind(OPERATIONS_OF_EACH_KIND);
         eventually("enough operations to check", || {
             self.loads.iter().all(has_enough).then_some(())
         });
@@ -177,48 +177,49 @@ impl Scenario {
     fn wait_for_convergence(&self, client: &Client) {
         wait_until_no_hints(&self.cluster);
         eventually("every node to count toward read quorums", || {
-            let view = self.cluster_view(client)?;
+            let view = self.fetch_cluster_view(client)?;
             let votes = |node: &proto::v1::NodeView| {
                 let stats = node.stats.as_ref();
                 node.state() == NodeState::Up && stats.is_some_and(|stats| !stats.lost_data)
             };
             view.nodes.iter().all(votes).then_some(())
         });
-        let mut before = self.pair_progress(client, false);
+        let mut before = self.fetch_pair_progress(client, false);
         eventually("every pair to complete two rounds with nothing to repair", || {
-            let now = self.pair_progress(client, true);
+            let now = self.fetch_pair_progress(client, true);
             if now.len() != before.len() || now.iter().any(|pair| pair.failed) {
                 before = now;
                 return None;
             }
-            let is_later =
-                |(now, before): (&PairProgress, &PairProgress)| now.rounds >= before.rounds + 3;
+            let is_later = |(now, before): (&AntiEntropyProgress, &AntiEntropyProgress)| {
+                now.rounds >= before.rounds + 3
+            };
             if !now.iter().zip(&before).all(is_later) {
                 return None;
             }
             let repaired =
-                |pairs: &[PairProgress]| pairs.iter().map(|pair| pair.repaired).sum::<u64>();
+                |pairs: &[AntiEntropyProgress]| pairs.iter().map(|pair| pair.repaired).sum::<u64>();
             let quiet = repaired(&now) == repaired(&before);
             before = now;
             quiet.then_some(())
         });
     }
 
-    fn cluster_view(&self, client: &Client) -> Option<proto::v1::ClusterView> {
+    fn fetch_cluster_view(&self, client: &Client) -> Option<proto::v1::ClusterView> {
         let request = GetClusterRequest::default();
         let view = self.cluster.block_on(async { client.admin().get_cluster(request).await });
         view.ok().map(|view| view.into_inner())
     }
 
-    fn pair_progress(&self, client: &Client, start: bool) -> Vec<PairProgress> {
+    fn fetch_pair_progress(&self, client: &Client, start: bool) -> Vec<AntiEntropyProgress> {
         let request = RepairRequest { start, ..Default::default() };
         let reply = self.cluster.block_on(async { client.admin().repair(request).await });
         let Ok(reply) = reply else { return Vec::new() };
         let nodes = reply.into_inner().nodes;
         let pairs = nodes.into_iter().flat_map(|node| {
             let failed = !node.error.is_empty();
-            let unasked = failed.then_some(PairProgress { rounds: 0, repaired: 0, failed });
-            let pairs = node.pairs.into_iter().map(|pair| PairProgress {
+            let unasked = failed.then_some(AntiEntropyProgress { rounds: 0, repaired: 0, failed });
+            let pairs = node.pairs.into_iter().map(|pair| AntiEntropyProgress {
                 rounds: pair.rounds,
                 repaired: pair.repaired,
                 failed: !pair.error.is_empty(),
@@ -234,7 +235,7 @@ impl Scenario {
         let mut last = String::new();
         eventually("the total record count to match the primary replicas", || {
             let held = self.count_primary_copies(client);
-            let view = self.cluster_view(client)?;
+            let view = self.fetch_cluster_view(client)?;
             let stats = view.nodes.iter().map(|node| Some(node.stats.as_ref()?.keys));
             let found = stats.sum::<Option<u64>>()?;
             let now = format!("{held} records on primary replicas, {found} in total");
@@ -296,7 +297,7 @@ impl Scenario {
 }
 
 /// Anti-entropy counters for one pair of nodes.
-struct PairProgress {
+struct AntiEntropyProgress {
     rounds: u64,
     repaired: u64,
     failed: bool,

@@ -71,7 +71,7 @@ const HOLD_MAX: Duration = Duration::from_secs(2);
 const SLOW_HOLD_MAX: Duration = Duration::from_secs(12);
 
 /// Encodes one HTTP/2 frame.
-pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub fn encode_http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut frame = (payload.len() as u32).to_be_bytes()[1..].to_vec();
     frame.extend([kind, flags]);
     frame.extend(stream.to_be_bytes());
@@ -94,8 +94,8 @@ pub fn record_traffic(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         run_ok(cluster.kvctl(&["put", &format!("large{number}")]).stdin(&large));
     }
     let address = &cluster.nodes[0].address;
-    let small = record(address, |proxy| send_requests(cluster, proxy, 64, 0));
-    let large = record(address, |proxy| send_requests(cluster, proxy, 0, 16));
+    let small = record_through_proxy(address, |proxy| send_requests(cluster, proxy, 64, 0));
+    let large = record_through_proxy(address, |proxy| send_requests(cluster, proxy, 0, 16));
     assert!(small.iter().any(|sent| sent.len() > 1000), "no requests were recorded");
     (small, large)
 }
@@ -128,7 +128,7 @@ fn send_requests(cluster: &Cluster, address: &str, small: usize, large: usize) {
 ///
 /// # Panics
 /// Panics if the proxy cannot listen on the loopback interface.
-fn record(address: &str, talk: impl FnOnce(&str)) -> Vec<Vec<u8>> {
+fn record_through_proxy(address: &str, run_client: impl FnOnce(&str)) -> Vec<Vec<u8>> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the proxy");
     let proxy = listener.local_addr().expect("failed to get the proxy's address").to_string();
     let recorded: Arc<Mutex<Vec<Recording>>> = Arc::default();
@@ -140,11 +140,11 @@ fn record(address: &str, talk: impl FnOnce(&str)) -> Vec<Vec<u8>> {
             let sent = Arc::new(Mutex::new(Vec::new()));
             all.lock().expect("mutex poisoned").push(Arc::clone(&sent));
             let (from_client, to_server) = (clone_stream(&client), clone_stream(&server));
-            std::thread::spawn(move || forward(from_client, to_server, Some(&sent)));
-            std::thread::spawn(move || forward(server, client, None));
+            std::thread::spawn(move || forward_bytes(from_client, to_server, Some(&sent)));
+            std::thread::spawn(move || forward_bytes(server, client, None));
         }
     });
-    talk(&proxy);
+    run_client(&proxy);
     let recorded = recorded.lock().expect("mutex poisoned");
     recorded.iter().map(|sent| sent.lock().expect("mutex poisoned").clone()).collect()
 }
@@ -153,7 +153,7 @@ fn clone_stream(stream: &TcpStream) -> TcpStream {
     stream.try_clone().expect("failed to duplicate the socket")
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<Vec<u8>>>) {
+fn forward_bytes(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<Vec<u8>>>) {
     let mut bytes = [0; 16 * 1024];
     while let Ok(read @ 1..) = from.read(&mut bytes) {
         if let Some(keep) = keep {
@@ -236,14 +236,19 @@ fn attack_once(
     stream.set_write_timeout(Some(HOLD_MAX))?;
     stream.set_read_timeout(Some(Duration::from_millis(100)))?;
     match attack {
-        Attack::Noise => stream.write_all(&random_noise(rng, 4096))?,
+        Attack::Noise => stream.write_all(&generate_noise(rng, 4096))?,
         Attack::Frames => {
             stream.write_all(PREFACE)?;
-            stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
+            stream.write_all(&encode_http2_frame(SETTINGS, 0, 0, &[]))?;
             for _ in 0..rng.below(64) {
                 let (kind, flags) = (rng.below(12) as u8, rng.below(256) as u8);
                 let stream_id = rng.below(16) as u32;
-                stream.write_all(&frame(kind, flags, stream_id, &random_noise(rng, 256)))?;
+                stream.write_all(&encode_http2_frame(
+                    kind,
+                    flags,
+                    stream_id,
+                    &generate_noise(rng, 256),
+                ))?;
             }
         }
         Attack::Mutated => {
@@ -266,33 +271,38 @@ fn attack_once(
         }
         Attack::Giant => {
             stream.write_all(PREFACE)?;
-            stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
+            stream.write_all(&encode_http2_frame(SETTINGS, 0, 0, &[]))?;
             match rng.below(2) {
                 // Declare a 16 MiB frame but send only a little of it.
                 0 => stream.write_all(&[255, 255, 255, rng.below(10) as u8, 0, 0, 0, 0, 1])?,
                 // Declare a 4 GiB message on the stream of a recorded request.
                 _ => {
                     let (headers, stream_id) = pick_header_block(recorded, rng);
-                    stream.write_all(&frame(HEADERS, 4, stream_id, &headers))?;
-                    stream.write_all(&frame(0, 0, stream_id, &[0, 255, 255, 255, 255, 1, 2, 3]))?;
+                    stream.write_all(&encode_http2_frame(HEADERS, 4, stream_id, &headers))?;
+                    stream.write_all(&encode_http2_frame(
+                        0,
+                        0,
+                        stream_id,
+                        &[0, 255, 255, 255, 255, 1, 2, 3],
+                    ))?;
                 }
             }
-            stream.write_all(&random_noise(rng, 1024))?;
+            stream.write_all(&generate_noise(rng, 1024))?;
         }
         Attack::Resets => {
             stream.write_all(PREFACE)?;
-            stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
+            stream.write_all(&encode_http2_frame(SETTINGS, 0, 0, &[]))?;
             let (headers, _) = pick_header_block(recorded, rng);
             for number in 0..2000 {
                 let stream_id = number * 2 + 1;
-                let mut both = frame(HEADERS, 4, stream_id, &headers);
-                both.extend(frame(RST_STREAM, 0, stream_id, &8_u32.to_be_bytes()));
+                let mut both = encode_http2_frame(HEADERS, 4, stream_id, &headers);
+                both.extend(encode_http2_frame(RST_STREAM, 0, stream_id, &8_u32.to_be_bytes()));
                 stream.write_all(&both)?;
             }
         }
         Attack::SlowReader => {
             replay_requests(&mut stream, recorded)?;
-            hold(&stream, SLOW_HOLD_MAX, stop);
+            hold_connection(&stream, SLOW_HOLD_MAX, stop);
             return Ok(());
         }
         Attack::SlowLoris => return send_slowly(&mut stream, &PREFACE[..20], stop),
@@ -301,7 +311,7 @@ fn attack_once(
                 let path = format!("/v1/kv/default/large{}", number % LARGE_VALUE_COUNT);
                 write!(stream, "GET {path} HTTP/1.1\r\nhost: kvd\r\n\r\n")?;
             }
-            hold(&stream, SLOW_HOLD_MAX, stop);
+            hold_connection(&stream, SLOW_HOLD_MAX, stop);
             return Ok(());
         }
         Attack::HttpSlowWriter => {
@@ -313,7 +323,7 @@ fn attack_once(
             stream.write_all(b"\0kvd link 1\n")?;
             // Declare a message of up to 256 MiB but send only a little of it.
             stream.write_all(&[1, rng.below(16) as u8, 0, 0, rng.below(64) as u8])?;
-            stream.write_all(&random_noise(rng, 4096))?;
+            stream.write_all(&generate_noise(rng, 4096))?;
         }
     }
     let until = Instant::now() + HOLD_MAX;
@@ -336,8 +346,8 @@ fn attack_once(
 /// Returns an error if the node closes the connection before all requests are sent.
 pub fn replay_requests(stream: &mut TcpStream, recorded: &[Vec<u8>]) -> io::Result<()> {
     stream.write_all(PREFACE)?;
-    stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
-    stream.write_all(&frame(WINDOW_UPDATE, 0, 0, &0x3fff_0000_u32.to_be_bytes()))?;
+    stream.write_all(&encode_http2_frame(SETTINGS, 0, 0, &[]))?;
+    stream.write_all(&encode_http2_frame(WINDOW_UPDATE, 0, 0, &0x3fff_0000_u32.to_be_bytes()))?;
     for sent in recorded {
         // Replay the recorded requests as the first streams of this connection.
         stream.write_all(sent.strip_prefix(PREFACE).unwrap_or(sent))?;
@@ -352,21 +362,21 @@ fn send_slowly(stream: &mut TcpStream, bytes: &[u8], stop: &AtomicBool) -> io::R
             break;
         }
         stream.write_all(&[*byte])?;
-        hold(stream, Duration::from_secs(1), stop);
+        hold_connection(stream, Duration::from_secs(1), stop);
     }
     Ok(())
 }
 
 /// Keeps the connection open without reading from it.
-fn hold(_: &TcpStream, at_most: Duration, stop: &AtomicBool) {
+fn hold_connection(_: &TcpStream, at_most: Duration, stop: &AtomicBool) {
     let until = Instant::now() + at_most;
     while Instant::now() < until && !stop.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-fn random_noise(rng: &mut Rng, most: usize) -> Vec<u8> {
-    (0..rng.below(most)).map(|_| rng.below(256) as u8).collect()
+fn generate_noise(rng: &mut Rng, max_len: usize) -> Vec<u8> {
+    (0..rng.below(max_len)).map(|_| rng.below(256) as u8).collect()
 }
 
 fn pick_recording(recorded: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub const MEMBERS: [&str; 5] = ["kvctl", "kvd", "kvtop", "proto", "tests"];
 
 /// Returns the workspace root.
-pub fn root() -> PathBuf {
+pub fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
@@ -15,28 +15,31 @@ pub fn root() -> PathBuf {
 ///
 /// # Panics
 /// Panics if the file cannot be read, as do the other functions in this module.
-pub fn read(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+pub fn read_workspace_file(path: &str) -> String {
+    fs::read_to_string(workspace_root().join(path))
+        .unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// Returns the path and contents of every Rust file in the workspace.
-pub fn sources() -> Vec<(String, String)> {
-    MEMBERS.into_iter().flat_map(sources_under).collect()
+pub fn read_all_sources() -> Vec<(String, String)> {
+    MEMBERS.into_iter().flat_map(read_sources_under).collect()
 }
 
 /// Returns the path and contents of every Rust file under `folder`.
-pub fn sources_under(folder: &str) -> Vec<(String, String)> {
-    let paths = files(folder, "rs").into_iter();
-    paths.map(|path| (path.clone(), read(&path))).collect()
+pub fn read_sources_under(folder: &str) -> Vec<(String, String)> {
+    let paths = list_workspace_files(folder, "rs").into_iter();
+    paths.map(|path| (path.clone(), read_workspace_file(&path))).collect()
 }
 
 /// Lists the files under `folder` that have the given extension, as paths relative to the workspace
 /// root. Skips hidden files and build output.
-pub fn files(folder: &str, ending: &str) -> Vec<String> {
+pub fn list_workspace_files(folder: &str, extension: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(root().join(&folder)).expect("failed to read the directory") {
+        for entry in
+            fs::read_dir(workspace_root().join(&folder)).expect("failed to read the directory")
+        {
             let entry = entry.expect("failed to read a directory entry");
             let name = entry.file_name().into_string().expect("the file name is not valid UTF-8");
             let path = match folder.as_str() {
@@ -48,7 +51,7 @@ pub fn files(folder: &str, ending: &str) -> Vec<String> {
             }
             if entry.file_type().expect("failed to read the file type").is_dir() {
                 folders.push(path);
-            } else if Path::new(&name).extension().is_some_and(|e| e == ending) {
+            } else if Path::new(&name).extension().is_some_and(|e| e == extension) {
                 found.push(path);
             }
         }
@@ -60,7 +63,7 @@ pub fn files(folder: &str, ending: &str) -> Vec<String> {
 /// Returns the lines of a source file with their line numbers, excluding comments and
 /// `#[cfg(test)]` items. Assumes rustfmt formatting, in which such an item ends with an unindented
 /// line that starts with `}` or ends with `;`.
-pub fn production_lines(text: &str) -> Vec<(usize, &str)> {
+pub fn extract_production_lines(text: &str) -> Vec<(usize, &str)> {
     let mut lines = text.lines().enumerate();
     let mut kept = Vec::new();
     while let Some((at, line)) = lines.next() {

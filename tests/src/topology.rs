@@ -3,7 +3,7 @@
 
 use crate::eventually;
 use crate::load::LoadOptions;
-use crate::process::{Cluster, Node, text};
+use crate::process::{Cluster, Node, to_string_lossy};
 use crate::scenario::{Scenario, ScenarioReport, configure_fast_repair};
 use proto::client::Client;
 use proto::error::detail;
@@ -25,29 +25,29 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 pub const SLOW_TRANSFER_RATE: u64 = 32 * 1024;
 
 /// Returns a change that adds a node.
-pub fn add(node: &Node, zone: &str, weight: u32) -> Change {
-    wrap_change(change::Change::Add(new_member(node, zone, weight)))
+pub fn make_add_change(node: &Node, zone: &str, weight: u32) -> Change {
+    wrap_change(change::Change::Add(make_new_member(node, zone, weight)))
 }
 
 /// Returns a change that removes a node.
-pub fn remove(node: &str, dead: bool) -> Change {
+pub fn make_remove_change(node: &str, dead: bool) -> Change {
     wrap_change(change::Change::Remove(RemoveNode { node: node.into(), dead }))
 }
 
 /// Returns a change that replaces one node with another.
-pub fn replace(node: &str, with: &Node, dead: bool) -> Change {
-    let with = Some(new_member(with, "", 0));
+pub fn make_replace_change(node: &str, with: &Node, dead: bool) -> Change {
+    let with = Some(make_new_member(with, "", 0));
     wrap_change(change::Change::Replace(ReplaceNode { node: node.into(), with, dead }))
 }
 
 /// Returns a change that sets a node's weight.
-pub fn reweight(node: &str, weight: u32) -> Change {
+pub fn make_weight_change(node: &str, weight: u32) -> Change {
     let set = SetNode { node: node.into(), weight: Some(weight), ..SetNode::default() };
     wrap_change(change::Change::Set(set))
 }
 
 /// Returns a change that sets a node's zone and weight.
-pub fn set_zone_and_weight(node: &str, zone: &str, weight: u32) -> Change {
+pub fn make_zone_and_weight_change(node: &str, zone: &str, weight: u32) -> Change {
     let (zone, weight) = (Some(zone.into()), Some(weight));
     wrap_change(change::Change::Set(SetNode {
         node: node.into(),
@@ -58,23 +58,23 @@ pub fn set_zone_and_weight(node: &str, zone: &str, weight: u32) -> Change {
 }
 
 /// Returns a change that sets the number of zones that each partition's replicas must span.
-pub fn spread(zones: u32) -> Change {
+pub fn make_zone_spread_change(zones: u32) -> Change {
     wrap_change(change::Change::Spread(zones))
 }
 
 /// Returns a change that moves a node to another zone.
-pub fn rezone(node: &str, zone: &str) -> Change {
+pub fn make_zone_change(node: &str, zone: &str) -> Change {
     let set = SetNode { node: node.into(), zone: Some(zone.into()), ..SetNode::default() };
     wrap_change(change::Change::Set(set))
 }
 
 /// Returns a change that drops a keyspace.
-pub fn drop_keyspace(name: &str) -> Change {
+pub fn make_drop_keyspace_change(name: &str) -> Change {
     wrap_change(change::Change::DropKeyspace(name.into()))
 }
 
 /// Returns a change that sets a keyspace's N, R and W.
-pub fn set_quorum(keyspace: &str, n: u32, r: u32, w: u32) -> Change {
+pub fn make_quorum_change(keyspace: &str, n: u32, r: u32, w: u32) -> Change {
     let (n, r, w) = (Some(n), Some(r), Some(w));
     wrap_change(change::Change::SetKeyspace(SetKeyspace {
         name: keyspace.into(),
@@ -86,7 +86,7 @@ pub fn set_quorum(keyspace: &str, n: u32, r: u32, w: u32) -> Change {
 }
 
 /// Returns a change that cancels an operation.
-pub fn cancel(op: &Op) -> Change {
+pub fn make_cancel_change(op: &Op) -> Change {
     wrap_change(change::Change::Cancel(op.id.clone()))
 }
 
@@ -94,18 +94,18 @@ fn wrap_change(change: change::Change) -> Change {
     Change { change: Some(change) }
 }
 
-fn new_member(node: &Node, zone: &str, weight: u32) -> NewMember {
+fn make_new_member(node: &Node, zone: &str, weight: u32) -> NewMember {
     let (name, address) = (node.name.clone(), node.address.clone());
     NewMember { name, address, zone: zone.into(), weight }
 }
 
 /// Requests a plan for these changes from the node that `client` is connected to.
-pub fn plan(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Plan {
-    try_plan(cluster, client, changes).expect("failed to create the plan")
+pub fn request_plan(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Plan {
+    try_request_plan(cluster, client, changes).expect("failed to create the plan")
 }
 
 /// Like [`request_plan`], but returns the error instead of panicking.
-pub fn try_plan(
+pub fn try_request_plan(
     cluster: &Cluster,
     client: &Client,
     changes: Vec<Change>,
@@ -115,17 +115,17 @@ pub fn try_plan(
 }
 
 /// Applies a plan, and returns the resulting operation or the node's error.
-pub fn try_apply(
+pub fn try_apply_plan(
     cluster: &Cluster,
     client: &Client,
     plan: &Plan,
     force: &[&str],
 ) -> Result<Op, tonic::Status> {
-    try_apply_as("", cluster, client, plan, force)
+    try_apply_plan_with_op_id("", cluster, client, plan, force)
 }
 
 /// Applies a plan under an operation ID chosen by the caller.
-pub fn try_apply_as(
+pub fn try_apply_plan_with_op_id(
     op_id: &str,
     cluster: &Cluster,
     client: &Client,
@@ -144,12 +144,12 @@ pub fn try_apply_as(
 
 /// Creates a plan for the given changes and applies it.
 pub fn apply_changes(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Op {
-    let plan = plan(cluster, client, changes);
-    try_apply(cluster, client, &plan, &[]).expect("failed to apply the plan")
+    let plan = request_plan(cluster, client, changes);
+    try_apply_plan(cluster, client, &plan, &[]).expect("failed to apply the plan")
 }
 
 /// Returns the current status of an operation.
-pub fn op_status(cluster: &Cluster, client: &Client, id: &str) -> Option<Op> {
+pub fn fetch_op_status(cluster: &Cluster, client: &Client, id: &str) -> Option<Op> {
     let request = OpsRequest { op: id.into(), ..OpsRequest::default() };
     let reply = cluster.block_on(async { client.admin().ops(request).await }).ok()?;
     reply.into_inner().ops.into_iter().next()
@@ -164,7 +164,7 @@ pub fn control_transfers(cluster: &Cluster, client: &Client, action: OpsAction) 
 }
 
 /// Limits each node's transfer rate, in bytes per second. 0 removes the limit.
-pub fn throttle(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
+pub fn set_transfer_rate_limit(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
     let (action, bytes_per_second) = (OpsAction::Throttle.into(), Some(bytes_per_second));
     let request = OpsRequest { action, bytes_per_second, ..OpsRequest::default() };
     cluster
@@ -176,10 +176,10 @@ pub fn throttle(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
 ///
 /// # Panics
 /// Panics on timeout. The message includes the last status of the operation.
-pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
+pub fn wait_until_op_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
     let until = Instant::now() + OPERATION_TIMEOUT;
     loop {
-        let last = op_status(cluster, client, id);
+        let last = fetch_op_status(cluster, client, id);
         if let Some(op) = &last
             && matches!(op.state(), OpState::Done | OpState::Cancelled)
             && op.ended_at_ms > 0
@@ -192,16 +192,16 @@ pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
 }
 
 /// Waits until the given percentage of an operation's copies has been transferred.
-pub fn wait_until_percent(cluster: &Cluster, client: &Client, id: &str, percent: u64) {
+pub fn wait_until_transfer_percent(cluster: &Cluster, client: &Client, id: &str, percent: u64) {
     eventually(&format!("{id} to reach {percent}%"), || {
-        let op = op_status(cluster, client, id)?;
+        let op = fetch_op_status(cluster, client, id)?;
         let there = op.copies_done * 100 >= op.copies_total * percent;
         (there || op.ended_at_ms > 0).then_some(())
     });
 }
 
 /// Fetches the latest layout from the node that `client` is connected to.
-pub fn layout(cluster: &Cluster, client: &Client) -> Option<LayoutView> {
+pub fn fetch_layout_view(cluster: &Cluster, client: &Client) -> Option<LayoutView> {
     let reply = cluster.block_on(async { client.admin().get_layout(GetLayoutRequest {}).await });
     reply.ok().map(|layout| layout.into_inner())
 }
@@ -213,30 +213,30 @@ pub fn layout(cluster: &Cluster, client: &Client) -> Option<LayoutView> {
 /// On timeout.
 pub fn wait_until_settled(
     cluster: &Cluster,
-    what: &str,
+    description: &str,
     predicate: impl Fn(&LayoutView) -> bool,
 ) -> LayoutView {
     let until = Instant::now() + OPERATION_TIMEOUT;
     loop {
-        if let Some(layout) = settled_layout(cluster).filter(&predicate) {
+        if let Some(layout) = fetch_settled_layout(cluster).filter(&predicate) {
             return layout;
         }
         assert!(
             Instant::now() < until,
-            "timed out waiting for all nodes to settle on a layout with {what}"
+            "timed out waiting for all nodes to settle on a layout with {description}"
         );
         std::thread::sleep(Duration::from_millis(100)); // poll interval
     }
 }
 
 /// Returns the layout if all nodes agree on it and no operation is in progress.
-fn settled_layout(cluster: &Cluster) -> Option<LayoutView> {
+fn fetch_settled_layout(cluster: &Cluster) -> Option<LayoutView> {
     let mut one: Option<LayoutView> = None;
     for at in 0..cluster.nodes.len() {
         let client = cluster.try_client(at)?;
         let request = GetClusterRequest::default();
         let view = cluster.block_on(async { client.admin().get_cluster(request).await }).ok()?;
-        let layout = layout(cluster, &client)?;
+        let layout = fetch_layout_view(cluster, &client)?;
         let same = one.as_ref().is_none_or(|one| one.layout == layout.layout);
         if !same || !view.into_inner().ops.is_empty() {
             return None;
@@ -292,7 +292,7 @@ pub fn start_throttled_scenario(nodes: usize, quorum: (u32, u32, u32)) -> Scenar
         ..options
     });
     scenario.run_operations_fast(300);
-    throttle(&scenario.cluster, &scenario.cluster.client(0), SLOW_TRANSFER_RATE);
+    set_transfer_rate_limit(&scenario.cluster, &scenario.cluster.client(0), SLOW_TRANSFER_RATE);
     scenario
 }
 
@@ -309,7 +309,7 @@ pub fn wait_until_all_up(cluster: &Cluster) {
 }
 
 /// Waits until every node has activated the highest protocol level that any member advertises.
-pub fn wait_until_level_active(cluster: &Cluster) {
+pub fn wait_until_protocol_level_active(cluster: &Cluster) {
     for client in (0..cluster.nodes.len()).map(|via| cluster.client(via)) {
         eventually("the protocol level to be activated", || {
             let request = GetClusterRequest::default();
@@ -336,7 +336,7 @@ pub fn wait_until_healed(cluster: &Cluster) {
 }
 
 /// Returns a node's weight, or 0 if it is not a member.
-pub fn weight(layout: &LayoutView, node: &str) -> u32 {
+pub fn get_node_weight(layout: &LayoutView, node: &str) -> u32 {
     layout.members.iter().find(|member| member.name == node).map_or(0, |member| member.weight)
 }
 
@@ -346,7 +346,7 @@ pub fn has_member(layout: &LayoutView, node: &str) -> bool {
 }
 
 /// Returns the replica names of every partition in the table for replication factor `n`.
-pub fn partition_replicas(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
+pub fn list_partition_replicas(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
     let table = layout
         .tables
         .iter()
@@ -357,11 +357,11 @@ pub fn partition_replicas(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
 }
 
 /// Returns the smallest number of zones that any partition's replicas span.
-pub fn fewest_zones(layout: &LayoutView, n: u32) -> usize {
+pub fn min_zones_per_partition(layout: &LayoutView, n: u32) -> usize {
     let zones: BTreeMap<&str, &str> =
         layout.members.iter().map(|it| (it.name.as_str(), it.zone.as_str())).collect();
     let touched = |row: Vec<&str>| row.iter().map(|name| zones[name]).collect::<BTreeSet<_>>();
-    partition_replicas(layout, n)
+    list_partition_replicas(layout, n)
         .into_iter()
         .map(|row| touched(row).len())
         .min()
@@ -400,7 +400,7 @@ pub fn get(
 }
 
 /// Returns the name of the test key with index `i`.
-pub fn key(i: usize) -> String {
+pub fn format_test_key(i: usize) -> String {
     format!("key-{i}")
 }
 
@@ -408,7 +408,7 @@ pub fn key(i: usize) -> String {
 pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize, value: &str) {
     for i in 0..count {
         let value = format!("{value}-{i}").into_bytes();
-        put(cluster, client, keyspace, (&key(i), value), None).expect("put failed");
+        put(cluster, client, keyspace, (&format_test_key(i), value), None).expect("put failed");
     }
 }
 
@@ -417,29 +417,37 @@ pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize,
 pub fn assert_all_present(cluster: &Cluster, keyspace: &str, count: usize, value: &str, r: u32) {
     for i in 0..count {
         let client = cluster.client(i % cluster.nodes.len());
-        let found = get(cluster, &client, keyspace, &key(i), Some(r)).expect("get failed");
-        assert_eq!(found, [format!("{value}-{i}").into_bytes()], "{keyspace}/{}", key(i));
+        let found =
+            get(cluster, &client, keyspace, &format_test_key(i), Some(r)).expect("get failed");
+        assert_eq!(
+            found,
+            [format!("{value}-{i}").into_bytes()],
+            "{keyspace}/{}",
+            format_test_key(i)
+        );
     }
 }
 
 /// Returns the error code in a node's error response.
-pub fn error_code(status: &tonic::Status) -> ErrorCode {
+pub fn extract_error_code(status: &tonic::Status) -> ErrorCode {
     detail(status).map_or(ErrorCode::Unspecified, |detail| detail.code())
 }
 
 /// Parses the output of a command that was run with `-o json`.
-pub fn json(bytes: &[u8]) -> Value {
-    serde_json::from_slice(bytes).unwrap_or_else(|_| panic!("invalid JSON: {}", text(bytes)))
+pub fn parse_json_output(bytes: &[u8]) -> Value {
+    serde_json::from_slice(bytes)
+        .unwrap_or_else(|_| panic!("invalid JSON: {}", to_string_lossy(bytes)))
 }
 
 /// Asserts that a command exited with this code.
 pub fn assert_exit_code(output: &Output, code: i32) {
-    let printed = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
+    let printed =
+        || format!("{}\n{}", to_string_lossy(&output.stdout), to_string_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{}", printed());
 }
 
 /// Fetches each member's record count, including hints, keyed by node name.
-pub fn record_counts(cluster: &Cluster, client: &Client) -> Option<BTreeMap<String, u64>> {
+pub fn fetch_record_counts(cluster: &Cluster, client: &Client) -> Option<BTreeMap<String, u64>> {
     let request = GetClusterRequest::default();
     let view = cluster.block_on(async { client.admin().get_cluster(request).await }).ok()?;
     let nodes = view.into_inner().nodes.into_iter();

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Backup {
+pub(crate) enum BackupCommand {
     /// Back up the cluster to a directory; exit 12 if some data could not be read
     #[command(after_help = "\
 Backs up all keyspaces unless --keyspace is given. If DIR contains an earlier backup of the cluster,

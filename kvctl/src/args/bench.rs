@@ -23,15 +23,15 @@ Examples:
   kvctl bench b --rate 2000 --for 1m             # 2000 requests per second, 95% gets
   kvctl bench put --size 100B-10KiB --clients 8 --verify
   kvctl bench get --http -o json | jq .data.operations[0].p99_us")]
-pub(crate) struct Bench {
+pub(crate) struct BenchArgs {
     /// Workload to run
-    #[arg(value_enum, value_name = "MIX", default_value_t = Mix::A)]
-    pub mix: Mix,
+    #[arg(value_enum, value_name = "MIX", default_value_t = WorkloadMix::A)]
+    pub mix: WorkloadMix,
     /// Number of keys in the data set
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub keys: u32,
     /// Value size, such as 100B or 4KiB, or a range such as 100B-4KiB
-    #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = parse_sizes)]
+    #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = parse_size_range)]
     pub size: SizeRange,
     /// Key access distribution [default: depends on the workload]
     #[arg(long, value_enum, value_name = "DISTRIBUTION")]
@@ -73,7 +73,7 @@ pub(crate) struct Bench {
 
 /// A benchmark workload. The letters match the YCSB core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Mix {
+pub(crate) enum WorkloadMix {
     /// 50% gets, 50% puts
     A,
     /// 95% gets, 5% puts
@@ -108,7 +108,7 @@ pub(crate) struct SizeRange {
     pub max: u32,
 }
 
-fn parse_sizes(text: &str) -> Result<SizeRange, String> {
+fn parse_size_range(text: &str) -> Result<SizeRange, String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     let parse = |size: &str| {
         let bytes = parse_size(size)?;
@@ -133,10 +133,10 @@ mod tests {
 
     #[test]
     fn size_is_a_single_value_or_a_range() {
-        assert_eq!(parse_sizes("100B"), Ok(SizeRange { min: 100, max: 100 }));
-        assert_eq!(parse_sizes("1KiB-8MiB"), Ok(SizeRange { min: 1024, max: 8 << 20 }));
+        assert_eq!(parse_size_range("100B"), Ok(SizeRange { min: 100, max: 100 }));
+        assert_eq!(parse_size_range("1KiB-8MiB"), Ok(SizeRange { min: 1024, max: 8 << 20 }));
         for bad in ["", "100", "-", "1KiB-", "-1KiB", "2KiB-1KiB", "100GiB"] {
-            assert!(parse_sizes(bad).is_err(), "{bad}");
+            assert!(parse_size_range(bad).is_err(), "{bad}");
         }
         assert_eq!(parse_warm_up("none"), Ok(Duration::ZERO));
         assert_eq!(parse_warm_up("5s"), Ok(Duration::from_secs(5)));

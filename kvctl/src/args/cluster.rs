@@ -4,9 +4,9 @@ use super::KeyspaceOptions;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Cluster {
+pub(crate) enum ClusterCommand {
     /// Create a cluster from blank (uninitialized) nodes
-    Init(Init),
+    Init(InitArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -29,7 +29,7 @@ other node. Prompts for confirmation unless --yes is given.
 Examples:
   kvctl cluster init --name prod n1=10.0.1.1:7400 n2=10.0.1.2:7400 n3=10.0.1.3:7400 --zone a,b,c
   kvctl cluster init --name try n1=127.0.0.1:7400 --yes")]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// Name of the cluster
     #[arg(long, value_name = "NAME")]
     pub name: String,

@@ -48,14 +48,14 @@ Examples:
   kvctl get user:42 --context-out c > v;  edit v;  kvctl put user:42 --context @c < v
   kvctl get user:42 --sibling all --out-dir siblings
   kvctl get user:42 --explain")]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     #[command(flatten)]
     pub keys: KeyArgs,
     /// Number of replicas that must respond, overriding the keyspace's R
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
     /// Sibling to return: its index, `newest` (by the writers' clocks) or `all`
-    #[arg(long, value_name = "N|newest|all", value_parser = parse_sibling)]
+    #[arg(long, value_name = "N|newest|all", value_parser = parse_sibling_choice)]
     pub sibling: Option<SiblingChoice>,
     /// Write the value to this file; the file is unchanged if the get fails
     #[arg(long, value_name = "FILE", conflicts_with = "out_dir")]
@@ -80,7 +80,7 @@ pub(crate) enum SiblingChoice {
     All,
 }
 
-fn parse_sibling(text: &str) -> Result<SiblingChoice, String> {
+fn parse_sibling_choice(text: &str) -> Result<SiblingChoice, String> {
     match text {
         "newest" => Ok(SiblingChoice::Newest),
         "all" => Ok(SiblingChoice::All),
@@ -113,7 +113,7 @@ Examples:
   kvctl put user:42 merged --resolve
   list | while read -r key value; do kvctl put -- \"$key\" $value < /dev/null; done"
 )]
-pub(crate) struct Put {
+pub(crate) struct PutArgs {
     /// Key, used exactly as given
     #[arg(value_name = "KEY", required_unless_present_any = ["key_b64", "key_hex"])]
     pub key: Option<OsString>,
@@ -198,7 +198,7 @@ Examples:
   kvctl delete user:42
   kvctl delete user:42 user:43 --must-exist
   kvctl delete user:42 --context @c")]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
     pub keys: KeyArgs,
     #[command(flatten)]
@@ -227,7 +227,7 @@ Examples:
   kvctl -k counters incr visits
   kvctl -k counters incr stock:7 --by -2
   kvctl -k counters incr requests:ann --ttl 1m")]
-pub(crate) struct Incr {
+pub(crate) struct IncrArgs {
     #[command(flatten)]
     pub key: KeyArg,
     /// Amount to add; may be negative
@@ -243,7 +243,7 @@ pub(crate) struct Incr {
     after_help = "Examples:\n  kvctl touch session:42 --ttl 30m\n  kvctl touch session:42 --ttl 0  # \
          never expire"
 )]
-pub(crate) struct Touch {
+pub(crate) struct TouchArgs {
     #[command(flatten)]
     pub key: KeyArg,
     /// New time to live, such as 30m or 7d; 0 means no expiry [default: the keyspace's TTL]
@@ -255,7 +255,7 @@ pub(crate) struct Touch {
 #[command(
     after_help = "Examples:\n  kvctl exists user:42 && echo found\n  kvctl exists user:42 -o json"
 )]
-pub(crate) struct Exists {
+pub(crate) struct ExistsArgs {
     #[command(flatten)]
     pub key: KeyArg,
     /// Number of replicas that must respond, overriding the keyspace's R
@@ -273,7 +273,7 @@ Examples:
   kvctl ls user:
   kvctl -k events ls ann/ --reverse --limit 10
   kvctl -k events ls ann/ --from 2026-12-01 --to 2026-12-08 --keys-only")]
-pub(crate) struct Ls {
+pub(crate) struct LsArgs {
     /// List only keys with this prefix
     #[arg(value_name = "PREFIX")]
     pub prefix: Option<OsString>,
@@ -298,7 +298,7 @@ pub(crate) struct Ls {
 #[command(
     after_help = "Examples:\n  kvctl locate user:42\n  kvctl locate user:42 -o json | jq -r .data.token"
 )]
-pub(crate) struct Locate {
+pub(crate) struct LocateArgs {
     #[command(flatten)]
     pub key: KeyArg,
 }
@@ -325,7 +325,7 @@ Examples:
   kvctl load users.csv --key id --value name
   kvctl dump | kvctl --endpoint other:7400 load -
   kvctl load --tree /srv/www --prefix www/")]
-pub(crate) struct Load {
+pub(crate) struct LoadArgs {
     /// Input file in JSON, CSV or TSV format; use `-` for stdin
     #[arg(value_name = "FILE", required_unless_present = "tree", conflicts_with = "tree")]
     pub file: Option<PathBuf>,
@@ -390,7 +390,7 @@ Examples:
   kvctl dump > backup.jsonl
   kvctl dump --prefix www/ --tree /srv/copy      # the reverse of load --tree --prefix
   diff <(kvctl dump --hash) <(kvctl --endpoint other:7400 dump --hash)")]
-pub(crate) struct Dump {
+pub(crate) struct DumpArgs {
     /// Dump only keys with this prefix
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<OsString>,

@@ -13,7 +13,7 @@ Examples:
   kvctl events
   kvctl events --since 10m --node n2
   kvctl events --follow -o jsonl | jq 'select(.level != \"ok\")'")]
-pub(crate) struct Events {
+pub(crate) struct EventsArgs {
     /// Keep running and print new events as they occur
     #[arg(long)]
     pub follow: bool,

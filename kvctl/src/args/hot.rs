@@ -11,7 +11,7 @@ most of their requests.
 Examples:
   kvctl hot
   kvctl hot --node n2 -o json | jq '.data[] | select(.share_ratio > 0.5)'")]
-pub(crate) struct Hot {
+pub(crate) struct HotArgs {
     /// Show only requests served by this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,

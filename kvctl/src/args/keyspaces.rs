@@ -4,7 +4,7 @@ use super::{ProposeOptions, parse_ttl};
 use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Keyspaces {
+pub(crate) enum KeyspacesCommand {
     /// List the keyspaces
     #[command(after_help = "Examples:\n  kvctl keyspaces list\n  kvctl keyspaces list -o name")]
     List,

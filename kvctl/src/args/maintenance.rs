@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Scrub {
+pub(crate) enum ScrubCommand {
     /// Start a background scrub on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl scrub start\n  kvctl scrub start --node n2")]
     Start {
@@ -32,7 +32,7 @@ pub(crate) struct HintFilterArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Hints {
+pub(crate) enum HintsCommand {
     /// List pending hints by storing node and target node
     #[command(after_help = "Examples:\n  kvctl hints list\n  kvctl hints list --for n2 -o json")]
     List(HintFilterArgs),
@@ -67,7 +67,7 @@ pub(crate) enum Hints {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Certs {
+pub(crate) enum CertsCommand {
     /// List each node's certificate and its expiry date
     #[command(
         after_help = "Examples:\n  kvctl certs list\n  kvctl certs list -o json | jq -r '.data[].not_after'"
@@ -87,7 +87,7 @@ pub(crate) enum Certs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Compact {
+pub(crate) enum CompactCommand {
     /// Start a background compaction on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl compact start\n  kvctl compact start --node n2")]
     Start {
@@ -105,7 +105,7 @@ pub(crate) enum Compact {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Gc {
+pub(crate) enum GcCommand {
     /// Run tombstone collection now on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl gc run\n  kvctl gc run --node n2")]
     Run {
@@ -123,7 +123,7 @@ pub(crate) enum Gc {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Repair {
+pub(crate) enum RepairCommand {
     /// Start a background anti-entropy round on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl repair start\n  kvctl repair start --node n2")]
     Start {

@@ -6,7 +6,6 @@ mod cluster;
 mod data;
 mod events;
 pub(crate) mod format;
-pub(crate) mod groups;
 mod hot;
 mod keyspaces;
 mod maintenance;
@@ -117,43 +116,43 @@ pub(crate) struct GlobalArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Print the value of a key
-    Get(Get),
+    Get(GetArgs),
     /// Store a value
-    Put(Put),
+    Put(PutArgs),
     /// Delete keys, ignoring any that do not exist
-    Delete(Delete),
+    Delete(DeleteArgs),
     /// Check whether a key exists; exit 0 if it does, 3 if it does not
-    Exists(Exists),
+    Exists(ExistsArgs),
     /// Increment or decrement a counter
-    Incr(Incr),
+    Incr(IncrArgs),
     /// Change the time to live (TTL) of a key
-    Touch(Touch),
+    Touch(TouchArgs),
     /// List keys and their values (sorted within a key group)
-    Ls(Ls),
+    Ls(LsArgs),
     /// Add members to a set
-    Sadd(Sadd),
+    Sadd(SaddArgs),
     /// Remove members from a set, ignoring any that are not in it
-    Srem(Srem),
+    Srem(SremArgs),
     /// List the members of a set in sorted order
-    Smembers(Smembers),
+    Smembers(SmembersArgs),
     /// Find keys that have siblings (concurrent values)
     #[command(subcommand)]
-    Siblings(Siblings),
+    Siblings(SiblingsCommand),
     /// Replace a key's siblings with a single value
-    Resolve(Resolve),
+    Resolve(ResolveArgs),
     /// Edit a value in a text editor
-    Edit(Edit),
+    Edit(EditArgs),
     /// Show a key's token, partition and preference list
-    Locate(Locate),
+    Locate(LocateArgs),
     /// Bulk-load values from JSON, CSV, TSV or a directory tree
-    Load(Load),
+    Load(LoadArgs),
     /// Export a keyspace as JSON or as a directory tree
-    Dump(Dump),
+    Dump(DumpArgs),
     /// Create, verify and restore backups
     #[command(subcommand)]
-    Backup(Backup),
+    Backup(BackupCommand),
     /// Run a benchmark and report throughput and latency
-    Bench(Bench),
+    Bench(BenchArgs),
     /// Show cluster health
     #[command(
         after_help = "Examples:\n  kvctl status\n  kvctl status --watch\n  kvctl status --watch | tee -a \
@@ -166,52 +165,52 @@ pub(crate) enum Command {
         watch: Option<Duration>,
     },
     /// Show recent cluster events
-    Events(Events),
+    Events(EventsArgs),
     /// Show the most frequently requested keys and key groups
-    Hot(Hot),
+    Hot(HotArgs),
     /// Check cluster conditions from a script; exit 0 if all hold, 11 otherwise
-    Check(Check),
+    Check(CheckArgs),
     /// Inspect, add, remove and reconfigure nodes
     #[command(subcommand)]
-    Nodes(Nodes),
+    Nodes(NodesCommand),
     /// Inspect the ring and partition placement
     #[command(subcommand)]
-    Ring(Ring),
+    Ring(RingCommand),
     /// Create, inspect and delete keyspaces
     #[command(subcommand)]
-    Keyspaces(Keyspaces),
+    Keyspaces(KeyspacesCommand),
     /// Show or change a keyspace's replication settings (N, R and W)
     #[command(subcommand)]
-    Quorum(Quorum),
+    Quorum(QuorumCommand),
     /// Move replicas until every node has its fair share of the data
-    Rebalance(Rebalance),
+    Rebalance(RebalanceArgs),
     /// Create, inspect and apply plans for cluster changes
     #[command(subcommand)]
-    Plan(Plan),
+    Plan(PlanCommand),
     /// List and control cluster operations, such as adding a node
     #[command(subcommand)]
-    Ops(Ops),
+    Ops(OpsCommand),
     /// Verify record checksums and repair corrupt records
     #[command(subcommand)]
-    Scrub(Scrub),
+    Scrub(ScrubCommand),
     /// List and control hints (writes stored for unavailable replicas)
     #[command(subcommand)]
-    Hints(Hints),
+    Hints(HintsCommand),
     /// Compact data files to reclaim disk space
     #[command(subcommand)]
-    Compact(Compact),
+    Compact(CompactCommand),
     /// List and reload node certificates
     #[command(subcommand)]
-    Certs(Certs),
+    Certs(CertsCommand),
     /// Run anti-entropy repair to synchronize replicas
     #[command(subcommand)]
-    Repair(Repair),
+    Repair(RepairCommand),
     /// Inspect and run tombstone garbage collection
     #[command(subcommand)]
-    Gc(Gc),
+    Gc(GcCommand),
     /// Initialize a cluster
     #[command(subcommand)]
-    Cluster(Cluster),
+    Cluster(ClusterCommand),
     /// Collect diagnostics for a bug report
     #[command(subcommand)]
     Debug(Debug),

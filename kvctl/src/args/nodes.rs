@@ -1,10 +1,10 @@
 //! Arguments of `nodes`.
 
-use super::{Add, Drain, Remove, Replace, Set, WaitNode};
+use super::{AddNodesArgs, DrainArgs, RemoveNodesArgs, ReplaceNodeArgs, SetNodeArgs, WaitNodeArgs};
 use clap::{Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Nodes {
+pub(crate) enum NodesCommand {
     /// List the nodes
     #[command(
         after_help = "Examples:\n  kvctl nodes list\n  kvctl nodes list --state down -o name\n  kvctl nodes list --sort dev"
@@ -30,15 +30,15 @@ pub(crate) enum Nodes {
         node: String,
     },
     /// Add nodes to the cluster
-    Add(Add),
+    Add(AddNodesArgs),
     /// Remove nodes from the cluster
-    Remove(Remove),
+    Remove(RemoveNodesArgs),
     /// Replace a node with a new one
-    Replace(Replace),
+    Replace(ReplaceNodeArgs),
     /// Change a node's weight, zone or address
-    Set(Set),
+    Set(SetNodeArgs),
     /// Stop a node from accepting client requests, for example before a restart
-    Drain(Drain),
+    Drain(DrainArgs),
     /// Allow a drained node to accept client requests again
     #[command(after_help = "Examples:\n  kvctl nodes undrain n4")]
     Undrain {
@@ -47,7 +47,7 @@ pub(crate) enum Nodes {
         node: String,
     },
     /// Wait until a node is up, is in sync, or has left the cluster
-    Wait(WaitNode),
+    Wait(WaitNodeArgs),
 }
 
 /// A node state accepted by `nodes list --state`.

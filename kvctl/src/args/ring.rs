@@ -3,7 +3,7 @@
 use clap::{Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Ring {
+pub(crate) enum RingCommand {
     /// Show each node's view of the ring version and of which nodes are up
     #[command(
         after_help = "Examples:\n  kvctl ring views\n  kvctl ring views -o json | jq '.data[] | select(.down != [])'"
@@ -39,13 +39,13 @@ pub(crate) enum Ring {
         lagging: bool,
         /// Show one row per partition, node or zone
         #[arg(long, value_name = "UNIT", default_value = "partition")]
-        by: RingRows,
+        by: RingRowUnit,
     },
 }
 
 /// The unit that each row of `ring show` represents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum RingRows {
+pub(crate) enum RingRowUnit {
     Partition,
     Node,
     Zone,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// A set name and members, given as arguments or in a file.
 #[derive(Debug, Args)]
-pub(crate) struct Members {
+pub(crate) struct SetMemberArgs {
     /// Name of the set
     #[arg(value_name = "SET")]
     pub set: OsString,
@@ -32,9 +32,9 @@ Examples:
   kvctl -k sets sadd tags red green
   kvctl -k sets sadd online ann --ttl 5m
   kvctl -k sets smembers tags -o raw | kvctl -k sets sadd colours --file -")]
-pub(crate) struct Sadd {
+pub(crate) struct SaddArgs {
     #[command(flatten)]
-    pub members: Members,
+    pub members: SetMemberArgs,
     /// Time to live of the members, such as 30m or 7d; 0 means no expiry [default: the keyspace's
     /// TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
@@ -49,9 +49,9 @@ Removing a member that is not in the set is not an error.
 
 Examples:
   kvctl -k sets srem tags red green")]
-pub(crate) struct Srem {
+pub(crate) struct SremArgs {
     #[command(flatten)]
-    pub members: Members,
+    pub members: SetMemberArgs,
     #[command(flatten)]
     pub quorum: WriteQuorum,
 }
@@ -65,7 +65,7 @@ Examples:
   kvctl -k sets smembers tags
   kvctl -k sets smembers tags | wc -l
   kvctl -k sets exists tags/red && echo member")]
-pub(crate) struct Smembers {
+pub(crate) struct SmembersArgs {
     /// Name of the set
     #[arg(value_name = "SET")]
     pub set: OsString,

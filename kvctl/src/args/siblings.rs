@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use std::ffi::OsString;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Siblings {
+pub(crate) enum SiblingsCommand {
     /// List the keys that have siblings (concurrent values)
     #[command(after_help = "\
 This command scans the whole keyspace.
@@ -38,12 +38,12 @@ Examples:
   kvctl resolve cart:7 --pick sha256:9b1f
   kvctl resolve cart:7 --exec 'jq -cjs add'
   kvctl resolve list:7 --exec 'sort -u' --dry-run")]
-pub(crate) struct Resolve {
+pub(crate) struct ResolveArgs {
     #[command(flatten)]
     pub key: KeyArg,
     /// Sibling to keep: its index, `newest` (by the writers' clocks), or a prefix of its SHA-256
-    #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_pick, required_unless_present = "exec")]
-    pub pick: Option<Pick>,
+    #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_sibling_selector, required_unless_present = "exec")]
+    pub pick: Option<SiblingSelector>,
     /// Shell command that merges the siblings into one value
     #[arg(long, value_name = "COMMAND", conflicts_with = "pick")]
     pub exec: Option<OsString>,
@@ -66,7 +66,7 @@ so that you can merge them.
 Examples:
   kvctl edit config/app.json
   EDITOR=nano kvctl edit motd")]
-pub(crate) struct Edit {
+pub(crate) struct EditArgs {
     #[command(flatten)]
     pub key: KeyArg,
     #[command(flatten)]
@@ -75,24 +75,24 @@ pub(crate) struct Edit {
 
 /// The sibling that `resolve --pick` keeps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Pick {
+pub(crate) enum SiblingSelector {
     Number(usize),
     Newest,
     /// A hex prefix of the value's SHA-256.
     Sha256(String),
 }
 
-fn parse_pick(text: &str) -> Result<Pick, String> {
+fn parse_sibling_selector(text: &str) -> Result<SiblingSelector, String> {
     if text == "newest" {
-        return Ok(Pick::Newest);
+        return Ok(SiblingSelector::Newest);
     }
     if let Some(digits) = text.strip_prefix("sha256:") {
         let is_hex = !digits.is_empty() && digits.chars().all(|digit| digit.is_ascii_hexdigit());
         return is_hex
-            .then(|| Pick::Sha256(digits.to_lowercase()))
+            .then(|| SiblingSelector::Sha256(digits.to_lowercase()))
             .ok_or_else(|| "expected hex digits after sha256:".to_owned());
     }
-    text.parse().map(Pick::Number).map_err(|_| {
+    text.parse().map(SiblingSelector::Number).map_err(|_| {
         "expected a sibling index, `newest`, or `sha256:` followed by hex digits".to_owned()
     })
 }
@@ -103,11 +103,14 @@ mod tests {
 
     #[test]
     fn sibling_is_picked_by_index_age_or_hash() {
-        assert_eq!(parse_pick("0"), Ok(Pick::Number(0)));
-        assert_eq!(parse_pick("newest"), Ok(Pick::Newest));
-        assert_eq!(parse_pick("sha256:9B1f"), Ok(Pick::Sha256("9b1f".into())));
+        assert_eq!(parse_sibling_selector("0"), Ok(SiblingSelector::Number(0)));
+        assert_eq!(parse_sibling_selector("newest"), Ok(SiblingSelector::Newest));
+        assert_eq!(
+            parse_sibling_selector("sha256:9B1f"),
+            Ok(SiblingSelector::Sha256("9b1f".into()))
+        );
         for bad in ["", "-1", "oldest", "sha256:", "sha256:xyz", "9b1f"] {
-            assert!(parse_pick(bad).is_err(), "{bad}");
+            assert!(parse_sibling_selector(bad).is_err(), "{bad}");
         }
     }
 }

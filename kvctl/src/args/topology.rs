@@ -51,7 +51,7 @@ Examples:
   kvctl nodes add n4=10.0.1.4:7400 --zone a
   kvctl nodes add n4=10.0.1.4 n5=10.0.1.5 n6=10.0.1.6 --zone a,b,c --dry-run
   kvctl nodes add n4=10.0.1.4 --yes --op-id deploy-812 -o json | jq -r .data.op")]
-pub(crate) struct Add {
+pub(crate) struct AddNodesArgs {
     /// Names and addresses of the new nodes
     #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,
@@ -75,7 +75,7 @@ Examples:
   kvctl nodes remove n4
   kvctl nodes remove n4 n5 --dry-run
   kvctl nodes remove n7 --dead --yes --force=data-loss")]
-pub(crate) struct Remove {
+pub(crate) struct RemoveNodesArgs {
     /// Nodes to remove
     #[arg(value_name = "NODE", required = true)]
     pub nodes: Vec<String>,
@@ -94,7 +94,7 @@ node's zone and weight unless --zone or --weight is given.
 Examples:
   kvctl nodes replace n4 --with n16=10.0.1.16:7400
   kvctl nodes replace n7 --with n16=10.0.1.16:7400 --dead --yes")]
-pub(crate) struct Replace {
+pub(crate) struct ReplaceNodeArgs {
     /// Node to replace
     #[arg(value_name = "NODE")]
     pub node: String,
@@ -118,7 +118,7 @@ pub(crate) struct Replace {
 #[command(
     after_help = "Examples:\n  kvctl nodes set n4 --weight 2\n  kvctl nodes set n4 --zone b --dry-run\n  kvctl nodes set n4 --address 10.0.2.4:7400"
 )]
-pub(crate) struct Set {
+pub(crate) struct SetNodeArgs {
     /// Name of the node
     #[arg(value_name = "NODE")]
     pub node: String,
@@ -150,7 +150,7 @@ confirmation.
 
 Examples:
   kvctl nodes drain n4 --wait && ssh n4 systemctl restart kvd")]
-pub(crate) struct Drain {
+pub(crate) struct DrainArgs {
     /// Name of the node
     #[arg(value_name = "NODE")]
     pub node: String,
@@ -167,18 +167,18 @@ Examples:
   kvctl nodes wait n4 --for up --timeout 2m
   kvctl nodes wait n4 --for in-sync
   kvctl nodes wait n4 --for left")]
-pub(crate) struct WaitNode {
+pub(crate) struct WaitNodeArgs {
     /// Name of the node
     #[arg(value_name = "NODE")]
     pub node: String,
     /// Condition to wait for
     #[arg(long = "for", value_enum, value_name = "CONDITION")]
-    pub target: WaitFor,
+    pub target: WaitCondition,
 }
 
 /// The condition that `nodes wait` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum WaitFor {
+pub(crate) enum WaitCondition {
     /// The node is up
     Up,
     /// The node is an up member that has all its replicas and is not missing any writes
@@ -192,7 +192,7 @@ pub(crate) enum WaitFor {
 Examples:
   kvctl rebalance --dry-run
   kvctl rebalance --threshold 5% --throttle 60MiB/s --yes")]
-pub(crate) struct Rebalance {
+pub(crate) struct RebalanceArgs {
     /// Skip rebalancing if every node is within this fraction of its fair share, such as 5%
     #[arg(long, value_name = "SHARE", value_parser = parse_ratio)]
     pub threshold: Option<f64>,
@@ -204,7 +204,7 @@ pub(crate) struct Rebalance {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Quorum {
+pub(crate) enum QuorumCommand {
     /// Show the guarantees of a keyspace's N, R and W, given the current node states
     #[command(
         after_help = "Examples:\n  kvctl quorum show\n  kvctl quorum show -k billing -o json"
@@ -275,7 +275,7 @@ pub(crate) struct QuorumFlags {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Plan {
+pub(crate) enum PlanCommand {
     /// Create and show a plan without applying it
     #[command(
         after_help = "Examples:\n  kvctl plan create -f topology.toml --out p.json\n  kvctl plan create \
@@ -343,7 +343,7 @@ pub(crate) struct PlanSource {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Ops {
+pub(crate) enum OpsCommand {
     /// List running and recent operations
     #[command(after_help = "Examples:\n  kvctl ops list\n  kvctl ops list -o json")]
     List,
@@ -419,7 +419,7 @@ Examples:
   kvctl check
   kvctl check --require 'healthy,no-ops,lag<10s'
   kvctl check --require safe-to-stop:n4 --wait --timeout 10m && ssh n4 systemctl restart kvd")]
-pub(crate) struct Check {
+pub(crate) struct CheckArgs {
     /// Rules that must hold
     #[arg(long, value_name = "RULE,…", value_delimiter = ',', default_value = "healthy", value_parser = parse_rule)]
     pub require: Vec<Rule>,
@@ -439,7 +439,7 @@ fn parse_op_id(text: &str) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Cli, Command, Nodes};
+    use crate::args::{Cli, Command, NodesCommand};
     use clap::Parser;
     use clap::error::ErrorKind;
 
@@ -454,7 +454,7 @@ mod tests {
     #[test]
     fn stall_timeout_defaults_to_5_minutes() {
         let cli = Cli::try_parse_from(["kvctl", "nodes", "remove", "n1"]).unwrap();
-        let Command::Nodes(Nodes::Remove(remove)) = cli.command else {
+        let Command::Nodes(NodesCommand::Remove(remove)) = cli.command else {
             panic!("expected a remove command")
         };
         assert_eq!(remove.propose.apply.stall_timeout, Duration::from_secs(300));

@@ -20,7 +20,8 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
         return Ok(0);
     }
     let amount = text.strip_suffix("/s").unwrap_or(text);
-    parse_size(amount).map_err(|why| format!("{why}, such as 60MiB/s, or `none` for no limit"))
+    parse_size(amount)
+        .map_err(|reason| format!("{reason}, such as 60MiB/s, or `none` for no limit"))
 }
 
 /// Parses a fraction written as `5%` or `0.05`.

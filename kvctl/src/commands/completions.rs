@@ -43,7 +43,7 @@ pub(crate) fn run(shell: Shell) -> Result<Exit, Failure> {
 /// invocation was a completion request.
 pub(crate) fn complete_if_requested() -> bool {
     let request =
-        CompleteEnv::with_factory(|| with_name_completion(Cli::command())).var(COMPLETE_ENV_VAR);
+        CompleteEnv::with_factory(|| add_name_completion(Cli::command())).var(COMPLETE_ENV_VAR);
     // On an error, offer no completions.
     request
         .try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref())
@@ -51,35 +51,35 @@ pub(crate) fn complete_if_requested() -> bool {
 }
 
 /// Adds dynamic completion to the arguments that take a node, keyspace, operation or profile name.
-fn with_name_completion(command: Command) -> Command {
+fn add_name_completion(command: Command) -> Command {
     let is_keyspaces_command = command.get_name() == "keyspaces";
     let command = command.mut_args(|arg| add_candidates(arg, false));
     command.mut_subcommands(|subcommand| match subcommand.get_name() {
         "show" | "delete" if is_keyspaces_command => {
             subcommand.mut_args(|arg| add_candidates(arg, true))
         }
-        _ => with_name_completion(subcommand),
+        _ => add_name_completion(subcommand),
     })
 }
 
 fn add_candidates(arg: Arg, is_keyspaces_command: bool) -> Arg {
     let names: fn() -> Vec<String> = match arg.get_id().as_str() {
-        "node" | "nodes" | "target" | "via" if arg.get_action().takes_values() => nodes,
-        "op" | "undo" => operations,
-        "keyspace" => keyspaces,
-        "name" if is_keyspaces_command => keyspaces,
-        "profile" | "confirm" => profiles,
+        "node" | "nodes" | "target" | "via" if arg.get_action().takes_values() => fetch_node_names,
+        "op" | "undo" => fetch_operation_ids,
+        "keyspace" => fetch_keyspace_names,
+        "name" if is_keyspaces_command => fetch_keyspace_names,
+        "profile" | "confirm" => read_profile_names,
         _ => return arg,
     };
     let candidates = move || names().into_iter().map(CompletionCandidate::new).collect();
     arg.add(ArgValueCandidates::new(candidates))
 }
 
-fn nodes() -> Vec<String> {
+fn fetch_node_names() -> Vec<String> {
     fetch_names(|view| view.nodes.into_iter().map(|node| node.name).collect())
 }
 
-fn keyspaces() -> Vec<String> {
+fn fetch_keyspace_names() -> Vec<String> {
     let names = |view: ClusterView| {
         let keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
         keyspaces.map(|keyspace| keyspace.name).collect()
@@ -87,13 +87,13 @@ fn keyspaces() -> Vec<String> {
     fetch_names(names)
 }
 
-fn operations() -> Vec<String> {
+fn fetch_operation_ids() -> Vec<String> {
     fetch_names(|view| view.ops.into_iter().map(|op| op.id).collect())
 }
 
-fn profiles() -> Vec<String> {
+fn read_profile_names() -> Vec<String> {
     let read = || {
-        let (path, _) = config_path(env)?;
+        let (path, _) = config_path(read_env_var)?;
         let profiles: Profiles = toml::from_str(&read_config(&path, false).ok()?).ok()?;
         Some(profiles.profiles.into_keys().collect())
     };
@@ -106,12 +106,12 @@ fn fetch_names(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
     let view = || {
         let words: Vec<String> =
             std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-        let settings = Settings::resolve(&parse_connection_flags(&words), &env).ok()?;
+        let settings = Settings::resolve(&parse_connection_flags(&words), &read_env_var).ok()?;
         let settings =
             Settings { timeout: LOOKUP_TIMEOUT, connect_timeout: LOOKUP_TIMEOUT, ..settings };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         let connection = Connection::new(&settings);
-        let request = async { tokio::time::timeout(LOOKUP_TIMEOUT, connection.view()).await };
+        let request = async { tokio::time::timeout(LOOKUP_TIMEOUT, connection.fetch_view()).await };
         runtime.block_on(request).ok()?.ok()
     };
     view().map(names).unwrap_or_default()
@@ -138,7 +138,7 @@ fn parse_connection_flags(words: &[String]) -> GlobalArgs {
     }
 }
 
-fn env(name: &str) -> Option<String> {
+fn read_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 

@@ -1,34 +1,34 @@
 //! `help`: prints the help for a command, or the list of exit codes.
 
-use crate::args::groups::root_command;
-use crate::config::{Settings, Stream};
+use crate::config::{Settings, StreamProperties};
 use crate::error::Failure;
-use crate::exit::{Exit, MEANINGS};
+use crate::exit::{EXIT_CODE_MEANINGS, Exit};
+use crate::help_groups::build_root_command;
 use crate::output;
 use crate::output::table::Table;
 use clap::Command;
 
 pub(crate) fn run(settings: &Settings, topic: &[String]) -> Result<Exit, Failure> {
     let text = match topic {
-        [only] if only == "exit-codes" => exit_codes(settings.stdout),
-        path => find(path)?.render_long_help().to_string(),
+        [only] if only == "exit-codes" => format_exit_codes(settings.stdout),
+        path => find_command(path)?.render_long_help().to_string(),
     };
     output::write(text.as_bytes())?;
     Ok(Exit::Ok)
 }
 
-fn exit_codes(stdout: Stream) -> String {
+fn format_exit_codes(stdout: StreamProperties) -> String {
     let mut table = Table::new(&["CODE", "MEANING"]);
-    for (exit, meaning) in MEANINGS {
-        table.row(vec![(exit as u8).to_string().into(), meaning.into()]);
+    for (exit, meaning) in EXIT_CODE_MEANINGS {
+        table.add_row(vec![(exit as u8).to_string().into(), meaning.into()]);
     }
     table.render(false, stdout)
 }
 
 /// Returns the definition of a command such as `nodes add`, or of the top-level command if `path`
 /// is empty.
-pub(super) fn find(path: &[String]) -> Result<Command, Failure> {
-    let mut root = root_command();
+pub(super) fn find_command(path: &[String]) -> Result<Command, Failure> {
+    let mut root = build_root_command();
     root.build();
     let mut command = &root;
     for name in path {

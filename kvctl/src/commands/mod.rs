@@ -13,8 +13,9 @@ mod version;
 
 use crate::args::format::Format;
 use crate::args::{
-    Backup, Certs, Cluster, Command, Compact, Debug, Gc, Hints, Keyspaces, Nodes, Plan, Quorum,
-    Repair, Ring, Scrub, Siblings,
+    BackupCommand, CertsCommand, ClusterCommand, Command, CompactCommand, Debug, GcCommand,
+    HintsCommand, KeyspacesCommand, NodesCommand, PlanCommand, QuorumCommand, RepairCommand,
+    RingCommand, ScrubCommand, SiblingsCommand,
 };
 use crate::config::{DEFAULT_TIMEOUT, Settings};
 use crate::connection::Connection;
@@ -38,10 +39,11 @@ type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
 /// Runs one command.
 pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Failure> {
     let supported = supported_formats(&command);
-    if let Some(typed) = settings.format_flag {
-        check_format(typed, supported)?;
+    if let Some(requested) = settings.format_flag {
+        check_format_supported(requested, supported)?;
     }
-    let settings = cap_request_timeout(with_supported_format(supported, settings), &command);
+    let settings =
+        cap_request_timeout(fall_back_to_supported_format(supported, settings), &command);
     let connection = Connection::new(&settings);
     let done = dispatch(&settings, &connection, command).await;
     // An error response such as "key not found" also shows that the cluster is reachable.
@@ -61,7 +63,9 @@ fn supported_formats(command: &Command) -> &'static [Format] {
         Command::Events(args) if args.follow => &[Table, Jsonl],
         Command::Events(_) => &[Table, Wide, Json, Jsonl, Tsv],
         // These commands print nothing.
-        Command::Bench(_) | Command::Dump(_) | Command::Plan(Plan::Discard { .. }) => &[Table],
+        Command::Bench(_) | Command::Dump(_) | Command::Plan(PlanCommand::Discard { .. }) => {
+            &[Table]
+        }
         Command::Put(_)
         | Command::Delete(_)
         | Command::Edit(_)
@@ -71,21 +75,21 @@ fn supported_formats(command: &Command) -> &'static [Format] {
         | Command::Sadd(_)
         | Command::Srem(_)
         | Command::Load(_)
-        | Command::Backup(Backup::Restore { .. }) => &[Table, Json, Jsonl],
+        | Command::Backup(BackupCommand::Restore { .. }) => &[Table, Json, Jsonl],
         Command::Smembers(_) => &[Table, Json, Jsonl, Name, Raw],
         Command::Resolve(args) if args.dry_run => &[Table, Raw],
         Command::Resolve(_) => &[Table, Json, Jsonl],
         Command::Status { watch: Some(_) } => &[Table, Wide, Jsonl],
         Command::Debug(_) => &[Json, Jsonl],
-        Command::Ring(Ring::Export) => &[Json, Jsonl, Svg],
+        Command::Ring(RingCommand::Export) => &[Json, Jsonl, Svg],
         Command::Schema { name } if !name.is_empty() => &[Json, Jsonl],
         Command::Completions { .. } | Command::Man { .. } | Command::Help { .. } => &[Table],
         _ => &[Table, Wide, Json, Jsonl, Tsv, Name],
     }
 }
 
-fn check_format(typed: Format, supported: &[Format]) -> Result<(), Failure> {
-    if supported.contains(&typed) {
+fn check_format_supported(requested: Format, supported: &[Format]) -> Result<(), Failure> {
+    if supported.contains(&requested) {
         return Ok(());
     }
     let name = |format: &Format| {
@@ -93,13 +97,13 @@ fn check_format(typed: Format, supported: &[Format]) -> Result<(), Failure> {
         name.map(|name| name.get_name().to_owned()).unwrap_or_default()
     };
     let supported: Vec<String> = supported.iter().map(name).collect();
-    let what = format!("this command does not support -o {}", name(&typed));
-    Err(Failure::usage(what).why(format!("supported formats: {}", supported.join(", "))))
+    let message = format!("this command does not support -o {}", name(&requested));
+    Err(Failure::usage(message).why(format!("supported formats: {}", supported.join(", "))))
 }
 
 /// Falls back to `table` if the command does not support the configured format. A JSON format is
 /// kept, because it still applies to errors.
-fn with_supported_format(supported: &[Format], settings: Settings) -> Settings {
+fn fall_back_to_supported_format(supported: &[Format], settings: Settings) -> Settings {
     let keeps = supported.contains(&settings.format) || settings.format.is_json();
     Settings { format: if keeps { settings.format } else { Format::Table }, ..settings }
 }
@@ -111,9 +115,9 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
     let waits = matches!(
         command,
         Command::Check(_) | Command::Rebalance(_) | Command::Plan(_) | Command::Ops(_)
-    ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, Nodes::List { .. } | Nodes::Show { .. }))
-        || matches!(command, Command::Keyspaces(Keyspaces::Delete { .. }))
-        || matches!(command, Command::Quorum(Quorum::Set { .. }));
+    ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List { .. } | NodesCommand::Show { .. }))
+        || matches!(command, Command::Keyspaces(KeyspacesCommand::Delete { .. }))
+        || matches!(command, Command::Quorum(QuorumCommand::Set { .. }));
     match waits {
         true => Settings { timeout: settings.timeout.min(DEFAULT_TIMEOUT), ..settings },
         false => settings,
@@ -138,7 +142,7 @@ fn dispatch<'a>(
         Command::Sadd(args) => sets::add(settings, connection, args).boxed(),
         Command::Srem(args) => sets::remove(settings, connection, args).boxed(),
         Command::Smembers(args) => sets::list(settings, connection, args).boxed(),
-        Command::Siblings(Siblings::List { prefix, limit }) => {
+        Command::Siblings(SiblingsCommand::List { prefix, limit }) => {
             siblings::list(settings, connection, prefix, limit).boxed()
         }
         Command::Resolve(args) => resolve::run(settings, connection, args).boxed(),
@@ -150,61 +154,65 @@ fn dispatch<'a>(
         Command::Bench(args) => bench::run(settings, connection, args).boxed(),
         Command::Status { watch: None } => status::run(settings, connection).boxed(),
         Command::Status { watch: Some(every) } => {
-            watch::status(settings, connection, every).boxed()
+            watch::watch_status(settings, connection, every).boxed()
         }
         Command::Events(args) => events::run(settings, connection, args).boxed(),
         Command::Hot(args) => hot::run(settings, connection, args).boxed(),
         Command::Check(args) => check::run(settings, connection, args).boxed(),
-        Command::Nodes(command) => nodes_command(settings, connection, command),
-        Command::Ring(Ring::Views) => views::run(settings, connection).boxed(),
-        Command::Ring(Ring::History) => history::run(settings, connection).boxed(),
-        Command::Ring(Ring::Export) => export::run(settings, connection).boxed(),
-        Command::Ring(Ring::Show { node, lagging, by }) => {
+        Command::Nodes(command) => dispatch_nodes_command(settings, connection, command),
+        Command::Ring(RingCommand::Views) => views::run(settings, connection).boxed(),
+        Command::Ring(RingCommand::History) => history::run(settings, connection).boxed(),
+        Command::Ring(RingCommand::Export) => export::run(settings, connection).boxed(),
+        Command::Ring(RingCommand::Show { node, lagging, by }) => {
             ring::show(settings, connection, by, ring::PartitionFilter { node, lagging }).boxed()
         }
-        Command::Keyspaces(command) => keyspaces_command(settings, connection, command),
+        Command::Keyspaces(command) => dispatch_keyspaces_command(settings, connection, command),
         Command::Quorum(command) => quorum::run(settings, connection, command).boxed(),
         Command::Rebalance(args) => members::rebalance(settings, connection, args).boxed(),
         Command::Plan(command) => plan::run(settings, connection, command).boxed(),
         Command::Ops(command) => ops::run(settings, connection, command).boxed(),
-        Command::Scrub(Scrub::Start { node }) => {
+        Command::Scrub(ScrubCommand::Start { node }) => {
             jobs::run::<ScrubView>(settings, connection, JobAction::Start, node).boxed()
         }
-        Command::Scrub(Scrub::Status { node }) => {
+        Command::Scrub(ScrubCommand::Status { node }) => {
             jobs::run::<ScrubView>(settings, connection, JobAction::Status, node).boxed()
         }
         Command::Hints(action) => {
             let (action, node, target) = match action {
-                Hints::List(of) => (HintAction::List, of.node, of.target),
-                Hints::Pause { node } => (HintAction::Pause, node, None),
-                Hints::Resume { node } => (HintAction::Resume, node, None),
-                Hints::Replay { node } => (HintAction::Replay, node, None),
-                Hints::Drop { node, target } => (HintAction::Drop, node, Some(target)),
+                HintsCommand::List(filter) => (HintAction::List, filter.node, filter.target),
+                HintsCommand::Pause { node } => (HintAction::Pause, node, None),
+                HintsCommand::Resume { node } => (HintAction::Resume, node, None),
+                HintsCommand::Replay { node } => (HintAction::Replay, node, None),
+                HintsCommand::Drop { node, target } => (HintAction::Drop, node, Some(target)),
             };
             hints::run(settings, connection, action, hints::HintFilter { node, target }).boxed()
         }
-        Command::Gc(Gc::Run { node }) => {
+        Command::Gc(GcCommand::Run { node }) => {
             jobs::run::<GcView>(settings, connection, JobAction::Start, node).boxed()
         }
-        Command::Gc(Gc::Status { node }) => {
+        Command::Gc(GcCommand::Status { node }) => {
             jobs::run::<GcView>(settings, connection, JobAction::Status, node).boxed()
         }
-        Command::Certs(Certs::List { node }) => certs::list(settings, connection, node).boxed(),
-        Command::Certs(Certs::Reload { node }) => certs::reload(settings, connection, node).boxed(),
-        Command::Compact(Compact::Start { node }) => {
+        Command::Certs(CertsCommand::List { node }) => {
+            certs::list(settings, connection, node).boxed()
+        }
+        Command::Certs(CertsCommand::Reload { node }) => {
+            certs::reload(settings, connection, node).boxed()
+        }
+        Command::Compact(CompactCommand::Start { node }) => {
             jobs::run::<CompactView>(settings, connection, JobAction::Start, node).boxed()
         }
-        Command::Compact(Compact::Status { node }) => {
+        Command::Compact(CompactCommand::Status { node }) => {
             jobs::run::<CompactView>(settings, connection, JobAction::Status, node).boxed()
         }
-        Command::Repair(Repair::Start { node }) => {
+        Command::Repair(RepairCommand::Start { node }) => {
             jobs::run::<RepairView>(settings, connection, JobAction::Start, node).boxed()
         }
-        Command::Repair(Repair::Status { node }) => {
+        Command::Repair(RepairCommand::Status { node }) => {
             jobs::run::<RepairView>(settings, connection, JobAction::Status, node).boxed()
         }
-        Command::Debug(Debug::Bundle) => debug::bundle(settings, connection).boxed(),
-        Command::Cluster(Cluster::Init(args)) => init::run(settings, args).boxed(),
+        Command::Debug(Debug::Bundle) => debug::collect_bundle(settings, connection).boxed(),
+        Command::Cluster(ClusterCommand::Init(args)) => init::run(settings, args).boxed(),
         Command::Completions { shell } => async move { completions::run(shell) }.boxed(),
         Command::Man { command, out_dir } => {
             async move { man::run(&command, out_dir.as_deref()) }.boxed()
@@ -215,42 +223,42 @@ fn dispatch<'a>(
     }
 }
 
-fn nodes_command<'a>(
+fn dispatch_nodes_command<'a>(
     settings: &'a Settings,
     connection: &'a Connection,
-    command: Nodes,
+    command: NodesCommand,
 ) -> CommandFuture<'a> {
     match command {
-        Nodes::List { state, zone, sort } => {
+        NodesCommand::List { state, zone, sort } => {
             nodes::list(settings, connection, state, zone, sort).boxed()
         }
-        Nodes::Show { node } => {
+        NodesCommand::Show { node } => {
             async move { nodes::show(settings, connection, &node).await }.boxed()
         }
-        Nodes::Add(args) => members::add(settings, connection, args).boxed(),
-        Nodes::Remove(args) => members::remove(settings, connection, args).boxed(),
-        Nodes::Replace(args) => members::replace(settings, connection, args).boxed(),
-        Nodes::Set(args) => members::set(settings, connection, args).boxed(),
-        Nodes::Drain(args) => members::drain(settings, connection, args).boxed(),
-        Nodes::Undrain { node } => members::undrain(settings, connection, node).boxed(),
-        Nodes::Wait(args) => members::wait(settings, connection, args).boxed(),
+        NodesCommand::Add(args) => members::add(settings, connection, args).boxed(),
+        NodesCommand::Remove(args) => members::remove(settings, connection, args).boxed(),
+        NodesCommand::Replace(args) => members::replace(settings, connection, args).boxed(),
+        NodesCommand::Set(args) => members::set(settings, connection, args).boxed(),
+        NodesCommand::Drain(args) => members::drain(settings, connection, args).boxed(),
+        NodesCommand::Undrain { node } => members::undrain(settings, connection, node).boxed(),
+        NodesCommand::Wait(args) => members::wait(settings, connection, args).boxed(),
     }
 }
 
-fn keyspaces_command<'a>(
+fn dispatch_keyspaces_command<'a>(
     settings: &'a Settings,
     connection: &'a Connection,
-    command: Keyspaces,
+    command: KeyspacesCommand,
 ) -> CommandFuture<'a> {
     match command {
-        Keyspaces::List => keyspaces::list(settings, connection).boxed(),
-        Keyspaces::Show { name } => {
+        KeyspacesCommand::List => keyspaces::list(settings, connection).boxed(),
+        KeyspacesCommand::Show { name } => {
             async move { keyspaces::show(settings, connection, &name).await }.boxed()
         }
-        Keyspaces::Create { name, policy, value_bytes_max } => {
+        KeyspacesCommand::Create { name, policy, value_bytes_max } => {
             keyspaces::create(settings, connection, name, policy, value_bytes_max).boxed()
         }
-        Keyspaces::Delete { name, propose } => {
+        KeyspacesCommand::Delete { name, propose } => {
             keyspaces::delete(settings, connection, name, propose).boxed()
         }
     }

@@ -40,7 +40,7 @@ const HINT_COMMANDS: [&str; 5] =
     ["hints list", "hints pause", "hints resume", "hints replay", "hints drop"];
 
 /// One JSON document type and the commands that print it.
-struct Document {
+struct DocumentType {
     name: &'static str,
     commands: Vec<&'static str>,
     describe: fn(&mut SchemaGenerator) -> Schema,
@@ -58,21 +58,21 @@ struct SchemaEntry {
 /// of a JSON document. Lists all schemas if `name` is empty.
 pub(crate) fn run(settings: &Settings, name: &[String]) -> Result<Exit, Failure> {
     if name.is_empty() {
-        return list(settings);
+        return list_schemas(settings);
     }
     let requested = normalize_name(&name.join(" "));
-    let mut found = documents();
+    let mut found = all_document_types();
     found.retain(|it| {
         normalize_name(it.name) == requested
             || it.commands.iter().any(|c| normalize_name(c) == requested)
     });
     if found.is_empty() {
-        let what = format!("no schema found for {}", name.join(" "));
-        return Err(Failure::new(Exit::NotFound, "SCHEMA_UNKNOWN", what)
+        let message = format!("no schema found for {}", name.join(" "));
+        return Err(Failure::new(Exit::NotFound, "SCHEMA_UNKNOWN", message)
             .why("the name is neither a command that prints JSON nor a schema name")
             .advice("kvctl schema"));
     }
-    output::print_json(settings, &combined_schema(&found))?;
+    output::print_json(settings, &build_combined_schema(&found))?;
     Ok(Exit::Ok)
 }
 
@@ -84,7 +84,7 @@ fn normalize_name(name: &str) -> String {
 
 /// Builds a single schema that matches any of `documents`. Subschemas are inlined so that each
 /// alternative is self-contained.
-fn combined_schema(documents: &[Document]) -> Schema {
+fn build_combined_schema(documents: &[DocumentType]) -> Schema {
     let settings = SchemaSettings::draft2020_12().for_serialize();
     let mut generator = settings.with(|it| it.inline_subschemas = true).into_generator();
     let mut described = documents.iter().map(|document| {
@@ -102,9 +102,9 @@ fn combined_schema(documents: &[Document]) -> Schema {
     whole
 }
 
-fn list(settings: &Settings) -> Result<Exit, Failure> {
+fn list_schemas(settings: &Settings) -> Result<Exit, Failure> {
     let mut listed: Vec<SchemaEntry> = Vec::new();
-    for Document { name, commands, .. } in documents() {
+    for DocumentType { name, commands, .. } in all_document_types() {
         // A schema with two document types has two consecutive entries.
         if listed.last().is_none_or(|last| last.schema != name) {
             listed.push(SchemaEntry { schema: name, commands });
@@ -112,7 +112,7 @@ fn list(settings: &Settings) -> Result<Exit, Failure> {
     }
     let mut table = Table::new(&["SCHEMA", "COMMANDS"]);
     for SchemaEntry { schema, commands } in &listed {
-        table.row(vec![(*schema).into(), commands.join(", ").into()]);
+        table.add_row(vec![(*schema).into(), commands.join(", ").into()]);
     }
     let answer = CommandResult {
         names: listed.iter().map(|it| it.schema.to_owned()).collect(),
@@ -124,83 +124,149 @@ fn list(settings: &Settings) -> Result<Exit, Failure> {
     Ok(Exit::Ok)
 }
 
-fn document<T: JsonSchema>(name: &'static str, commands: &[&'static str]) -> Document {
-    Document { name, commands: commands.to_vec(), describe: T::json_schema }
+fn describe_document<T: JsonSchema>(name: &'static str, commands: &[&'static str]) -> DocumentType {
+    DocumentType { name, commands: commands.to_vec(), describe: T::json_schema }
 }
 
 /// Describes a document that is wrapped in the standard cluster envelope.
-fn enveloped<T: JsonSchema>(name: &'static str, commands: &[&'static str]) -> Document {
-    document::<Envelope<T>>(name, commands)
+fn describe_enveloped_document<T: JsonSchema>(
+    name: &'static str,
+    commands: &[&'static str],
+) -> DocumentType {
+    describe_document::<Envelope<T>>(name, commands)
 }
 
-fn documents() -> Vec<Document> {
+fn all_document_types() -> Vec<DocumentType> {
     vec![
-        document::<get::GetOutput>("kvctl.get/v1", &["get"]),
-        document::<put::WriteOutput>("kvctl.put/v1", &["put"]),
-        document::<put::WriteOutput>("kvctl.delete/v1", &["delete"]),
-        document::<delete::KeyAbsent>("kvctl.delete/v1", &["delete"]),
-        document::<put::WriteOutput>("kvctl.edit/v1", &["edit"]),
-        document::<put::WriteOutput>("kvctl.touch/v1", &["touch"]),
-        document::<put::WriteOutput>("kvctl.resolve/v1", &["resolve"]),
-        document::<incr::IncrOutput>("kvctl.incr/v1", &["incr"]),
-        document::<exists::ExistsOutput>("kvctl.exists/v1", &["exists"]),
-        enveloped::<Vec<ls::ListedKey>>("kvctl.ls/v1", &["ls"]),
-        document::<sets::SetChangeOutput>("kvctl.sadd/v1", &["sadd"]),
-        document::<sets::SetChangeOutput>("kvctl.srem/v1", &["srem"]),
-        enveloped::<Vec<sets::Member>>("kvctl.smembers/v1", &["smembers"]),
-        enveloped::<Vec<siblings::Conflict>>("kvctl.siblings.list/v1", &["siblings list"]),
-        enveloped::<locate::KeyLocation>("kvctl.locate/v1", &["locate"]),
-        document::<load::FailedKey>("kvctl.load/v1", &["load", "backup restore"]),
-        document::<dump::Line>("kvctl.dump/v1", &["dump"]),
-        enveloped::<Vec<backup::BackupJson>>("kvctl.backup.create/v1", &["backup create"]),
-        enveloped::<Vec<backup::BackupJson>>("kvctl.backup.list/v1", &["backup list"]),
-        enveloped::<backup::VerifyReport>("kvctl.backup.verify/v1", &["backup verify"]),
-        enveloped::<bench::BenchReport>("kvctl.bench/v1", &["bench"]),
-        enveloped::<status::Status>("kvctl.status/v1", &["status"]),
-        enveloped::<Vec<events::ObservedEvent>>("kvctl.events/v1", &["events"]),
-        enveloped::<Vec<hot::HotEntry>>("kvctl.hot/v1", &["hot"]),
-        enveloped::<check::Report>("kvctl.check/v1", &["check"]),
-        enveloped::<Vec<nodes::Node>>("kvctl.nodes.list/v1", &["nodes list"]),
-        enveloped::<nodes::Node>("kvctl.nodes.show/v1", &["nodes show"]),
-        enveloped::<members::DrainStatus>("kvctl.nodes.drain/v1", &["nodes drain"]),
-        enveloped::<members::DrainStatus>("kvctl.nodes.undrain/v1", &["nodes undrain"]),
-        enveloped::<members::WaitResult>("kvctl.nodes.wait/v1", &["nodes wait"]),
-        enveloped::<ring::Ring>("kvctl.ring.show/v1", &["ring show"]),
-        enveloped::<Vec<history::RingVersion>>("kvctl.ring.history/v1", &["ring history"]),
-        enveloped::<export::Layout>("kvctl.ring.export/v1", &["ring export"]),
-        enveloped::<Vec<views::PeerStates>>("kvctl.ring.views/v1", &["ring views"]),
-        enveloped::<Vec<KeyspaceJson>>("kvctl.keyspaces.list/v1", &["keyspaces list"]),
-        enveloped::<KeyspaceJson>("kvctl.keyspaces.show/v1", &["keyspaces show"]),
-        enveloped::<KeyspaceJson>("kvctl.keyspaces.create/v1", &["keyspaces create"]),
-        enveloped::<quorum::QuorumShowOutput>("kvctl.quorum.show/v1", &["quorum show"]),
-        enveloped::<explain::QuorumExplanation>("kvctl.quorum.explain/v1", &["quorum explain"]),
-        enveloped::<quorum::QuorumWhatIfOutput>("kvctl.quorum.what_if/v1", &["quorum what-if"]),
-        Document {
+        describe_document::<get::GetOutput>("kvctl.get/v1", &["get"]),
+        describe_document::<put::WriteOutput>("kvctl.put/v1", &["put"]),
+        describe_document::<put::WriteOutput>("kvctl.delete/v1", &["delete"]),
+        describe_document::<delete::KeyAbsent>("kvctl.delete/v1", &["delete"]),
+        describe_document::<put::WriteOutput>("kvctl.edit/v1", &["edit"]),
+        describe_document::<put::WriteOutput>("kvctl.touch/v1", &["touch"]),
+        describe_document::<put::WriteOutput>("kvctl.resolve/v1", &["resolve"]),
+        describe_document::<incr::IncrOutput>("kvctl.incr/v1", &["incr"]),
+        describe_document::<exists::ExistsOutput>("kvctl.exists/v1", &["exists"]),
+        describe_enveloped_document::<Vec<ls::ListedKey>>("kvctl.ls/v1", &["ls"]),
+        describe_document::<sets::SetChangeOutput>("kvctl.sadd/v1", &["sadd"]),
+        describe_document::<sets::SetChangeOutput>("kvctl.srem/v1", &["srem"]),
+        describe_enveloped_document::<Vec<sets::Member>>("kvctl.smembers/v1", &["smembers"]),
+        describe_enveloped_document::<Vec<siblings::Conflict>>(
+            "kvctl.siblings.list/v1",
+            &["siblings list"],
+        ),
+        describe_enveloped_document::<locate::KeyLocation>("kvctl.locate/v1", &["locate"]),
+        describe_document::<load::FailedKey>("kvctl.load/v1", &["load", "backup restore"]),
+        describe_document::<dump::Line>("kvctl.dump/v1", &["dump"]),
+        describe_enveloped_document::<Vec<backup::BackupJson>>(
+            "kvctl.backup.create/v1",
+            &["backup create"],
+        ),
+        describe_enveloped_document::<Vec<backup::BackupJson>>(
+            "kvctl.backup.list/v1",
+            &["backup list"],
+        ),
+        describe_enveloped_document::<backup::VerifyReport>(
+            "kvctl.backup.verify/v1",
+            &["backup verify"],
+        ),
+        describe_enveloped_document::<bench::BenchReport>("kvctl.bench/v1", &["bench"]),
+        describe_enveloped_document::<status::Status>("kvctl.status/v1", &["status"]),
+        describe_enveloped_document::<Vec<events::ObservedEvent>>("kvctl.events/v1", &["events"]),
+        describe_enveloped_document::<Vec<hot::HotEntry>>("kvctl.hot/v1", &["hot"]),
+        describe_enveloped_document::<check::Report>("kvctl.check/v1", &["check"]),
+        describe_enveloped_document::<Vec<nodes::Node>>("kvctl.nodes.list/v1", &["nodes list"]),
+        describe_enveloped_document::<nodes::Node>("kvctl.nodes.show/v1", &["nodes show"]),
+        describe_enveloped_document::<members::DrainStatus>(
+            "kvctl.nodes.drain/v1",
+            &["nodes drain"],
+        ),
+        describe_enveloped_document::<members::DrainStatus>(
+            "kvctl.nodes.undrain/v1",
+            &["nodes undrain"],
+        ),
+        describe_enveloped_document::<members::WaitResult>("kvctl.nodes.wait/v1", &["nodes wait"]),
+        describe_enveloped_document::<ring::Ring>("kvctl.ring.show/v1", &["ring show"]),
+        describe_enveloped_document::<Vec<history::RingVersion>>(
+            "kvctl.ring.history/v1",
+            &["ring history"],
+        ),
+        describe_enveloped_document::<export::Layout>("kvctl.ring.export/v1", &["ring export"]),
+        describe_enveloped_document::<Vec<views::PeerStates>>(
+            "kvctl.ring.views/v1",
+            &["ring views"],
+        ),
+        describe_enveloped_document::<Vec<KeyspaceJson>>(
+            "kvctl.keyspaces.list/v1",
+            &["keyspaces list"],
+        ),
+        describe_enveloped_document::<KeyspaceJson>("kvctl.keyspaces.show/v1", &["keyspaces show"]),
+        describe_enveloped_document::<KeyspaceJson>(
+            "kvctl.keyspaces.create/v1",
+            &["keyspaces create"],
+        ),
+        describe_enveloped_document::<quorum::QuorumShowOutput>(
+            "kvctl.quorum.show/v1",
+            &["quorum show"],
+        ),
+        describe_enveloped_document::<explain::QuorumExplanation>(
+            "kvctl.quorum.explain/v1",
+            &["quorum explain"],
+        ),
+        describe_enveloped_document::<quorum::QuorumWhatIfOutput>(
+            "kvctl.quorum.what_if/v1",
+            &["quorum what-if"],
+        ),
+        DocumentType {
             commands: [&["plan create", "plan show"], &CHANGE_COMMANDS[..]].concat(),
-            ..enveloped::<Plan>("kvctl.plan/v1", &[])
+            ..describe_enveloped_document::<Plan>("kvctl.plan/v1", &[])
         },
-        enveloped::<Vec<plan::DifferenceJson>>("kvctl.plan.diff/v1", &["plan diff"]),
-        enveloped::<Vec<op_view::OpJson>>("kvctl.ops.list/v1", &["ops list"]),
-        Document {
+        describe_enveloped_document::<Vec<plan::DifferenceJson>>(
+            "kvctl.plan.diff/v1",
+            &["plan diff"],
+        ),
+        describe_enveloped_document::<Vec<op_view::OpJson>>("kvctl.ops.list/v1", &["ops list"]),
+        DocumentType {
             commands: [&OP_COMMANDS[..], &CHANGE_COMMANDS].concat(),
-            ..enveloped::<op_view::OpJson>("kvctl.ops.show/v1", &[])
+            ..describe_enveloped_document::<op_view::OpJson>("kvctl.ops.show/v1", &[])
         },
-        enveloped::<Vec<scrub::ScrubJson>>("kvctl.scrub.start/v1", &["scrub start"]),
-        enveloped::<Vec<scrub::ScrubJson>>("kvctl.scrub.status/v1", &["scrub status"]),
-        enveloped::<Vec<hints::HintJson>>("kvctl.hints/v1", &HINT_COMMANDS),
-        enveloped::<Vec<compact::CompactJson>>("kvctl.compact.start/v1", &["compact start"]),
-        enveloped::<Vec<compact::CompactJson>>("kvctl.compact.status/v1", &["compact status"]),
-        enveloped::<Vec<certs::CertJson>>("kvctl.certs.list/v1", &["certs list"]),
-        enveloped::<Vec<certs::CertJson>>("kvctl.certs.reload/v1", &["certs reload"]),
-        enveloped::<Vec<repair::RepairJson>>("kvctl.repair.start/v1", &["repair start"]),
-        enveloped::<Vec<repair::RepairJson>>("kvctl.repair.status/v1", &["repair status"]),
-        enveloped::<Vec<gc::GcJson>>("kvctl.gc.run/v1", &["gc run"]),
-        enveloped::<Vec<gc::GcJson>>("kvctl.gc.status/v1", &["gc status"]),
-        enveloped::<Vec<nodes::Node>>("kvctl.cluster.init/v1", &["cluster init"]),
-        enveloped::<Vec<SchemaEntry>>("kvctl.schema/v1", &["schema"]),
-        enveloped::<debug::Bundle>("kvctl.debug.bundle/v1", &["debug bundle"]),
-        enveloped::<version::Version>("kvctl.version/v1", &["version"]),
-        document::<ErrorDocument>("kvctl.error/v1", &[]),
+        describe_enveloped_document::<Vec<scrub::ScrubJson>>(
+            "kvctl.scrub.start/v1",
+            &["scrub start"],
+        ),
+        describe_enveloped_document::<Vec<scrub::ScrubJson>>(
+            "kvctl.scrub.status/v1",
+            &["scrub status"],
+        ),
+        describe_enveloped_document::<Vec<hints::HintJson>>("kvctl.hints/v1", &HINT_COMMANDS),
+        describe_enveloped_document::<Vec<compact::CompactJson>>(
+            "kvctl.compact.start/v1",
+            &["compact start"],
+        ),
+        describe_enveloped_document::<Vec<compact::CompactJson>>(
+            "kvctl.compact.status/v1",
+            &["compact status"],
+        ),
+        describe_enveloped_document::<Vec<certs::CertJson>>("kvctl.certs.list/v1", &["certs list"]),
+        describe_enveloped_document::<Vec<certs::CertJson>>(
+            "kvctl.certs.reload/v1",
+            &["certs reload"],
+        ),
+        describe_enveloped_document::<Vec<repair::RepairJson>>(
+            "kvctl.repair.start/v1",
+            &["repair start"],
+        ),
+        describe_enveloped_document::<Vec<repair::RepairJson>>(
+            "kvctl.repair.status/v1",
+            &["repair status"],
+        ),
+        describe_enveloped_document::<Vec<gc::GcJson>>("kvctl.gc.run/v1", &["gc run"]),
+        describe_enveloped_document::<Vec<gc::GcJson>>("kvctl.gc.status/v1", &["gc status"]),
+        describe_enveloped_document::<Vec<nodes::Node>>("kvctl.cluster.init/v1", &["cluster init"]),
+        describe_enveloped_document::<Vec<SchemaEntry>>("kvctl.schema/v1", &["schema"]),
+        describe_enveloped_document::<debug::Bundle>("kvctl.debug.bundle/v1", &["debug bundle"]),
+        describe_enveloped_document::<version::Version>("kvctl.version/v1", &["version"]),
+        describe_document::<ErrorDocument>("kvctl.error/v1", &[]),
     ]
 }
 
@@ -212,24 +278,25 @@ mod tests {
 
     #[test]
     fn every_command_that_prints_json_has_a_schema() {
-        fn leaves(command: &clap::Command, path: &str, all: &mut Vec<String>) {
+        fn collect_leaf_commands(command: &clap::Command, path: &str, all: &mut Vec<String>) {
             for command in command.get_subcommands() {
                 let path = format!("{path} {}", command.get_name()).trim().to_owned();
                 match command.has_subcommands() {
-                    true => leaves(command, &path, all),
+                    true => collect_leaf_commands(command, &path, all),
                     false => all.push(path),
                 }
             }
         }
         let mut all = Vec::new();
-        leaves(&Cli::command(), "", &mut all);
-        let described: Vec<&str> = documents().into_iter().flat_map(|it| it.commands).collect();
+        collect_leaf_commands(&Cli::command(), "", &mut all);
+        let described: Vec<&str> =
+            all_document_types().into_iter().flat_map(|it| it.commands).collect();
         all.retain(|command| !described.contains(&command.as_str()));
         assert_eq!(all, ["plan discard", "completions", "man", "help"]);
     }
 
     #[test]
-    fn command_and_schema_names_normalize_equally() {
+    fn command_name_and_schema_name_normalize_to_the_same_string() {
         assert_eq!(normalize_name("kvctl.quorum.what_if/v1"), normalize_name("quorum what-if"));
         assert_ne!(normalize_name("nodes list"), normalize_name("nodes show"));
     }

@@ -22,7 +22,7 @@ pub(super) struct Version {
 }
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.view().await.ok();
+    let view = connection.fetch_view().await.ok();
     let protocol_level = view.as_ref().map(|view| view.protocol_level).filter(|level| *level > 0);
     let version = Version {
         protocol_level,
@@ -31,14 +31,18 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
         node: view.as_ref().map(|view| view.viewpoint.clone()),
     };
     let mut table = Table::new(&["PROGRAM", "VERSION", "WHERE"]);
-    table.row(vec!["kvctl".into(), KVCTL.into(), "here".into()]);
+    table.add_row(vec!["kvctl".into(), KVCTL.into(), "here".into()]);
     if let Some(view) = &view {
-        table.row(vec!["kvd".into(), view.version.clone().into(), view.viewpoint.clone().into()]);
+        table.add_row(vec![
+            "kvd".into(),
+            view.version.clone().into(),
+            view.viewpoint.clone().into(),
+        ]);
     } else {
-        table.row(vec!["kvd".into(), "?".into(), "no node reachable".into()]);
+        table.add_row(vec!["kvd".into(), "?".into(), "no node reachable".into()]);
     }
     if let Some(level) = protocol_level {
-        table.row(vec!["protocol".into(), level.to_string().into(), "cluster".into()]);
+        table.add_row(vec!["protocol".into(), level.to_string().into(), "cluster".into()]);
     }
     let envelope = match &view {
         Some(view) => Envelope::from_view("kvctl.version/v1", view, version),

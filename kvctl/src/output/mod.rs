@@ -10,14 +10,14 @@ use crate::args::format::Format;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::printable::printable;
-use crate::time::rfc3339;
+use crate::printable::escape_control_chars;
+use crate::time::format_rfc3339;
 use proto::format::hex;
 use proto::v1::ClusterView;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, ErrorKind, Write};
-use table::{Table, wrap};
+use table::{Table, wrap_text};
 
 /// The JSON envelope around every result that describes a cluster.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -48,7 +48,7 @@ impl<T> Envelope<T> {
             cluster: Some(ClusterName { name: view.name.clone(), id: hex(&view.id) }),
             viewpoint: Some(view.viewpoint.clone()),
             ring: view.layout.as_ref().map(|layout| layout.depth.to_string()),
-            observed_at: rfc3339(view.observed_at_ms),
+            observed_at: format_rfc3339(view.observed_at_ms),
             data,
         }
     }
@@ -60,7 +60,7 @@ impl<T> Envelope<T> {
             cluster: None,
             viewpoint: None,
             ring: None,
-            observed_at: rfc3339(crate::time::now_ms()),
+            observed_at: format_rfc3339(crate::time::now_ms()),
             data,
         }
     }
@@ -79,21 +79,21 @@ pub(crate) struct CommandResult<'a, T> {
 impl<T: Serialize> CommandResult<'_, T> {
     /// Prints the result in the selected format.
     pub(crate) fn print(&self, settings: &Settings) -> Result<(), Failure> {
-        write(self.text(settings)?.as_bytes())
+        write(self.render(settings)?.as_bytes())
     }
 
     /// Renders the result in the selected format.
-    pub(crate) fn text(&self, settings: &Settings) -> Result<String, Failure> {
+    pub(crate) fn render(&self, settings: &Settings) -> Result<String, Failure> {
         render(settings, &self.envelope.erased(), &self.heading, &self.table, &self.names)
     }
 }
 
 /// A type-erased serializable value. Type erasure lets the JSON serializers be compiled once
 /// instead of once for each command's result type.
-type Erased<'a> = &'a dyn erased_serde::Serialize;
+type ErasedValue<'a> = &'a dyn erased_serde::Serialize;
 
 impl<T: Serialize> Envelope<T> {
-    fn erased(&self) -> Envelope<Erased<'_>> {
+    fn erased(&self) -> Envelope<ErasedValue<'_>> {
         Envelope {
             schema: self.schema,
             cluster: self.cluster.clone(),
@@ -107,15 +107,15 @@ impl<T: Serialize> Envelope<T> {
 
 fn render(
     settings: &Settings,
-    envelope: &Envelope<Erased<'_>>,
+    envelope: &Envelope<ErasedValue<'_>>,
     heading: &str,
     table: &Table,
     names: &[String],
 ) -> Result<String, Failure> {
     Ok(match settings.format {
-        Format::Json => json_pretty(envelope)?,
-        Format::Jsonl => json_lines(envelope)?,
-        Format::Tsv => table.tsv(),
+        Format::Json => to_pretty_json(envelope)?,
+        Format::Jsonl => to_json_lines(envelope)?,
+        Format::Tsv => table.render_tsv(),
         Format::Name => names.iter().map(|name| format!("{name}\n")).collect(),
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
             let heading = match settings.stdout.columns {
@@ -130,32 +130,32 @@ fn render(
 /// Wraps lines at word boundaries to fit the terminal. Indented lines are left unchanged because
 /// they contain diagrams or commands that the user may copy.
 fn wrap_heading(text: &str, columns: usize) -> String {
-    let stays = |line: &str| line.starts_with(' ') || screen::width(line) <= columns;
+    let stays = |line: &str| line.starts_with(' ') || screen::display_width(line) <= columns;
     let line = |line: &str| match stays(line) {
         true => format!("{line}\n"),
-        false => wrap(line, columns.saturating_sub(2)).join("\n  ") + "\n",
+        false => wrap_text(line, columns.saturating_sub(2)).join("\n  ") + "\n",
     };
     text.lines().map(line).collect()
 }
 
 /// Serializes a value as an indented JSON document with a trailing newline.
-pub(crate) fn json_pretty(value: Erased<'_>) -> Result<String, Failure> {
+pub(crate) fn to_pretty_json(value: ErasedValue<'_>) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
 /// Serializes a value as one line of JSON. This function is generic rather than type-erased because
 /// `dump` calls it for every record.
-pub(crate) fn json_line(value: &impl Serialize) -> Result<String, Failure> {
+pub(crate) fn to_json_line(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
 /// Prints a value as JSON or JSONL, depending on the selected format.
-pub(crate) fn print_json(settings: &Settings, value: Erased<'_>) -> Result<(), Failure> {
+pub(crate) fn print_json(settings: &Settings, value: ErasedValue<'_>) -> Result<(), Failure> {
     let text = match settings.format {
-        Format::Jsonl => json_line(&value)?,
-        _ => json_pretty(value)?,
+        Format::Jsonl => to_json_line(&value)?,
+        _ => to_pretty_json(value)?,
     };
     write(text.as_bytes())
 }
@@ -171,9 +171,10 @@ pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints an informational message on stderr, ignoring write errors.
-pub(crate) fn note(settings: &Settings, text: &str) {
+pub(crate) fn print_note(settings: &Settings, text: &str) {
     if !settings.quiet {
-        let _ = writeln!(io::stderr(), "{}", printable(&advice::with_current_flags(text)));
+        let _ =
+            writeln!(io::stderr(), "{}", escape_control_chars(&advice::add_current_flags(text)));
     }
 }
 
@@ -198,12 +199,12 @@ fn args_request_json(args: &[String], env: Option<&str>) -> bool {
 
 /// Serializes a result as JSON Lines. A list produces one line per element, and any other result
 /// produces a single line containing the whole envelope.
-fn json_lines(envelope: &Envelope<Erased<'_>>) -> Result<String, Failure> {
+fn to_json_lines(envelope: &Envelope<ErasedValue<'_>>) -> Result<String, Failure> {
     let data = serde_json::to_value(envelope.data)
         .map_err(|error| Failure::internal(error.to_string()))?;
     match data {
-        serde_json::Value::Array(elements) => elements.iter().map(json_line).collect(),
-        _ => json_line(envelope),
+        serde_json::Value::Array(elements) => elements.iter().map(to_json_line).collect(),
+        _ => to_json_line(envelope),
     }
 }
 
@@ -213,7 +214,7 @@ mod tests {
     use proto::v1::LayoutRef;
 
     #[test]
-    fn the_envelope_names_cluster_viewpoint_and_ring() {
+    fn envelope_contains_cluster_connected_node_and_ring() {
         let view = ClusterView {
             name: "prod".into(),
             id: vec![0x5d; 16].into(),
@@ -234,7 +235,7 @@ mod tests {
                 "data": [1, 2],
             })
         );
-        assert_eq!(json_lines(&envelope.erased()).unwrap(), "1\n2\n");
+        assert_eq!(to_json_lines(&envelope.erased()).unwrap(), "1\n2\n");
         let bare = serde_json::to_value(Envelope::without_cluster("kvctl.test/v1", "x")).unwrap();
         assert!(bare.get("cluster").is_none() && bare.get("ring").is_none());
     }

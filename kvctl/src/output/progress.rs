@@ -2,7 +2,7 @@
 //! lines otherwise.
 
 use crate::config::Settings;
-use crate::time::{now_ms, time_of_day};
+use crate::time::{format_time_of_day, now_ms};
 use indicatif::{ProgressBar, ProgressStyle};
 use proto::duration;
 use proto::format::size;
@@ -18,7 +18,7 @@ const LINE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Running totals of a bulk command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct ProgressTotals {
     pub keys: u64,
     /// Number of keys that already had the desired values. These keys are also counted in `keys`.
     pub unchanged: u64,
@@ -75,7 +75,7 @@ impl Progress {
         let shown = if settings.quiet {
             ProgressMode::Hidden
         } else if io::stderr().is_terminal() {
-            ProgressMode::Bar(bar(settings, total))
+            ProgressMode::Bar(build_progress_bar(settings, total))
         } else {
             ProgressMode::Lines
         };
@@ -89,13 +89,13 @@ impl Progress {
     }
 
     /// Shows the current totals.
-    pub(crate) fn show(&mut self, tally: &Tally) {
+    pub(crate) fn show(&mut self, tally: &ProgressTotals) {
         match &self.mode {
             ProgressMode::Bar(bar) => {
                 bar.set_position(tally.source_bytes);
                 bar.set_message(format!("{} keys, {} failed", tally.keys, tally.failed));
             }
-            ProgressMode::Lines => self.line(tally),
+            ProgressMode::Lines => self.print_line_if_due(tally),
             ProgressMode::Hidden => {}
         }
     }
@@ -116,18 +116,23 @@ impl Progress {
         self.started.elapsed()
     }
 
-    fn line(&mut self, tally: &Tally) {
+    fn print_line_if_due(&mut self, tally: &ProgressTotals) {
         let percent = self.total.map_or(0, |total| tally.source_bytes * 100 / total);
         if !self.throttle.should_print(percent) {
             return;
         }
         let elapsed = self.started.elapsed();
-        let text = line(self.verb, tally, self.total, elapsed);
-        let _ = writeln!(io::stderr(), "{} {text}", time_of_day(now_ms()));
+        let text = format_progress_line(self.verb, tally, self.total, elapsed);
+        let _ = writeln!(io::stderr(), "{} {text}", format_time_of_day(now_ms()));
     }
 }
 
-fn line(verb: &str, tally: &Tally, total: Option<u64>, elapsed: Duration) -> String {
+fn format_progress_line(
+    verb: &str,
+    tally: &ProgressTotals,
+    total: Option<u64>,
+    elapsed: Duration,
+) -> String {
     let rate = tally.source_bytes as f64 / elapsed.as_secs_f64().max(0.001);
     let mut text = format!("{verb} {} keys {}", tally.keys, size(tally.bytes));
     text += &format!(" {}/s", size(rate as u64));
@@ -142,7 +147,7 @@ fn line(verb: &str, tally: &Tally, total: Option<u64>, elapsed: Duration) -> Str
     text + &format!(" failed={}", tally.failed)
 }
 
-fn bar(settings: &Settings, total: Option<u64>) -> ProgressBar {
+fn build_progress_bar(settings: &Settings, total: Option<u64>) -> ProgressBar {
     let bar = match total {
         Some(total) => ProgressBar::new(total),
         None => ProgressBar::new_spinner(),
@@ -165,10 +170,15 @@ mod tests {
 
     #[test]
     fn progress_line_shows_amount_rate_and_eta() {
-        let tally = Tally { keys: 512, bytes: 1 << 20, source_bytes: 1 << 20, ..Tally::default() };
-        let text = line("load", &tally, Some(4 << 20), Duration::from_secs(1));
+        let tally = ProgressTotals {
+            keys: 512,
+            bytes: 1 << 20,
+            source_bytes: 1 << 20,
+            ..ProgressTotals::default()
+        };
+        let text = format_progress_line("load", &tally, Some(4 << 20), Duration::from_secs(1));
         assert_eq!(text, "load 512 keys 1.0 MiB 1.0 MiB/s 25% eta=3s failed=0");
-        let text = line("dump", &tally, None, Duration::from_secs(2));
+        let text = format_progress_line("dump", &tally, None, Duration::from_secs(2));
         assert_eq!(text, "dump 512 keys 1.0 MiB 512.0 KiB/s failed=0");
     }
 }

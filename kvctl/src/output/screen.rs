@@ -23,7 +23,7 @@ impl Screen {
         let available_rows = height.saturating_sub(1).max(1);
         let (mut rows, lines) = (0, text.lines().count());
         for (at, line) in text.lines().enumerate() {
-            let line_rows = width(line).div_ceil(columns.max(1)).max(1);
+            let line_rows = display_width(line).div_ceil(columns.max(1)).max(1);
             let is_last = at + 1 == lines;
             if rows + line_rows > available_rows || (!is_last && rows + line_rows == available_rows)
             {
@@ -40,7 +40,7 @@ impl Screen {
 }
 
 /// Returns the display width of a line, ignoring colour escape sequences.
-pub(crate) fn width(line: &str) -> usize {
+pub(crate) fn display_width(line: &str) -> usize {
     let mut in_sequence = false;
     let mut width = 0;
     for c in line.chars() {

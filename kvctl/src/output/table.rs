@@ -1,6 +1,6 @@
 //! Tables with aligned columns.
 
-use crate::config::Stream;
+use crate::config::StreamProperties;
 use crate::output::screen;
 use std::borrow::Cow;
 use unicode_width::UnicodeWidthStr;
@@ -53,7 +53,7 @@ pub(crate) enum Tone {
 
 impl Tone {
     /// Returns the escape sequence that enables this colour.
-    pub(crate) fn sequence(self) -> &'static str {
+    pub(crate) fn escape_sequence(self) -> &'static str {
         match self {
             Self::Plain => "",
             Self::Warning => "\x1b[33m",
@@ -65,13 +65,13 @@ impl Tone {
 impl Cell {
     /// Creates a coloured cell.
     pub(crate) fn with_tone(text: impl Into<String>, tone: Tone) -> Self {
-        Self { text: crate::printable::printable(&text.into()), tsv_text: None, tone }
+        Self { text: crate::printable::escape_control_chars(&text.into()), tsv_text: None, tone }
     }
 
     /// Overrides the cell's text in TSV output. Scripts depend on the TSV text, so it must not
     /// change when the displayed text is reworded.
     pub(crate) fn with_tsv_text(self, text: &str) -> Self {
-        Self { tsv_text: Some(crate::printable::printable(text)), ..self }
+        Self { tsv_text: Some(crate::printable::escape_control_chars(text)), ..self }
     }
 
     /// Applies `change` to both the displayed text and the TSV text.
@@ -117,8 +117,8 @@ impl Table {
     }
 
     /// Sets the columns that may be dropped on a narrow terminal, least important first.
-    pub(crate) fn with_optional_columns(self, spare: &'static [&'static str]) -> Self {
-        Self { optional_columns: spare, ..self }
+    pub(crate) fn with_optional_columns(self, titles: &'static [&'static str]) -> Self {
+        Self { optional_columns: titles, ..self }
     }
 
     /// Overrides the TSV name of the column titled `title`. Scripts depend on the TSV name, so it
@@ -130,13 +130,13 @@ impl Table {
     }
 
     /// Adds a row, which must have one cell per column.
-    pub(crate) fn row(&mut self, cells: Vec<Cell>) {
+    pub(crate) fn add_row(&mut self, cells: Vec<Cell>) {
         assert_eq!(cells.len(), self.columns.len(), "a row must have one cell per column");
         self.rows.push(cells);
     }
 
     /// Inserts a column, with one cell per row, before the column titled `before`.
-    pub(crate) fn insert(&mut self, before: &str, title: String, cells: Vec<Cell>) {
+    pub(crate) fn insert_column(&mut self, before: &str, title: String, cells: Vec<Cell>) {
         assert_eq!(cells.len(), self.rows.len(), "a column must have one cell per row");
         let found = self.columns.iter().position(|column| column.title == before);
         let at = found.unwrap_or(self.columns.len());
@@ -147,7 +147,7 @@ impl Table {
     }
 
     /// Renders the table for display. It is fitted to the terminal width unless `wide` is set.
-    pub(crate) fn render(&self, wide: bool, on: Stream) -> String {
+    pub(crate) fn render(&self, wide: bool, on: StreamProperties) -> String {
         match on.columns {
             Some(columns) if !wide => self.render_fitted(columns, on.color),
             _ => self.render_aligned(wide, on.color),
@@ -158,7 +158,7 @@ impl Table {
     pub(crate) fn render_aligned(&self, wide: bool, color: bool) -> String {
         let shown: Vec<usize> =
             (0..self.columns.len()).filter(|at| wide || !self.columns[*at].wide).collect();
-        let widths: Vec<usize> = shown.iter().map(|at| self.width(*at)).collect();
+        let widths: Vec<usize> = shown.iter().map(|at| self.column_width(*at)).collect();
         self.render_columns(&shown, &widths, color)
     }
 
@@ -168,15 +168,15 @@ impl Table {
             (0..self.columns.len()).filter(|at| !self.columns[*at].wide).collect();
         let all = shown.len();
         for title in self.optional_columns {
-            if self.widths(&shown, available, WRAP_WIDTH).is_some() {
+            if self.fit_column_widths(&shown, available, WRAP_WIDTH).is_some() {
                 break;
             }
             shown.retain(|at| self.columns[*at].title != *title);
         }
         let widths = self
-            .widths(&shown, available, WRAP_WIDTH)
-            .or_else(|| self.widths(&shown, available, WRAP_WIDTH_MIN))
-            .unwrap_or_else(|| shown.iter().map(|at| self.width(*at)).collect());
+            .fit_column_widths(&shown, available, WRAP_WIDTH)
+            .or_else(|| self.fit_column_widths(&shown, available, WRAP_WIDTH_MIN))
+            .unwrap_or_else(|| shown.iter().map(|at| self.column_width(*at)).collect());
         let text = self.render_columns(&shown, &widths, color);
         match all - shown.len() {
             0 => text,
@@ -186,13 +186,18 @@ impl Table {
     }
 
     /// Returns the column widths that fit the available width, or `None` if the columns cannot fit.
-    fn widths(&self, shown: &[usize], available: usize, wrap_width: usize) -> Option<Vec<usize>> {
+    fn fit_column_widths(
+        &self,
+        shown: &[usize],
+        available: usize,
+        wrap_width: usize,
+    ) -> Option<Vec<usize>> {
         let mut widths: Vec<usize> =
             shown.iter().map(|at| self.min_width(*at, wrap_width)).collect();
         let taken = widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1);
         let mut left = available.checked_sub(taken)?;
         for (width, at) in widths.iter_mut().zip(shown) {
-            let more = (self.width(*at) - *width).min(left);
+            let more = (self.column_width(*at) - *width).min(left);
             *width += more;
             left -= more;
         }
@@ -200,18 +205,18 @@ impl Table {
     }
 
     /// Returns the unwrapped width of a column.
-    fn width(&self, at: usize) -> usize {
-        self.texts(at).map(UnicodeWidthStr::width).max().unwrap_or(0)
+    fn column_width(&self, at: usize) -> usize {
+        self.column_texts(at).map(UnicodeWidthStr::width).max().unwrap_or(0)
     }
 
     /// Returns the width that a column needs if its text is wrapped at `wrap_width`.
     fn min_width(&self, at: usize, wrap_width: usize) -> usize {
         let word = |text: &str| text.split(' ').map(UnicodeWidthStr::width).max().unwrap_or(0);
         let least = |text: &str| text.width().min(wrap_width.max(word(text)));
-        self.texts(at).map(least).max().unwrap_or(0)
+        self.column_texts(at).map(least).max().unwrap_or(0)
     }
 
-    fn texts(&self, at: usize) -> impl Iterator<Item = &str> {
+    fn column_texts(&self, at: usize) -> impl Iterator<Item = &str> {
         let title = std::iter::once(self.columns[at].title.as_ref());
         title.chain(self.rows.iter().map(move |row| row[at].text.as_str()))
     }
@@ -220,7 +225,8 @@ impl Table {
         let titles = shown.iter().map(|at| (self.columns[*at].title.as_ref(), "\x1b[2m"));
         let mut text = render_row(titles, widths, color);
         for row in &self.rows {
-            let cells = shown.iter().map(|at| (row[*at].text.as_str(), row[*at].tone.sequence()));
+            let cells =
+                shown.iter().map(|at| (row[*at].text.as_str(), row[*at].tone.escape_sequence()));
             text += &render_row(cells, widths, color);
         }
         text
@@ -228,7 +234,7 @@ impl Table {
 
     /// Renders all columns as tab-separated values. Titles are lowercased, and any parenthesized
     /// suffix is removed because its content can vary between runs.
-    pub(crate) fn tsv(&self) -> String {
+    pub(crate) fn render_tsv(&self) -> String {
         let titles: Vec<String> = self
             .columns
             .iter()
@@ -254,7 +260,7 @@ fn render_row<'a>(
     color: bool,
 ) -> String {
     let cells: Vec<(Vec<&str>, &str)> =
-        cells.zip(widths).map(|((text, tone), width)| (wrap(text, *width), tone)).collect();
+        cells.zip(widths).map(|((text, tone), width)| (wrap_text(text, *width), tone)).collect();
     let height = cells.iter().map(|(lines, _)| lines.len()).max().unwrap_or(0);
     let mut row = String::new();
     for at in 0..height {
@@ -277,11 +283,11 @@ fn render_row<'a>(
 }
 
 /// Wraps text at word boundaries into lines no longer than `width`.
-pub(crate) fn wrap(text: &str, width: usize) -> Vec<&str> {
+pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<&str> {
     let mut lines = Vec::new();
     let (mut begin, mut end) = (0, 0);
     for (space, _) in text.match_indices(' ').chain([(text.len(), "")]) {
-        if screen::width(&text[begin..space]) > width && end > begin {
+        if screen::display_width(&text[begin..space]) > width && end > begin {
             lines.push(&text[begin..end]);
             begin = end + 1;
         }
@@ -295,18 +301,21 @@ pub(crate) fn wrap(text: &str, width: usize) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    fn table() -> Table {
+    fn sample_table() -> Table {
         let mut table = Table::new(&["NODE", "+UID", "STATE"]);
-        table.row(vec!["n1".into(), "ab".into(), "up".into()]);
-        table.row(vec!["节点2".into(), "cd".into(), Cell::with_tone("down", Tone::Alarm)]);
+        table.add_row(vec!["n1".into(), "ab".into(), "up".into()]);
+        table.add_row(vec!["节点2".into(), "cd".into(), Cell::with_tone("down", Tone::Alarm)]);
         table
     }
 
     #[test]
     fn columns_align_with_wide_characters() {
-        assert_eq!(table().render_aligned(false, false), "NODE   STATE\nn1     up\n节点2  down\n");
         assert_eq!(
-            table().render_aligned(true, false),
+            sample_table().render_aligned(false, false),
+            "NODE   STATE\nn1     up\n节点2  down\n"
+        );
+        assert_eq!(
+            sample_table().render_aligned(true, false),
             "NODE   UID  STATE\nn1     ab   up\n节点2  cd   down\n"
         );
     }
@@ -314,7 +323,7 @@ mod tests {
     #[test]
     fn narrow_terminal_drops_optional_columns_and_reports_it() {
         let mut table = Table::new(&["NODE", "ZONE", "KEYS", "+UID", "ADDRESS"]);
-        table.row(["n1", "a", "12", "ab", "10.0.0.1:7400"].map(Cell::from).into());
+        table.add_row(["n1", "a", "12", "ab", "10.0.0.1:7400"].map(Cell::from).into());
         let table = table.with_optional_columns(&["KEYS", "ADDRESS"]);
         let all = table.render_aligned(false, false);
         let width = all.lines().map(str::len).max().unwrap();
@@ -332,8 +341,8 @@ mod tests {
     fn text_wraps_before_a_column_is_dropped() {
         let mut table = Table::new(&["RING", "WHAT", "BY"]);
         let what = "keyspace default N=3 R=2 W=3 sloppy \u{2192} default N=3 R=2 W=2 sloppy";
-        table.row(["7", what, "ann"].map(Cell::from).into());
-        table.row(["6", "n1 weight 1", "bo"].map(Cell::from).into());
+        table.add_row(["7", what, "ann"].map(Cell::from).into());
+        table.add_row(["6", "n1 weight 1", "bo"].map(Cell::from).into());
         let table = table.with_optional_columns(&["BY"]);
         assert_eq!(
             table.render_fitted(50, false),
@@ -350,42 +359,45 @@ mod tests {
 
     #[test]
     fn text_wraps_only_at_word_boundaries() {
-        assert_eq!(wrap("a bc  d", 4), ["a bc", " d"]);
-        assert_eq!(wrap("a long-word b", 4), ["a", "long-word", "b"]);
-        assert_eq!(wrap("", 0), [""]);
+        assert_eq!(wrap_text("a bc  d", 4), ["a bc", " d"]);
+        assert_eq!(wrap_text("a long-word b", 4), ["a", "long-word", "b"]);
+        assert_eq!(wrap_text("", 0), [""]);
     }
 
     #[test]
     fn colour_does_not_affect_alignment() {
-        let coloured = table().render_aligned(false, true);
+        let coloured = sample_table().render_aligned(false, true);
         assert!(coloured.contains("\x1b[1;31mdown\x1b[0m"));
         let plain =
             coloured.replace("\x1b[1;31m", "").replace("\x1b[2m", "").replace("\x1b[0m", "");
-        assert_eq!(plain, table().render_aligned(false, false));
+        assert_eq!(plain, sample_table().render_aligned(false, false));
     }
 
     #[test]
-    fn column_is_inserted_before_another() {
-        let mut table = table();
-        table.insert("STATE", "SAFE (R2)".to_owned(), vec!["yes".into(), "no".into()]);
+    fn column_is_inserted_before_the_named_column() {
+        let mut table = sample_table();
+        table.insert_column("STATE", "SAFE (R2)".to_owned(), vec!["yes".into(), "no".into()]);
         assert_eq!(
             table.render_aligned(false, false),
             "NODE   SAFE (R2)  STATE\nn1     yes        up\n节点2  no         down\n"
         );
-        assert_eq!(table.tsv(), "node\tuid\tsafe\tstate\nn1\tab\tyes\tup\n节点2\tcd\tno\tdown\n");
+        assert_eq!(
+            table.render_tsv(),
+            "node\tuid\tsafe\tstate\nn1\tab\tyes\tup\n节点2\tcd\tno\tdown\n"
+        );
     }
 
     #[test]
     fn tsv_has_every_column() {
-        assert_eq!(table().tsv(), "node\tuid\tstate\nn1\tab\tup\n节点2\tcd\tdown\n");
+        assert_eq!(sample_table().render_tsv(), "node\tuid\tstate\nn1\tab\tup\n节点2\tcd\tdown\n");
     }
 
     #[test]
-    fn tsv_names_and_texts_are_independent_of_the_displayed_ones() {
+    fn tsv_overrides_do_not_affect_the_displayed_table() {
         let mut table = Table::new(&["NODE", "+STATE"]).with_tsv_name("STATE", "is");
         let state = Cell::from("new").with_tsv_text("old").append("draining").prefixed_with("n1");
-        table.row(vec!["n1".into(), state.recolor(Tone::Warning)]);
+        table.add_row(vec!["n1".into(), state.recolor(Tone::Warning)]);
         assert_eq!(table.render_aligned(true, false), "NODE  STATE\nn1    n1 new, draining\n");
-        assert_eq!(table.tsv(), "node\tis\nn1\tn1 old, draining\n");
+        assert_eq!(table.render_tsv(), "node\tis\nn1\tn1 old, draining\n");
     }
 }

@@ -4,36 +4,37 @@ use crate::stub::*;
 use std::io::Read;
 
 /// Starts a stub node and stores each of `values` as a sibling under the key `k`.
-fn node_with_siblings(values: &[&str]) -> StubNode {
+fn start_node_with_siblings(values: &[&str]) -> StubNode {
     let node = StubNode::start(1);
     for value in values {
-        assert_exit(&run(&node.address, &["put", "k", value, "--blind"]), 0);
+        assert_exit(&run_kvctl(&node.address, &["put", "k", value, "--blind"]), 0);
     }
     node
 }
 
-fn value(node: &StubNode) -> String {
-    let output = run(&node.address, &["get", "k"]);
+fn get_value(node: &StubNode) -> String {
+    let output = run_kvctl(&node.address, &["get", "k"]);
     assert_exit(&output, 0);
-    text(&output.stdout).to_owned()
+    as_utf8(&output.stdout).to_owned()
 }
 
 #[test]
 fn keys_with_siblings_are_listed() {
-    let node = node_with_siblings(&["one", "two"]);
-    assert_exit(&run(&node.address, &["put", "alone", "x"]), 0);
-    assert_exit(&run(&node.address, &["put", "other", "1", "--blind"]), 0);
-    assert_exit(&run(&node.address, &["put", "other", "2", "--blind"]), 0);
-    let list = |args: &[&str]| run(&node.address, &[&["siblings", "list"][..], args].concat());
+    let node = start_node_with_siblings(&["one", "two"]);
+    assert_exit(&run_kvctl(&node.address, &["put", "alone", "x"]), 0);
+    assert_exit(&run_kvctl(&node.address, &["put", "other", "1", "--blind"]), 0);
+    assert_exit(&run_kvctl(&node.address, &["put", "other", "2", "--blind"]), 0);
+    let list =
+        |args: &[&str]| run_kvctl(&node.address, &[&["siblings", "list"][..], args].concat());
     assert_eq!(list(&["-o", "name"]).stdout, b"k\nother\n");
     assert_eq!(list(&["-o", "name", "--prefix", "o"]).stdout, b"other\n");
     let cut = list(&["--limit", "1", "-o", "json"]);
     assert_exit(&cut, 0);
-    let found = json(&cut.stdout);
+    let found = parse_json(&cut.stdout);
     assert_eq!(found["data"].as_array().unwrap().len(), 1);
     let first = &found["data"][0];
     assert_eq!((&first["key_b64"], &first["values"]), (&"aw==".into(), &2.into()));
-    assert!(text(&cut.stderr).contains("truncated to 1 entries"));
+    assert!(as_utf8(&cut.stderr).contains("truncated to 1 entries"));
     // The stub cannot read this prefix from enough replicas.
     assert_exit(&list(&["--prefix", "away/"]), 12);
 }
@@ -41,38 +42,38 @@ fn keys_with_siblings_are_listed() {
 #[test]
 fn picked_value_replaces_all_siblings() {
     for (pick, left) in [("1", "two"), ("newest", "two"), ("sha256:7692", "one")] {
-        let node = node_with_siblings(&["one", "two"]);
+        let node = start_node_with_siblings(&["one", "two"]);
         let resolve = ["resolve", "k", "--pick", pick];
-        let dry = run(&node.address, &[&resolve[..], &["--dry-run"]].concat());
+        let dry = run_kvctl(&node.address, &[&resolve[..], &["--dry-run"]].concat());
         assert_exit(&dry, 0);
-        assert_eq!(text(&dry.stdout), left, "{pick}");
-        assert_failure(&run(&node.address, &["get", "k"]), 4);
-        let done = run(&node.address, &resolve);
+        assert_eq!(as_utf8(&dry.stdout), left, "{pick}");
+        assert_failure(&run_kvctl(&node.address, &["get", "k"]), 4);
+        let done = run_kvctl(&node.address, &resolve);
         assert_exit(&done, 0);
         assert!(done.stdout.is_empty() && done.stderr.is_empty());
-        assert_eq!(value(&node), left, "{pick}");
-        assert_exit(&run(&node.address, &resolve), 0);
+        assert_eq!(get_value(&node), left, "{pick}");
+        assert_exit(&run_kvctl(&node.address, &resolve), 0);
     }
-    let node = node_with_siblings(&["one", "two"]);
-    assert_failure(&run(&node.address, &["resolve", "k", "--pick", "2"]), 3);
-    assert_failure(&run(&node.address, &["resolve", "nothing", "--pick", "0"]), 3);
-    assert_failure(&run(&node.address, &["resolve", "k"]), 2);
+    let node = start_node_with_siblings(&["one", "two"]);
+    assert_failure(&run_kvctl(&node.address, &["resolve", "k", "--pick", "2"]), 3);
+    assert_failure(&run_kvctl(&node.address, &["resolve", "nothing", "--pick", "0"]), 3);
+    assert_failure(&run_kvctl(&node.address, &["resolve", "k"]), 2);
 }
 
 #[test]
-fn exec_merges_siblings_or_leaves_them_on_failure() {
-    let node = node_with_siblings(&["b\na", "c\na"]);
-    let resolve = |command: &str| run(&node.address, &["resolve", "k", "--exec", command]);
+fn resolve_exec_merges_siblings_only_if_command_succeeds() {
+    let node = start_node_with_siblings(&["b\na", "c\na"]);
+    let resolve = |command: &str| run_kvctl(&node.address, &["resolve", "k", "--exec", command]);
     assert_failure(&resolve("echo half; exit 3"), 8);
     assert_failure(&resolve("true"), 8);
-    assert_failure(&run(&node.address, &["get", "k"]), 4);
+    assert_failure(&run_kvctl(&node.address, &["get", "k"]), 4);
     assert_exit(&resolve("sort -u; cat \"$2\""), 0);
-    assert_eq!(value(&node), "a\nb\nc\nc\na");
+    assert_eq!(get_value(&node), "a\nb\nc\nc\na");
 }
 
 #[test]
 fn value_written_during_a_merge_is_also_merged() {
-    let node = node_with_siblings(&["1", "2"]);
+    let node = start_node_with_siblings(&["1", "2"]);
     // The merge command itself writes the key the first time it runs.
     let home = tempfile::tempdir().unwrap();
     let program = env!("CARGO_BIN_EXE_kvctl");
@@ -80,45 +81,48 @@ fn value_written_during_a_merge_is_also_merged() {
     let command =
         format!("mkdir {once} 2>/dev/null && {program} put k 3 --blind; sort -n | tr -d '\\n'");
     let resolve = ["resolve", "k", "--exec", &command];
-    assert_exit(&kvctl(home.path(), &node.address, &resolve).output().unwrap(), 0);
+    assert_exit(&build_kvctl_command(home.path(), &node.address, &resolve).output().unwrap(), 0);
     assert_eq!(
-        value(&node),
+        get_value(&node),
         "312",
         "the result must contain the first merge and the concurrent write"
     );
 }
 
 #[test]
-fn picking_one_of_several_integers_needs_a_flag() {
-    let node = node_with_siblings(&["10", "20\n"]);
+fn picking_an_integer_sibling_requires_plain_integers_flag() {
+    let node = start_node_with_siblings(&["10", "20\n"]);
     for pick in ["newest", "0", "sha256:4a44"] {
-        let refused = run(&node.address, &["resolve", "k", "--pick", pick]);
+        let refused = run_kvctl(&node.address, &["resolve", "k", "--pick", pick]);
         assert_failure(&refused, 4);
-        assert!(text(&refused.stderr).contains("sum is 30"), "{}", text(&refused.stderr));
+        assert!(as_utf8(&refused.stderr).contains("sum is 30"), "{}", as_utf8(&refused.stderr));
     }
-    assert_failure(&run(&node.address, &["resolve", "k", "--exec", "cat", "--plain-integers"]), 2);
-    assert_exit(&run(&node.address, &["resolve", "k", "--pick", "0", "--plain-integers"]), 0);
-    assert_eq!(value(&node), "10");
+    assert_failure(
+        &run_kvctl(&node.address, &["resolve", "k", "--exec", "cat", "--plain-integers"]),
+        2,
+    );
+    assert_exit(&run_kvctl(&node.address, &["resolve", "k", "--pick", "0", "--plain-integers"]), 0);
+    assert_eq!(get_value(&node), "10");
 
-    let node = node_with_siblings(&["10", "text"]);
-    assert_exit(&run(&node.address, &["resolve", "k", "--pick", "0"]), 0);
+    let node = start_node_with_siblings(&["10", "text"]);
+    assert_exit(&run_kvctl(&node.address, &["resolve", "k", "--pick", "0"]), 0);
 }
 
 #[test]
-fn an_increment_with_a_ttl_is_not_sent_to_a_node_that_would_ignore_it() {
-    let refused = run(&node_with_siblings(&[]).address, &["incr", "k", "--ttl", "1m"]);
+fn increment_with_ttl_fails_if_node_does_not_support_it() {
+    let refused = run_kvctl(&start_node_with_siblings(&[]).address, &["incr", "k", "--ttl", "1m"]);
     assert_failure(&refused, 8);
-    assert!(text(&refused.stderr).contains("protocol level 4"), "{}", text(&refused.stderr));
+    assert!(as_utf8(&refused.stderr).contains("protocol level 4"), "{}", as_utf8(&refused.stderr));
 }
 
 #[test]
-fn an_editor_needs_a_terminal() {
-    let node = node_with_siblings(&["one"]);
-    assert_failure(&run(&node.address, &["edit", "k"]), 9);
+fn edit_command_requires_a_terminal() {
+    let node = start_node_with_siblings(&["one"]);
+    assert_failure(&run_kvctl(&node.address, &["edit", "k"]), 9);
 }
 
 /// Runs `kvctl edit k` in a pseudo-terminal. Returns its output, followed by `exit CODE`.
-fn edit(node: &StubNode, editor: &str) -> String {
+fn run_edit(node: &StubNode, editor: &str) -> String {
     let home = tempfile::tempdir().unwrap();
     let (mut terminal, device) = pty_process::blocking::open().unwrap();
     let mut child = pty_process::blocking::Command::new(env!("CARGO_BIN_EXE_kvctl"))
@@ -133,26 +137,26 @@ fn edit(node: &StubNode, editor: &str) -> String {
     let mut output = Vec::new();
     // Linux reports the end of a terminal's output as EIO.
     let _ = terminal.read_to_end(&mut output);
-    format!("{}exit {}", text(&output), child.wait().unwrap().code().unwrap())
+    format!("{}exit {}", as_utf8(&output), child.wait().unwrap().code().unwrap())
 }
 
 #[test]
 fn edited_value_replaces_the_value_that_was_read() {
-    let node = node_with_siblings(&["one line"]);
-    assert!(edit(&node, "true").contains("the value is unchanged"));
-    assert!(edit(&node, "sed -i s/one/two/").contains("exit 0"));
-    assert_eq!(value(&node), "two line");
+    let node = start_node_with_siblings(&["one line"]);
+    assert!(run_edit(&node, "true").contains("the value is unchanged"));
+    assert!(run_edit(&node, "sed -i s/one/two/").contains("exit 0"));
+    assert_eq!(get_value(&node), "two line");
     // Editors add a trailing newline.
-    assert!(edit(&node, "printf 'three\\n' >").contains("exit 0"));
-    assert_eq!(value(&node), "three");
-    assert!(edit(&node, "false").contains("EDITOR_FAILED"));
-    assert_eq!(value(&node), "three");
+    assert!(run_edit(&node, "printf 'three\\n' >").contains("exit 0"));
+    assert_eq!(get_value(&node), "three");
+    assert!(run_edit(&node, "false").contains("EDITOR_FAILED"));
+    assert_eq!(get_value(&node), "three");
 }
 
 #[test]
 fn siblings_are_merged_in_an_editor() {
-    let node = node_with_siblings(&["one", "two"]);
-    let output_text = edit(&node, "sed -i s/one/1/");
+    let node = start_node_with_siblings(&["one", "two"]);
+    let output_text = run_edit(&node, "sed -i s/one/1/");
     assert!(
         output_text.contains("exit 4") && output_text.contains("your edits are saved in "),
         "{output_text}"
@@ -162,6 +166,6 @@ fn siblings_are_merged_in_an_editor() {
     let kept = std::path::Path::new(kept.trim());
     assert!(std::fs::read_to_string(kept).unwrap().contains("\n1\n"));
     std::fs::remove_dir_all(kept.parent().unwrap()).unwrap();
-    assert!(edit(&node, "sed -i '/^<<<<<<< /d'").contains("exit 0"));
-    assert_eq!(value(&node), "one\ntwo\n");
+    assert!(run_edit(&node, "sed -i '/^<<<<<<< /d'").contains("exit 0"));
+    assert_eq!(get_value(&node), "one\ntwo\n");
 }

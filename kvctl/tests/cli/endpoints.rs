@@ -6,11 +6,11 @@ use proto::v1::ErrorCode;
 use std::time::{Duration, Instant};
 
 #[test]
-fn cached_member_replaces_a_dead_endpoint() {
+fn cached_member_address_is_used_when_endpoint_is_down() {
     let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let both = format!("{},{}", closed_address(), node.address);
     // The cache is keyed by the set of endpoints, so one entry covers both.
-    assert_exit(&kvctl(home.path(), &both, &["exists", "k"]).output().unwrap(), 3);
+    assert_exit(&build_kvctl_command(home.path(), &both, &["exists", "k"]).output().unwrap(), 3);
     let seeds = home.path().join(".local/state/kvctl/seeds");
     let kept: Vec<_> = std::fs::read_dir(&seeds).unwrap().map(Result::unwrap).collect();
     assert_eq!(kept.len(), 1);
@@ -19,15 +19,15 @@ fn cached_member_replaces_a_dead_endpoint() {
 
     // A cached address that now belongs to another cluster is rejected.
     let (dead, other) = (node.address.clone(), StubNode::start(2));
-    assert_exit(&kvctl(home.path(), &dead, &["exists", "k"]).output().unwrap(), 3);
+    assert_exit(&build_kvctl_command(home.path(), &dead, &["exists", "k"]).output().unwrap(), 3);
     for entry in std::fs::read_dir(&seeds).unwrap().map(Result::unwrap) {
         let text = std::fs::read_to_string(entry.path()).unwrap();
         std::fs::write(entry.path(), text.replace(&dead, &other.address)).unwrap();
     }
     drop(node);
-    let refused = kvctl(home.path(), &dead, &["put", "k", "v"]).output().unwrap();
+    let refused = build_kvctl_command(home.path(), &dead, &["put", "k", "v"]).output().unwrap();
     assert_failure(&refused, 8);
-    assert!(self::text(&refused.stderr).starts_with("error[CLUSTER_MISMATCH]"));
+    assert!(self::as_utf8(&refused.stderr).starts_with("error[CLUSTER_MISMATCH]"));
 
     // A cached address of the same cluster is accepted.
     let successor = StubNode::start(1);
@@ -35,30 +35,32 @@ fn cached_member_replaces_a_dead_endpoint() {
         let text = std::fs::read_to_string(entry.path()).unwrap();
         std::fs::write(entry.path(), text.replace(&other.address, &successor.address)).unwrap();
     }
-    assert_exit(&kvctl(home.path(), &dead, &["put", "k", "v"]).output().unwrap(), 0);
-    assert_eq!(run(&successor.address, &["get", "k"]).stdout, b"v");
+    assert_exit(&build_kvctl_command(home.path(), &dead, &["put", "k", "v"]).output().unwrap(), 0);
+    assert_eq!(run_kvctl(&successor.address, &["get", "k"]).stdout, b"v");
 }
 
 /// Returns endpoints that each fail in a different way, paired with the error text that kvctl is
 /// expected to print.
-fn bad_endpoints(blank: &StubNode, draining: &StubNode) -> [(String, &'static str); 6] {
+fn make_failing_endpoints(blank: &StubNode, draining: &StubNode) -> [(String, &'static str); 6] {
     [
         (closed_address().to_owned(), "Connection refused"),
         (blank.address.clone(), "has no cluster yet"),
         (draining.address.clone(), "is not accepting requests"),
-        (fixed_reply_server(b""), "did not respond within "),
-        (fixed_reply_server(b"\x15\x03\x03\0\x02\x02\x46"), "requires TLS"),
-        (fixed_reply_server(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "is not a kvd node"),
+        (start_fixed_reply_server(b""), "did not respond within "),
+        (start_fixed_reply_server(b"\x15\x03\x03\0\x02\x02\x46"), "requires TLS"),
+        (start_fixed_reply_server(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "is not a kvd node"),
     ]
 }
 
 #[test]
-fn bad_endpoint_does_not_hide_or_delay_a_good_one() {
+fn failing_endpoint_does_not_block_a_working_one() {
     let (good, other) = (StubNode::start(1), StubNode::start(2));
-    assert_exit(&run(&good.address, &["put", "k", "v"]), 0);
-    let (blank, draining) =
-        (StubNode::closed(ErrorCode::Blank), StubNode::closed(ErrorCode::Draining));
-    let bad = bad_endpoints(&blank, &draining).map(|(address, _)| address);
+    assert_exit(&run_kvctl(&good.address, &["put", "k", "v"]), 0);
+    let (blank, draining) = (
+        StubNode::start_rejecting(ErrorCode::Blank),
+        StubNode::start_rejecting(ErrorCode::Draining),
+    );
+    let bad = make_failing_endpoints(&blank, &draining).map(|(address, _)| address);
     let all = bad.join(",");
     for bad in bad.iter().chain([&all]) {
         let both = format!("{bad},{}", good.address);
@@ -67,7 +69,7 @@ fn bad_endpoint_does_not_hide_or_delay_a_good_one() {
         let run_with_long_timeout = |args: &[&str]| {
             let start = Instant::now();
             let wait = ["--connect-timeout", "300s", "--timeout", "300s"];
-            let output = run(&both, &[args, &wait].concat());
+            let output = run_kvctl(&both, &[args, &wait].concat());
             assert!(start.elapsed() < timeout, "{both}: {args:?} waited for a bad endpoint");
             assert_exit(&output, 0);
             output.stdout
@@ -84,25 +86,33 @@ fn bad_endpoint_does_not_hide_or_delay_a_good_one() {
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("config.toml"), "cluster_id = \"0101\"").unwrap();
     let both = format!("{},{},{}", other.address, blank.address, good.address);
-    assert_eq!(kvctl(home.path(), &both, &["get", "k"]).output().unwrap().stdout, b"v");
+    assert_eq!(
+        build_kvctl_command(home.path(), &both, &["get", "k"]).output().unwrap().stdout,
+        b"v"
+    );
     let neither = format!("{},{}", other.address, closed_address());
-    let refused = kvctl(home.path(), &neither, &["get", "k"]).output().unwrap();
+    let refused = build_kvctl_command(home.path(), &neither, &["get", "k"]).output().unwrap();
     assert_failure(&refused, 8);
-    let stderr = text(&refused.stderr);
+    let stderr = as_utf8(&refused.stderr);
     assert!(stderr.starts_with("error[CLUSTER_MISMATCH]"), "{stderr}");
-    let why = format!("{} belongs to cluster 0202", other.address);
-    assert!(stderr.contains(&why) && stderr.contains("Connection refused"), "{stderr}");
+    let reason = format!("{} belongs to cluster 0202", other.address);
+    assert!(stderr.contains(&reason) && stderr.contains("Connection refused"), "{stderr}");
 }
 
 #[test]
 fn error_lists_each_failed_endpoint_with_its_reason() {
-    let (blank, draining) =
-        (StubNode::closed(ErrorCode::Blank), StubNode::closed(ErrorCode::Draining));
-    let bad = bad_endpoints(&blank, &draining);
+    let (blank, draining) = (
+        StubNode::start_rejecting(ErrorCode::Blank),
+        StubNode::start_rejecting(ErrorCode::Draining),
+    );
+    let bad = make_failing_endpoints(&blank, &draining);
     let named = |output: &std::process::Output, bad: &[(String, &str)]| {
-        let stderr = text(&output.stderr);
-        for (address, why) in bad {
-            assert!(stderr.contains(&format!("{address} {why}")), "{address} {why}: {stderr}");
+        let stderr = as_utf8(&output.stderr);
+        for (address, reason) in bad {
+            assert!(
+                stderr.contains(&format!("{address} {reason}")),
+                "{address} {reason}: {stderr}"
+            );
         }
     };
     let mut addresses: Vec<&str> = bad.iter().map(|(address, _)| address.as_str()).collect();
@@ -112,8 +122,9 @@ fn error_lists_each_failed_endpoint_with_its_reason() {
     addresses.swap(1, 2);
     // Each command waits for the silent endpoint, so they run concurrently.
     let home = tempfile::tempdir().unwrap();
-    let start =
-        |endpoints: &str, args: &[&str]| RunningCommand::start(kvctl(home.path(), endpoints, args));
+    let start = |endpoints: &str, args: &[&str]| {
+        RunningCommand::start(build_kvctl_command(home.path(), endpoints, args))
+    };
     let gets = [one_order, addresses.join(",")].map(|endpoints| start(&endpoints, &["get", "k"]));
     let status = [&addresses[..1], &addresses[3..]].concat().join(",");
     let status = start(&status, &["status", "--connect-timeout", "500ms"]).wait();
@@ -121,92 +132,94 @@ fn error_lists_each_failed_endpoint_with_its_reason() {
     named(&status, &[&bad[..1], &bad[3..]].concat());
     for get in gets.map(RunningCommand::wait) {
         assert_failure(&get, 6);
-        assert!(text(&get.stderr).starts_with("error[DRAINING]"), "{}", text(&get.stderr));
+        assert!(as_utf8(&get.stderr).starts_with("error[DRAINING]"), "{}", as_utf8(&get.stderr));
         named(&get, &bad);
     }
 }
 
 #[test]
-fn wait_commands_wait_for_the_cluster_to_appear() {
+fn wait_commands_retry_until_cluster_is_available() {
     for wait in [&["check", "--wait"] as &[&str], &["nodes", "wait", "n1", "--for", "up"]] {
         let (port, address) = reserve_port();
         let home = tempfile::tempdir().unwrap();
         let args = [wait, &["--timeout", "60s"]].concat();
-        let mut running = RunningCommand::start(kvctl(home.path(), &address, &args));
-        running.wait_for_line("Connection refused");
+        let mut running = RunningCommand::start(build_kvctl_command(home.path(), &address, &args));
+        running.wait_for_stderr_line("Connection refused");
         let node = StubNode::start_at(port, 1, Some(ErrorCode::Blank));
-        running.wait_for_line("has no cluster yet");
+        running.wait_for_stderr_line("has no cluster yet");
         node.plans.lock().unwrap().closed = None;
         assert_exit(&running.wait(), 0);
     }
-    let late = run(closed_address(), &["check", "--wait", "--timeout", "100ms"]);
+    let late = run_kvctl(closed_address(), &["check", "--wait", "--timeout", "100ms"]);
     assert_failure(&late, 7);
-    assert!(text(&late.stderr).contains("Connection refused"), "{}", text(&late.stderr));
+    assert!(as_utf8(&late.stderr).contains("Connection refused"), "{}", as_utf8(&late.stderr));
 }
 
 #[test]
 fn put_is_retried_with_the_same_request_id() {
     let node = StubNode::start(1);
-    assert_exit(&run(&node.address, &["put", "draining", "v", "--blind"]), 0);
-    assert_eq!(run(&node.address, &["get", "draining"]).stdout, b"v");
+    assert_exit(&run_kvctl(&node.address, &["put", "draining", "v", "--blind"]), 0);
+    assert_eq!(run_kvctl(&node.address, &["get", "draining"]).stdout, b"v");
 }
 
 #[test]
 fn lost_connection_fails_over_to_another_node() {
-    let (bad, good) = (disconnecting_server(), StubNode::start(1));
+    let (bad, good) = (start_disconnecting_server(), StubNode::start(1));
     let both = format!("{bad},{}", good.address);
-    assert_exit(&run(&both, &["put", "k", "v", "--blind"]), 0);
-    assert_eq!(run(&both, &["get", "k"]).stdout, b"v");
-    assert_eq!(run(&good.address, &["get", "k"]).stdout, b"v");
+    assert_exit(&run_kvctl(&both, &["put", "k", "v", "--blind"]), 0);
+    assert_eq!(run_kvctl(&both, &["get", "k"]).stdout, b"v");
+    assert_eq!(run_kvctl(&good.address, &["get", "k"]).stdout, b"v");
 }
 
 #[test]
 fn put_on_a_lost_connection_has_an_unknown_outcome() {
-    let bad = disconnecting_server();
-    let put = run(&bad, &["put", "k", "v", "--blind", "-o", "json"]);
+    let bad = start_disconnecting_server();
+    let put = run_kvctl(&bad, &["put", "k", "v", "--blind", "-o", "json"]);
     assert_failure(&put, 6);
-    assert_eq!(json(&put.stderr)["error"]["outcome"], "unknown");
-    let get = run(&bad, &["get", "k", "-o", "json"]);
+    assert_eq!(parse_json(&put.stderr)["error"]["outcome"], "unknown");
+    let get = run_kvctl(&bad, &["get", "k", "-o", "json"]);
     assert_failure(&get, 6);
-    assert!(json(&get.stderr)["error"]["outcome"].is_null());
+    assert!(parse_json(&get.stderr)["error"]["outcome"].is_null());
 }
 
 #[test]
-fn unresponsive_node_exits_7() {
-    let address = unresponsive_server();
+fn unresponsive_node_causes_exit_code_7() {
+    let address = start_unresponsive_server();
     let start = Instant::now();
-    let put = run(&address, &["put", "k", "v", "--blind", "--timeout", "300ms", "-o", "json"]);
+    let put =
+        run_kvctl(&address, &["put", "k", "v", "--blind", "--timeout", "300ms", "-o", "json"]);
     assert!(start.elapsed() < Duration::from_secs(3));
     assert_failure(&put, 7);
-    assert_eq!(json(&put.stderr)["error"]["outcome"], "unknown");
+    assert_eq!(parse_json(&put.stderr)["error"]["outcome"], "unknown");
 }
 
 #[test]
-fn silent_port_is_unreachable_and_no_write_is_sent() {
+fn write_is_not_sent_if_handshake_times_out() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let put = run(&address, &["put", "k", "v", "--blind", "--timeout", "300ms", "-o", "json"]);
+    let put =
+        run_kvctl(&address, &["put", "k", "v", "--blind", "--timeout", "300ms", "-o", "json"]);
     assert_failure(&put, 6);
-    let error = &json(&put.stderr)["error"];
+    let error = &parse_json(&put.stderr)["error"];
     assert!(error["outcome"].is_null(), "{error}");
     assert!(error["why"].as_str().unwrap().contains("did not respond"), "{error}");
 }
 
 #[test]
-fn change_in_a_protected_profile_requires_its_name() {
+fn protected_profile_requires_confirming_changes_by_name() {
     let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let config = home.path().join("config.toml");
     let profiles = "profile = \"live\"\n[profiles.live]\nprotected = true\n[profiles.test]\n";
     std::fs::write(&config, profiles).unwrap();
     let run = |args: &[&str]| {
-        let mut command = kvctl(home.path(), &node.address, args);
+        let mut command = build_kvctl_command(home.path(), &node.address, args);
         command.env("KVCTL_CONFIG", &config).output().unwrap()
     };
     let set = ["quorum", "set", "--w", "1"];
     let refused = run(&[&set[..], &["--yes"]].concat());
     assert_failure(&refused, 9);
     let command = "kvctl quorum set --w 1 --yes --confirm live\n";
-    assert!(text(&refused.stderr).contains(command), "{}", text(&refused.stderr));
+    assert!(as_utf8(&refused.stderr).contains(command), "{}", as_utf8(&refused.stderr));
     assert_failure(&run(&[&set[..], &["--confirm", "test"]].concat()), 2);
     assert!(node.plans.lock().unwrap().applied.is_empty());
     assert_exit(&run(&[&set[..], &["--confirm", "live"]].concat()), 0);

@@ -1,4 +1,4 @@
-//! Black-box tests of `kvctl`, which check its exit codes, stdout and stderr.
+//! Black-box tests of `build_kvctl_command`, which check its exit codes, stdout and stderr.
 //!
 //! Commands that need a cluster run against an in-process stub node. The stub keeps values in
 //! memory and uses a counter to distinguish siblings.
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use stub::*;
 
 #[test]
-fn wrong_usage_exits_2() {
+fn usage_error_exits_with_code_2() {
     for args in [
         &[] as &[&str],
         &["frobnicate"],
@@ -35,36 +35,36 @@ fn wrong_usage_exits_2() {
         &["help", "frobnicate"],
         &["load", "/nonexistent/file"],
     ] {
-        let output = run(closed_address(), args);
+        let output = run_kvctl(closed_address(), args);
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         assert!(output.stdout.is_empty(), "{args:?}");
     }
 }
 
 #[test]
-fn unreachable_cluster_exits_6_quickly_with_a_message() {
+fn unreachable_cluster_fails_fast_with_exit_code_6() {
     let start = Instant::now();
-    let output = run(closed_address(), &["status"]);
+    let output = run_kvctl(closed_address(), &["status"]);
     assert_failure(&output, 6);
     assert!(start.elapsed() < Duration::from_secs(5));
-    let stderr = text(&output.stderr);
+    let stderr = as_utf8(&output.stderr);
     assert!(stderr.starts_with("error[UNREACHABLE]: no node reachable\n"), "{stderr}");
     assert!(stderr.contains(closed_address()) && stderr.contains("  try "), "{stderr}");
     assert!(!stderr.contains('\x1b'), "piped output must not contain color codes");
 }
 
 #[test]
-fn with_json_a_failure_is_one_line_of_json() {
+fn json_output_prints_errors_as_one_json_line() {
     for (args, exit) in [
         (&["get", "k", "-o", "json"] as &[&str], 6),
         (&["nodes", "list", "-o", "jsonl"], 6),
         (&["get", "-o", "json"], 2),
         (&["get", "k", "-o", "json", "--timeout", "x"], 2),
     ] {
-        let output = run(closed_address(), args);
+        let output = run_kvctl(closed_address(), args);
         assert_failure(&output, exit);
-        assert_eq!(text(&output.stderr).lines().count(), 1, "{args:?}");
-        let error = &json(&output.stderr)["error"];
+        assert_eq!(as_utf8(&output.stderr).lines().count(), 1, "{args:?}");
+        let error = &parse_json(&output.stderr)["error"];
         assert_eq!(error["exit"], exit, "{args:?}");
         for field in ["code", "what", "why", "state", "try"] {
             assert!(error[field].is_string(), "{args:?} {field}");
@@ -83,39 +83,39 @@ fn help_goes_to_stdout_and_lists_the_exit_codes() {
         &["get", "--help"],
         &["--version"],
     ] {
-        let output = run(closed_address(), args);
+        let output = run_kvctl(closed_address(), args);
         assert_exit(&output, 0);
         assert!(!output.stdout.is_empty() && output.stderr.is_empty(), "{args:?}");
     }
-    let help = run(closed_address(), &["help", "put"]);
-    assert!(text(&help.stdout).contains("Examples:"));
-    let codes = run(closed_address(), &["help", "exit-codes"]);
+    let help = run_kvctl(closed_address(), &["help", "put"]);
+    assert!(as_utf8(&help.stdout).contains("Examples:"));
+    let codes = run_kvctl(closed_address(), &["help", "exit-codes"]);
     assert_exit(&codes, 0);
     for code in ["0 ", "5 ", "12 ", "141 "] {
-        assert!(text(&codes.stdout).lines().any(|line| line.starts_with(code)));
+        assert!(as_utf8(&codes.stdout).lines().any(|line| line.starts_with(code)));
     }
 }
 
 #[test]
 fn top_level_help_groups_the_commands_by_topic() {
     for args in [&["--help"] as &[&str], &["-h"], &["help"], &[]] {
-        let output = run(closed_address(), args);
-        let help = text(if args.is_empty() { &output.stderr } else { &output.stdout });
+        let output = run_kvctl(closed_address(), args);
+        let help = as_utf8(if args.is_empty() { &output.stderr } else { &output.stdout });
         assert!(help.contains("\nSets:\n  sadd "), "{args:?}: {help}");
         assert!(!help.contains("Commands:"), "{args:?}: {help}");
     }
 }
 
 #[test]
-fn completions_and_version_need_no_cluster() {
+fn completions_and_version_work_without_a_cluster() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let output = run(closed_address(), &["completions", shell]);
+        let output = run_kvctl(closed_address(), &["completions", shell]);
         assert_exit(&output, 0);
-        assert!(text(&output.stdout).contains("KVCTL_COMPLETE"), "{shell}");
+        assert!(as_utf8(&output.stdout).contains("KVCTL_COMPLETE"), "{shell}");
     }
-    let output = run(closed_address(), &["version", "-o", "json"]);
+    let output = run_kvctl(closed_address(), &["version", "-o", "json"]);
     assert_exit(&output, 0);
-    let version = json(&output.stdout);
+    let version = parse_json(&output.stdout);
     assert_eq!(version["data"]["kvctl"], env!("CARGO_PKG_VERSION"));
     assert!(version["data"]["kvd"].is_null());
 }
@@ -128,13 +128,13 @@ fn completion_offers_commands_and_cluster_names() {
     // Invoke kvctl like the bash script does, completing the last word.
     let completed = |endpoint: &str, line: &str| {
         let words: Vec<&str> = ["--"].into_iter().chain(line.split(' ')).collect();
-        let mut command = kvctl(home.path(), endpoint, &words);
+        let mut command = build_kvctl_command(home.path(), endpoint, &words);
         command.env("KVCTL_COMPLETE", "bash").env("KVCTL_CONFIG", &config);
         let output = command.env("_CLAP_COMPLETE_INDEX", (words.len() - 2).to_string()).output();
         let output = output.unwrap();
         assert_exit(&output, 0);
-        assert!(output.stderr.is_empty(), "{line}: {}", text(&output.stderr));
-        text(&output.stdout).replace('\n', " ")
+        assert!(output.stderr.is_empty(), "{line}: {}", as_utf8(&output.stderr));
+        as_utf8(&output.stdout).replace('\n', " ")
     };
     let at = node.address.as_str();
     assert_eq!(completed(at, "kvctl keysp"), "keyspaces");
@@ -156,21 +156,24 @@ fn completion_offers_commands_and_cluster_names() {
 #[test]
 fn every_command_has_a_manual_page() {
     let folder = tempfile::tempdir().unwrap();
-    let page = run(closed_address(), &["man", "nodes", "add"]);
+    let page = run_kvctl(closed_address(), &["man", "nodes", "add"]);
     assert_exit(&page, 0);
-    assert!(text(&page.stdout).contains(".TH kvctl-nodes-add 1"), "{}", text(&page.stdout));
-    assert_failure(&run(closed_address(), &["man", "frobnicate"]), 2);
-    assert_exit(&run(closed_address(), &["man", "--out-dir", folder.path().to_str().unwrap()]), 0);
+    assert!(as_utf8(&page.stdout).contains(".TH kvctl-nodes-add 1"), "{}", as_utf8(&page.stdout));
+    assert_failure(&run_kvctl(closed_address(), &["man", "frobnicate"]), 2);
+    assert_exit(
+        &run_kvctl(closed_address(), &["man", "--out-dir", folder.path().to_str().unwrap()]),
+        0,
+    );
     for name in ["kvctl.1", "kvctl-get.1", "kvctl-nodes-add.1", "kvctl-bench.1"] {
         assert!(folder.path().join(name).exists(), "{name}");
     }
 }
 
 #[test]
-fn broken_pipe_exits_quietly() {
+fn broken_pipe_causes_exit_without_error_message() {
     for args in [&["completions", "bash"] as &[&str], &["--help"], &["help", "exit-codes"]] {
         let home = tempfile::tempdir().unwrap();
-        let mut command = kvctl(home.path(), closed_address(), args);
+        let mut command = build_kvctl_command(home.path(), closed_address(), args);
         // The reading end is closed before kvctl starts, so the first write must fail.
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -183,24 +186,27 @@ fn broken_pipe_exits_quietly() {
 }
 
 #[test]
-fn init_without_a_terminal_requires_yes_and_prints_the_command() {
+fn non_interactive_init_requires_yes_flag_and_suggests_command() {
     let member = format!("n1={}", closed_address());
     let args = ["cluster", "init", "--name", "it's", &member, "--zone", "a"];
-    let output = run(closed_address(), &args);
+    let output = run_kvctl(closed_address(), &args);
     assert_failure(&output, 9);
     let command = format!(r"kvctl cluster init --name 'it'\''s' {member} --zone a --yes");
-    assert!(text(&output.stderr).contains(&command), "{}", text(&output.stderr));
+    assert!(as_utf8(&output.stderr).contains(&command), "{}", as_utf8(&output.stderr));
     let confirmed = [&args[..], &["--yes"]].concat();
-    assert_failure(&run(closed_address(), &confirmed), 6);
+    assert_failure(&run_kvctl(closed_address(), &confirmed), 6);
 }
 
 #[test]
-fn a_config_file_that_cannot_be_read_exits_2() {
+fn malformed_config_file_causes_exit_code_2() {
     let home = tempfile::tempdir().unwrap();
     let folder = home.path().join(".config/kvctl");
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("config.toml"), "keyspace = [").unwrap();
-    assert_failure(&kvctl(home.path(), closed_address(), &["status"]).output().unwrap(), 2);
+    assert_failure(
+        &build_kvctl_command(home.path(), closed_address(), &["status"]).output().unwrap(),
+        2,
+    );
 }
 
 #[test]
@@ -208,7 +214,7 @@ fn output_files_keep_their_links_and_permissions() {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let (node, folder) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let at = node.address.as_str();
-    assert_exit(&run(at, &["put", "k", "value"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "k", "value"]), 0);
     let file = |name: &str| folder.path().join(name);
     let path = |name: &str| file(name).to_str().unwrap().to_owned();
     std::fs::write(file("secret"), "a longer value").unwrap();
@@ -222,7 +228,7 @@ fn output_files_keep_their_links_and_permissions() {
         ["--out-dir", &into],
         ["--context-out", &path("link")],
     ] {
-        assert_exit(&run(at, &[&["get", "k"][..], &args].concat()), 0);
+        assert_exit(&run_kvctl(at, &[&["get", "k"][..], &args].concat()), 0);
         assert!(file("link").is_symlink() && file("k").is_symlink(), "{args:?}");
         assert_eq!(file("secret").metadata().unwrap().permissions().mode() & 0o777, 0o600);
         let written = std::fs::read_to_string(file("secret")).unwrap();
@@ -246,12 +252,12 @@ fn output_files_keep_their_links_and_permissions() {
 }
 
 #[test]
-fn explicit_format_is_honoured_or_rejected() {
+fn explicit_output_format_is_used_or_rejected_if_unsupported() {
     let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let at = node.address.as_str();
-    assert_exit(&run(at, &["put", "a", "1", "--blind"]), 0);
-    assert_exit(&run(at, &["put", "a", "2", "--blind"]), 0);
-    assert_exit(&run(at, &["put", "b c", "3"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "a", "1", "--blind"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "a", "2", "--blind"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "b c", "3"]), 0);
     for (args, refused) in [
         (&["get", "b c"][..], &["name", "tsv", "wide"][..]),
         (&["put", "b c", "3"], &["name", "tsv", "wide", "raw"]),
@@ -280,33 +286,35 @@ fn explicit_format_is_honoured_or_rejected() {
         (&["rebalance", "--dry-run"], &["raw"]),
     ] {
         for format in ["table", "wide", "json", "jsonl", "tsv", "name", "raw", "svg"] {
-            let output = run(at, &[args, &["-o", format]].concat());
+            let output = run_kvctl(at, &[args, &["-o", format]].concat());
             if refused.contains(&format) || format == "svg" && args != ["ring", "export"] {
                 assert_failure(&output, 2);
                 continue;
             }
             assert_exit(&output, 0);
-            let shown = text(&output.stdout);
+            let stdout_text = as_utf8(&output.stdout);
             match format {
                 // Each line of a dump is a separate object.
                 "json" if args == ["dump"] => {}
-                "json" => assert!(shown.is_empty() || json(&output.stdout).is_object()),
-                "jsonl" => shown.lines().for_each(|line| drop(json(line.as_bytes()))),
-                "tsv" => assert!(shown.lines().all(|line| line.contains('\t')), "{shown}"),
+                "json" => assert!(stdout_text.is_empty() || parse_json(&output.stdout).is_object()),
+                "jsonl" => stdout_text.lines().for_each(|line| drop(parse_json(line.as_bytes()))),
+                "tsv" => {
+                    assert!(stdout_text.lines().all(|line| line.contains('\t')), "{stdout_text}")
+                }
                 _ => {}
             }
         }
         // An unsupported default format is not an error.
-        let mut preferring = kvctl(home.path(), at, args);
+        let mut preferring = build_kvctl_command(home.path(), at, args);
         assert_exit(&preferring.env("KVCTL_OUTPUT", "name").output().unwrap(), 0);
     }
 
-    let dumped = |args: &[&str]| run(at, &[&["dump", "-q"], args].concat()).stdout;
-    assert_eq!(text(&dumped(&["-o", "name"])), "a\nb c\n");
+    let dumped = |args: &[&str]| run_kvctl(at, &[&["dump", "-q"], args].concat()).stdout;
+    assert_eq!(as_utf8(&dumped(&["-o", "name"])), "a\nb c\n");
     let lines = dumped(&[]);
-    assert_eq!(text(&lines).lines().count(), 3);
+    assert_eq!(as_utf8(&lines).lines().count(), 3);
     assert_eq!(dumped(&["-o", "json", "--page", "1"]), lines);
-    let mut preferring = kvctl(home.path(), at, &["dump", "-q"]);
+    let mut preferring = build_kvctl_command(home.path(), at, &["dump", "-q"]);
     assert_eq!(preferring.env("KVCTL_OUTPUT", "name").output().unwrap().stdout, lines);
 }
 
@@ -317,7 +325,10 @@ fn full_disk_leaves_the_output_file_unchanged() {
     let file = |name: &str| folder.path().join(name);
     std::fs::write(file("value"), vec![b'v'; 100_000]).unwrap();
     let value = file("value");
-    assert_exit(&run(&node.address, &["put", "k", "--value-file", value.to_str().unwrap()]), 0);
+    assert_exit(
+        &run_kvctl(&node.address, &["put", "k", "--value-file", value.to_str().unwrap()]),
+        0,
+    );
     std::fs::write(file("precious"), "precious").unwrap();
     symlink("precious", file("link")).unwrap();
     // The file size limit simulates a full disk.

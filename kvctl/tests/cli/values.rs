@@ -4,84 +4,84 @@
 use crate::stub::*;
 
 #[test]
-fn invalid_context_exits_4() {
+fn invalid_context_causes_exit_code_4() {
     for context in ["nonsense", "kvc1.*", "kvc2.AAAA"] {
-        let output = run(closed_address(), &["put", "k", "v", "--context", context]);
+        let output = run_kvctl(closed_address(), &["put", "k", "v", "--context", context]);
         assert_failure(&output, 4);
-        assert!(text(&output.stderr).starts_with("error[CONTEXT_INVALID]"));
+        assert!(as_utf8(&output.stderr).starts_with("error[CONTEXT_INVALID]"));
     }
 }
 
 #[test]
-fn values_come_back_byte_for_byte() {
+fn values_round_trip_byte_for_byte() {
     let node = StubNode::start(1);
     let every_byte: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     for value in [&every_byte[..], b"", b"text", b"\n", b"a\r\n\0"] {
-        let put = run_with_stdin(&node.address, &["put", "k"], value);
+        let put = run_kvctl_with_stdin(&node.address, &["put", "k"], value);
         assert_exit(&put, 0);
         assert!(put.stdout.is_empty() && put.stderr.is_empty());
-        let get = run(&node.address, &["get", "k"]);
+        let get = run_kvctl(&node.address, &["get", "k"]);
         assert_exit(&get, 0);
         assert!(get.stdout == value);
     }
-    assert_exit(&run(&node.address, &["put", "k", "-5"]), 0);
-    assert_eq!(run(&node.address, &["get", "k"]).stdout, b"-5");
-    assert_exit(&run(&node.address, &["put", "--key-hex", "00ff", "--value-b64", "AP8="]), 0);
-    assert_eq!(run(&node.address, &["get", "--key-b64", "AP8="]).stdout, b"\0\xff");
-    assert_exit(&run(&node.address, &["put", "--key-hex", "00ff", "plain"]), 0);
-    assert_eq!(run(&node.address, &["get", "--key-hex", "00ff"]).stdout, b"plain");
+    assert_exit(&run_kvctl(&node.address, &["put", "k", "-5"]), 0);
+    assert_eq!(run_kvctl(&node.address, &["get", "k"]).stdout, b"-5");
+    assert_exit(&run_kvctl(&node.address, &["put", "--key-hex", "00ff", "--value-b64", "AP8="]), 0);
+    assert_eq!(run_kvctl(&node.address, &["get", "--key-b64", "AP8="]).stdout, b"\0\xff");
+    assert_exit(&run_kvctl(&node.address, &["put", "--key-hex", "00ff", "plain"]), 0);
+    assert_eq!(run_kvctl(&node.address, &["get", "--key-hex", "00ff"]).stdout, b"plain");
 }
 
 #[test]
-fn a_missing_key_is_not_an_empty_value() {
+fn missing_key_is_distinguished_from_empty_value() {
     let node = StubNode::start(1);
-    assert_failure(&run(&node.address, &["get", "k"]), 3);
-    assert_failure(&run(&node.address, &["get", "k", "-o", "json"]), 3);
-    assert_exit(&run(&node.address, &["exists", "k"]), 3);
-    assert_exit(&run_with_stdin(&node.address, &["put", "k"], b""), 0);
-    assert_exit(&run(&node.address, &["get", "k"]), 0);
-    assert_exit(&run(&node.address, &["exists", "k"]), 0);
-    assert_exit(&run(&node.address, &["delete", "k", "--must-exist"]), 0);
-    assert_exit(&run(&node.address, &["exists", "k"]), 3);
-    assert_exit(&run(&node.address, &["delete", "k"]), 0);
-    assert_failure(&run(&node.address, &["delete", "k", "--must-exist"]), 3);
+    assert_failure(&run_kvctl(&node.address, &["get", "k"]), 3);
+    assert_failure(&run_kvctl(&node.address, &["get", "k", "-o", "json"]), 3);
+    assert_exit(&run_kvctl(&node.address, &["exists", "k"]), 3);
+    assert_exit(&run_kvctl_with_stdin(&node.address, &["put", "k"], b""), 0);
+    assert_exit(&run_kvctl(&node.address, &["get", "k"]), 0);
+    assert_exit(&run_kvctl(&node.address, &["exists", "k"]), 0);
+    assert_exit(&run_kvctl(&node.address, &["delete", "k", "--must-exist"]), 0);
+    assert_exit(&run_kvctl(&node.address, &["exists", "k"]), 3);
+    assert_exit(&run_kvctl(&node.address, &["delete", "k"]), 0);
+    assert_failure(&run_kvctl(&node.address, &["delete", "k", "--must-exist"]), 3);
 }
 
 #[test]
 fn siblings_are_never_picked_implicitly_or_lost() {
     let node = StubNode::start(1);
     let at = node.address.as_str();
-    assert_exit(&run(at, &["put", "k", "one", "--blind"]), 0);
-    assert_exit(&run(at, &["put", "k", "three", "--blind"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "k", "one", "--blind"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "k", "three", "--blind"]), 0);
 
-    let get = run(at, &["get", "k"]);
+    let get = run_kvctl(at, &["get", "k"]);
     assert_failure(&get, 4);
-    let stderr = text(&get.stderr);
+    let stderr = as_utf8(&get.stderr);
     assert!(stderr.starts_with("error[SIBLINGS]: k has 2 concurrent values\n"), "{stderr}");
     assert!(stderr.contains("\n  0  3 B  sha256:7692c3ad3540"), "{stderr}");
     assert!(stderr.contains("three"), "{stderr}");
 
-    let all = run(at, &["get", "k", "-o", "json"]);
+    let all = run_kvctl(at, &["get", "k", "-o", "json"]);
     assert_exit(&all, 0);
-    let answer = json(&all.stdout);
-    assert_eq!(answer["schema"], "kvctl.get/v1");
-    assert_eq!(answer["siblings"].as_array().unwrap().len(), 2);
-    assert_eq!(answer["siblings"][0]["value_b64"], "b25l");
-    assert!(answer["siblings"][0]["dot"]["counter"].is_string());
-    assert!(answer["context"].as_str().unwrap().starts_with("kvc1."));
+    let response = parse_json(&all.stdout);
+    assert_eq!(response["schema"], "kvctl.get/v1");
+    assert_eq!(response["siblings"].as_array().unwrap().len(), 2);
+    assert_eq!(response["siblings"][0]["value_b64"], "b25l");
+    assert!(response["siblings"][0]["dot"]["counter"].is_string());
+    assert!(response["context"].as_str().unwrap().starts_with("kvc1."));
 
-    assert_eq!(run(at, &["get", "k", "--sibling", "1"]).stdout, b"three");
-    assert_eq!(run(at, &["get", "k", "--sibling", "newest"]).stdout, b"three");
-    assert_failure(&run(at, &["get", "k", "--sibling", "2"]), 3);
+    assert_eq!(run_kvctl(at, &["get", "k", "--sibling", "1"]).stdout, b"three");
+    assert_eq!(run_kvctl(at, &["get", "k", "--sibling", "newest"]).stdout, b"three");
+    assert_failure(&run_kvctl(at, &["get", "k", "--sibling", "2"]), 3);
     let folder = tempfile::tempdir().unwrap();
     let into = folder.path().to_str().unwrap();
-    assert_exit(&run(at, &["get", "k", "--sibling", "all", "--out-dir", into]), 0);
+    assert_exit(&run_kvctl(at, &["get", "k", "--sibling", "all", "--out-dir", into]), 0);
     assert_eq!(std::fs::read(folder.path().join("k~1")).unwrap(), b"three");
 
-    assert_failure(&run(at, &["put", "k", "mine"]), 4);
-    assert_failure(&run(at, &["delete", "k"]), 4);
-    assert_exit(&run(at, &["put", "k", "merged", "--resolve"]), 0);
-    assert_eq!(run(at, &["get", "k"]).stdout, b"merged");
+    assert_failure(&run_kvctl(at, &["put", "k", "mine"]), 4);
+    assert_failure(&run_kvctl(at, &["delete", "k"]), 4);
+    assert_exit(&run_kvctl(at, &["put", "k", "merged", "--resolve"]), 0);
+    assert_eq!(run_kvctl(at, &["get", "k"]).stdout, b"merged");
 }
 
 #[test]
@@ -92,17 +92,17 @@ fn read_modify_write_replaces_only_the_value_read() {
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (context, value) = (file("c"), file("v"));
     let from_file = format!("@{context}");
-    assert_exit(&run(at, &["put", "k", "1"]), 0);
-    assert_exit(&run(at, &["get", "k", "--context-out", &context, "--out", &value]), 0);
+    assert_exit(&run_kvctl(at, &["put", "k", "1"]), 0);
+    assert_exit(&run_kvctl(at, &["get", "k", "--context-out", &context, "--out", &value]), 0);
     assert_eq!(std::fs::read(&value).unwrap(), b"1");
-    assert_exit(&run(at, &["put", "k", "2", "--context", &from_file]), 0);
-    assert_eq!(run(at, &["get", "k"]).stdout, b"2");
+    assert_exit(&run_kvctl(at, &["put", "k", "2", "--context", &from_file]), 0);
+    assert_eq!(run_kvctl(at, &["get", "k"]).stdout, b"2");
 
     // The context predates "2", so "3" does not replace that value.
-    let put = run(at, &["put", "k", "3", "--context", &from_file]);
+    let put = run_kvctl(at, &["put", "k", "3", "--context", &from_file]);
     assert_exit(&put, 0);
-    assert_eq!(text(&put.stderr), "note: k now has 2 concurrent values\n");
-    assert_failure(&run(at, &["get", "k", "--out", &value]), 4);
+    assert_eq!(as_utf8(&put.stderr), "note: k now has 2 concurrent values\n");
+    assert_failure(&run_kvctl(at, &["get", "k", "--out", &value]), 4);
     assert_eq!(std::fs::read(&value).unwrap(), b"1", "a failed get must leave the file unchanged");
 }
 
@@ -110,33 +110,33 @@ fn read_modify_write_replaces_only_the_value_read() {
 fn multi_key_get_reports_each_key_separately() {
     let node = StubNode::start(1);
     let at = node.address.as_str();
-    assert_exit(&run(at, &["put", "a", "1"]), 0);
-    assert_exit(&run(at, &["put", "x/y", "2"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "a", "1"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "x/y", "2"]), 0);
     let folder = tempfile::tempdir().unwrap();
     let into = folder.path().to_str().unwrap();
-    assert_exit(&run(at, &["get", "a", "x/y", "--out-dir", into]), 0);
+    assert_exit(&run_kvctl(at, &["get", "a", "x/y", "--out-dir", into]), 0);
     assert_eq!(std::fs::read(folder.path().join("x%2Fy")).unwrap(), b"2");
-    let partly = run(at, &["get", "a", "nope", "-o", "jsonl"]);
+    let partly = run_kvctl(at, &["get", "a", "nope", "-o", "jsonl"]);
     assert_exit(&partly, 12);
-    assert_eq!(json(&partly.stdout)["key"], "a");
-    assert_eq!(json(&partly.stderr)["error"]["code"], "NOT_FOUND");
+    assert_eq!(parse_json(&partly.stdout)["key"], "a");
+    assert_eq!(parse_json(&partly.stderr)["error"]["code"], "NOT_FOUND");
 }
 
 #[test]
 fn corrupt_value_is_not_returned() {
     let node = StubNode::start(1);
-    assert_exit(&run(&node.address, &["put", "damaged", "v"]), 0);
-    let get = run(&node.address, &["get", "damaged"]);
+    assert_exit(&run_kvctl(&node.address, &["put", "damaged", "v"]), 0);
+    let get = run_kvctl(&node.address, &["get", "damaged"]);
     assert_failure(&get, 1);
-    assert!(text(&get.stderr).starts_with("error[CHECKSUM_MISMATCH]"));
+    assert!(as_utf8(&get.stderr).starts_with("error[CHECKSUM_MISMATCH]"));
 }
 
 #[test]
 fn server_error_keeps_its_code_and_outcome() {
     let node = StubNode::start(1);
-    let put = run(&node.address, &["put", "k", "v", "--w", "9", "-o", "json"]);
+    let put = run_kvctl(&node.address, &["put", "k", "v", "--w", "9", "-o", "json"]);
     assert_failure(&put, 2);
-    let error = &json(&put.stderr)["error"];
+    let error = &parse_json(&put.stderr)["error"];
     assert_eq!(error["code"], "QUORUM_INVALID");
     assert_eq!(error["outcome"], "not_applied");
 }
@@ -145,13 +145,13 @@ fn server_error_keeps_its_code_and_outcome() {
 fn omitted_value_is_not_treated_as_empty() {
     let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let at = node.address.as_str();
-    assert_exit(&run(at, &["put", "mode", "strict"]), 0);
+    assert_exit(&run_kvctl(at, &["put", "mode", "strict"]), 0);
     // The test's stdin is the null device, as in cron and CI.
     for option in ["-q", "-v", "--yes"] {
-        assert_failure(&run(at, &["put", "mode", option]), 2);
+        assert_failure(&run_kvctl(at, &["put", "mode", option]), 2);
     }
-    assert_exit(&run(at, &["put", "option", "--", "-q"]), 0);
-    assert_eq!(run(at, &["get", "option"]).stdout, b"-q");
+    assert_exit(&run_kvctl(at, &["put", "option", "--", "-q"]), 0);
+    assert_eq!(run_kvctl(at, &["get", "option"]).stdout, b"-q");
 
     let list = home.path().join("list");
     std::fs::write(&list, "a 1\nmode\nb 2\n").unwrap();
@@ -162,18 +162,18 @@ fn omitted_value_is_not_treated_as_empty() {
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &script]).env_clear().env("HOME", home.path()).env("KVCTL_ENDPOINTS", at);
     let output = shell.stdin(std::fs::File::open(&list).unwrap()).output().unwrap();
-    assert_eq!(text(&output.stdout), "2\n", "{}", text(&output.stderr));
+    assert_eq!(as_utf8(&output.stdout), "2\n", "{}", as_utf8(&output.stderr));
     for (key, value) in [("a", "1"), ("mode", "strict"), ("b", "2")] {
-        assert_eq!(text(&run(at, &["get", key]).stdout), value);
+        assert_eq!(as_utf8(&run_kvctl(at, &["get", key]).stdout), value);
     }
 
     // A file, a pipe and explicitly requested stdin are valid values even if they are empty.
     for (args, expected) in [(&["put", "k"][..], "a 1\nmode\nb 2\n"), (&["put", "k", ""], "")] {
-        let mut put = kvctl(home.path(), at, args);
+        let mut put = build_kvctl_command(home.path(), at, args);
         assert_exit(&put.stdin(std::fs::File::open(&list).unwrap()).output().unwrap(), 0);
-        assert_eq!(text(&run(at, &["get", "k"]).stdout), expected);
+        assert_eq!(as_utf8(&run_kvctl(at, &["get", "k"]).stdout), expected);
     }
-    assert_exit(&run_with_stdin(at, &["put", "k"], b""), 0);
-    assert_exit(&run(at, &["put", "mode", "--value-file", "-"]), 0);
-    assert_eq!(run(at, &["get", "mode"]).stdout, b"");
+    assert_exit(&run_kvctl_with_stdin(at, &["put", "k"], b""), 0);
+    assert_exit(&run_kvctl(at, &["put", "mode", "--value-file", "-"]), 0);
+    assert_eq!(run_kvctl(at, &["get", "mode"]).stdout, b"");
 }

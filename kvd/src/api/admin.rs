@@ -1,28 +1,31 @@
 //! The admin gRPC service, which kvctl and kvtop call.
 
-use super::caller::{check_admin, check_keyspace_right, check_known, check_session_known, session};
+use super::caller::{
+    check_admin, check_keyspace_right, check_session_status_access, check_status_access,
+    get_session,
+};
 use super::daemon::Daemon;
 use super::reply::{respond, respond_to_read};
 use bytes::Bytes;
 use futures_util::Stream;
 use kvd_cluster::membership::forming;
 use kvd_cluster::node::lane::Lane;
-use kvd_cluster::node::presence::state_of;
-use kvd_cluster::node::wire::{keyspace_to_wire, layout_ref};
-use kvd_cluster::node::{Node, deadline};
+use kvd_cluster::node::presence::get_member_state;
+use kvd_cluster::node::wire::{keyspace_to_wire, layout_to_ref};
+use kvd_cluster::node::{Node, compute_deadline};
 use kvd_cluster::replica::read_copy;
-use kvd_coordinator::{value, wire_dot};
+use kvd_coordinator::{dot_to_wire, value};
 use kvd_core::key::Key;
-use kvd_core::placement::preference::preference_list;
+use kvd_core::placement::preference::build_preference_list;
 use kvd_core::version::object::Object;
 use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
 use kvd_maintenance::repair::partitions;
-use kvd_net::access::Right;
+use kvd_net::access::Permission;
 use kvd_net::access::audit::Caller;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::session::Session;
-use kvd_net::listener::timeout::timeout_ms;
+use kvd_net::listener::timeout::effective_timeout_ms;
 use prost::Message;
 use proto::token::Token;
 use proto::v1::admin_server::Admin;
@@ -69,7 +72,7 @@ impl AdminService {
         request: Request<T>,
         action: &str,
         target: String,
-        act: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
+        handler: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
         describe_result: impl FnOnce(&R) -> String + Send + 'static,
     ) -> Result<Response<R>, Status>
     where
@@ -80,9 +83,9 @@ impl AdminService {
         let (daemon, action) = (Arc::clone(&self.daemon), action.to_owned());
         let work = self.daemon.node.run(async move {
             let node = &daemon.node;
-            let session = session(request.extensions()).cloned();
+            let session = get_session(request.extensions()).cloned();
             let outcome = match check_admin(node, &request) {
-                Ok(()) => respond(act(Arc::clone(&daemon), request.into_inner()).await),
+                Ok(()) => respond(handler(Arc::clone(&daemon), request.into_inner()).await),
                 Err(refused) => Err(refused),
             };
             let target = match &outcome {
@@ -116,7 +119,7 @@ impl AdminService {
         is_mutation: bool,
         request: Request<T>,
         (action, target): (&str, String),
-        act: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
+        handler: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
     ) -> Result<Response<R>, Status>
     where
         T: Send + 'static,
@@ -124,10 +127,10 @@ impl AdminService {
         F: Future<Output = Result<R, Failure>> + Send + 'static,
     {
         if is_mutation {
-            return self.run_audited(request, action, target, act, |_| String::new()).await;
+            return self.run_audited(request, action, target, handler, |_| String::new()).await;
         }
-        check_known(&self.daemon.node, &request)?;
-        respond(act(Arc::clone(&self.daemon), request.into_inner()).await)
+        check_status_access(&self.daemon.node, &request)?;
+        respond(handler(Arc::clone(&self.daemon), request.into_inner()).await)
     }
 }
 
@@ -138,25 +141,25 @@ impl Admin for AdminService {
         request: Request<InitClusterRequest>,
     ) -> Result<Response<ClusterView>, Status> {
         let name = request.get_ref().name.clone();
-        let act = |daemon: Arc<Daemon>, params| async move {
-            forming::init(&daemon.node, params).await?;
-            Ok(view::cluster_view(&daemon.node, 0))
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            forming::init_cluster(&daemon.node, params).await?;
+            Ok(view::build_cluster_view(&daemon.node, 0))
         };
-        self.run_audited(request, "init cluster", name, act, |_| String::new()).await
+        self.run_audited(request, "init cluster", name, handler, |_| String::new()).await
     }
 
     async fn get_cluster(
         &self,
         request: Request<GetClusterRequest>,
     ) -> Result<Response<ClusterView>, Status> {
-        check_known(&self.daemon.node, &request)?;
+        check_status_access(&self.daemon.node, &request)?;
         let node = &self.daemon.node;
         let GetClusterRequest { events_since, ask } = *request.get_ref();
         let view = match ask {
-            true => rollcall::polled_view(node, events_since).await,
-            false => view::cluster_view(node, events_since),
+            true => rollcall::poll_cluster_view(node, events_since).await,
+            false => view::build_cluster_view(node, events_since),
         };
-        respond_to_read(Ok(redact_for_caller(node, session(request.extensions()), view)))
+        respond_to_read(Ok(redact_for_caller(node, get_session(request.extensions()), view)))
     }
 
     type WatchClusterStream = Pin<Box<dyn Stream<Item = Result<ClusterView, Status>> + Send>>;
@@ -165,12 +168,12 @@ impl Admin for AdminService {
         &self,
         request: Request<WatchClusterRequest>,
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
-        check_known(&self.daemon.node, &request)?;
+        check_status_access(&self.daemon.node, &request)?;
         let Ok(permit) = Arc::clone(&self.watches).try_acquire_owned() else {
-            let failure = errors::overloaded("too many open cluster watch streams");
+            let failure = errors::node_overloaded("too many open cluster watch streams");
             return Err(proto::error::status(&errors::into_read_failure(failure)));
         };
-        let session = session(request.extensions()).cloned();
+        let session = get_session(request.extensions()).cloned();
         let request = request.into_inner();
         let interval = match request.interval_ms {
             0 => 1000,
@@ -192,16 +195,16 @@ impl Admin for AdminService {
         &self,
         request: Request<GetLayoutRequest>,
     ) -> Result<Response<LayoutView>, Status> {
-        check_known(&self.daemon.node, &request)?;
-        respond_to_read(self.daemon.node.cluster().map(|cluster| view::layout_view(&cluster)))
+        check_status_access(&self.daemon.node, &request)?;
+        respond_to_read(self.daemon.node.cluster().map(|cluster| view::build_layout_view(&cluster)))
     }
 
     async fn locate(
         &self,
         request: Request<LocateRequest>,
     ) -> Result<Response<LocateReply>, Status> {
-        check_known(&self.daemon.node, &request)?;
-        respond_to_read(locate(&self.daemon.node, request.into_inner()))
+        check_status_access(&self.daemon.node, &request)?;
+        respond_to_read(locate_key(&self.daemon.node, request.into_inner()))
     }
 
     async fn create_keyspace(
@@ -209,19 +212,19 @@ impl Admin for AdminService {
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<Keyspace>, Status> {
         let name = request.get_ref().keyspace.as_ref().map_or(String::new(), |it| it.name.clone());
-        let act = |daemon: Arc<Daemon>, params: CreateKeyspaceRequest| async move {
+        let handler = |daemon: Arc<Daemon>, params: CreateKeyspaceRequest| async move {
             let params = params.keyspace.unwrap_or_default();
             let created = plans::create_keyspace(&daemon.node, params).await;
             created.map(|keyspace| keyspace_to_wire(&keyspace))
         };
-        self.run_audited(request, "create keyspace", name, act, |_| String::new()).await
+        self.run_audited(request, "create keyspace", name, handler, |_| String::new()).await
     }
 
     async fn scrub(&self, request: Request<ScrubRequest>) -> Result<Response<ScrubReply>, Status> {
         let (is_mutation, target) = (request.get_ref().start, request.get_ref().node.clone());
-        let act =
+        let handler =
             |daemon: Arc<Daemon>, params| async move { daemon.scrub.handle_request(params).await };
-        self.run_audited_if(is_mutation, request, ("scrub", target), act).await
+        self.run_audited_if(is_mutation, request, ("scrub", target), handler).await
     }
 
     async fn hints(&self, request: Request<HintsRequest>) -> Result<Response<HintsReply>, Status> {
@@ -230,16 +233,16 @@ impl Admin for AdminService {
         let action =
             params.action().as_str_name().to_ascii_lowercase().replace("hint_action_", "hints ");
         let target = format!("{} {}", params.node, params.target);
-        let act =
+        let handler =
             |daemon: Arc<Daemon>, params| async move { daemon.hints.handle_request(params).await };
-        self.run_audited_if(is_mutation, request, (&action, target), act).await
+        self.run_audited_if(is_mutation, request, (&action, target), handler).await
     }
 
     async fn gc(&self, request: Request<GcRequest>) -> Result<Response<GcReply>, Status> {
         let is_mutation = request.get_ref().run;
-        let act =
+        let handler =
             |daemon: Arc<Daemon>, params| async move { daemon.gc.handle_request(params).await };
-        self.run_audited_if(is_mutation, request, ("gc", String::new()), act).await
+        self.run_audited_if(is_mutation, request, ("gc", String::new()), handler).await
     }
 
     async fn compact(
@@ -247,19 +250,19 @@ impl Admin for AdminService {
         request: Request<CompactRequest>,
     ) -> Result<Response<CompactReply>, Status> {
         let (is_mutation, target) = (request.get_ref().start, request.get_ref().node.clone());
-        let act = |daemon: Arc<Daemon>, params| async move {
-            compact::handle_request(&daemon.node, params).await
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            compact::handle_compact_request(&daemon.node, params).await
         };
-        self.run_audited_if(is_mutation, request, ("compact", target), act).await
+        self.run_audited_if(is_mutation, request, ("compact", target), handler).await
     }
 
     async fn certs(&self, request: Request<CertsRequest>) -> Result<Response<CertsReply>, Status> {
         let (is_mutation, target) = (request.get_ref().reload, request.get_ref().node.clone());
-        let act = |daemon: Arc<Daemon>, params| async move {
-            certs::handle_request(&daemon.node, params).await
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            certs::handle_certs_request(&daemon.node, params).await
         };
         if !is_mutation {
-            return self.run_audited_if(false, request, ("", target), act).await;
+            return self.run_audited_if(false, request, ("", target), handler).await;
         }
         let failed = |reply: &CertsReply| {
             let failed = reply.nodes.iter().filter(|view| !view.error.is_empty());
@@ -267,26 +270,28 @@ impl Admin for AdminService {
                 failed.map(|view| format!("failed on {}: {}", view.node, view.error)).collect();
             failed.join("; ")
         };
-        self.run_audited(request, "reload certs", target, act, failed).await
+        self.run_audited(request, "reload certs", target, handler, failed).await
     }
 
     async fn events(
         &self,
         request: Request<EventsRequest>,
     ) -> Result<Response<EventsReply>, Status> {
-        let act = |daemon: Arc<Daemon>, params| async move {
-            events::handle_request(&daemon.node, params).await
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            events::handle_events_request(&daemon.node, params).await
         };
-        self.run_audited_if(false, request, ("", String::new()), act).await
+        self.run_audited_if(false, request, ("", String::new()), handler).await
     }
 
     async fn get_partitions(
         &self,
         request: Request<GetPartitionsRequest>,
     ) -> Result<Response<PartitionsReply>, Status> {
-        check_known(&self.daemon.node, &request)?;
+        check_status_access(&self.daemon.node, &request)?;
         let (node, repair) = (&self.daemon.node, &self.daemon.planner.repair);
-        respond_to_read(partitions::handle_request((node, repair), request.into_inner()).await)
+        respond_to_read(
+            partitions::handle_partitions_request((node, repair), request.into_inner()).await,
+        )
     }
 
     async fn repair(
@@ -294,26 +299,26 @@ impl Admin for AdminService {
         request: Request<RepairRequest>,
     ) -> Result<Response<RepairReply>, Status> {
         let (is_mutation, target) = (request.get_ref().start, request.get_ref().node.clone());
-        let act = |daemon: Arc<Daemon>, params| async move {
+        let handler = |daemon: Arc<Daemon>, params| async move {
             daemon.planner.repair.handle_request(params).await
         };
-        self.run_audited_if(is_mutation, request, ("repair", target), act).await
+        self.run_audited_if(is_mutation, request, ("repair", target), handler).await
     }
 
     async fn make_plan(&self, request: Request<MakePlanRequest>) -> Result<Response<Plan>, Status> {
-        check_known(&self.daemon.node, &request)?;
-        respond_to_read(plans::create(&self.daemon.planner, request.into_inner()).await)
+        check_status_access(&self.daemon.node, &request)?;
+        respond_to_read(plans::create_plan(&self.daemon.planner, request.into_inner()).await)
     }
 
     async fn apply_plan(&self, request: Request<ApplyPlanRequest>) -> Result<Response<Op>, Status> {
         let params = request.get_ref();
         let digest = proto::format::hex(&params.digest);
         let target = format!("plan {digest} {} by {}", params.op_id, params.by);
-        let act = |daemon: Arc<Daemon>, params| async move {
-            plans::apply(&daemon.planner, params).await
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            plans::apply_plan(&daemon.planner, params).await
         };
         let describe_result = |op: &Op| format!("{}: {}", op.id, op.lines.join("; "));
-        self.run_audited(request, "apply plan", target, act, describe_result).await
+        self.run_audited(request, "apply plan", target, handler, describe_result).await
     }
 
     async fn ops(&self, request: Request<OpsRequest>) -> Result<Response<OpsReply>, Status> {
@@ -322,26 +327,27 @@ impl Admin for AdminService {
         let action =
             params.action().as_str_name().to_ascii_lowercase().replace("ops_action_", "ops ");
         let target = params.op.clone();
-        let act = |daemon: Arc<Daemon>, params| async move {
-            ops::handle(&daemon.planner.moves, params).await
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            ops::handle_ops_request(&daemon.planner.rebalancer, params).await
         };
-        self.run_audited_if(is_mutation, request, (&action, target), act).await
+        self.run_audited_if(is_mutation, request, (&action, target), handler).await
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<DrainReply>, Status> {
         let action = if request.get_ref().on { "drain" } else { "undrain" };
         let target = request.get_ref().node.clone();
-        let act =
-            |daemon: Arc<Daemon>, params| async move { drain::drain(&daemon.node, params).await };
-        self.run_audited(request, action, target, act, |_| String::new()).await
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            drain::handle_drain_request(&daemon.node, params).await
+        };
+        self.run_audited(request, action, target, handler, |_| String::new()).await
     }
 
     async fn get_safety(
         &self,
         request: Request<GetSafetyRequest>,
     ) -> Result<Response<SafetyReply>, Status> {
-        check_known(&self.daemon.node, &request)?;
-        respond_to_read(safety::report(&self.daemon.node, &request.into_inner()))
+        check_status_access(&self.daemon.node, &request)?;
+        respond_to_read(safety::build_safety_report(&self.daemon.node, &request.into_inner()))
     }
 
     async fn read_copy(
@@ -351,7 +357,7 @@ impl Admin for AdminService {
         check_keyspace_right(
             &self.daemon.node,
             &request,
-            Right::Read,
+            Permission::Read,
             &request.get_ref().keyspace,
         )?;
         let admitted = self
@@ -360,8 +366,11 @@ impl Admin for AdminService {
             .admission
             .admit()
             .map_err(|refused| proto::error::status(&errors::into_read_failure(refused)))?;
-        let until = deadline(admitted.since, timeout_ms(request.extensions(), 0));
-        respond_to_read(read_copy_from_node(&self.daemon.node, request.into_inner(), until).await)
+        let deadline_at =
+            compute_deadline(admitted.since, effective_timeout_ms(request.extensions(), 0));
+        respond_to_read(
+            read_copy_from_node(&self.daemon.node, request.into_inner(), deadline_at).await,
+        )
     }
 }
 
@@ -374,7 +383,7 @@ fn redact_for_caller(
     let (access, name) = (node.security.access.load(), session.and_then(|session| session.name()));
     let stats = view.nodes.iter_mut().filter_map(|node| node.stats.as_mut());
     for hot in stats.filter_map(|stats| stats.hot.as_mut()) {
-        hot.groups.retain(|group| access.check(name, Right::Read, &group.keyspace).is_ok());
+        hot.groups.retain(|group| access.check(name, Permission::Read, &group.keyspace).is_ok());
     }
     view
 }
@@ -393,11 +402,12 @@ async fn stream_cluster_views(
             () = views.closed() => return, // the client disconnected; release its permit promptly
         }
         // The client's access may have been revoked since the stream was opened.
-        if let Err(refused) = check_session_known(&node, session.as_deref()) {
+        if let Err(refused) = check_session_status_access(&node, session.as_deref()) {
             let _ = views.send(Err(refused)).await; // the client may have disconnected
             return;
         }
-        let view = redact_for_caller(&node, session.as_ref(), view::cluster_view(&node, seen));
+        let view =
+            redact_for_caller(&node, session.as_ref(), view::build_cluster_view(&node, seen));
         seen = view.events.last().map_or(seen, |event| event.seq);
         if views.send(Ok(view)).await.is_err() {
             return; // the client disconnected
@@ -405,14 +415,14 @@ async fn stream_cluster_views(
     }
 }
 
-fn locate(node: &Node, request: LocateRequest) -> Result<LocateReply, Failure> {
+fn locate_key(node: &Node, request: LocateRequest) -> Result<LocateReply, Failure> {
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
     let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
     let layout = &cluster.layout;
     let partition = layout.partition_of(key.token());
     let (first, last) = Token::range(partition, layout.partition_bits());
-    let order = preference_list(layout, keyspace.n, key.token());
+    let order = build_preference_list(layout, keyspace.n, key.token());
     let primaries = order.primaries.iter().map(|uid| (uid, false));
     let fallbacks = order.fallbacks.iter().map(|uid| (uid, true));
     let located = primaries.chain(fallbacks).filter_map(|(uid, fallback)| {
@@ -421,7 +431,7 @@ fn locate(node: &Node, request: LocateRequest) -> Result<LocateReply, Failure> {
             node: member.name.clone(),
             zone: member.zone.clone(),
             address: member.address.clone(),
-            state: state_of(node, &cluster, *uid).into(),
+            state: get_member_state(node, &cluster, *uid).into(),
             fallback,
         })
     });
@@ -431,7 +441,7 @@ fn locate(node: &Node, request: LocateRequest) -> Result<LocateReply, Failure> {
         range_start: first.to_bytes().to_vec().into(),
         range_end: last.to_bytes().to_vec().into(),
         preference: located.collect(),
-        layout: Some(layout_ref(layout)),
+        layout: Some(layout_to_ref(layout)),
         viewpoint: cluster.name_of(node.uid),
     })
 }
@@ -439,38 +449,38 @@ fn locate(node: &Node, request: LocateRequest) -> Result<LocateReply, Failure> {
 async fn read_copy_from_node(
     node: &Arc<Node>,
     request: ReadCopyRequest,
-    until: Instant,
+    deadline_at: Instant,
 ) -> Result<ReadCopyReply, Failure> {
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
     let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
     let target = match request.node.as_str() {
         "" => node.uid,
-        name => cluster.layout.member_named(name).ok_or_else(|| errors::node_unknown(name))?.uid,
+        name => cluster.layout.member_named(name).ok_or_else(|| errors::node_not_found(name))?.uid,
     };
     let name = cluster.name_of(target);
     let lane = (Lane::Requests, target);
-    let copy = read_copy(node, &cluster, lane, &key, None, until).await;
-    let copy = copy.map_err(|error| errors::node_unreachable(&name, &error.text()))?;
+    let copy = read_copy(node, &cluster, lane, &key, None, deadline_at).await;
+    let copy = copy.map_err(|error| errors::node_unreachable(&name, &error.describe()))?;
     let records = copy.object.siblings().values().cloned().collect();
-    let values = value::decode_all(&key, records, until).await?;
-    Ok(copy_reply(name, &copy.object, values))
+    let values = value::decode_all(&key, records, deadline_at).await?;
+    Ok(build_copy_reply(name, &copy.object, values))
 }
 
 /// Builds a `ReadCopyReply` from one replica's copy of a key. `values` holds the decoded value of
 /// each sibling, in order.
-fn copy_reply(node: String, copy: &Object, values: Vec<Bytes>) -> ReadCopyReply {
+fn build_copy_reply(node: String, copy: &Object, values: Vec<Bytes>) -> ReadCopyReply {
     let copies = copy.siblings().iter().zip(values).map(|((dot, record), value)| Copy {
-        dot: Some(wire_dot(*dot)),
+        dot: Some(dot_to_wire(*dot)),
         tombstone: record.value.is_none(),
         value,
         written_at_ms: dot.counter.ms(),
     });
-    let visible = copy.visible(kvd_runtime::clock::now_ms(), |_| 0).into_iter();
+    let visible = copy.visible_values(kvd_runtime::clock::now_ms(), |_| 0).into_iter();
     let counter = visible.filter(|it| it.is_counter).map(|sum| Copy {
-        dot: Some(wire_dot(sum.dot)),
+        dot: Some(dot_to_wire(sum.dot)),
         tombstone: false,
-        value: sum.record.value.map(|value| value.stored().clone()).unwrap_or_default(),
+        value: sum.record.value.map(|value| value.stored_bytes().clone()).unwrap_or_default(),
         written_at_ms: sum.dot.counter.ms(),
     });
     ReadCopyReply {

@@ -4,18 +4,18 @@
 //! Each request future is boxed once. Without the box, every enclosing future would embed it, and
 //! all requests would be as large as the largest request type.
 
-use super::caller::session;
+use super::caller::get_session;
 use super::daemon::Daemon;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_cluster::node::Node;
 use kvd_coordinator::{get, put};
 use kvd_maintenance::admin::hot;
-use kvd_net::access::Right;
+use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::admission::AdmissionPermit;
 use kvd_net::listener::memory::MemoryLease;
-use kvd_net::listener::timeout::timeout_ms;
+use kvd_net::listener::timeout::effective_timeout_ms;
 use kvd_net::listener::{failures, trace};
 use kvd_net::stats::requests::RequestKind;
 use kvd_runtime::{clock, panics};
@@ -33,19 +33,19 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Extensions;
 
 /// Handles a get request, which returns all live values of a key.
-pub(super) async fn read(
+pub(super) async fn handle_get(
     daemon: &Daemon,
     extensions: &Extensions,
     mut request: GetRequest,
 ) -> Result<GetReply, Failure> {
     let tracker = RequestTracker::new(&daemon.node, RequestKind::Get, &request.keyspace);
     let permits = tracker.admit(extensions, &request.key).await?;
-    request.timeout_ms = timeout_ms(extensions, request.timeout_ms);
+    request.timeout_ms = effective_timeout_ms(extensions, request.timeout_ms);
     tracker.record_outcome(get::get(&daemon.node, request, permits.admitted.since).await)
 }
 
 /// Handles a put request. The write completes even if the client disconnects.
-pub(super) fn store(
+pub(super) fn handle_put(
     daemon: &Daemon,
     extensions: Extensions,
     mut request: PutRequest,
@@ -54,13 +54,13 @@ pub(super) fn store(
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
         tracker.record_outcome(put::put(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Handles a counter increment. The write completes even if the client disconnects.
-pub(super) fn add(
+pub(super) fn handle_add(
     daemon: &Daemon,
     extensions: Extensions,
     mut request: AddRequest,
@@ -69,13 +69,13 @@ pub(super) fn add(
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
         tracker.record_outcome(put::add(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Handles a touch request, which changes the TTL of a value.
-pub(super) fn touch(
+pub(super) fn handle_touch(
     daemon: &Daemon,
     extensions: Extensions,
     mut request: TouchRequest,
@@ -84,13 +84,13 @@ pub(super) fn touch(
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
         tracker.record_outcome(put::touch(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Handles a batch get request, which returns all live values of each key.
-pub(super) async fn read_many(
+pub(super) async fn handle_get_many(
     daemon: &Daemon,
     extensions: &Extensions,
     request: GetManyRequest,
@@ -98,9 +98,9 @@ pub(super) async fn read_many(
     let (node, keyspace) = (&daemon.node, request.keyspace.clone());
     let began = clock::now();
     let outcome = async {
-        let permits = admit(node, extensions, Right::Read, &keyspace).await?;
+        let permits = admit_request(node, extensions, Permission::Read, &keyspace).await?;
         request.keys.iter().for_each(|key| record_key_access(node, &keyspace, key));
-        let timeout_ms = timeout_ms(extensions, request.timeout_ms);
+        let timeout_ms = effective_timeout_ms(extensions, request.timeout_ms);
         Box::pin(
             daemon.batches.get(GetManyRequest { timeout_ms, ..request }, permits.admitted.since),
         )
@@ -108,7 +108,7 @@ pub(super) async fn read_many(
     };
     let outcome = outcome.await.map_err(errors::into_read_failure);
     let count =
-        |error| node.stats.requests.add(&keyspace, RequestKind::Get, error, began.elapsed());
+        |error| node.stats.requests.record(&keyspace, RequestKind::Get, error, began.elapsed());
     match &outcome {
         Err(failure) => count(Some(failure.code())),
         Ok(reply) => reply.outcomes.iter().for_each(|outcome| match &outcome.outcome {
@@ -120,7 +120,7 @@ pub(super) async fn read_many(
 }
 
 /// Handles a batch put request, and returns a separate outcome for each put.
-pub(super) async fn store_many(
+pub(super) async fn handle_put_many(
     daemon: &Daemon,
     extensions: Extensions,
     request: PutManyRequest,
@@ -129,19 +129,24 @@ pub(super) async fn store_many(
     run_to_completion(async move {
         let began = clock::now();
         let keyspaces: Vec<String> = request.puts.iter().map(|put| put.keyspace.clone()).collect();
-        let permits =
-            admit(&node, &extensions, Right::Write, keyspaces.first().map_or("", |it| it)).await?;
+        let permits = admit_request(
+            &node,
+            &extensions,
+            Permission::Write,
+            keyspaces.first().map_or("", |it| it),
+        )
+        .await?;
         for (number, keyspace) in keyspaces.iter().enumerate().skip(1) {
             if *keyspace != keyspaces[number - 1] {
-                check_right(&node, &extensions, Right::Write, keyspace)?;
+                check_right(&node, &extensions, Permission::Write, keyspace)?;
             }
         }
         request.puts.iter().for_each(|put| record_key_access(&node, &put.keyspace, &put.key));
-        let timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        let timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
         let ended = batches.put(request.puts, timeout_ms, permits.admitted.since).await?;
         let outcomes = ended.into_iter().zip(keyspaces).map(|(outcome, keyspace)| {
             let error = outcome.as_ref().err().map(|failure| failure.code());
-            node.stats.requests.add(&keyspace, RequestKind::Put, error, began.elapsed());
+            node.stats.requests.record(&keyspace, RequestKind::Put, error, began.elapsed());
             let outcome = match outcome {
                 Ok(reply) => put_outcome::Outcome::Stored(WriteReply {
                     quorum: None,
@@ -159,7 +164,7 @@ pub(super) async fn store_many(
 }
 
 /// Deletes a key by writing a tombstone.
-pub(super) fn remove(
+pub(super) fn handle_delete(
     daemon: &Daemon,
     extensions: Extensions,
     mut request: DeleteRequest,
@@ -168,26 +173,26 @@ pub(super) fn remove(
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Delete, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = timeout_ms(&extensions, request.timeout_ms);
+        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
         tracker.record_outcome(put::delete(&node, request, permits.admitted.since).await)
     })
 }
 
 /// Returns one page of a keyspace scan.
-pub(super) async fn list(
+pub(super) async fn handle_scan(
     daemon: &Daemon,
     extensions: &Extensions,
     mut request: ScanRequest,
 ) -> Result<ScanReply, Failure> {
     let tracker = RequestTracker::new(&daemon.node, RequestKind::Scan, &request.keyspace);
     let permits = tracker.admit(extensions, &request.prefix).await?;
-    request.timeout_ms = timeout_ms(extensions, request.timeout_ms);
+    request.timeout_ms = effective_timeout_ms(extensions, request.timeout_ms);
     tracker.record_outcome(daemon.scans.scan(request, permits.admitted.since).await)
 }
 
 /// Records an access to a key or key prefix for hot-key tracking.
 fn record_key_access(node: &Node, keyspace: &str, key: &Bytes) {
-    panics::inject("coordinator", key);
+    panics::inject_test_panic("coordinator", key);
     hot::record_access(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
 }
 
@@ -213,10 +218,10 @@ impl<'a> RequestTracker<'a> {
         key: &Bytes,
     ) -> Result<RequestPermits<'a>, Failure> {
         let right = match self.kind {
-            RequestKind::Get | RequestKind::Scan => Right::Read,
-            RequestKind::Put | RequestKind::Delete => Right::Write,
+            RequestKind::Get | RequestKind::Scan => Permission::Read,
+            RequestKind::Put | RequestKind::Delete => Permission::Write,
         };
-        let permits = admit(self.node, extensions, right, &self.keyspace).await;
+        let permits = admit_request(self.node, extensions, right, &self.keyspace).await;
         let permits = permits.or_else(|refused| self.record_outcome(Err(refused)))?;
         record_key_access(self.node, &self.keyspace, key);
         Ok(permits)
@@ -224,7 +229,12 @@ impl<'a> RequestTracker<'a> {
 
     fn record_outcome<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
         let error = outcome.as_ref().err().map(|failure| failure.code());
-        self.node.stats.requests.add(&self.keyspace, self.kind, error, self.started_at.elapsed());
+        self.node.stats.requests.record(
+            &self.keyspace,
+            self.kind,
+            error,
+            self.started_at.elapsed(),
+        );
         outcome
     }
 }
@@ -240,32 +250,32 @@ struct RequestPermits<'a> {
 fn check_right(
     node: &Node,
     extensions: &Extensions,
-    right: Right,
+    right: Permission,
     keyspace: &str,
 ) -> Result<(), Failure> {
-    let name = session(extensions).and_then(|session| session.name());
+    let name = get_session(extensions).and_then(|session| session.name());
     node.security.access.load().check(name, right, keyspace)
 }
 
 /// Checks the client's rights and applies admission control. An admitted request may then wait
 /// briefly behind earlier requests on the same connection.
-async fn admit<'a>(
+async fn admit_request<'a>(
     node: &'a Node,
     extensions: &Extensions,
-    right: Right,
+    right: Permission,
     keyspace: &str,
 ) -> Result<RequestPermits<'a>, Failure> {
     check_right(node, extensions, right, keyspace)?;
     let admitted = node.admission.admit().map_err(|failure| {
         node.stats.count_failure(&failure);
-        if right == Right::Read { errors::into_read_failure(failure) } else { failure }
+        if right == Permission::Read { errors::into_read_failure(failure) } else { failure }
     })?;
-    let turn = match session(extensions) {
+    let turn = match get_session(extensions) {
         Some(session) => session.acquire_permit().await,
         None => None,
     };
     let memory = extensions.get::<Arc<MemoryLease>>().cloned();
-    if let (Some(memory), Right::Write) = (&memory, right) {
+    if let (Some(memory), Permission::Write) = (&memory, right) {
         memory.begin_write();
     }
     Ok(RequestPermits { admitted, _connection_permit: turn, _memory: memory })

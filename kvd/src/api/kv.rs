@@ -22,12 +22,12 @@ pub struct KvService {
 impl Kv for KvService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond_to_read(traced::read(&self.daemon, &extensions, request).await)
+        respond_to_read(traced::handle_get(&self.daemon, &extensions, request).await)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond(traced::store(&self.daemon, extensions, request).await)
+        respond(traced::handle_put(&self.daemon, extensions, request).await)
     }
 
     async fn delete(
@@ -35,17 +35,17 @@ impl Kv for KvService {
         request: Request<DeleteRequest>,
     ) -> Result<Response<WriteReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond(traced::remove(&self.daemon, extensions, request).await)
+        respond(traced::handle_delete(&self.daemon, extensions, request).await)
     }
 
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond(traced::add(&self.daemon, extensions, request).await)
+        respond(traced::handle_add(&self.daemon, extensions, request).await)
     }
 
     async fn touch(&self, request: Request<TouchRequest>) -> Result<Response<WriteReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond(traced::touch(&self.daemon, extensions, request).await)
+        respond(traced::handle_touch(&self.daemon, extensions, request).await)
     }
 
     async fn get_many(
@@ -53,7 +53,7 @@ impl Kv for KvService {
         request: Request<GetManyRequest>,
     ) -> Result<Response<GetManyReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond_to_read(traced::read_many(&self.daemon, &extensions, request).await)
+        respond_to_read(traced::handle_get_many(&self.daemon, &extensions, request).await)
     }
 
     async fn put_many(
@@ -61,11 +61,11 @@ impl Kv for KvService {
         request: Request<PutManyRequest>,
     ) -> Result<Response<PutManyReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond(traced::store_many(&self.daemon, extensions, request).await)
+        respond(traced::handle_put_many(&self.daemon, extensions, request).await)
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        respond_to_read(traced::list(&self.daemon, &extensions, request).await)
+        respond_to_read(traced::handle_scan(&self.daemon, &extensions, request).await)
     }
 }

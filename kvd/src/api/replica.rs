@@ -1,6 +1,6 @@
 //! The replica service, which handles calls from other nodes.
 
-use super::caller::session;
+use super::caller::get_session;
 use super::daemon::Daemon;
 use super::reply::respond;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use kvd_cluster::link::messages::{LinkReceiver, LinkSender};
 use kvd_cluster::membership::{exchange, forming, levels};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::Lane;
-use kvd_cluster::node::wire::{layout_id, version};
+use kvd_cluster::node::wire::{kvd_version, parse_layout_id};
 use kvd_cluster::proposer;
 use kvd_cluster::replica::{acceptor, corrupt, handlers, many};
 use kvd_coordinator::{put, scan};
@@ -57,7 +57,7 @@ impl Replica for ReplicaService {
         respond(Ok(IdentifyReply {
             uid,
             cluster_id,
-            version: version(),
+            version: kvd_version(),
             disk_total_bytes: disk.usable_bytes(),
             disk_free_bytes: disk.free_bytes,
             protocol_level: node.features.supported.0,
@@ -66,7 +66,9 @@ impl Replica for ReplicaService {
 
     async fn adopt(&self, request: Request<AdoptRequest>) -> Result<Response<AdoptReply>, Status> {
         respond(
-            forming::adopt(&self.daemon.node, request.into_inner()).await.map(|()| AdoptReply {}),
+            forming::accept_invitation(&self.daemon.node, request.into_inner())
+                .await
+                .map(|()| AdoptReply {}),
         )
     }
 
@@ -78,7 +80,7 @@ impl Replica for ReplicaService {
     ) -> Result<Response<Self::LinkStream>, Status> {
         let node = Arc::clone(&self.daemon.node);
         node.cluster().map_err(|blank| proto::error::status(&blank))?;
-        if let Some(session) = session(calls.extensions()) {
+        if let Some(session) = get_session(calls.extensions()) {
             session.mark_as_link();
         }
         let (replies, stream) = mpsc::channel(4);
@@ -97,15 +99,15 @@ impl CallHandler for Daemon {
         stamp: &Stamp,
         calls: Vec<Call>,
     ) {
-        let since = clock::now();
+        let received_at = clock::now();
         let (mut merges, mut timeout_ms) = (Vec::new(), 0);
         for mut call in calls {
             record_key_accesses(&call, link.is_bulk);
             if let Some(trace) = call.trace.take() {
                 // Handle a traced call on its own, because log events for a batch of calls cannot
                 // be attributed to one trace.
-                let work = Box::pin(self.handle_call(link, cluster, (stamp, since), call));
-                Box::pin(Trace::from_peer(&trace).begin(work)).await;
+                let work = Box::pin(self.handle_call(link, cluster, (stamp, received_at), call));
+                Box::pin(Trace::from_wire(&trace).run_traced(work)).await;
                 continue;
             }
             match call {
@@ -114,31 +116,32 @@ impl CallHandler for Daemon {
                     timeout_ms = deadline_ms.max(timeout_ms);
                 }
                 Call { id, deadline_ms, body: Some(call::Body::Read(request)), .. } => {
-                    match self.try_read_inline(link, cluster, &request, since) {
+                    match self.try_read_inline(link, cluster, &request, received_at) {
                         Some(outcome) => link.respond(id, outcome).await,
                         None => {
-                            Box::pin(self.spawn_read(link, (id, deadline_ms), request, since)).await
+                            Box::pin(self.spawn_read(link, (id, deadline_ms), request, received_at))
+                                .await
                         }
                     }
                 }
                 // Box these large futures so that they do not enlarge the future used for every
                 // read.
-                call => Box::pin(self.handle_call(link, cluster, (stamp, since), call)).await,
+                call => Box::pin(self.handle_call(link, cluster, (stamp, received_at), call)).await,
             }
         }
         if !merges.is_empty() {
-            self.merge(link, merges, timeout_ms, since).await;
+            self.handle_merge_calls(link, merges, timeout_ms, received_at).await;
         }
     }
 }
 
 impl Daemon {
-    async fn merge(
+    async fn handle_merge_calls(
         &self,
         link: &InboundConnection,
         requests: Vec<(u64, MergeCall)>,
         timeout_ms: u32,
-        since: Instant,
+        received_at: Instant,
     ) {
         let (node, from, calls) = (Arc::clone(&self.node), link.from, requests.len());
         let first = requests.first().filter(|_| !link.is_bulk);
@@ -147,14 +150,17 @@ impl Daemon {
             keyspace: request.keyspace,
             key: request.key.clone(),
             keys: calls,
-            since,
+            since: received_at,
         });
         let ids: Vec<u64> = requests.iter().map(|(id, _)| *id).collect();
         let work = panics::contain(Box::pin(async move {
-            requests.iter().for_each(|(_, request)| panics::inject("replica", &request.key));
+            requests
+                .iter()
+                .for_each(|(_, request)| panics::inject_test_panic("replica", &request.key));
             handlers::merge_all(&node, from, requests).await
         }));
-        let fail_all = |_| ids.into_iter().map(|id| (id, Err(failures::panicked()))).collect();
+        let fail_all =
+            |_| ids.into_iter().map(|id| (id, Err(failures::handler_panicked()))).collect();
         let work = async move { work.await.unwrap_or_else(fail_all) };
         link.spawn_calls(calls, Duration::from_millis(timeout_ms.into()), part, work).await;
     }
@@ -166,21 +172,23 @@ impl Daemon {
         link: &InboundConnection,
         cluster: &Cluster,
         request: &ReadCall,
-        since: Instant,
+        received_at: Instant,
     ) -> Option<Result<answer::Body, Failure>> {
         let began = clock::now();
         let outcome = panics::contain_sync(|| {
-            panics::inject("replica", &request.key);
-            handlers::read(&self.node, cluster, request)
+            panics::inject_test_panic("replica", &request.key);
+            handlers::read_fast_path(&self.node, cluster, request)
         });
-        let outcome = outcome
-            .unwrap_or_else(|_| Some(Err(errors::into_read_failure(failures::panicked()))))?;
-        if !link.is_bulk && (self.node.admission.slow.is_slow(since) || Trace::is_exported()) {
+        let outcome = outcome.unwrap_or_else(|_| {
+            Some(Err(errors::into_read_failure(failures::handler_panicked())))
+        })?;
+        if !link.is_bulk && (self.node.admission.slow.is_slow(received_at) || Trace::is_exported())
+        {
             let failed = outcome.as_ref().map(drop).map_err(|failure| failure.code());
             record_peer_call(
                 &self.node,
                 link.from,
-                &describe_read(request, since),
+                &describe_read(request, received_at),
                 began,
                 Some(failed),
             );
@@ -193,13 +201,13 @@ impl Daemon {
         link: &InboundConnection,
         (id, deadline_ms): (u64, u32),
         request: ReadCall,
-        since: Instant,
+        received_at: Instant,
     ) {
-        let part = (!link.is_bulk).then(|| describe_read(&request, since));
+        let part = (!link.is_bulk).then(|| describe_read(&request, received_at));
         let (node, from) = (Arc::clone(&self.node), link.from);
         let timeout = Duration::from_millis(deadline_ms.into());
         let lane = if link.is_bulk { Lane::Bulk } else { Lane::Requests };
-        let until = corrupt::repair_deadline(clock::now() + timeout);
+        let until = corrupt::compute_repair_deadline(clock::now() + timeout);
         let work =
             async move { handlers::read_slow_path(&node, from, request, (lane, until)).await };
         link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
@@ -211,39 +219,44 @@ impl Daemon {
         &self,
         link: &InboundConnection,
         cluster: &Cluster,
-        (stamp, since): (&Stamp, Instant),
+        (stamp, received_at): (&Stamp, Instant),
         call: Call,
     ) {
         let Call { id, body, deadline_ms, .. } = call;
         let part = body.as_ref().filter(|_| !link.is_bulk);
-        let part = part.and_then(|body| describe_call(cluster, body, since));
+        let part = part.and_then(|body| describe_call(cluster, body, received_at));
         let timeout = Duration::from_millis(deadline_ms.into());
         let node = Arc::clone(&self.node);
         match body {
             Some(call::Body::Read(request)) => {
-                match self.try_read_inline(link, cluster, &request, since) {
+                match self.try_read_inline(link, cluster, &request, received_at) {
                     Some(outcome) => link.respond(id, outcome).await,
-                    None => self.spawn_read(link, (id, deadline_ms), request, since).await,
+                    None => self.spawn_read(link, (id, deadline_ms), request, received_at).await,
                 }
             }
             Some(call::Body::Hints(request)) => {
-                link.respond(id, Ok(answer::Body::Hints(self.hints.handle_local(&request)))).await;
+                link.respond(id, Ok(answer::Body::Hints(self.hints.handle_local_call(&request))))
+                    .await;
             }
             Some(call::Body::Hint(request)) => {
                 let work = async move { handlers::store_hint(&node, request).await };
                 link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
             }
             Some(call::Body::Scrub(request)) => {
-                link.respond(id, Ok(answer::Body::Scrub(self.scrub.handle_local(request)))).await;
+                link.respond(id, Ok(answer::Body::Scrub(self.scrub.handle_local_call(request))))
+                    .await;
             }
             Some(call::Body::Compact(request)) => {
-                link.respond(id, Ok(answer::Body::Compact(compact::handle_local(&node, request))))
-                    .await;
+                link.respond(
+                    id,
+                    Ok(answer::Body::Compact(compact::handle_local_compact_call(&node, request))),
+                )
+                .await;
             }
             Some(call::Body::Partitions(_)) => {
                 link.respond(
                     id,
-                    Ok(answer::Body::Partitions(partitions::local_report(
+                    Ok(answer::Body::Partitions(partitions::build_local_report(
                         &node,
                         &self.planner.repair,
                     ))),
@@ -253,7 +266,7 @@ impl Daemon {
             Some(call::Body::Repair(request)) => {
                 link.respond(
                     id,
-                    Ok(answer::Body::Repair(self.planner.repair.handle_local(request))),
+                    Ok(answer::Body::Repair(self.planner.repair.handle_local_call(request))),
                 )
                 .await;
             }
@@ -275,7 +288,7 @@ impl Daemon {
                 link.spawn_call(id, timeout, work).await;
             }
             Some(call::Body::Prove(request)) => {
-                let moves = Arc::clone(&self.planner.moves);
+                let moves = Arc::clone(&self.planner.rebalancer);
                 let work = async move {
                     moves.handle_verify_request(request).await.map(answer::Body::Prove)
                 };
@@ -287,35 +300,44 @@ impl Daemon {
                 link.spawn_call(id, timeout, work).await;
             }
             Some(call::Body::Gc(request)) => {
-                link.respond(id, Ok(answer::Body::Gc(self.gc.handle_local(request)))).await;
+                link.respond(id, Ok(answer::Body::Gc(self.gc.handle_local_call(request)))).await;
             }
             Some(call::Body::Moves(_)) => {
-                link.respond(id, Ok(answer::Body::Moves(self.planner.moves.local_status()))).await;
+                link.respond(id, Ok(answer::Body::Moves(self.planner.rebalancer.local_status())))
+                    .await;
             }
             Some(call::Body::Stats(_)) => {
-                link.respond(id, Ok(answer::Body::Stats(Box::new(node.heartbeat())))).await;
+                link.respond(id, Ok(answer::Body::Stats(Box::new(node.build_heartbeat())))).await;
             }
             Some(call::Body::Sizes(_)) => {
                 let work = async move { Ok(answer::Body::Sizes(sizes_here(&node).await)) };
                 link.spawn_call(id, timeout, work).await;
             }
             Some(call::Body::Certs(request)) => {
-                let view = tokio::task::block_in_place(|| certs::handle_local(&node, request)); // reads files
+                let view =
+                    tokio::task::block_in_place(|| certs::handle_local_certs_call(&node, request)); // reads files
                 link.respond(id, Ok(answer::Body::Certs(view))).await;
             }
             Some(call::Body::Events(request)) => {
-                link.respond(id, Ok(answer::Body::Events(events::handle_local(&node, request))))
-                    .await;
+                link.respond(
+                    id,
+                    Ok(answer::Body::Events(events::handle_local_events_call(&node, request))),
+                )
+                .await;
             }
             Some(call::Body::Drain(request)) => {
-                link.respond(id, Ok(answer::Body::Drain(drain::drain_local(&node, request)))).await;
+                link.respond(
+                    id,
+                    Ok(answer::Body::Drain(drain::handle_local_drain_call(&node, request))),
+                )
+                .await;
             }
             Some(call::Body::Gossip(GossipCall { packet })) => {
-                let heard = self.detector.handle_packet(cluster, link.from, &packet);
-                link.respond(id, heard.map(|()| answer::Body::Gossip(GossipAnswer {}))).await;
+                let handled = self.detector.handle_packet(cluster, link.from, &packet);
+                link.respond(id, handled.map(|()| answer::Body::Gossip(GossipAnswer {}))).await;
             }
             Some(call::Body::Announcements(theirs)) => {
-                let ours = levels::on_exchange(&node, &theirs);
+                let ours = levels::handle_announcement_exchange(&node, &theirs);
                 link.respond(id, Ok(answer::Body::Announcements(ours))).await;
             }
             Some(call::Body::Beat(beat)) => {
@@ -330,7 +352,7 @@ impl Daemon {
                 link.respond(id, Ok(answer::Body::Beat(BeatAnswer {}))).await;
             }
             Some(call::Body::Merge(request)) => {
-                self.merge(link, vec![(id, request)], deadline_ms, since).await;
+                self.handle_merge_calls(link, vec![(id, request)], deadline_ms, received_at).await;
             }
             Some(call::Body::MergeMany(request)) => {
                 let work = async move { many::merge(&node, request).await };
@@ -352,23 +374,23 @@ impl Daemon {
             Some(call::Body::Coordinate(request)) => {
                 let work = async move {
                     if let Some(coordinate_call::Write::Put(put)) = &request.write {
-                        panics::inject("forwarded", &put.key);
+                        panics::inject_test_panic("forwarded", &put.key);
                     }
                     let done = put::coordinate(&node, *request).await;
                     done.map(|reply| answer::Body::Coordinate(Box::new(reply)))
                 };
-                coordinate_forwarded(link, (id, timeout), part, work).await;
+                coordinate_forwarded_writes(link, (id, timeout), part, work).await;
             }
             Some(call::Body::CoordinateMany(request)) => {
                 let batches = Arc::clone(&self.batches);
                 let work = async move { batches.coordinate(request).await };
-                coordinate_forwarded(link, (id, timeout), part, work).await;
+                coordinate_forwarded_writes(link, (id, timeout), part, work).await;
             }
             Some(call::Body::Scan(request)) => {
                 let (from, scans) = (link.from, Arc::clone(&self.scans));
-                let moves = Arc::clone(&self.planner.moves);
+                let moves = Arc::clone(&self.planner.rebalancer);
                 let work = async move {
-                    if let Some(under) = layout_id(&request.layout_id) {
+                    if let Some(under) = parse_layout_id(&request.layout_id) {
                         exchange::fetch_layout(&node, from, under).await;
                     }
                     let _permit = if request.transfer {
@@ -400,24 +422,28 @@ impl Daemon {
     }
 }
 
-fn describe_read(request: &ReadCall, since: Instant) -> PeerCallSummary {
+fn describe_read(request: &ReadCall, received_at: Instant) -> PeerCallSummary {
     PeerCallSummary {
         kind: PeerCallKind::Read,
         keyspace: request.keyspace,
         key: request.key.clone(),
         keys: 1,
-        since,
+        since: received_at,
     }
 }
 
 /// Describes a call for the slow request log. Returns `None` if the call is not part of a client
 /// request.
-fn describe_call(cluster: &Cluster, call: &call::Body, since: Instant) -> Option<PeerCallSummary> {
+fn describe_call(
+    cluster: &Cluster,
+    call: &call::Body,
+    received_at: Instant,
+) -> Option<PeerCallSummary> {
     use call::Body::{Coordinate, CoordinateMany, Decide, Hint, MergeMany, ReadMany, Scan};
     use coordinate_call::Write;
     let part = |task, keyspace, key: Option<&Bytes>, keys| {
         let key = key.cloned().unwrap_or_default();
-        Some(PeerCallSummary { kind: task, keyspace, key, keys, since })
+        Some(PeerCallSummary { kind: task, keyspace, key, keys, since: received_at })
     };
     let write = |call: &CoordinateCall, keys| {
         let (keyspace, key) = match call.write.as_ref()? {
@@ -468,14 +494,15 @@ fn record_key_accesses(call: &Call, is_bulk: bool) {
 
 /// Coordinates writes that a peer has forwarded to this node. The writes run to completion even if
 /// the peer stops waiting for the response.
-async fn coordinate_forwarded(
+async fn coordinate_forwarded_writes(
     link: &InboundConnection,
     (id, timeout): (u64, Duration),
     part: Option<PeerCallSummary>,
     writes: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
 ) {
     let Ok(permit) = Arc::clone(&link.coordinating).try_acquire_owned() else {
-        let refused = errors::overloaded("too many forwarded writes are in flight on this node");
+        let refused =
+            errors::node_overloaded("too many forwarded writes are in flight on this node");
         return link.respond(id, Err(refused)).await;
     };
     let node = Arc::clone(&link.node);

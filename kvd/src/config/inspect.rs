@@ -1,4 +1,4 @@
-//! `kvd config`: validates or prints the effective configuration and the source of each setting.
+//! Validates or prints the effective configuration and the source of each setting.
 
 use super::{Cli, Config, ConfigCommand, ConfigFile, Flags};
 use anyhow::Context;
@@ -10,28 +10,28 @@ use kvd_runtime::platform;
 use std::fmt::Write;
 use std::path::Path;
 
-/// Runs a `kvd config` subcommand and prints the result.
+/// Runs a configuration subcommand and prints the result.
 ///
 /// # Errors
 ///
 /// Returns the error that starting a node with this configuration would produce.
-pub fn run(what: ConfigCommand) -> anyhow::Result<()> {
-    match what {
-        ConfigCommand::Check(flags) => check(&Config::resolve(*flags)?),
+pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
+    match subcommand {
+        ConfigCommand::Check(flags) => check_referenced_files(&Config::resolve(*flags)?),
         ConfigCommand::Show(flags) => {
             let path = flags.config.clone();
             Config::resolve(*flags)?;
             let matches = proto::env::matches::<Cli>();
             let matches = matches.subcommand().and_then(|(_, config)| config.subcommand());
             let (_, matches) = matches.context("missing config subcommand")?;
-            print!("{}", render(matches, path.as_deref()));
+            print!("{}", render_config(matches, path.as_deref()));
             Ok(())
         }
     }
 }
 
 /// Checks that the TLS and access files named in the configuration can be loaded.
-fn check(config: &Config) -> anyhow::Result<()> {
+fn check_referenced_files(config: &Config) -> anyhow::Result<()> {
     config.tls.clone().map(Tls::load).transpose()?;
     config.access.as_deref().map(Access::load).transpose()?;
     println!("configuration is valid");
@@ -39,7 +39,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Renders the configuration as TOML, with the source of each setting in a trailing comment.
-fn render(matches: &ArgMatches, file: Option<&Path>) -> String {
+fn render_config(matches: &ArgMatches, file: Option<&Path>) -> String {
     let mut text = String::new();
     let contents = file.and_then(|path| std::fs::read_to_string(path).ok());
     let contents: toml::Table = contents.and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -66,7 +66,7 @@ fn render(matches: &ArgMatches, file: Option<&Path>) -> String {
                     }
                     _ => format!("--{}", key.replace('_', "-")),
                 };
-                (toml_line(key, &word), origin)
+                (format_toml_line(key, &word), origin)
             }
             (None, _, Some(value)) => {
                 let path = file.map(|path| path.display().to_string());
@@ -75,8 +75,8 @@ fn render(matches: &ArgMatches, file: Option<&Path>) -> String {
             (None, _, None) if let Some(mib) = reduced(key) => {
                 (format!("{key} = {mib}"), "default, reduced to fit the memory limit".to_owned())
             }
-            (None, _, None) => match default_from_help(arg) {
-                Some(word) => (toml_line(key, &word), "default".to_owned()),
+            (None, _, None) => match extract_default_from_help(arg) {
+                Some(word) => (format_toml_line(key, &word), "default".to_owned()),
                 None => continue,
             },
         };
@@ -86,7 +86,7 @@ fn render(matches: &ArgMatches, file: Option<&Path>) -> String {
 }
 
 /// Extracts the default value of a flag from its help text.
-fn default_from_help(arg: &clap::Arg) -> Option<String> {
+fn extract_default_from_help(arg: &clap::Arg) -> Option<String> {
     let help = arg.get_help()?.to_string();
     let (_, value) = help.rsplit_once("Default: ")?;
     Some(value.trim().trim_end_matches('.').to_owned())
@@ -94,7 +94,7 @@ fn default_from_help(arg: &clap::Arg) -> Option<String> {
 
 /// Formats a `key = value` TOML line. The value is quoted unless the configuration parser accepts
 /// it without quotes.
-fn toml_line(key: &str, word: &str) -> String {
+fn format_toml_line(key: &str, word: &str) -> String {
     let bare = format!("{key} = {word}");
     match toml::from_str::<ConfigFile>(&bare).is_ok() {
         true => bare,
@@ -121,7 +121,7 @@ mod tests {
         let words =
             ["kvd", "--config", one.to_str().unwrap(), "--cache-mib", "8", "--data-dir", "a \"b\""];
         let (expected, matches) = resolve(&words);
-        let text = render(&matches, Some(&one));
+        let text = render_config(&matches, Some(&one));
         std::fs::write(&other, &text).unwrap();
         assert_eq!(resolve(&["kvd", "--config", other.to_str().unwrap()]).0, expected, "{text}");
         let origin = |key: &str| {

@@ -27,7 +27,7 @@ impl ConfigFile {
 
 impl Config {
     /// Returns the estimated peak memory use of a node with this configuration, in bytes.
-    pub fn memory_bytes(&self) -> u64 {
+    pub fn estimate_peak_memory_bytes(&self) -> u64 {
         (self.cache_bytes + 4 * self.write_buffer_bytes + self.client_bytes) as u64 + BASE_BYTES
     }
 }
@@ -47,7 +47,11 @@ mod tests {
                 ..Default::default()
             };
             let config = Config::resolve(flags).unwrap();
-            assert!(config.memory_bytes() <= limit * MIB, "{limit}: {}", config.memory_bytes());
+            assert!(
+                config.estimate_peak_memory_bytes() <= limit * MIB,
+                "{limit}: {}",
+                config.estimate_peak_memory_bytes()
+            );
         }
         let explicit = ConfigFile { cache_mib: Some(900), ..ConfigFile::default() }
             .with_memory_limit(Some(512 * MIB));

@@ -19,14 +19,14 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 
-fn kvd(args: &[&str]) -> Command {
+fn build_kvd_command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
     command.env_clear().args(args).stdin(Stdio::null());
     command
 }
 
-fn assert_fails(args: &[&str], code: i32, expected: &[&str]) {
-    let Output { status, stdout, stderr } = kvd(args).output().expect("kvd starts");
+fn assert_kvd_fails(args: &[&str], code: i32, expected: &[&str]) {
+    let Output { status, stdout, stderr } = build_kvd_command(args).output().expect("kvd starts");
     let stderr = String::from_utf8_lossy(&stderr);
     assert_eq!(status.code(), Some(code), "{args:?}: {stderr}");
     assert!(stdout.is_empty());
@@ -41,10 +41,12 @@ fn config_check_and_show_work_without_starting_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     fs::write(&file, "cache_mib = 7\n").unwrap();
-    let args_for =
-        |what: &str| ["config", what, "--config", file.to_str().unwrap()].map(str::to_owned);
-    let run =
-        |what: &str| kvd(&[]).args(args_for(what)).env("KVD_GC_AFTER", "1d").output().unwrap();
+    let args_for = |expected: &str| {
+        ["config", expected, "--config", file.to_str().unwrap()].map(str::to_owned)
+    };
+    let run = |expected: &str| {
+        build_kvd_command(&[]).args(args_for(expected)).env("KVD_GC_AFTER", "1d").output().unwrap()
+    };
     assert!(run("check").status.success());
     let shown = String::from_utf8(run("show").stdout).unwrap();
     let has = |key: &str, origin: &str| {
@@ -54,12 +56,12 @@ fn config_check_and_show_work_without_starting_a_node() {
     assert!(has("gc_after = \"1d\" ", "KVD_GC_AFTER"), "{shown}");
     assert!(has("listen = \"127.0.0.1:7400\" ", "default"), "{shown}");
     fs::write(&file, "cache_mib = 0\n").unwrap();
-    assert_fails(
+    assert_kvd_fails(
         &["config", "check", "--config", file.to_str().unwrap()],
         2,
         &["line 1", "cache_mib"],
     );
-    assert_fails(
+    assert_kvd_fails(
         &["config", "check", "--tls-ca", "a", "--tls-cert", "b", "--tls-key", "c"],
         1,
         &["c"],
@@ -70,7 +72,7 @@ fn config_check_and_show_work_without_starting_a_node() {
 fn systemd_is_notified_on_ready_and_on_stopping() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
-    expect_notifications(&UnixDatagram::bind(&path).unwrap(), path.as_os_str());
+    assert_systemd_notifications(&UnixDatagram::bind(&path).unwrap(), path.as_os_str());
 }
 
 #[test]
@@ -79,17 +81,20 @@ fn systemd_is_notified_through_an_abstract_socket() {
     use std::os::linux::net::SocketAddrExt;
     let name = format!("kvd-test-{:016x}", kvd_runtime::clock::random_u64());
     let address = std::os::unix::net::SocketAddr::from_abstract_name(&name).unwrap();
-    expect_notifications(&UnixDatagram::bind_addr(&address).unwrap(), format!("@{name}").as_ref());
+    assert_systemd_notifications(
+        &UnixDatagram::bind_addr(&address).unwrap(),
+        format!("@{name}").as_ref(),
+    );
 }
 
 /// Starts and stops a node with `NOTIFY_SOCKET` set to `name`, and asserts that it sends the
 /// `READY` and `STOPPING` notifications.
-fn expect_notifications(systemd: &UnixDatagram, name: &OsStr) {
+fn assert_systemd_notifications(systemd: &UnixDatagram, name: &OsStr) {
     let dir = tempfile::tempdir().unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    let (_port, address) = free_port();
+    let (_port, address) = reserve_port();
     let data = dir.path().join("data");
-    let mut node = kvd(&["--listen", &address, "--data-dir", data.to_str().unwrap()]);
+    let mut node = build_kvd_command(&["--listen", &address, "--data-dir", data.to_str().unwrap()]);
     let mut node = node.env("NOTIFY_SOCKET", name).stderr(Stdio::null()).spawn().unwrap();
     let notification = || {
         let mut notification = [0; 64];
@@ -106,7 +111,7 @@ fn expect_notifications(systemd: &UnixDatagram, name: &OsStr) {
 /// Reserves a loopback port, and returns the reserving socket and its address. The socket does not
 /// listen, so a node can still bind the address. While the socket is open, the kernel does not
 /// assign the port to any other socket.
-fn free_port() -> (TcpSocket, String) {
+fn reserve_port() -> (TcpSocket, String) {
     let held = TcpSocket::new_v4().unwrap();
     held.set_reuseaddr(true).unwrap();
     held.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -115,21 +120,21 @@ fn free_port() -> (TcpSocket, String) {
 }
 
 #[test]
-fn a_bad_flag_is_a_usage_error() {
-    assert_fails(&["--bogus"], 2, &["--bogus"]);
-    assert_fails(&["--listen", "nowhere"], 2, &["nowhere", "IP:PORT"]);
-    assert_fails(&["--cache-mib", "0"], 2, &["--cache-mib"]);
-    assert_fails(&["dev", "--nodes", "0"], 2, &["--nodes"]);
-    assert_fails(&["--log", "kvd=loudly"], 2, &["log filter"]);
+fn invalid_flag_is_a_usage_error() {
+    assert_kvd_fails(&["--bogus"], 2, &["--bogus"]);
+    assert_kvd_fails(&["--listen", "nowhere"], 2, &["nowhere", "IP:PORT"]);
+    assert_kvd_fails(&["--cache-mib", "0"], 2, &["--cache-mib"]);
+    assert_kvd_fails(&["dev", "--nodes", "0"], 2, &["--nodes"]);
+    assert_kvd_fails(&["--log", "kvd=loudly"], 2, &["log filter"]);
 }
 
 #[test]
-fn invalid_config_error_names_file_line_and_key() {
+fn config_error_includes_file_line_and_key() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kvd.toml");
     fs::write(&file, "data_dir = \"x\"\nlissten = \"127.0.0.1:1\"\n").unwrap();
-    assert_fails(&["--config", file.to_str().unwrap()], 2, &["kvd.toml", "line 2", "lissten"]);
-    assert_fails(
+    assert_kvd_fails(&["--config", file.to_str().unwrap()], 2, &["kvd.toml", "line 2", "lissten"]);
+    assert_kvd_fails(
         &["--config", "/nowhere/kvd.toml"],
         2,
         &["/nowhere/kvd.toml", "cannot read configuration file"],
@@ -143,41 +148,41 @@ fn port_in_use_is_reported_and_no_data_directory_is_created() {
     let address = taken.local_addr().unwrap().to_string();
     let data = dir.path().join("data");
     let args = ["--listen", &address, "--data-dir", data.to_str().unwrap()];
-    assert_fails(&args, 1, &["cannot listen on", &address, "--listen"]);
+    assert_kvd_fails(&args, 1, &["cannot listen on", &address, "--listen"]);
     assert!(!data.exists());
 }
 
 #[test]
-fn a_foreign_data_directory_is_refused() {
+fn directory_with_unrelated_files_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("photo.jpg"), "holiday").unwrap();
-    let (_held, address) = free_port();
+    let (_held, address) = reserve_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    assert_fails(&args, 1, &["is not a kvd data directory", "photo.jpg"]);
+    assert_kvd_fails(&args, 1, &["is not a kvd data directory", "photo.jpg"]);
     assert_eq!(fs::read_to_string(dir.path().join("photo.jpg")).unwrap(), "holiday");
 }
 
 #[test]
-fn a_locked_data_directory_is_refused() {
+fn locked_data_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let lock = fs::File::create(dir.path().join("LOCK")).unwrap();
     lock.lock().unwrap();
-    let (_held, address) = free_port();
+    let (_held, address) = reserve_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    assert_fails(&args, 1, &["is locked", "another kvd"]);
+    assert_kvd_fails(&args, 1, &["is locked", "another kvd"]);
 }
 
 #[test]
-fn a_directory_that_lost_its_database_is_refused() {
+fn data_directory_with_missing_database_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let facts = "format = 1\nuid = \"0000000000000000000000000000000a\"\n\
                  incarnation = \"0000000000000000000000000000000b\"\nstarts = 4\nborn = true\n";
     fs::write(dir.path().join("identity.toml"), facts).unwrap();
     fs::create_dir(dir.path().join("store")).unwrap();
     fs::write(dir.path().join("store/shard-1.redb"), "").unwrap();
-    let (_held, address) = free_port();
+    let (_held, address) = reserve_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    assert_fails(&args, 1, &["store/shard-0.redb is missing"]);
+    assert_kvd_fails(&args, 1, &["store/shard-0.redb is missing"]);
 }
 
 #[test]
@@ -187,8 +192,9 @@ fn empty_environment_variables_are_treated_as_unset() {
     let command = Cli::command();
     let variables: Vec<_> = command.get_arguments().filter_map(|arg| arg.get_env()).collect();
     assert!(variables.len() > 20);
-    let (_held, address) = free_port();
-    let mut kvd = kvd(&["--listen", &address, "--data-dir", dir.path().to_str().unwrap()]);
+    let (_held, address) = reserve_port();
+    let mut kvd =
+        build_kvd_command(&["--listen", &address, "--data-dir", dir.path().to_str().unwrap()]);
     let refused = kvd.envs(variables.into_iter().map(|name| (name, ""))).output().unwrap();
     let stderr = String::from_utf8_lossy(&refused.stderr);
     assert!(
@@ -209,7 +215,7 @@ struct RunningDaemon {
 
 impl RunningDaemon {
     fn start(log: impl Into<Stdio>, args: impl FnOnce(&Path, &str) -> Vec<String>) -> Self {
-        let (dir, (held, address)) = (tempfile::tempdir().unwrap(), free_port());
+        let (dir, (held, address)) = (tempfile::tempdir().unwrap(), reserve_port());
         let args = args(&dir.path().join("data"), &address);
         let child = Command::new(env!("CARGO_BIN_EXE_kvd"))
             .env_clear()
@@ -224,16 +230,20 @@ impl RunningDaemon {
         Self { child, address, runtime, _held: (held, dir) }
     }
 
-    fn node(log: impl Into<Stdio>) -> Self {
+    fn start_node(log: impl Into<Stdio>) -> Self {
         Self::start(log, |data, address| {
             ["--listen", address, "--data-dir", data.to_str().unwrap()].map(str::to_owned).into()
         })
     }
 
     /// Polls the node's cluster view until it satisfies the predicate.
-    fn wait_for_view(&self, what: &str, predicate: impl Fn(&ClusterView) -> bool) -> ClusterView {
+    fn wait_for_view(
+        &self,
+        expected: &str,
+        predicate: impl Fn(&ClusterView) -> bool,
+    ) -> ClusterView {
         let endpoint = [self.address.clone()];
-        eventually(what, || {
+        poll_until(expected, || {
             let view = self.runtime.block_on(async {
                 let client = Client::connect(&endpoint, Duration::from_secs(1)).await.ok()?;
                 let request = GetClusterRequest::default();
@@ -244,14 +254,14 @@ impl RunningDaemon {
         })
     }
 
-    fn signal(&self, signal: Signal) {
+    fn send_signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     /// Sends a signal and returns the resulting exit code.
     fn stop(&mut self, signal: Signal) -> Option<i32> {
-        self.signal(signal);
-        eventually("the process to exit", || self.child.try_wait().unwrap()).code()
+        self.send_signal(signal);
+        poll_until("the process to exit", || self.child.try_wait().unwrap()).code()
     }
 }
 
@@ -262,13 +272,13 @@ impl Drop for RunningDaemon {
     }
 }
 
-fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+fn poll_until<T>(expected: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + Duration::from_secs(60);
     loop {
         if let Some(found) = probe() {
             return found;
         }
-        assert!(Instant::now() < until, "timed out waiting for {what}");
+        assert!(Instant::now() < until, "timed out waiting for {expected}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -286,7 +296,7 @@ fn open_pipe_reader(path: &Path) -> File {
 }
 
 /// Opens a named pipe for writing and fills its buffer.
-fn full_pipe(path: &Path) -> File {
+fn open_full_pipe(path: &Path) -> File {
     let mut writer = File::options().write(true).open(path).unwrap();
     let flags = fcntl_getfl(&writer).unwrap();
     fcntl_setfl(&writer, flags | OFlags::NONBLOCK).unwrap();
@@ -296,30 +306,30 @@ fn full_pipe(path: &Path) -> File {
 }
 
 /// Reads from `reader` until the output contains `expected`.
-fn wait_for_output(reader: &mut File, what: &str) {
+fn wait_for_output(reader: &mut File, expected: &str) {
     let mut output = Vec::new();
-    eventually(what, || {
+    poll_until(expected, || {
         let _ = reader.read_to_end(&mut output); // no data may be available yet
-        String::from_utf8_lossy(&output).contains(what).then_some(())
+        String::from_utf8_lossy(&output).contains(expected).then_some(())
     });
 }
 
 #[test]
-fn a_node_handles_signals_as_soon_as_it_announces_itself() {
+fn node_handles_signals_immediately_after_startup() {
     for signal in [Signal::TERM, Signal::INT, Signal::HUP].repeat(3) {
-        let mut node = RunningDaemon::node(Stdio::piped());
+        let mut node = RunningDaemon::start_node(Stdio::piped());
         let mut log = BufReader::new(node.child.stderr.take().unwrap()).lines();
         assert!(log.any(|line| line.unwrap().contains(" listening ")));
-        node.signal(signal);
+        node.send_signal(signal);
         assert_eq!(node.stop(Signal::TERM), Some(0), "after {signal:?}");
     }
 }
 
 #[test]
-fn a_node_logs_the_platform_implementation_that_it_was_built_with() {
+fn node_logs_its_platform_implementation() {
     let is_linux = cfg!(all(target_os = "linux", not(feature = "portable")));
     let log = tempfile::NamedTempFile::new().unwrap();
-    let mut node = RunningDaemon::node(log.reopen().unwrap());
+    let mut node = RunningDaemon::start_node(log.reopen().unwrap());
     let name = if is_linux { "linux" } else { "portable" };
     wait_for_output(&mut log.reopen().unwrap(), &format!("platform=\"{name}\""));
     node.wait_for_view("the node to serve", |_| true);
@@ -330,7 +340,7 @@ fn a_node_logs_the_platform_implementation_that_it_was_built_with() {
 #[cfg(target_os = "linux")] // for /dev/full
 fn node_keeps_running_when_its_log_is_unwritable() {
     let full = File::options().write(true).open("/dev/full").unwrap();
-    let mut node = RunningDaemon::node(full);
+    let mut node = RunningDaemon::start_node(full);
     node.wait_for_view("a node with a log on a full disk", |view| {
         view.events.iter().any(|event| event.text.contains("log lines are being dropped: No space"))
     });
@@ -340,12 +350,12 @@ fn node_keeps_running_when_its_log_is_unwritable() {
     let pipe = dir.path().join("log");
     mkfifo(&pipe);
     let mut reader = open_pipe_reader(&pipe);
-    let mut node = RunningDaemon::node(full_pipe(&pipe));
+    let mut node = RunningDaemon::start_node(open_full_pipe(&pipe));
     node.wait_for_view("a node whose log pipe is full", |_| true);
     wait_for_output(&mut reader, "listening");
     // The log reader disconnects and later reconnects.
     drop(reader);
-    node.signal(Signal::HUP);
+    node.send_signal(Signal::HUP);
     node.wait_for_view("a node whose log pipe has no reader", |view| {
         view.events
             .iter()
@@ -361,7 +371,7 @@ fn dev_cluster_stops_on_ctrl_c_when_its_output_is_blocked() {
     let pipe = dir.path().join("log");
     mkfifo(&pipe);
     let _reader = open_pipe_reader(&pipe);
-    let mut dev = RunningDaemon::start(full_pipe(&pipe), |data, address| {
+    let mut dev = RunningDaemon::start(open_full_pipe(&pipe), |data, address| {
         let port = address.rsplit_once(':').unwrap().1;
         ["dev", "--nodes", "1", "--base-port", port, "--dir", data.to_str().unwrap()]
             .map(str::to_owned)

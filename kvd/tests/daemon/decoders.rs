@@ -38,10 +38,10 @@ const CASES: u32 = 2000;
 /// whether it accepted the input. `None` marks a format that is private to the storage crate and is
 /// covered by that crate's tests.
 const FAMILIES: [(&str, Option<Decoder>); 6] = [
-    ("object-", Some(decode_object)),
-    ("record-", Some(decode_record)),
-    ("context-", Some(decode_context)),
-    ("layout-", Some(decode_layout)),
+    ("object-", Some(decodes_as_object)),
+    ("record-", Some(decodes_as_record)),
+    ("context-", Some(decodes_as_context)),
+    ("layout-", Some(decodes_as_layout)),
     ("log-segment-", None),
     ("identity-", None),
 ];
@@ -49,32 +49,32 @@ const FAMILIES: [(&str, Option<Decoder>); 6] = [
 type Decoder = fn(&[u8]) -> bool;
 
 #[test]
-fn mutated_samples_of_every_format_are_rejected_or_usable() {
-    for (name, sample) in samples("") {
+fn mutated_samples_never_cause_a_panic() {
+    for (name, sample) in load_samples("") {
         let family = FAMILIES.iter().find(|(prefix, _)| name.starts_with(prefix));
         if let (_, Some(decode)) = family.unwrap_or_else(|| panic!("{name} has no decoder")) {
-            fuzz(&name, &sample, decode);
+            fuzz_decoder(&name, &sample, decode);
         }
     }
 }
 
 #[test]
-fn mutated_outlines_are_rejected_or_usable() {
-    for (name, sample) in samples("object-") {
+fn mutated_outlines_never_cause_a_panic() {
+    for (name, sample) in load_samples("object-") {
         let object = Object::decode(sample.into()).unwrap();
         let mut encoded = Vec::new();
         Outline::from_object(&object).encode_into(&mut encoded);
-        fuzz(&name, &encoded, |bytes| decode_outline(bytes, &object));
+        fuzz_decoder(&name, &encoded, |bytes| decodes_as_outline(bytes, &object));
     }
 }
 
 /// Fuzzes layout deltas. The layout is mutated before it is compressed, because a mutated Zstandard
 /// frame rarely decompresses.
 #[test]
-fn mutated_layout_deltas_are_rejected_or_usable() {
-    let (name, sample) = samples("layout-").pop().unwrap();
+fn mutated_layout_deltas_never_cause_a_panic() {
+    let (name, sample) = load_samples("layout-").pop().unwrap();
     let no_tables = zstd::bulk::compress(&[], 1).unwrap();
-    fuzz(&name, &sample, |bytes| {
+    fuzz_decoder(&name, &sample, |bytes| {
         let facts = zstd::bulk::compress(bytes, 1).unwrap();
         let delta = [&(facts.len() as u32).to_be_bytes()[..], &facts, &no_tables].concat();
         Layout::from_delta(&LAYOUT, &delta).is_ok()
@@ -82,26 +82,26 @@ fn mutated_layout_deltas_are_rejected_or_usable() {
 }
 
 #[test]
-fn mutated_layout_histories_are_rejected_or_usable() {
+fn mutated_layout_histories_never_cause_a_panic() {
     let heavier = Member { weight: 9, ..LAYOUT.members()[0].clone() };
     let child = LAYOUT.with_changes(&[Change::Set(heavier)], Vec::new(), None).unwrap();
     let history = History::new(Layout::clone(&LAYOUT)).with_child(child).unwrap();
     let stored = |id| history.layouts().iter().find(|layout| layout.id() == id).cloned();
-    fuzz("history", &documents::encode(&history).0, |bytes| {
+    fuzz_decoder("history", &documents::encode(&history).0, |bytes| {
         documents::decode(bytes, stored).is_ok()
     });
 }
 
 #[test]
-fn noise_and_other_formats_are_safe_for_every_decoder() {
-    let samples = samples("").into_iter().map(|(_, sample)| sample);
+fn decoders_do_not_panic_on_random_or_mismatched_input() {
+    let samples = load_samples("").into_iter().map(|(_, sample)| sample);
     let samples = prop::sample::select(samples.collect::<Vec<_>>());
     let noise = prop::collection::vec(any::<u8>(), 0..600);
-    let input = prop_oneof![3 => noise, 1 => samples.prop_flat_map(mutations)];
-    let outcome = runner(4 * CASES).run(&input, |bytes| {
+    let input = prop_oneof![3 => noise, 1 => samples.prop_flat_map(arbitrary_mutations)];
+    let outcome = make_test_runner(4 * CASES).run(&input, |bytes| {
         FAMILIES.iter().filter_map(|(_, decode)| *decode).for_each(|decode| _ = decode(&bytes));
-        decode_outline(&bytes, &COUNTER);
-        decode_messages(&bytes);
+        decodes_as_outline(&bytes, &COUNTER);
+        exercise_message_decoders(&bytes);
         Ok(())
     });
     outcome.unwrap();
@@ -110,10 +110,10 @@ fn noise_and_other_formats_are_safe_for_every_decoder() {
 /// Runs `decode` on many mutations of a sample, and asserts that a minimum share of them is
 /// accepted. Accepted inputs show that the mutations pass any checksum and reach the code that uses
 /// the decoded value.
-fn fuzz(name: &str, sample: &[u8], decode: impl Fn(&[u8]) -> bool) {
+fn fuzz_decoder(name: &str, sample: &[u8], decode: impl Fn(&[u8]) -> bool) {
     assert!(decode(sample), "{name} is rejected");
     let accepted = Cell::new(0);
-    let outcome = runner(CASES).run(&mutations(sample.to_vec()), |bytes| {
+    let outcome = make_test_runner(CASES).run(&arbitrary_mutations(sample.to_vec()), |bytes| {
         // A decoder recomputes checksums, so a change of the checksum alone also counts.
         accepted.set(accepted.get() + u32::from(bytes != sample && decode(&bytes)));
         Ok(())
@@ -125,14 +125,14 @@ fn fuzz(name: &str, sample: &[u8], decode: impl Fn(&[u8]) -> bool) {
     assert!(100 * accepted >= percent * CASES, "{name}: only {accepted} of {CASES} were accepted");
 }
 
-fn runner(cases: u32) -> TestRunner {
+fn make_test_runner(cases: u32) -> TestRunner {
     let config = ProptestConfig { cases, failure_persistence: None, ..Default::default() };
     TestRunner::new_with_rng(config, TestRunner::deterministic().new_rng())
 }
 
 /// Generates variants of a sample with one to three random edits. An edit changes a byte,
 /// overwrites a run with extreme values, truncates the sample or repeats its tail.
-fn mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
+fn arbitrary_mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     let edit = (0..12_u8, any::<prop::sample::Index>(), any::<u8>());
     prop::collection::vec(edit, 1..4).prop_map(move |edits| {
         let mut bytes = sample.clone();
@@ -155,7 +155,7 @@ fn mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
 
 /// Loads the sample files in `formats/` whose names start with `prefix`. Returns their names and
 /// contents, sorted by name.
-fn samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
+fn load_samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
     let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats")).unwrap();
     let mut samples: Vec<_> = files
         .map(|file| file.unwrap())
@@ -172,18 +172,18 @@ static KEY: LazyLock<Key> =
     LazyLock::new(|| Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap());
 
 static COUNTER: LazyLock<Object> =
-    LazyLock::new(|| Object::decode(samples("object-v5").remove(0).1.into()).unwrap());
+    LazyLock::new(|| Object::decode(load_samples("object-v5").remove(0).1.into()).unwrap());
 
 static LAYOUT: LazyLock<Arc<Layout>> =
-    LazyLock::new(|| Arc::new(Layout::decode(&samples("layout-v2").remove(0).1).unwrap()));
+    LazyLock::new(|| Arc::new(Layout::decode(&load_samples("layout-v2").remove(0).1).unwrap()));
 
-fn decode_object(bytes: &[u8]) -> bool {
-    Object::decode(Bytes::copy_from_slice(bytes)).map(use_object).is_ok()
+fn decodes_as_object(bytes: &[u8]) -> bool {
+    Object::decode(Bytes::copy_from_slice(bytes)).map(exercise_object).is_ok()
 }
 
-fn use_object(object: Object) {
+fn exercise_object(object: Object) {
     assert_eq!(Object::decode(object.encode().into()).unwrap().encode(), object.encode());
-    for visible in object.visible(0, |_| 0) {
+    for visible in object.visible_values(0, |_| 0) {
         let _ = visible.record.value.as_ref().map(value::decompress);
     }
     let _ = (object.context(ContextScope::VisibleAt(0)), object.retirement_digest(), object.sum(0));
@@ -204,19 +204,19 @@ fn use_object(object: Object) {
     }
 }
 
-fn decode_outline(bytes: &[u8], original: &Object) -> bool {
+fn decodes_as_outline(bytes: &[u8], original: &Object) -> bool {
     let Ok(outline) = Outline::decode(Bytes::copy_from_slice(bytes)) else { return false };
     let _ = (outline.expires_at_ms(), outline.horizon_ms(), outline.ranked_write());
     let _ =
         (Outline::from_object(original).merge(None, &outline), outline.base_for_merge(original));
-    outline.with_values_of(original).map(|object| object.visible(0, |_| 0));
+    outline.with_values_of(original).map(|object| object.visible_values(0, |_| 0));
     true
 }
 
 /// Returns whether `bytes` decodes as a record or a value pointer, after the CRC in bytes 1 to 4
 /// has been recomputed.
-fn decode_record(bytes: &[u8]) -> bool {
-    let (stored_key, mut bytes) = (record::stored_key(&KEY), bytes.to_vec());
+fn decodes_as_record(bytes: &[u8]) -> bool {
+    let (stored_key, mut bytes) = (record::build_stored_key(&KEY), bytes.to_vec());
     if let Some(covered) = bytes.get(5..) {
         let checksum = crc32fast::hash(&[&stored_key, covered].concat());
         bytes[1..5].copy_from_slice(&checksum.to_be_bytes());
@@ -224,19 +224,19 @@ fn decode_record(bytes: &[u8]) -> bool {
     let bytes = Bytes::from(bytes);
     let decoded = record::decode(&stored_key, bytes.clone());
     assert!(!matches!(decoded, Err(BadRecord::Checksum { .. })), "the CRC was not recomputed");
-    decoded.into_iter().for_each(use_object);
-    if record::value_pointer(&stored_key, &bytes).is_some() {
+    decoded.into_iter().for_each(exercise_object);
+    if record::parse_value_pointer(&stored_key, &bytes).is_some() {
         let logged = record::encode(&stored_key, &COUNTER);
-        let _ = record::resolve(&stored_key, bytes.clone(), Some(logged.into()));
-        let _ = record::outline(&bytes);
+        let _ = record::resolve_pointer(&stored_key, bytes.clone(), Some(logged.into()));
+        let _ = record::extract_outline(&bytes);
     }
-    let _ = (record::lww_version(&stored_key, &bytes), record::parse_key(&bytes));
+    let _ = (record::decode_lww_version(&stored_key, &bytes), record::parse_key(&bytes));
     !record::summarize(&stored_key, &bytes).is_corrupt
 }
 
 /// Returns whether `bytes` decodes as a causal context, after the seal in the last 16 bytes has
 /// been recomputed. A valid context is also used in a delete.
-fn decode_context(bytes: &[u8]) -> bool {
+fn decodes_as_context(bytes: &[u8]) -> bool {
     let mut bytes = bytes.to_vec();
     if let Some((body, seal)) = bytes.split_last_chunk_mut() {
         *seal = SipHasher24::new_with_key(&SECRET).hash(body).as_u128().to_be_bytes();
@@ -261,7 +261,7 @@ fn decode_context(bytes: &[u8]) -> bool {
     true
 }
 
-fn decode_layout(bytes: &[u8]) -> bool {
+fn decodes_as_layout(bytes: &[u8]) -> bool {
     let Ok(layout) = Layout::decode(bytes) else { return false };
     assert_eq!(layout.encode(), bytes);
     true
@@ -269,14 +269,14 @@ fn decode_layout(bytes: &[u8]) -> bool {
 
 /// Runs the decoders of the message types that have no sample file, to check that they do not
 /// panic.
-fn decode_messages(bytes: &[u8]) {
+fn exercise_message_decoders(bytes: &[u8]) {
     let shared = Bytes::copy_from_slice(bytes);
     for bits in [0, 8, 20, u32::MAX] {
         let _ = PartitionSet::from_bytes(bits, bytes);
     }
     let _ = PacketCodec.decode_header(bytes);
     let _ = PacketCodec.decode_member(bytes);
-    let _ = ops::decode_note(bytes);
+    let _ = ops::decode_operation_note(bytes);
     let _ = documents::decode(bytes, |_| None);
     let history = v1::History { layouts: vec![shared.clone()], ..Default::default() };
     let _ = documents::from_wire(&history, |_| None);

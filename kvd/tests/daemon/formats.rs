@@ -21,48 +21,54 @@ use kvd_storage::record;
 use std::path::Path;
 
 /// Asserts that the golden file `name` equals `written`, and returns the file's contents.
-fn sample(name: &str, written: &[u8]) -> Bytes {
+fn assert_matches_golden_file(name: &str, written: &[u8]) -> Bytes {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
     let sample = std::fs::read(path).unwrap();
     assert_eq!(written.escape_ascii().to_string(), sample.escape_ascii().to_string(), "{name}");
     sample.into()
 }
 
-fn key() -> Key {
+fn sample_key() -> Key {
     Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap()
 }
 
-fn dot(actor: u64, ms: u64) -> Dot {
+fn make_dot(actor: u64, ms: u64) -> Dot {
     Dot { actor: Actor(actor), counter: Counter::at_ms(ms) }
 }
 
-fn record(value: Option<Value>, request: u128, checksum: u32) -> Record {
+fn make_record(value: Option<Value>, request: u128, checksum: u32) -> Record {
     Record { value, request: RequestId(request), checksum, rank: None, expires_at_ms: None }
 }
 
-fn plain() -> Option<Value> {
+fn sample_plain_value() -> Option<Value> {
     Some(Value::Plain("value".into()))
 }
 
 /// Builds a version vector that covers all writes by actor 5 up to 9 ms, and a single write by
 /// actor 6.
-fn clock() -> Clock {
-    let mut clock = Clock::from_dots([dot(6, 20)]);
-    clock.advance(dot(5, 9));
+fn sample_clock() -> Clock {
+    let mut clock = Clock::from_dots([make_dot(6, 20)]);
+    clock.advance(make_dot(5, 9));
     clock
 }
 
 #[test]
-fn object_version_1() {
-    let siblings = [(dot(5, 9), record(plain(), 3, 0x1234_5678)), (dot(6, 20), record(None, 4, 7))];
-    let object = Object::from_parts(clock(), siblings);
-    assert_eq!(Object::decode(sample("object-v1.bin", &object.encode())), Ok(object));
+fn object_v1_matches_golden_file() {
+    let siblings = [
+        (make_dot(5, 9), make_record(sample_plain_value(), 3, 0x1234_5678)),
+        (make_dot(6, 20), make_record(None, 4, 7)),
+    ];
+    let object = Object::from_parts(sample_clock(), siblings);
+    assert_eq!(
+        Object::decode(assert_matches_golden_file("object-v1.bin", &object.encode())),
+        Ok(object)
+    );
 }
 
 /// Returns a value of 100 `a` bytes, compressed with `codec`. The LZ4 block was constructed
 /// manually, and the Zstandard frame was produced by version 1.5.4. Current compressors may produce
 /// different bytes, but these samples must still decompress.
-fn compressed(codec: Codec) -> Option<Value> {
+fn sample_compressed_value(codec: Codec) -> Option<Value> {
     let bytes: &[u8] = match codec {
         Codec::Lz4 => b"\x1fa\x01\x00\x4b\x50aaaaa",
         Codec::Zstd => b"\x28\xb5\x2f\xfd\x20\x64\x45\x00\x00\x10aa\x01\x00\x3f\x01\x2c",
@@ -71,46 +77,55 @@ fn compressed(codec: Codec) -> Option<Value> {
 }
 
 #[test]
-fn object_version_2() {
-    let sibling = |actor, value| (dot(actor, 9), record(value, actor.into(), 7));
+fn object_v2_matches_golden_file() {
+    let sibling = |actor, value| (make_dot(actor, 9), make_record(value, actor.into(), 7));
     let siblings = [
-        sibling(1, compressed(Codec::Lz4)),
-        sibling(2, compressed(Codec::Zstd)),
+        sibling(1, sample_compressed_value(Codec::Lz4)),
+        sibling(2, sample_compressed_value(Codec::Zstd)),
         sibling(3, None),
-        sibling(4, plain()),
+        sibling(4, sample_plain_value()),
     ];
     let clock = Clock::from_dots(siblings.iter().map(|(dot, _)| *dot));
     let object = Object::from_parts(clock, siblings);
-    let read = Object::decode(sample("object-v2.bin", &object.encode()));
+    let read = Object::decode(assert_matches_golden_file("object-v2.bin", &object.encode()));
     assert_eq!(read, Ok(object));
-    for (_, record) in read.unwrap().live(0) {
-        let shown = value::decompress(record.value.as_ref().unwrap()).unwrap();
-        assert!(shown == [b'a'; 100][..] || shown == "value", "{shown:?}");
+    for (_, record) in read.unwrap().live_values(0) {
+        let decompressed = value::decompress(record.value.as_ref().unwrap()).unwrap();
+        assert!(decompressed == [b'a'; 100][..] || decompressed == "value", "{decompressed:?}");
     }
 }
 
 /// Checks the encoding of an object in a last-write-wins keyspace.
 #[test]
-fn object_version_3() {
+fn object_v3_matches_golden_file() {
     let terms = (Some(Rank(11 << 16)), Some(1_800_000));
-    let newest =
-        Record { rank: terms.0, expires_at_ms: terms.1, ..record(compressed(Codec::Lz4), 3, 7) };
-    let object = Object::from_parts(Clock::from_dots([dot(5, 9)]), [(dot(5, 9), newest)]);
-    assert_eq!(Object::decode(sample("object-v3.bin", &object.encode())), Ok(object));
+    let newest = Record {
+        rank: terms.0,
+        expires_at_ms: terms.1,
+        ..make_record(sample_compressed_value(Codec::Lz4), 3, 7)
+    };
+    let object = Object::from_parts(Clock::from_dots([make_dot(5, 9)]), [(make_dot(5, 9), newest)]);
+    assert_eq!(
+        Object::decode(assert_matches_golden_file("object-v3.bin", &object.encode())),
+        Ok(object)
+    );
 }
 
 /// Checks the encoding of a linearizable register whose history records one increment that was
 /// committed by a retry.
 #[test]
-fn object_version_4() {
-    let (attempt, what) =
+fn object_v4_matches_golden_file() {
+    let (attempt, increment) =
         (change::Attempt::Retry, change::Operation::Increment { delta: 7, ends_ms: None });
     let condition = change::Condition::None;
-    let add = change::Change { request: RequestId(3), attempt, condition, operation: what };
+    let add = change::Change { request: RequestId(3), attempt, condition, operation: increment };
     let ballot = Ballot { time: 9, tag: 5 };
     let proposer = change::Proposer { ballot, keeps_history: true, ..Default::default() };
     let added = add.apply(&proposer, &Register::default(), |_| 1);
-    let stored = Object::decode(sample("object-v4.bin", &added.register.object().encode()));
+    let stored = Object::decode(assert_matches_golden_file(
+        "object-v4.bin",
+        &added.register.object().encode(),
+    ));
     let retried = add.apply(&proposer, &Register::from_object(stored.unwrap()), |_| 1);
     assert_eq!((retried.outcome, retried.effect), (added.outcome, change::Effect::None));
 }
@@ -118,13 +133,17 @@ fn object_version_4() {
 /// Checks the encoding of a linearizable register whose history identifies the increment that
 /// started its TTL.
 #[test]
-fn object_version_4_with_a_ttl_origin() {
+fn object_v4_with_ttl_origin_matches_golden_file() {
     let add = |current: &Register, time: u64| {
-        let what =
+        let increment =
             change::Operation::Increment { delta: 7, ends_ms: Some(change::encode_ttl(500)) };
         let (attempt, condition) = (change::Attempt::First, change::Condition::None);
-        let add =
-            change::Change { request: RequestId(time.into()), attempt, condition, operation: what };
+        let add = change::Change {
+            request: RequestId(time.into()),
+            attempt,
+            condition,
+            operation: increment,
+        };
         let proposer = change::Proposer {
             ballot: Ballot { time: Counter::at_ms(time).0, tag: 5 },
             keeps_history: true,
@@ -134,46 +153,54 @@ fn object_version_4_with_a_ttl_origin() {
         add.apply(&proposer, current, |_| 1).register
     };
     let written = add(&add(&Register::default(), 9), 11).object().encode();
-    let stored =
-        Register::from_object(Object::decode(sample("object-v4-ttl.bin", &written)).unwrap());
-    assert_eq!(stored.lease().map(|it| (it.origin, it.expires_at_ms())), Some((dot(5, 9), 509)));
+    let stored = Register::from_object(
+        Object::decode(assert_matches_golden_file("object-v4-ttl.bin", &written)).unwrap(),
+    );
+    assert_eq!(
+        stored.lease().map(|it| (it.origin, it.expires_at_ms())),
+        Some((make_dot(5, 9), 509))
+    );
 }
 
 #[test]
-fn record_format_1() {
-    let stored_key = record::stored_key(&key());
+fn record_v1_matches_golden_file() {
+    let stored_key = record::build_stored_key(&sample_key());
     let mut clock = Clock::new();
-    clock.advance(dot(5, 9));
+    clock.advance(make_dot(5, 9));
     let mine = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
-    let object = Object::from_parts(clock, [(dot(5, 9), record(plain(), 3, 1))]);
+    let object =
+        Object::from_parts(clock, [(make_dot(5, 9), make_record(sample_plain_value(), 3, 1))]);
     let object = object.with_local_actor(Some(mine));
-    let sample = sample("record-v1.bin", &record::encode(&stored_key, &object));
+    let sample = assert_matches_golden_file("record-v1.bin", &record::encode(&stored_key, &object));
     assert_eq!(record::decode(&stored_key, sample), Ok(object));
 }
 
 /// Checks the encoding of a partial copy; see `kvd/crates/core/src/repair/heal.rs`.
 #[test]
-fn record_format_2() {
-    let stored_key = record::stored_key(&key());
-    let clock = Clock::from_dots([dot(5, 9)]);
-    let object = Object::from_parts(clock, [(dot(5, 9), record(plain(), 3, 1))]);
+fn record_v2_matches_golden_file() {
+    let stored_key = record::build_stored_key(&sample_key());
+    let clock = Clock::from_dots([make_dot(5, 9)]);
+    let object =
+        Object::from_parts(clock, [(make_dot(5, 9), make_record(sample_plain_value(), 3, 1))]);
     let object = object.with_partial(true);
-    let sample = sample("record-v2.bin", &record::encode(&stored_key, &object));
+    let sample = assert_matches_golden_file("record-v2.bin", &record::encode(&stored_key, &object));
     assert_eq!(record::decode(&stored_key, sample), Ok(object));
 }
 
 /// Checks the encoding of a database entry that points to a record in the value log.
 #[test]
-fn record_format_3() {
-    let stored_key = record::stored_key(&key());
+fn record_v3_matches_golden_file() {
+    let stored_key = record::build_stored_key(&sample_key());
     let mut clock = Clock::new();
-    clock.advance(dot(5, 9));
+    clock.advance(make_dot(5, 9));
     let mine = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
     let value = Some(Value::Plain(vec![7; 300].into()));
-    let object = Object::from_parts(clock, [(dot(5, 9), record(value, 3, 1))]);
+    let object = Object::from_parts(clock, [(make_dot(5, 9), make_record(value, 3, 1))]);
     let whole = Bytes::from(record::encode(&stored_key, &object.with_local_actor(Some(mine))));
-    let sample =
-        sample("record-v3.bin", &record::to_database_entry(&stored_key, &whole, (2, 4096)));
+    let sample = assert_matches_golden_file(
+        "record-v3.bin",
+        &record::to_database_entry(&stored_key, &whole, (2, 4096)),
+    );
     let location =
         record::ValuePointer { segment: 2, offset: 4096, full_length: whole.len() as u32 };
     assert_eq!(
@@ -185,11 +212,13 @@ fn record_format_3() {
 
 /// Builds a counter that exercises all counter metadata. The counter starts from a plain value, and
 /// is then incremented, touched, partly reset and marked for actor retirement.
-fn counter() -> Object {
+fn sample_counter() -> Object {
     let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), RecentIncrements::default());
     let number = Some(Value::Plain("-300".into()));
-    let mut object =
-        Object::from_parts(Clock::from_dots([dot(20, 1)]), [(dot(20, 1), record(number, 1, 2))]);
+    let mut object = Object::from_parts(
+        Clock::from_dots([make_dot(20, 1)]),
+        [(make_dot(20, 1), make_record(number, 1, 2))],
+    );
     let mut first_add = CausalContext::default();
     for step in 1..=15_u64 {
         let (action, context) = match step {
@@ -197,7 +226,7 @@ fn counter() -> Object {
             15 => (WriteAction::Write, CausalContext { clock: Clock::new(), ..first_add.clone() }),
             _ => (WriteAction::Add(step as i64 * 100), CausalContext::default()),
         };
-        let record = Record { expires_at_ms: Some(9000), ..record(None, step.into(), 0) };
+        let record = Record { expires_at_ms: Some(9000), ..make_record(None, step.into(), 0) };
         let intent =
             WriteIntent { action, context: Some(context), record, uses_metadata: true, read: None };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
@@ -218,59 +247,66 @@ fn counter() -> Object {
 }
 
 #[test]
-fn object_version_5() {
-    let object = counter();
-    let decoded = Object::decode(sample("object-v5.bin", &object.encode())).unwrap();
+fn object_v5_matches_golden_file() {
+    let object = sample_counter();
+    let decoded =
+        Object::decode(assert_matches_golden_file("object-v5.bin", &object.encode())).unwrap();
     assert_eq!((decoded.sum(8999), decoded.has_value(9000)), (Ok(8700), false));
     assert_eq!(decoded, object);
 }
 
 #[test]
-fn context_version_2() {
-    let (sealer, seen) =
-        (ContextSealer::new(ClusterId(1), [7; 16]), counter().context(ContextScope::Everything));
-    let sample = sample("context-v2.bin", &sealer.seal_context(&key(), &seen));
-    assert_eq!(sealer.open_context(&key(), &sample), Ok(seen));
+fn context_v2_matches_golden_file() {
+    let (sealer, seen) = (
+        ContextSealer::new(ClusterId(1), [7; 16]),
+        sample_counter().context(ContextScope::Everything),
+    );
+    let sample =
+        assert_matches_golden_file("context-v2.bin", &sealer.seal_context(&sample_key(), &seen));
+    assert_eq!(sealer.open_context(&sample_key(), &sample), Ok(seen));
 }
 
 /// Checks the encoding of the value pointer that is written when a large record's TTL is changed.
 #[test]
-fn record_format_4() {
-    let stored_key = record::stored_key(&key());
+fn record_v4_matches_golden_file() {
+    let stored_key = record::build_stored_key(&sample_key());
     let value = Some(Value::Plain(vec![7; 2000].into()));
-    let object =
-        Object::from_parts(Clock::from_dots([dot(5, 9)]), [(dot(5, 9), record(value, 3, 1))]);
+    let object = Object::from_parts(
+        Clock::from_dots([make_dot(5, 9)]),
+        [(make_dot(5, 9), make_record(value, 3, 1))],
+    );
     let logged = Bytes::from(record::encode(&stored_key, &object));
     let pointer = record::decode_pointer_record(
         &stored_key,
         &record::to_database_entry(&stored_key, &logged, (2, 4096)),
     );
-    let expiry = Record { expires_at_ms: Some(5000), ..record(None, 0, 0) };
+    let expiry = Record { expires_at_ms: Some(5000), ..make_record(None, 0, 0) };
     let intent = WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, expiry) };
     let clock = &mut HybridClock::resume(Counter::default());
     let minter =
         DotSource { incarnation: Incarnation(8), clock, now_ms: 10, fresh_actor: Actor(5) };
     let touched = Object::coordinate(Some(object), &intent, minter).unwrap().object;
-    let amended = pointer.unwrap().amended_to(&stored_key, &touched).unwrap();
-    let sample = sample("record-v4.bin", &amended);
+    let amended = pointer.unwrap().encode_amendment_for(&stored_key, &touched).unwrap();
+    let sample = assert_matches_golden_file("record-v4.bin", &amended);
     for bit in 0..sample.len() * 8 {
         let mut corrupt = sample.to_vec();
         corrupt[bit / 8] ^= 1 << (bit % 8);
         assert!(record::summarize(&stored_key, &corrupt.into()).is_corrupt, "bit {bit}");
     }
-    let current = record::resolve(&stored_key, sample.clone(), Some(logged));
+    let current = record::resolve_pointer(&stored_key, sample.clone(), Some(logged));
     assert_eq!(record::summarize(&stored_key, &sample), record::summarize(&stored_key, &current));
     assert_eq!(record::decode(&stored_key, current), Ok(touched));
 }
 
 #[test]
-fn context_version_1() {
+fn context_v1_matches_golden_file() {
     let sealer = ContextSealer::new(ClusterId(1), [7; 16]);
-    let sample = sample("context-v1.bin", &sealer.seal(&key(), &clock()));
-    assert_eq!(sealer.open(&key(), &sample), Ok(clock()));
+    let sample =
+        assert_matches_golden_file("context-v1.bin", &sealer.seal(&sample_key(), &sample_clock()));
+    assert_eq!(sealer.open(&sample_key(), &sample), Ok(sample_clock()));
 }
 
-fn keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> Keyspace {
+fn make_keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> Keyspace {
     let (name, value_bytes_max) = (name.to_owned(), 1 << 20);
     let (conflicts, stamp, generation) = (ConflictPolicy::Siblings, 0, 0);
     Keyspace {
@@ -291,7 +327,7 @@ fn keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> Keyspa
     }
 }
 
-fn layout() -> Layout {
+fn sample_layout() -> Layout {
     let member = |i: u8| Member {
         uid: Uid(u128::from(i) << 64),
         name: format!("n{i}"),
@@ -299,9 +335,9 @@ fn layout() -> Layout {
         zone: format!("z{i}"),
         weight: u32::from(i),
     };
-    let default = keyspace("default", 2, Mode::Sloppy, None);
+    let default = make_keyspace("default", 2, Mode::Sloppy, None);
     let first = Layout::genesis("test", vec![member(1), member(2), member(3)], default).unwrap();
-    let logs = Change::CreateKeyspace(keyspace("logs", 1, Mode::Strict, None));
+    let logs = Change::CreateKeyspace(make_keyspace("logs", 1, Mode::Strict, None));
     first.with_changes(&[logs], Vec::new(), None).unwrap()
 }
 
@@ -312,24 +348,24 @@ fn assert_old_layout_round_trips(name: &str, depth: u64, keyspaces: &[&str]) {
     let sample = std::fs::read(path).unwrap();
     let layout = Layout::decode(&sample).unwrap();
     assert_eq!(layout.encode(), sample, "{name}");
-    assert_eq!((layout.depth(), layout.members()), (depth, self::layout().members()));
+    assert_eq!((layout.depth(), layout.members()), (depth, self::sample_layout().members()));
     assert_eq!(layout.keyspaces().len(), keyspaces.len());
     assert!(keyspaces.iter().all(|name| layout.keyspace(name).is_some()));
 }
 
 #[test]
-fn layout_version_1() {
+fn layout_v1_golden_file_round_trips() {
     assert_old_layout_round_trips("layout-v1.bin", 2, &["default", "logs"]);
 }
 
 #[test]
-fn layout_version_2() {
+fn layout_v2_golden_file_round_trips() {
     assert_old_layout_round_trips("layout-v2.bin", 4, &["default", "logs", "lz4", "zstd"]);
 }
 
 #[test]
-fn layout_version_3() {
-    let first = layout();
+fn layout_v3_matches_golden_file() {
+    let first = sample_layout();
     let mut heavier = first.members()[0].clone();
     heavier.weight = 9;
     let uid = first.members()[2].uid;
@@ -340,46 +376,60 @@ fn layout_version_3() {
         Change::Spread(2),
     ];
     let layout = first.with_changes(&changes, b"a note".to_vec(), None).unwrap();
-    assert_eq!(Layout::decode(&sample("layout-v3.bin", &layout.encode())), Ok(layout));
+    assert_eq!(
+        Layout::decode(&assert_matches_golden_file("layout-v3.bin", &layout.encode())),
+        Ok(layout)
+    );
 }
 
 #[test]
-fn layout_version_4() {
-    let create = |name: &str| Change::CreateKeyspace(keyspace(name, 2, Mode::Strict, None));
+fn layout_v4_matches_golden_file() {
+    let create = |name: &str| Change::CreateKeyspace(make_keyspace(name, 2, Mode::Strict, None));
     let drop_it = |layout: &Layout| {
         let id = layout.keyspace("logs").unwrap().id();
         layout.with_changes(&[Change::DropKeyspace(id)], Vec::new(), None).unwrap()
     };
-    let dropped = drop_it(&layout());
+    let dropped = drop_it(&sample_layout());
     let again = dropped.with_changes(&[create("logs")], Vec::new(), None).unwrap();
     let layout = drop_it(&again).with_changes(&[create("logs")], Vec::new(), None).unwrap();
-    assert_eq!(Layout::decode(&sample("layout-v4.bin", &layout.encode())), Ok(layout));
+    assert_eq!(
+        Layout::decode(&assert_matches_golden_file("layout-v4.bin", &layout.encode())),
+        Ok(layout)
+    );
 }
 
 #[test]
-fn layout_version_5() {
-    let sessions = keyspace("sessions", 2, Mode::Strict, None);
+fn layout_v5_matches_golden_file() {
+    let sessions = make_keyspace("sessions", 2, Mode::Strict, None);
     let sessions =
         Keyspace { conflicts: ConflictPolicy::LastWriteWins, ttl_ms: 1_800_000, ..sessions };
-    let layout =
-        layout().with_changes(&[Change::CreateKeyspace(sessions)], Vec::new(), None).unwrap();
-    assert_eq!(Layout::decode(&sample("layout-v5.bin", &layout.encode())), Ok(layout));
+    let layout = sample_layout()
+        .with_changes(&[Change::CreateKeyspace(sessions)], Vec::new(), None)
+        .unwrap();
+    assert_eq!(
+        Layout::decode(&assert_matches_golden_file("layout-v5.bin", &layout.encode())),
+        Ok(layout)
+    );
 }
 
 #[test]
-fn layout_version_6() {
-    let events = keyspace("events", 2, Mode::Strict, None);
+fn layout_v6_matches_golden_file() {
+    let events = make_keyspace("events", 2, Mode::Strict, None);
     let events = Keyspace { group_by: Some(b'/'), ttl_max_ms: 60_000, ..events };
-    let current =
-        layout().with_changes(&[Change::CreateKeyspace(events.clone())], Vec::new(), None).unwrap();
+    let current = sample_layout()
+        .with_changes(&[Change::CreateKeyspace(events.clone())], Vec::new(), None)
+        .unwrap();
     let locks = Keyspace {
         r: 2,
         conflicts: ConflictPolicy::Linearizable,
-        ..keyspace("locks", 2, Mode::Strict, None)
+        ..make_keyspace("locks", 2, Mode::Strict, None)
     };
     let current = current.with_changes(&[Change::CreateKeyspace(locks)], Vec::new(), None).unwrap();
     let id = current.keyspace("events").unwrap().id();
     let changes = [Change::DropKeyspace(id), Change::CreateKeyspace(events)];
     let layout = current.with_changes(&changes, Vec::new(), None).unwrap();
-    assert_eq!(Layout::decode(&sample("layout-v6.bin", &layout.encode())), Ok(layout));
+    assert_eq!(
+        Layout::decode(&assert_matches_golden_file("layout-v6.bin", &layout.encode())),
+        Ok(layout)
+    );
 }

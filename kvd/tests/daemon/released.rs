@@ -23,34 +23,34 @@ use tempfile::TempDir;
 /// A key name and its expected values, in any order. An empty list means that the key was deleted.
 type ExpectedEntry = (String, Vec<String>);
 
-fn value(text: &str, length: usize) -> String {
+fn make_value(text: &str, length: usize) -> String {
     format!("<{text}>").chars().cycle().take(length).collect()
 }
 
 /// Builds the list of keys and values that each sample data directory should contain.
-fn expected_entries() -> Vec<ExpectedEntry> {
+fn build_expected_entries() -> Vec<ExpectedEntry> {
     let mut expected: Vec<ExpectedEntry> = Vec::new();
     for i in 0..10 {
         let name = format!("small-{i}");
-        expected.push((name.clone(), vec![value(&name, 60)]));
+        expected.push((name.clone(), vec![make_value(&name, 60)]));
         let name = format!("large-{i}");
         let text = if i == 0 { "newer" } else { &name };
-        expected.push((name.clone(), vec![value(text, 3000)]));
+        expected.push((name.clone(), vec![make_value(text, 3000)]));
     }
     for i in 0..3 {
-        expected.push((format!("twice-{i}"), vec![value("one", 400), value("two", 400)]));
+        expected.push((format!("twice-{i}"), vec![make_value("one", 400), make_value("two", 400)]));
         expected.push((format!("gone-{i}"), vec![]));
     }
     for i in 0..5 {
         for (size, length) in [("small", 60), ("large", 3000)] {
             let name = format!("later-{size}-{i}");
-            expected.push((name.clone(), vec![value(&name, length)]));
+            expected.push((name.clone(), vec![make_value(&name, length)]));
         }
     }
     expected
 }
 
-fn unpack(sample: &str) -> TempDir {
+fn unpack_sample(sample: &str) -> TempDir {
     let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(sample);
     let data_dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(data_dir.path().join(STORE_DIR)).unwrap();
@@ -66,7 +66,7 @@ fn unpack(sample: &str) -> TempDir {
     data_dir
 }
 
-fn open(data_dir: &TempDir) -> (DataDirectory, Store) {
+fn open_store(data_dir: &TempDir) -> (DataDirectory, Store) {
     let options = StoreOptions {
         cache_bytes: 8 << 20,
         write_buffer_bytes: 1 << 20,
@@ -79,14 +79,15 @@ fn open(data_dir: &TempDir) -> (DataDirectory, Store) {
     (directory, store)
 }
 
-fn key(name: &str) -> Key {
+fn make_key(name: &str) -> Key {
     Key::new(KeyspaceId::from_name("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
 }
 
-fn assert_contents(store: &Store, expected: &[ExpectedEntry]) {
+fn assert_store_contains(store: &Store, expected: &[ExpectedEntry]) {
     for (name, values) in expected {
-        let copy = store.read(&key(name)).unwrap().unwrap_or_else(|| panic!("{name} is missing"));
-        let live = copy.live(0).into_iter().map(|(_, record)| {
+        let copy =
+            store.read(&make_key(name)).unwrap().unwrap_or_else(|| panic!("{name} is missing"));
+        let live = copy.live_values(0).into_iter().map(|(_, record)| {
             let plain = kvd_coordinator::value::decompress(record.value.as_ref().unwrap());
             String::from_utf8(plain.unwrap().to_vec()).unwrap()
         });
@@ -96,13 +97,13 @@ fn assert_contents(store: &Store, expected: &[ExpectedEntry]) {
     }
 }
 
-fn overwrite(store: &Store, name: &str, text: String, request: u128) {
+fn overwrite_key(store: &Store, name: &str, text: String, request: u128) {
     let value = Some(Value::Plain(text.into()));
-    let seen = store.read(&key(name)).unwrap().unwrap().clock().clone();
+    let seen = store.read(&make_key(name)).unwrap().unwrap().clock().clone();
     let record =
         Record { value, request: RequestId(request), checksum: 0, rank: None, expires_at_ms: None };
     let intent = WriteIntent::new(Some(seen), record);
-    let (_, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
+    let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
 }
 
@@ -111,9 +112,9 @@ fn released_data_directory_opens_intact_and_accepts_writes() {
     let later = |size: &str| (0..5).map(|i| format!("later-{size}-{i}")).collect::<Vec<_>>();
     let of_stopped = [vec!["large-0".to_owned()], later("small")].concat();
     for (sample, hints) in [("stopped", of_stopped), ("killed", later("large"))] {
-        let (data_dir, mut expected) = (unpack(sample), expected_entries());
-        let (mut directory, store) = open(&data_dir);
-        assert_contents(&store, &expected);
+        let (data_dir, mut expected) = (unpack_sample(sample), build_expected_entries());
+        let (mut directory, store) = open_store(&data_dir);
+        assert_store_contains(&store, &expected);
         store.checkpoint().blocking_recv().unwrap().unwrap();
         assert_eq!(store.stats().keys, expected.len() as u64, "{sample}");
         assert_eq!(store.stats().bad_records, 0, "{sample}");
@@ -121,21 +122,21 @@ fn released_data_directory_opens_intact_and_accepts_writes() {
         let [(absent, totals)] = &totals[..] else { panic!("{sample}: {totals:?}") };
         assert_eq!(totals.keys, hints.len() as u64, "{sample}");
         for name in &hints {
-            let hint = store.hint(*absent, &key(name)).unwrap();
+            let hint = store.read_hint(*absent, &make_key(name)).unwrap();
             assert_eq!(
                 hint,
-                store.read(&key(name)).unwrap().map(|copy| copy.with_local_actor(None))
+                store.read(&make_key(name)).unwrap().map(|copy| copy.with_local_actor(None))
             );
         }
         // Overwrite some of the old records using the current format.
         for (request, (name, values)) in (1000..).zip(expected.iter_mut().step_by(3)) {
-            let text = value("today's", 700);
-            overwrite(&store, name, text.clone(), request);
+            let text = make_value("today's", 700);
+            overwrite_key(&store, name, text.clone(), request);
             *values = vec![text];
         }
-        assert_contents(&store, &expected);
+        assert_store_contains(&store, &expected);
         directory.record_clean_shutdown(store.close().unwrap()).unwrap();
         drop((store, directory));
-        assert_contents(&open(&data_dir).1, &expected);
+        assert_store_contains(&open_store(&data_dir).1, &expected);
     }
 }

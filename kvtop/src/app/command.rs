@@ -11,7 +11,7 @@ const NOTICE_DURATION: Millis = 8_000;
 impl App {
     /// Copies a command to the clipboard. The command is also shown in the footer, because not
     /// every terminal allows programs to set the clipboard.
-    pub(super) fn copy(&mut self, command: String) -> Effect {
+    pub(super) fn copy_command(&mut self, command: String) -> Effect {
         self.show_notice(format!("copied: {command}"));
         Effect::Copy(command)
     }
@@ -29,13 +29,13 @@ impl App {
 
     /// Returns the kvctl command that prints the same information as the current screen.
     pub fn equivalent_command(&self) -> String {
-        let node = self.node().map(|node| quoted(&node.view.name));
+        let node = self.selected_node().map(|node| quoted(&node.view.name));
         let op = self.cluster().and_then(|cluster| cluster.view.ops.first());
         match (self.screen, node, op) {
             (Screen::Ring, Some(node), _) => format!("kvctl ring show --node {node}"),
             (Screen::Ring, None, _) => "kvctl ring show --by node".into(),
             (Screen::Lag, _, _) => "kvctl ring show --lagging".into(),
-            (Screen::Keyspaces, _, _) => match self.keyspace() {
+            (Screen::Keyspaces, _, _) => match self.selected_keyspace() {
                 Some(name) => format!("kvctl quorum show -k {}", quoted(name)),
                 None => "kvctl keyspaces list".into(),
             },

@@ -76,17 +76,17 @@ impl Dialog {
 
     /// Returns the kvctl command equivalent to the selected action, or `None` if the action still
     /// needs user input.
-    pub fn command(&self) -> Option<String> {
+    pub fn equivalent_command(&self) -> Option<String> {
         match &self.step {
             DialogStep::Choose { choices, row } => match &choices.get(*row)?.next {
-                NextStep::Perform(action) => Some(action.command()),
+                NextStep::Perform(action) => Some(action.equivalent_command()),
                 NextStep::Prompt(_) => None,
             },
             DialogStep::Input { .. } => None,
             DialogStep::Wait { action, .. } | DialogStep::Finished { action, .. } => {
-                Some(action.command())
+                Some(action.equivalent_command())
             }
-            DialogStep::Confirm(question) => Some(question.action.command()),
+            DialogStep::Confirm(question) => Some(question.action.equivalent_command()),
         }
     }
 
@@ -117,7 +117,7 @@ impl App {
             );
             return;
         }
-        if let Some((subject, choices)) = self.choices() {
+        if let Some((subject, choices)) = self.build_admin_menu() {
             self.help = None;
             let step = DialogStep::Choose { choices, row: 0 };
             self.dialog = Some(Dialog { subject, step, scroll_offset: 0, request_id: 0 });
@@ -151,16 +151,16 @@ impl App {
     }
 
     /// Handles text input in the dialog.
-    pub(super) fn type_in_dialog(&mut self, mut dialog: Dialog, edit: Edit) -> Effect {
+    pub(super) fn handle_dialog_edit(&mut self, mut dialog: Dialog, edit: Edit) -> Effect {
         match edit {
             Edit::Cancel => return Effect::None,
             Edit::Submit => return self.advance_dialog(dialog),
             Edit::Previous => dialog.scroll(-1),
             Edit::Next => dialog.scroll(1),
             edit => match &mut dialog.step {
-                DialogStep::Input { typed, error: wrong, .. } => {
+                DialogStep::Input { typed, error: error_text, .. } => {
                     edit.apply(typed);
-                    wrong.clear();
+                    error_text.clear();
                 }
                 DialogStep::Confirm(question) => {
                     edit.apply(&mut question.typed);
@@ -175,14 +175,14 @@ impl App {
 
     /// Handles a click on the menu row or button at `index`. A click on an unfocused item focuses
     /// it, and a click on the focused item activates it.
-    pub(super) fn click_in_dialog(&mut self, place: usize) -> Effect {
+    pub(super) fn handle_dialog_click(&mut self, index: usize) -> Effect {
         let Some(mut dialog) = self.dialog.take() else { return Effect::None };
         let here = match &mut dialog.step {
-            DialogStep::Choose { row, .. } => std::mem::replace(row, place) == place,
+            DialogStep::Choose { row, .. } => std::mem::replace(row, index) == index,
             DialogStep::Confirm(question) if question.required_text.is_empty() => {
-                std::mem::replace(&mut question.apply_focused, place == 1) == (place == 1)
+                std::mem::replace(&mut question.apply_focused, index == 1) == (index == 1)
             }
-            DialogStep::Confirm(question) => question.apply_focused == (place == 1),
+            DialogStep::Confirm(question) => question.apply_focused == (index == 1),
             _ => true,
         };
         if here {
@@ -196,7 +196,7 @@ impl App {
         let request = match dialog.step.clone() {
             DialogStep::Choose { choices, row } => match choices.get(row).map(|it| it.next.clone())
             {
-                Some(NextStep::Perform(action)) => self.prepare(&mut dialog, action),
+                Some(NextStep::Perform(action)) => self.plan_or_confirm(&mut dialog, action),
                 Some(NextStep::Prompt(form)) => {
                     let (typed, error) = (String::new(), String::new());
                     dialog.step = DialogStep::Input { form, typed, error };
@@ -205,7 +205,7 @@ impl App {
                 None => return Effect::None,
             },
             DialogStep::Input { form, typed, .. } => match form.parse_input(&typed) {
-                Ok(action) => self.prepare(&mut dialog, action),
+                Ok(action) => self.plan_or_confirm(&mut dialog, action),
                 Err(error) => {
                     dialog.step = DialogStep::Input { form, typed, error };
                     None
@@ -237,20 +237,20 @@ impl App {
 
     /// Advances the dialog after an action has been chosen. Returns a planning request if the
     /// action needs a plan, and otherwise moves directly to the confirmation step.
-    fn prepare(&self, dialog: &mut Dialog, action: AdminAction) -> Option<AdminRequest> {
+    fn plan_or_confirm(&self, dialog: &mut Dialog, action: AdminAction) -> Option<AdminRequest> {
         if let AdminAction::Change(change) = &action {
             let request = AdminRequest::Plan(change.clone());
             dialog.step = DialogStep::Wait { action, applying: false };
             return Some(request);
         }
-        dialog.step = self.confirmation_step(action, None, false);
+        dialog.step = self.build_confirmation_step(action, None, false);
         None
     }
 
     /// Builds the confirmation step, with the focus on the Cancel button. For a protected profile,
     /// the user must type the profile name. If the plan would cause data loss, the user must type
     /// the name of the affected node or keyspace.
-    fn confirmation_step(
+    fn build_confirmation_step(
         &self,
         action: AdminAction,
         plan: Option<Box<Plan>>,
@@ -278,30 +278,30 @@ impl App {
     }
 
     /// Handles the response to the admin request with ID `request_id`.
-    pub(super) fn handle_response(&mut self, number: u64, answer: AdminResponse) {
+    pub(super) fn handle_admin_response(&mut self, request_id: u64, response: AdminResponse) {
         let waiting = self.dialog.take_if(|dialog| {
-            dialog.request_id == number && matches!(dialog.step, DialogStep::Wait { .. })
+            dialog.request_id == request_id && matches!(dialog.step, DialogStep::Wait { .. })
         });
         let Some(mut dialog) = waiting else {
             // Report the outcome even if the user has closed the dialog.
-            match answer {
-                AdminResponse::Done(what) => self.show_notice(what),
+            match response {
+                AdminResponse::Done(message) => self.show_notice(message),
                 AdminResponse::Failed(messages) => self.show_notice(messages.join("; ")),
                 AdminResponse::Planned(_) | AdminResponse::Stale(_) => {}
             }
             return;
         };
         let DialogStep::Wait { action, .. } = dialog.step else { return };
-        dialog.step = match answer {
+        dialog.step = match response {
             AdminResponse::Planned(plan) | AdminResponse::Stale(plan) if plan.lines.is_empty() => {
                 let messages =
                     vec!["nothing to change: the cluster is already in the requested state".into()];
                 DialogStep::Finished { action, messages, succeeded: true }
             }
-            AdminResponse::Planned(plan) => self.confirmation_step(action, Some(plan), false),
-            AdminResponse::Stale(plan) => self.confirmation_step(action, Some(plan), true),
-            AdminResponse::Done(what) => {
-                DialogStep::Finished { action, messages: vec![what], succeeded: true }
+            AdminResponse::Planned(plan) => self.build_confirmation_step(action, Some(plan), false),
+            AdminResponse::Stale(plan) => self.build_confirmation_step(action, Some(plan), true),
+            AdminResponse::Done(message) => {
+                DialogStep::Finished { action, messages: vec![message], succeeded: true }
             }
             AdminResponse::Failed(messages) => {
                 DialogStep::Finished { action, messages, succeeded: false }

@@ -11,7 +11,7 @@ impl App {
     pub(super) fn set_filter(&mut self, text: &str) {
         self.filter = Filter::parse(text);
         // Clear the selection if the new filter hides the selected node.
-        let hidden = self.node().is_some_and(|node| !self.matches_filter(node));
+        let hidden = self.selected_node().is_some_and(|node| !self.matches_filter(node));
         if hidden && self.screen != Screen::Node {
             self.selected = None;
         }
@@ -44,13 +44,13 @@ impl App {
 
     /// Selects the next unhealthy node, wrapping around at the end of the list.
     pub(super) fn select_next_problem(&mut self) {
-        let nodes = self.nodes();
+        let nodes = self.visible_nodes();
         let here = self.selected_row().map_or(0, |row| row + 1);
         let next = nodes.iter().cycle().skip(here).take(nodes.len());
         let uid =
             next.filter(|node| node.severity() > Severity::Ok).map(|node| node.uid.clone()).next();
         if uid.is_some() {
-            self.select(uid);
+            self.select_node(uid);
         }
     }
 

@@ -18,17 +18,19 @@ impl App {
             Screen::Moves => {
                 self.moves_scroll = scrolled(self.moves_scroll, self.transfer_pair_count())
             }
-            Screen::Log => self.log_scroll = scrolled(self.log_scroll, self.events().len()),
+            Screen::Log => {
+                self.log_scroll = scrolled(self.log_scroll, self.visible_log_entries().len())
+            }
             Screen::Keyspaces => {
-                let row = scrolled(self.keyspace_row(), self.keyspaces().len());
-                self.keyspace = self.keyspaces().get(row).map(|name| (*name).to_owned());
+                let row = scrolled(self.selected_keyspace_row(), self.keyspace_names().len());
+                self.keyspace = self.keyspace_names().get(row).map(|name| (*name).to_owned());
             }
             _ => self.move_node_selection(by),
         }
     }
 
     fn move_node_selection(&mut self, by: isize) {
-        let nodes = self.nodes();
+        let nodes = self.visible_nodes();
         let Some(last) = nodes.len().checked_sub(1) else {
             return;
         };
@@ -38,7 +40,7 @@ impl App {
             None => 0,
         };
         let uid = nodes[row].uid.clone();
-        self.select(Some(uid));
+        self.select_node(Some(uid));
     }
 
     /// Returns the number of source and destination node pairs in the running operation. The moves
@@ -49,32 +51,32 @@ impl App {
     }
 
     /// Returns the keyspace names.
-    fn keyspaces(&self) -> Vec<&str> {
+    fn keyspace_names(&self) -> Vec<&str> {
         let views = self.cluster().into_iter().flat_map(|cluster| &cluster.view.keyspaces);
         views.map(|view| view.keyspace.as_ref().map_or("", |it| it.name.as_str())).collect()
     }
 
     /// Returns the row index of the selected keyspace.
-    pub fn keyspace_row(&self) -> usize {
+    pub fn selected_keyspace_row(&self) -> usize {
         let chosen = self.keyspace.as_deref();
-        let index = self.keyspaces().into_iter().position(|name| Some(name) == chosen);
+        let index = self.keyspace_names().into_iter().position(|name| Some(name) == chosen);
         index.unwrap_or(0)
     }
 
     /// Returns the name of the selected keyspace, or `None` if there are no keyspaces.
-    pub fn keyspace(&self) -> Option<&str> {
-        self.keyspaces().get(self.keyspace_row()).copied()
+    pub fn selected_keyspace(&self) -> Option<&str> {
+        self.keyspace_names().get(self.selected_keyspace_row()).copied()
     }
 
     /// Opens the node detail view and remembers the screen to return to.
-    pub(super) fn open_node(&mut self) {
+    pub(super) fn open_node_details(&mut self) {
         let elsewhere = [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log];
         if self.help.is_some() || elsewhere.contains(&self.screen) {
             return;
         }
         if self.selected.is_none() {
-            let first = self.nodes().first().map(|node| node.uid.clone());
-            self.select(first);
+            let first = self.visible_nodes().first().map(|node| node.uid.clone());
+            self.select_node(first);
         }
         if self.selected.is_some() {
             self.previous_screen = self.screen;
@@ -82,7 +84,7 @@ impl App {
         }
     }
 
-    pub(super) fn select(&mut self, uid: Option<Uid>) {
+    pub(super) fn select_node(&mut self, uid: Option<Uid>) {
         self.selected = uid;
         self.update_order();
     }

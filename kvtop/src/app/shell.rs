@@ -44,7 +44,7 @@ pub struct CommandOutput {
     pub column: usize,
     /// A description of the exit status, or `None` while the command is running.
     pub exit_status: Option<String>,
-    run: u64,
+    run_command_line: u64,
 }
 
 /// The vertical scroll position of the output pane. It is measured from the top or from the bottom
@@ -75,10 +75,10 @@ impl ScrollPosition {
 
     /// Returns the index of the first visible line, for an output of `lines` lines in a pane that
     /// is `height` lines high.
-    pub fn first_visible_line(self, lines: usize, room: usize) -> usize {
+    pub fn first_visible_line(self, lines: usize, height: usize) -> usize {
         match self {
             Self::Top(above) => above.min(lines.saturating_sub(1)),
-            Self::End(below) => lines.saturating_sub(below).saturating_sub(room),
+            Self::End(below) => lines.saturating_sub(below).saturating_sub(height),
         }
     }
 }
@@ -93,7 +93,7 @@ impl App {
     }
 
     /// Handles a key press at the command prompt.
-    pub(super) fn type_command(&mut self, edit: Edit) -> Effect {
+    pub(super) fn handle_prompt_edit(&mut self, edit: Edit) -> Effect {
         let shell = &mut self.shell;
         let Some(line) = &mut shell.line else { return Effect::None };
         let candidates = std::mem::take(&mut shell.candidates);
@@ -102,7 +102,7 @@ impl App {
             Edit::Submit => {
                 let line = std::mem::take(line);
                 shell.line = None;
-                return self.run(line.trim());
+                return self.run_command_line(line.trim());
             }
             Edit::Previous | Edit::Next => {
                 let by = if edit == Edit::Previous { -1 } else { 1 };
@@ -146,7 +146,7 @@ impl App {
         shell.candidates = if candidates.len() > 1 { candidates } else { Vec::new() };
     }
 
-    fn run(&mut self, line: &str) -> Effect {
+    fn run_command_line(&mut self, line: &str) -> Effect {
         let line = line.strip_prefix("kvctl ").unwrap_or(line).trim();
         if line.is_empty() {
             return Effect::None;
@@ -159,11 +159,14 @@ impl App {
         }
         shell.runs += 1;
         let run = shell.runs;
-        let mut output =
-            CommandOutput { command: ["kvctl", line].join(" "), run, ..CommandOutput::default() };
+        let mut output = CommandOutput {
+            command: ["kvctl", line].join(" "),
+            run_command_line: run,
+            ..CommandOutput::default()
+        };
         let words = match kvctl::words(line) {
-            Ok(words) => rejection_message(&self.permissions, &words).map_or(Ok(words), Err),
-            Err(why) => Err(vec![format!("invalid command line: {why}")]),
+            Ok(words) => find_rejection_reason(&self.permissions, &words).map_or(Ok(words), Err),
+            Err(reason) => Err(vec![format!("invalid command line: {reason}")]),
         };
         let effect = match words {
             Ok(words) => {
@@ -174,8 +177,8 @@ impl App {
                 }
                 Effect::Run(run, words)
             }
-            Err(why) => {
-                output.lines = why.into();
+            Err(reason) => {
+                output.lines = reason.into();
                 output.exit_status = Some("not run".into());
                 Effect::Stop
             }
@@ -210,7 +213,7 @@ impl App {
             Action::Copy => {
                 let command = output.command.clone();
                 self.shell.output = Some(output);
-                return self.copy(command);
+                return self.copy_command(command);
             }
             Action::Command => {
                 self.open_shell();
@@ -224,7 +227,9 @@ impl App {
 
     /// Appends output lines from the command with ID `run`.
     pub(super) fn append_output(&mut self, run: u64, lines: Vec<String>) {
-        if let Some(output) = self.shell.output.as_mut().filter(|output| output.run == run) {
+        if let Some(output) =
+            self.shell.output.as_mut().filter(|output| output.run_command_line == run)
+        {
             output.lines.extend(lines);
             let over = output.lines.len().saturating_sub(LINES_MAX);
             output.lines.drain(..over);
@@ -236,14 +241,16 @@ impl App {
 
     /// Records the exit status of the command with ID `run`.
     pub(super) fn record_exit(&mut self, run: u64, status: String) {
-        if let Some(output) = self.shell.output.as_mut().filter(|output| output.run == run) {
+        if let Some(output) =
+            self.shell.output.as_mut().filter(|output| output.run_command_line == run)
+        {
             output.exit_status = Some(status);
         }
     }
 
     /// Returns the node addresses to pass to kvctl as endpoints. Nodes that are up are listed
     /// first.
-    pub fn addresses(&self) -> Vec<String> {
+    pub fn kvctl_endpoints(&self) -> Vec<String> {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         let mut nodes: Vec<_> = nodes.filter(|node| !node.view.address.is_empty()).collect();
         proto::sort::by_key(&mut nodes, |node| {
@@ -255,9 +262,9 @@ impl App {
 
 /// Checks whether a kvctl command may be run. Returns the lines of an error message if it is
 /// rejected, or `None` if it is allowed.
-fn rejection_message(rights: &Permissions, words: &[String]) -> Option<Vec<String>> {
+fn find_rejection_reason(permissions: &Permissions, words: &[String]) -> Option<Vec<String>> {
     let lines = |lines: [&str; 3]| Some(lines.map(str::to_owned).to_vec());
-    match rights {
+    match permissions {
         Permissions::None => lines([
             "cannot run commands while replaying a recording: there is no cluster",
             "state  nothing was run",

@@ -12,21 +12,21 @@ const RANGE_MIN: Millis = 5_000;
 
 impl App {
     /// Returns the duration that charts cover. It is always at least 30 sampling intervals.
-    pub fn span(&self) -> Millis {
+    pub fn chart_span(&self) -> Millis {
         SPANS[self.span].max(self.interval * 30)
     }
 
     /// Returns the time window that charts display. This is the zoomed range if there is one, and
     /// otherwise the selected span, ending at `end`.
-    pub fn window(&self, end: Millis) -> Window {
+    pub fn chart_window(&self, end: Millis) -> Window {
         match self.range {
             Some((from, to)) => Window { end: to, span: to - from },
-            None => Window { end, span: self.span() },
+            None => Window { end, span: self.chart_span() },
         }
     }
 
     /// Returns the time range that charts are zoomed to, if any.
-    pub fn range(&self) -> Option<(Millis, Millis)> {
+    pub fn zoomed_range(&self) -> Option<(Millis, Millis)> {
         self.range
     }
 
@@ -46,7 +46,7 @@ impl App {
 
     /// Handles a click on a timestamp by showing the cluster as of that time. In every view but the
     /// log, the click also starts a drag selection.
-    pub(super) fn click_time(&mut self, moment: Millis) {
+    pub(super) fn handle_time_click(&mut self, moment: Millis) {
         self.jump_to(moment);
         self.dragged = (self.screen != Screen::Log).then_some((moment, moment));
     }
@@ -84,20 +84,20 @@ impl App {
 
     /// Steps forward in time, and resumes live updates on reaching the present.
     pub(super) fn step_forward(&mut self) {
-        let then = self.displayed_sample_time() + STEP;
+        let timestamp = self.displayed_sample_time() + STEP;
         let last = self.live.as_ref().map_or(0, |cluster| cluster.received_at);
-        if self.frozen.is_none() || then >= last {
+        if self.frozen.is_none() || timestamp >= last {
             (self.frozen, self.range) = (None, None);
             self.update_order();
         } else {
-            self.jump_to(then);
+            self.jump_to(timestamp);
         }
     }
 
     /// Shows the cluster state as of `timestamp`, using the closest sample in the history.
-    pub(super) fn jump_to(&mut self, then: Millis) {
+    pub(super) fn jump_to(&mut self, timestamp: Millis) {
         let Some(live) = &self.live else { return };
-        let moment = self.past.sample_time_at(then);
+        let moment = self.past.sample_time_at(timestamp);
         let cluster = moment.and_then(|moment| Some((self.past.cluster_at(moment, live)?, moment)));
         if cluster.is_some() {
             self.frozen = cluster;

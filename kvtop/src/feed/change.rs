@@ -25,24 +25,24 @@ const OPERATOR_BYTES_MAX: usize = 64;
 /// if no node is connected.
 pub(super) async fn send_request(client: Option<Client>, request: AdminRequest) -> AdminResponse {
     let Some(client) = client else {
-        let what = "cannot send the request: not connected to any node";
-        return AdminResponse::Failed(vec![what.into(), "state  nothing was changed".into()]);
+        let message = "cannot send the request: not connected to any node";
+        return AdminResponse::Failed(vec![message.into(), "state  nothing was changed".into()]);
     };
     match request {
         AdminRequest::Plan(change) => match make_plan(&client, vec![wrap_change(change)]).await {
             Ok(plan) => AdminResponse::Planned(Box::new(plan)),
-            Err(status) => failure_response(&status, Some("nothing was changed")),
+            Err(status) => build_failure_response(&status, Some("nothing was changed")),
         },
-        AdminRequest::Apply(plan) => apply(&client, *plan).await,
+        AdminRequest::Apply(plan) => apply_plan(&client, *plan).await,
         AdminRequest::Perform(action) => match perform_action(&client, action).await {
-            Ok(what) => AdminResponse::Done(what),
-            Err(status) => failure_response(&status, None),
+            Ok(message) => AdminResponse::Done(message),
+            Err(status) => build_failure_response(&status, None),
         },
     }
 }
 
-fn wrap_change(wanted: ChangeKind) -> Change {
-    Change { change: Some(wanted) }
+fn wrap_change(kind: ChangeKind) -> Change {
+    Change { change: Some(kind) }
 }
 
 async fn make_plan(client: &Client, changes: Vec<Change>) -> Result<Plan, Status> {
@@ -51,7 +51,7 @@ async fn make_plan(client: &Client, changes: Vec<Change>) -> Result<Plan, Status
 
 /// Applies a plan. The operation is given a client-generated name, so that the user can look it up
 /// if the response is lost.
-async fn apply(client: &Client, accepted: Plan) -> AdminResponse {
+async fn apply_plan(client: &Client, accepted: Plan) -> AdminResponse {
     let Ok(random) = getrandom::u64() else {
         return AdminResponse::Failed(vec!["failed to generate a random operation name".into()]);
     };
@@ -66,15 +66,15 @@ async fn apply(client: &Client, accepted: Plan) -> AdminResponse {
         force: accepted.forces,
     };
     let status = match call_with_timeout(client, request).await {
-        Ok(op) => return AdminResponse::Done(started_message(&op)),
+        Ok(op) => return AdminResponse::Done(format_started_message(&op)),
         Err(status) => status,
     };
     match detail(&status).map(|detail| detail.code()) {
         Some(ErrorCode::PlanStale) => match make_plan(client, changes).await {
             Ok(plan) => AdminResponse::Stale(Box::new(plan)),
-            Err(status) => failure_response(&status, Some("nothing was changed")),
+            Err(status) => build_failure_response(&status, Some("nothing was changed")),
         },
-        Some(_) => failure_response(&status, None),
+        Some(_) => build_failure_response(&status, None),
         // The node did not reject the plan, so the outcome is unknown.
         None => AdminResponse::Failed(vec![
             format!("no response: {}", root_cause(&status)),
@@ -84,13 +84,15 @@ async fn apply(client: &Client, accepted: Plan) -> AdminResponse {
     }
 }
 
-fn started_message(op: &Op) -> String {
+fn format_started_message(op: &Op) -> String {
     format!("{} started: {}. Press 7 to see its progress", op.id, op.lines.join(", "))
 }
 
 async fn perform_action(client: &Client, action: AdminAction) -> Result<String, Status> {
     match action {
-        AdminAction::Change(_) => Err(Status::internal("internal error: this change must be planned before it is applied")),
+        AdminAction::Change(_) => Err(Status::internal(
+            "internal error: this change must be planned before it is applied",
+        )),
         AdminAction::SetServing { node, on } => {
             let request = DrainRequest { node: node.clone(), on: !on };
             let left = call_with_timeout(client, request).await?.requests;
@@ -119,19 +121,20 @@ async fn perform_action(client: &Client, action: AdminAction) -> Result<String, 
 
 async fn call_with_timeout<R: Rpc>(client: &Client, request: R) -> Result<R::Reply, Status> {
     match timeout(RESPONSE_TIMEOUT, client.call(request, None)).await {
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(_) => {
-            let what = format!("the node did not respond within {} s", RESPONSE_TIMEOUT.as_secs());
-            Err(Status::deadline_exceeded(what))
+            let message =
+                format!("the node did not respond within {} s", RESPONSE_TIMEOUT.as_secs());
+            Err(Status::deadline_exceeded(message))
         }
     }
 }
 
 /// Converts a gRPC error status into a failure response. `state` describes the resulting state of
 /// the cluster, and is used only if the error carries no such description.
-fn failure_response(status: &Status, state: Option<&str>) -> AdminResponse {
+fn build_failure_response(status: &Status, state: Option<&str>) -> AdminResponse {
     let Some(error) = detail(status) else {
-        let what = match status.code() {
+        let message = match status.code() {
             Code::Unimplemented => {
                 "the connected node runs a kvd version that does not support this request"
                     .to_owned()
@@ -140,7 +143,7 @@ fn failure_response(status: &Status, state: Option<&str>) -> AdminResponse {
             _ => status.message().to_owned(),
         };
         let state = state.map(|state| format!("state  {state}"));
-        return AdminResponse::Failed([Some(what), state].into_iter().flatten().collect());
+        return AdminResponse::Failed([Some(message), state].into_iter().flatten().collect());
     };
     let state = if error.state.is_empty() { state.unwrap_or_default() } else { &error.state };
     let lines = [("", &*error.what), ("why    ", &*error.why), ("state  ", state)];
@@ -154,9 +157,9 @@ fn operator_name() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());
     let host = proto::env::hostname().or_else(|| env("HOSTNAME"));
-    let mut who = format!("{user}@{}", host.unwrap_or_else(|| "unknown".to_owned()));
-    while who.len() > OPERATOR_BYTES_MAX {
-        who.pop();
+    let mut identity = format!("{user}@{}", host.unwrap_or_else(|| "unknown".to_owned()));
+    while identity.len() > OPERATOR_BYTES_MAX {
+        identity.pop();
     }
-    who
+    identity
 }

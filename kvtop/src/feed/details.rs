@@ -2,7 +2,7 @@
 
 use super::events::{EventPoller, StartTime};
 use crate::event::{Event, FeedEvent};
-use crate::state::{DetailQuery, QuorumOptions, alternatives};
+use crate::state::{DetailQuery, QuorumOptions, alternative_quorum_settings};
 use proto::client::Client;
 use proto::rpc::Rpc;
 use proto::v1::{
@@ -21,7 +21,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls the connected node for the requested details until the dashboard closes the channel. If a
 /// request fails, the dashboard keeps showing the previous response until that response expires.
-pub(super) async fn run(
+pub(super) async fn poll_details(
     client: Client,
     mut details: watch::Receiver<DetailQuery>,
     since: StartTime,
@@ -82,7 +82,7 @@ async fn fetch_quorum_options(client: &Client, keyspace: &str) -> Option<QuorumO
     let request = GetSafetyRequest { keyspace: keyspace.clone(), ..Default::default() };
     let now = call_with_timeout(client, request.clone()).await?.now?;
     let mut all = vec![now];
-    for (r, w, mode) in alternatives(&now) {
+    for (r, w, mode) in alternative_quorum_settings(&now) {
         let (r, w, mode) = (Some(r), Some(w), Some(mode.into()));
         let other = GetSafetyRequest { r, w, mode, ..request.clone() };
         all.extend(call_with_timeout(client, other).await.and_then(|reply| reply.then));

@@ -43,7 +43,7 @@ impl EventPoller {
         if self.is_unsupported {
             return None;
         }
-        let request = EventsRequest { node: String::new(), since_ms: self.since() };
+        let request = EventsRequest { node: String::new(), since_ms: self.next_request_start() };
         match timeout(RESPONSE_TIMEOUT, client.call(request, None)).await.ok()? {
             Ok(reply) => {
                 self.record_reply(&reply);
@@ -57,7 +57,7 @@ impl EventPoller {
         }
     }
 
-    fn since(&self) -> u64 {
+    fn next_request_start(&self) -> u64 {
         let oldest = self.fetched_until.values().copied().min().unwrap_or(0);
         oldest.saturating_sub(CLOCK_SKEW_MS).max(self.first)
     }
@@ -83,21 +83,21 @@ mod tests {
     use proto::v1::{Event, NodeEvents};
 
     #[test]
-    fn polling_resumes_from_last_response_of_unreachable_node() {
+    fn start_time_does_not_advance_while_a_node_is_unreachable() {
         let node = |name: &str, at_ms, error: &str| NodeEvents {
             node: name.into(),
             events: vec![Event { at_ms, ..Default::default() }],
             error: error.into(),
         };
         let mut events = EventPoller::new(StartTime(5));
-        assert_eq!(events.since(), 5);
+        assert_eq!(events.next_request_start(), 5);
         events
             .record_reply(&EventsReply { nodes: vec![node("n1", 100_000, ""), node("n2", 7, "")] });
-        assert_eq!(events.since(), 40_000, "n2 has reported all its events");
+        assert_eq!(events.next_request_start(), 40_000, "n2 has reported all its events");
         let reply = EventsReply { nodes: vec![node("n1", 900_000, ""), node("n2", 0, "down")] };
         events.record_reply(&reply);
-        assert_eq!(events.since(), 40_000);
+        assert_eq!(events.next_request_start(), 40_000);
         events.record_reply(&EventsReply { nodes: vec![node("n1", 900_000, "")] });
-        assert_eq!(events.since(), 840_000, "n2 is no longer a member");
+        assert_eq!(events.next_request_start(), 840_000, "n2 is no longer a member");
     }
 }

@@ -38,9 +38,9 @@ impl ReplayClock {
 /// # Errors
 ///
 /// Fails if the file cannot be read, is not a recording, or is empty.
-pub fn replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayClock)> {
+pub fn start_replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayClock)> {
     let mut recording = RecordingReader::new(BufReader::new(File::open(path)?))?;
-    let Some(first) = recording.read()? else {
+    let Some(first) = recording.read_record()? else {
         return Err(io::Error::other("the recording is empty"));
     };
     let clock = ReplayClock { started_at: Instant::now(), first: first.0, speed };
@@ -55,7 +55,7 @@ pub fn replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayClock)> 
                 return; // The dashboard has exited.
             }
             // Treat corruption as the end of the file, since the earlier records are still useful.
-            next = recording.read().unwrap_or(None);
+            next = recording.read_record().unwrap_or(None);
         }
         // Keep the channel open so that the last frame stays on screen until the user quits.
         while !sender.is_closed() {

@@ -46,7 +46,7 @@ impl Cluster {
     pub fn set_partitions(&mut self, reply: PartitionsReply, now: Millis) {
         // Compute the lags once per response. A large cluster has 100,000 replicas, too many to
         // scan in every frame.
-        let lags = worst_lags(&reply, reply.observed_at_ms);
+        let lags = compute_worst_lags(&reply, reply.observed_at_ms);
         self.details.partitions = Some(((reply, lags), now));
     }
 
@@ -63,38 +63,38 @@ impl Cluster {
 
     /// Returns the impact that stopping the named node would have on availability, or `None` if the
     /// data is missing or stale.
-    pub fn safety(&self, name: &str, now: Millis) -> Option<&NodeSafety> {
-        if_fresh(self.details.safety.as_ref(), now)?.get(name)
+    pub fn stop_safety(&self, name: &str, now: Millis) -> Option<&NodeSafety> {
+        response_if_fresh(self.details.safety.as_ref(), now)?.get(name)
     }
 
     /// Returns whether an up-to-date report of which nodes can be stopped safely is available.
-    pub fn has_safety(&self, now: Millis) -> bool {
-        if_fresh(self.details.safety.as_ref(), now).is_some()
+    pub fn has_stop_safety(&self, now: Millis) -> bool {
+        response_if_fresh(self.details.safety.as_ref(), now).is_some()
     }
 
     /// Returns the replica status of all partitions, unless it is missing or stale.
     pub fn partitions(&self, now: Millis) -> Option<&PartitionsReply> {
-        if_fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
+        response_if_fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
     }
 
     /// Returns the worst replica lag of each partition, in ring order, or `None` if the data is
     /// missing or stale.
     pub fn partition_lags(&self, now: Millis) -> Option<&[Lag]> {
-        if_fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
+        response_if_fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
     }
 
     /// Returns the anti-entropy status, unless it is missing or stale.
-    pub fn repair(&self, now: Millis) -> Option<&RepairReply> {
-        if_fresh(self.details.repair.as_ref(), now)
+    pub fn repair_status(&self, now: Millis) -> Option<&RepairReply> {
+        response_if_fresh(self.details.repair.as_ref(), now)
     }
 }
 
-pub(super) fn if_fresh<T>(response: Option<&(T, Millis)>, now: Millis) -> Option<&T> {
+pub(super) fn response_if_fresh<T>(response: Option<&(T, Millis)>, now: Millis) -> Option<&T> {
     response.filter(|(_, at)| now.saturating_sub(*at) <= AGE_MAX).map(|(response, _)| response)
 }
 
 /// Returns the worst lag among a partition's replicas, and the name of that replica's node.
-pub fn worst_replica_lag(partition: &PartitionView, now: Millis) -> Option<(Lag, &str)> {
+pub fn find_worst_replica_lag(partition: &PartitionView, now: Millis) -> Option<(Lag, &str)> {
     let lags = partition.replicas.iter().map(|it| (Lag::from_replica(it), it.node.as_str()));
     lags.max_by_key(|(lag, _)| lag.rank(now))
 }
@@ -118,7 +118,7 @@ pub fn count_by_other_live_replicas(reply: &PartitionsReply, node: &str) -> Vec<
 
 /// Returns the partitions that would have fewer than `quorum` live replicas if `node` stopped, in
 /// ring order.
-pub fn partitions_below_quorum_without(
+pub fn partitions_below_quorum_if_stopped(
     reply: &PartitionsReply,
     node: &str,
     quorum: usize,
@@ -156,13 +156,13 @@ impl RepairSummary {
                 all.failed.get_or_insert_with(|| (view.node.clone(), view.error.clone()));
             }
             for pair in &view.pairs {
-                all.add(&view.node, pair);
+                all.add_pair(&view.node, pair);
             }
         }
         all
     }
 
-    fn add(&mut self, node: &str, pair: &PairView) {
+    fn add_pair(&mut self, node: &str, pair: &PairView) {
         let two = match node <= pair.peer.as_str() {
             true => (node.to_owned(), pair.peer.clone()),
             false => (pair.peer.clone(), node.to_owned()),
@@ -180,8 +180,9 @@ impl RepairSummary {
 }
 
 /// Computes the worst replica lag of each partition, in ring order.
-pub fn worst_lags(reply: &PartitionsReply, now: Millis) -> Vec<Lag> {
-    let lag = |partition| worst_replica_lag(partition, now).map_or(Lag::Unknown, |(lag, _)| lag);
+pub fn compute_worst_lags(reply: &PartitionsReply, now: Millis) -> Vec<Lag> {
+    let lag =
+        |partition| find_worst_replica_lag(partition, now).map_or(Lag::Unknown, |(lag, _)| lag);
     reply.partitions.iter().map(lag).collect()
 }
 

@@ -41,11 +41,11 @@ impl Point {
 
     /// Adds a node's load to this point. The latency histograms are added only if `is_new_report`
     /// is true, because a repeated report has already been counted in the previous point.
-    pub(super) fn add(&mut self, load: &Load, is_new_report: bool) {
+    pub(super) fn add_load(&mut self, load: &Load, is_new_report: bool) {
         self.rates = Some(self.rates.unwrap_or_default() + load.rates);
         if is_new_report {
-            merge(&mut self.gets, &load.gets);
-            merge(&mut self.puts, &load.puts);
+            merge_histogram(&mut self.gets, &load.gets);
+            merge_histogram(&mut self.puts, &load.puts);
         }
     }
 
@@ -53,7 +53,7 @@ impl Point {
         self.gauges = gauges;
     }
 
-    fn length(&self) -> f64 {
+    fn duration_ms(&self) -> f64 {
         self.to.saturating_sub(self.from) as f64
     }
 }
@@ -68,13 +68,13 @@ impl MeasuredInterval for Point {
     }
 
     fn merge(&mut self, next: &Self) {
-        let (mine, its) = (self.length(), next.length());
+        let (mine, its) = (self.duration_ms(), next.duration_ms());
         self.rates = match (self.rates, next.rates) {
             (Some(a), Some(b)) => Some((a * mine + b * its) * (1.0 / (mine + its).max(1.0))),
             (a, b) => a.or(b),
         };
-        merge(&mut self.gets, &next.gets);
-        merge(&mut self.puts, &next.puts);
+        merge_histogram(&mut self.gets, &next.gets);
+        merge_histogram(&mut self.puts, &next.puts);
         let worst = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(f64::max);
         self.gauges = Gauges {
             lag: worst(self.gauges.lag, next.gauges.lag),
@@ -103,22 +103,26 @@ impl History {
     }
 
     /// Returns the number of points that contain request rates.
-    pub fn points_with_rates(&self) -> usize {
+    pub fn count_points_with_rates(&self) -> usize {
         self.0.iter().filter(|point| point.rates.is_some()).count()
     }
 
     /// Returns the mean of the selected request rate in each time slice, or `None` for a slice
     /// without data.
-    pub fn rates(&self, slices: Slices, select: fn(&Rates) -> f64) -> Vec<Option<f64>> {
-        slices.edges().map(|(from, to)| self.mean(from, to, select)).collect()
+    pub fn rates_per_slice(&self, slices: Slices, select: fn(&Rates) -> f64) -> Vec<Option<f64>> {
+        slices.time_ranges().map(|(from, to)| self.mean_rate(from, to, select)).collect()
     }
 
     /// Returns the maximum of the selected gauge in each time slice.
-    pub fn gauges(&self, slices: Slices, select: fn(&Gauges) -> Option<f64>) -> Vec<Option<f64>> {
+    pub fn gauges_per_slice(
+        &self,
+        slices: Slices,
+        select: fn(&Gauges) -> Option<f64>,
+    ) -> Vec<Option<f64>> {
         let worst = |(from, to)| {
             self.0.overlapping(from, to).filter_map(|point| select(&point.gauges)).reduce(f64::max)
         };
-        slices.edges().map(worst).collect()
+        slices.time_ranges().map(worst).collect()
     }
 
     /// Returns one latency series for each quantile in `q`. Each series has one value per time
@@ -130,35 +134,36 @@ impl History {
         q: [f64; N],
     ) -> [Vec<Option<f64>>; N] {
         let counted = self.histograms(slices, puts);
-        let one =
-            |q| counted.iter().map(|of| quantile(of, q).map(|micros| micros as f64)).collect();
+        let one = |q| {
+            counted.iter().map(|source| quantile(source, q).map(|micros| micros as f64)).collect()
+        };
         q.map(one)
     }
 
     /// Returns the latency histogram of each time slice, for puts if `puts` is true and for gets
     /// otherwise.
     pub fn histograms(&self, slices: Slices, puts: bool) -> Vec<[u64; BUCKETS]> {
-        let of: fn(&Point) -> &LatencyHistogram =
+        let source: fn(&Point) -> &LatencyHistogram =
             if puts { |point| &point.puts } else { |point| &point.gets };
-        slices.edges().map(|(from, to)| self.histogram(from, to, of)).collect()
+        slices.time_ranges().map(|(from, to)| self.sum_histograms(from, to, source)).collect()
     }
 
     /// Returns the `q` quantile of get latency between `from` and `to`, in microseconds.
     pub fn get_latency(&self, from: Millis, to: Millis, q: f64) -> Option<u64> {
-        self.latency(from, to, q, |point| &point.gets)
+        self.latency_quantile(from, to, q, |point| &point.gets)
     }
 
     /// Returns the `q` quantile of put and delete latency between `from` and `to`, in microseconds.
     pub fn put_latency(&self, from: Millis, to: Millis, q: f64) -> Option<u64> {
-        self.latency(from, to, q, |point| &point.puts)
+        self.latency_quantile(from, to, q, |point| &point.puts)
     }
 
     /// Returns the time of the latest sample.
-    pub fn end(&self) -> Option<Millis> {
+    pub fn last_sample_time(&self) -> Option<Millis> {
         self.0.iter().next_back().map(|point| point.to)
     }
 
-    fn mean(&self, from: Millis, to: Millis, select: fn(&Rates) -> f64) -> Option<f64> {
+    fn mean_rate(&self, from: Millis, to: Millis, select: fn(&Rates) -> f64) -> Option<f64> {
         let (mut weighted_sum, mut covered) = (0.0, 0.0);
         for point in self.0.overlapping(from, to) {
             let overlap = point.to.min(to).saturating_sub(point.from.max(from)) as f64;
@@ -170,31 +175,31 @@ impl History {
         (covered > 0.0).then(|| weighted_sum / covered)
     }
 
-    fn latency(
+    fn latency_quantile(
         &self,
         from: Millis,
         to: Millis,
         q: f64,
-        of: fn(&Point) -> &LatencyHistogram,
+        source: fn(&Point) -> &LatencyHistogram,
     ) -> Option<u64> {
-        quantile(&self.histogram(from, to, of), q)
+        quantile(&self.sum_histograms(from, to, source), q)
     }
 
-    fn histogram(
+    fn sum_histograms(
         &self,
         from: Millis,
         to: Millis,
-        of: fn(&Point) -> &LatencyHistogram,
+        source: fn(&Point) -> &LatencyHistogram,
     ) -> [u64; BUCKETS] {
         let mut sum = [0; BUCKETS];
         for point in self.0.overlapping(from, to) {
-            merge(&mut sum, of(point));
+            merge_histogram(&mut sum, source(point));
         }
         sum
     }
 }
 
-fn merge(into: &mut [u64; BUCKETS], from: &[u64; BUCKETS]) {
+fn merge_histogram(into: &mut [u64; BUCKETS], from: &[u64; BUCKETS]) {
     for (sum, count) in into.iter_mut().zip(from) {
         *sum = sum.saturating_add(*count);
     }
@@ -205,54 +210,62 @@ mod tests {
     use super::*;
     use crate::state::timeline::{HISTORY_SPAN, INTERVALS_MAX};
 
-    fn point(from: Millis, to: Millis, gets: Option<f64>) -> Point {
+    fn make_point(from: Millis, to: Millis, gets: Option<f64>) -> Point {
         let rates = gets.map(|gets| Rates { gets, ..Default::default() });
         Point { rates, ..Point::new(from, to) }
     }
 
-    fn gets(history: &History, end: Millis, span: Millis, columns: usize) -> Vec<Option<f64>> {
-        history.rates(Slices { end, span, columns }, |rates| rates.gets)
+    fn sliced_get_rates(
+        history: &History,
+        end: Millis,
+        span: Millis,
+        columns: usize,
+    ) -> Vec<Option<f64>> {
+        history.rates_per_slice(Slices { end, span, columns }, |rates| rates.gets)
     }
 
     #[test]
-    fn slice_is_mean_of_its_points_and_gap_is_none() {
+    fn slices_average_their_points_and_empty_slices_are_none() {
         let mut history = History::default();
-        history.push(point(0, 1_000, Some(10.0)));
-        history.push(point(1_000, 2_000, Some(30.0)));
-        history.push(point(2_000, 3_000, None));
-        history.push(point(9_000, 10_000, Some(5.0)));
-        assert_eq!(gets(&history, 10_000, 10_000, 5), [Some(20.0), None, None, None, Some(5.0)]);
-        assert_eq!(gets(&history, 10_000, 10_000, 0), []);
+        history.push(make_point(0, 1_000, Some(10.0)));
+        history.push(make_point(1_000, 2_000, Some(30.0)));
+        history.push(make_point(2_000, 3_000, None));
+        history.push(make_point(9_000, 10_000, Some(5.0)));
+        assert_eq!(
+            sliced_get_rates(&history, 10_000, 10_000, 5),
+            [Some(20.0), None, None, None, Some(5.0)]
+        );
+        assert_eq!(sliced_get_rates(&history, 10_000, 10_000, 0), []);
     }
 
     #[test]
     fn an_interval_longer_than_a_slice_leaves_no_false_gaps() {
         let mut history = History::default();
-        history.push(point(0, 5_000, Some(10.0)));
-        history.push(point(5_000, 10_000, Some(20.0)));
-        assert!(gets(&history, 10_000, 10_000, 10).iter().all(Option::is_some));
+        history.push(make_point(0, 5_000, Some(10.0)));
+        history.push(make_point(5_000, 10_000, Some(20.0)));
+        assert!(sliced_get_rates(&history, 10_000, 10_000, 10).iter().all(Option::is_some));
     }
 
     #[test]
     fn merged_points_preserve_30_minutes_of_history() {
         let mut history = History::default();
         for second in 0..4_000 {
-            let mut point = point(second * 1_000, (second + 1) * 1_000, Some(second as f64));
+            let mut point = make_point(second * 1_000, (second + 1) * 1_000, Some(second as f64));
             point.set_gauges(Gauges { lag: Some(second as f64), ..Gauges::default() });
             point.gets[7] = 1;
             history.push(point);
         }
-        assert!(history.points_with_rates() < 500, "{}", history.points_with_rates());
+        assert!(history.count_points_with_rates() < 500, "{}", history.count_points_with_rates());
         let slices = Slices { end: 4_000_000, span: HISTORY_SPAN, columns: 3 };
-        let means = history.rates(slices, |rates| rates.gets);
+        let means = history.rates_per_slice(slices, |rates| rates.gets);
         for (mean, expected) in means.iter().zip([2_499.5, 3_099.5, 3_699.5]) {
             assert!((mean.unwrap() - expected).abs() < 6.0, "{means:?}");
         }
-        let worst = history.gauges(slices, |gauges| gauges.lag);
+        let worst = history.gauges_per_slice(slices, |gauges| gauges.lag);
         assert_eq!(worst[2], Some(3_999.0));
         assert!(history.latencies(slices, false, [0.5])[0].iter().all(Option::is_some));
         assert!(history.latencies(slices, true, [0.5])[0].iter().all(Option::is_none), "no puts");
-        (0..9_000).for_each(|i| history.push(point(4_000_000 + i, 4_000_001 + i, Some(1.0))));
+        (0..9_000).for_each(|i| history.push(make_point(4_000_000 + i, 4_000_001 + i, Some(1.0))));
         assert!(history.0.iter().count() <= 2 * INTERVALS_MAX);
     }
 }

@@ -122,12 +122,12 @@ impl LagHistory {
         if self.steps.len() > STEPS_MAX {
             self.steps.pop_front();
         }
-        let (keys, unheard) = seen.map(|lag| (lag.keys, &lag.unheard)).unzip();
-        let same = unheard == Some(&self.unresponsive);
+        let (keys, unresponsive) = seen.map(|lag| (lag.keys, &lag.unheard)).unzip();
+        let same = unresponsive == Some(&self.unresponsive);
         let onward = self.samples.back().is_none_or(|(at, _)| *at < now);
         if !same || !onward {
             self.samples.clear();
-            self.unresponsive = unheard.cloned().unwrap_or_default();
+            self.unresponsive = unresponsive.cloned().unwrap_or_default();
         }
         self.samples.extend(keys.map(|keys| (now, keys)));
         while let Some((at, _)) = self.samples.front() {
@@ -151,7 +151,7 @@ impl LagHistory {
 
     /// Divides the [`LAG_SPAN`] that ends at `end` into `columns` equal time slices and returns the
     /// worst lag in each, oldest first. The value is `None` for a slice without data.
-    pub fn slices(&self, end: Millis, columns: usize) -> Vec<Option<f64>> {
+    pub fn worst_lag_per_slice(&self, end: Millis, columns: usize) -> Vec<Option<f64>> {
         let edge = |column: usize| {
             let back = LAG_SPAN * (columns - column) as u64 / columns.max(1) as u64;
             end.saturating_add(STEP).saturating_sub(back)
@@ -173,13 +173,13 @@ impl Node {
 
     /// Returns the time at which anti-entropy last verified that the node was in sync, if known.
     /// Each peer has its own verification time, and this is the oldest of them.
-    pub fn checked_at(&self) -> Option<Millis> {
+    pub fn last_verified_at(&self) -> Option<Millis> {
         self.view.lag.as_ref().map(|lag| lag.checked_at_ms).filter(|at| *at > 0)
     }
 
     /// Returns a severity based on how long ago the node was last verified in sync.
-    pub fn checked_severity(&self, now: Millis) -> Severity {
-        match self.checked_at().map(|at| now.saturating_sub(at)) {
+    pub fn verification_age_severity(&self, now: Millis) -> Severity {
+        match self.last_verified_at().map(|at| now.saturating_sub(at)) {
             None => Severity::Unknown,
             Some(age) if age >= CHECKED_WARN_AGE => Severity::Warn,
             Some(_) => Severity::Ok,
@@ -197,17 +197,17 @@ impl Node {
 mod tests {
     use super::*;
 
-    fn reported_lag(keys: u64, since_ms: Millis, unheard: &[&str]) -> proto::v1::Lag {
-        let unheard = unheard.iter().map(|name| (*name).to_owned()).collect();
-        proto::v1::Lag { since_ms, keys, unheard, ..Default::default() }
+    fn make_lag_report(keys: u64, since_ms: Millis, unresponsive: &[&str]) -> proto::v1::Lag {
+        let unresponsive = unresponsive.iter().map(|name| (*name).to_owned()).collect();
+        proto::v1::Lag { since_ms, keys, unheard: unresponsive, ..Default::default() }
     }
 
     #[test]
     fn lag_is_zero_only_if_all_nodes_responded() {
         assert_eq!(Lag::from_proto(None), Lag::Unknown);
-        assert_eq!(Lag::from_proto(Some(&reported_lag(0, 0, &["n2"]))), Lag::Unknown);
-        assert_eq!(Lag::from_proto(Some(&reported_lag(0, 0, &[]))), Lag::InSync);
-        let since = Lag::from_proto(Some(&reported_lag(4, 1_000, &["n2"])));
+        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &["n2"]))), Lag::Unknown);
+        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &[]))), Lag::InSync);
+        let since = Lag::from_proto(Some(&make_lag_report(4, 1_000, &["n2"])));
         assert_eq!(since, Lag::Since { at_ms: 1_000, more: true });
         assert_eq!((since.age(13_000), since.severity(13_000)), (Some(12_000), Severity::Warn));
         assert!(since.rank(2_000) > Lag::Unknown.rank(2_000));
@@ -215,21 +215,21 @@ mod tests {
     }
 
     #[test]
-    fn drain_rate_compares_samples_from_the_same_nodes() {
+    fn drain_rate_resets_when_responding_nodes_change() {
         let mut track = LagHistory::default();
-        track.record(Some(&reported_lag(100, 1, &[])), 10_000);
+        track.record(Some(&make_lag_report(100, 1, &[])), 10_000);
         assert_eq!(track.drain_rate(), None);
-        track.record(Some(&reported_lag(60, 1, &[])), 12_000);
+        track.record(Some(&make_lag_report(60, 1, &[])), 12_000);
         assert_eq!(track.drain_rate(), Some(-20.0));
-        track.record(Some(&reported_lag(10, 1, &["n2"])), 13_000);
+        track.record(Some(&make_lag_report(10, 1, &["n2"])), 13_000);
         assert_eq!(
             track.drain_rate(),
             None,
             "n2 did not respond, so its hints are no longer counted"
         );
-        track.record(Some(&reported_lag(40, 1, &["n2"])), 16_000);
+        track.record(Some(&make_lag_report(40, 1, &["n2"])), 16_000);
         assert_eq!(track.drain_rate(), Some(10.0));
-        (0..1_000).for_each(|i| track.record(Some(&reported_lag(i, 1, &[])), 20_000 + i));
+        (0..1_000).for_each(|i| track.record(Some(&make_lag_report(i, 1, &[])), 20_000 + i));
         assert!(track.samples.len() <= SAMPLES_MAX);
     }
 
@@ -237,16 +237,19 @@ mod tests {
     fn drain_rate_reacts_quickly_and_tolerates_sparse_samples() {
         let mut track = LagHistory::default();
         (0..20).for_each(|second| {
-            track.record(Some(&reported_lag(second * 300, 1, &[])), second * 1_000)
+            track.record(Some(&make_lag_report(second * 300, 1, &[])), second * 1_000)
         });
         assert_eq!(track.drain_rate(), Some(300.0));
         for second in 20..24 {
-            track.record(Some(&reported_lag(5_700 - (second - 19) * 100, 1, &[])), second * 1_000);
+            track.record(
+                Some(&make_lag_report(5_700 - (second - 19) * 100, 1, &[])),
+                second * 1_000,
+            );
         }
         assert_eq!(track.drain_rate(), Some(-100.0));
-        track.record(Some(&reported_lag(2_300, 1, &[])), 83_000);
+        track.record(Some(&make_lag_report(2_300, 1, &[])), 83_000);
         assert_eq!(track.drain_rate(), Some(-50.0), "samples are one minute apart");
-        track.record(Some(&reported_lag(0, 1, &[])), 900_000);
+        track.record(Some(&make_lag_report(0, 1, &[])), 900_000);
         assert_eq!(track.drain_rate(), None, "the previous sample is too old");
     }
 
@@ -254,11 +257,11 @@ mod tests {
     fn slices_report_worst_lag_and_leave_gaps() {
         let mut track = LagHistory::default();
         let end = 2_000_000;
-        track.record(Some(&reported_lag(1, end - 1_000, &[])), end);
-        track.record(Some(&reported_lag(1, end - 1_000, &[])), end + 4_000);
-        let slices = track.slices(end + 4_000, 5);
+        track.record(Some(&make_lag_report(1, end - 1_000, &[])), end);
+        track.record(Some(&make_lag_report(1, end - 1_000, &[])), end + 4_000);
+        let slices = track.worst_lag_per_slice(end + 4_000, 5);
         assert_eq!(slices, [None, None, None, None, Some(5_000.0)]);
-        assert_eq!(track.slices(end, 0), []);
+        assert_eq!(track.worst_lag_per_slice(end, 0), []);
         (0..5_000).for_each(|i| track.record(None, end + i * STEP));
         assert_eq!(track.steps.len(), STEPS_MAX);
         track.record(None, 5);

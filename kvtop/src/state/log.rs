@@ -66,7 +66,7 @@ impl Log {
         if !before.is_empty() && before != view.viewpoint {
             self.coverage = None;
             let via = &view.viewpoint;
-            self.add(LogEntry {
+            self.insert_or_merge(LogEntry {
                 at_ms: view.observed_at_ms,
                 severity: Severity::Ok,
                 text: format!("kvtop: switched from {before} to {via}"),
@@ -100,15 +100,15 @@ impl Log {
     }
 
     /// Returns a copy of the log that contains only the events at or before `cutoff`.
-    pub(super) fn until(&self, then: Millis) -> Self {
-        let entries = self.entries.iter().filter(|entry| entry.at_ms <= then).cloned().collect();
+    pub(super) fn snapshot_until(&self, cutoff: Millis) -> Self {
+        let entries = self.entries.iter().filter(|entry| entry.at_ms <= cutoff).cloned().collect();
         Self { entries, last: self.last.clone(), coverage: self.coverage.clone() }
     }
 
     fn add_node_events(&mut self, node: &str, events: &[Event]) {
         let last = self.last.get(node).copied().unwrap_or_default();
         for event in events.iter().filter(|event| (event.at_ms, event.seq) > last) {
-            self.add(LogEntry {
+            self.insert_or_merge(LogEntry {
                 at_ms: event.at_ms,
                 severity: Severity::from_proto(event.level()),
                 text: event.text.clone(),
@@ -123,7 +123,7 @@ impl Log {
 
     /// Inserts an entry in chronological order. If other nodes reported the same event within
     /// [`MERGE_WINDOW`], the entry is merged into the existing one instead.
-    fn add(&mut self, new: LogEntry) {
+    fn insert_or_merge(&mut self, new: LogEntry) {
         let place = self.entries.partition_point(|entry| entry.at_ms <= new.at_ms);
         let near = |entry: &LogEntry| entry.at_ms.abs_diff(new.at_ms) <= MERGE_WINDOW;
         let same = |entry: &LogEntry| {
@@ -151,20 +151,20 @@ mod tests {
     use super::*;
     use proto::v1::NodeEvents;
 
-    fn event(seq: u64, at_ms: Millis, text: &str) -> Event {
+    fn make_event(seq: u64, at_ms: Millis, text: &str) -> Event {
         Event { seq, at_ms, text: text.into(), ..Default::default() }
     }
 
-    fn view(viewpoint: &str, events: &[(u64, Millis, &str)]) -> ClusterView {
+    fn make_cluster_view(viewpoint: &str, events: &[(u64, Millis, &str)]) -> ClusterView {
         ClusterView {
             viewpoint: viewpoint.into(),
             observed_at_ms: 100_000,
-            events: events.iter().map(|(seq, at, text)| event(*seq, *at, text)).collect(),
+            events: events.iter().map(|(seq, at, text)| make_event(*seq, *at, text)).collect(),
             ..Default::default()
         }
     }
 
-    fn log_lines(log: &Log) -> Vec<String> {
+    fn format_log_lines(log: &Log) -> Vec<String> {
         log.newest_first()
             .map(|entry| format!("{} {}", entry.text, entry.seen_by.join("+")))
             .collect()
@@ -173,30 +173,36 @@ mod tests {
     #[test]
     fn event_reported_twice_is_shown_once() {
         let mut log = Log::default();
-        log.add_sample(&view("n1", &[(1, 1, "a"), (2, 2, "b")]), "");
-        log.add_sample(&view("n1", &[(1, 1, "a"), (2, 2, "b"), (3, 3, "c")]), "n1");
-        log.add_sample(&view("n1", &[]), "n1");
-        assert_eq!(log_lines(&log), ["c n1", "b n1", "a n1"]);
-        log.add_sample(&view("n1", &[(1, 9, "started")]), "n1");
-        assert_eq!(log_lines(&log)[0], "started n1", "sequence numbers restart at 1");
+        log.add_sample(&make_cluster_view("n1", &[(1, 1, "a"), (2, 2, "b")]), "");
+        log.add_sample(&make_cluster_view("n1", &[(1, 1, "a"), (2, 2, "b"), (3, 3, "c")]), "n1");
+        log.add_sample(&make_cluster_view("n1", &[]), "n1");
+        assert_eq!(format_log_lines(&log), ["c n1", "b n1", "a n1"]);
+        log.add_sample(&make_cluster_view("n1", &[(1, 9, "started")]), "n1");
+        assert_eq!(format_log_lines(&log)[0], "started n1", "sequence numbers restart at 1");
     }
 
     #[test]
     fn events_are_kept_after_switching_nodes() {
         let mut log = Log::default();
-        log.add_sample(&view("n1", &[(7, 7, "n3 down")]), "");
-        log.add_sample(&view("n2", &[(1, 8, "n3 down"), (2, 90_000, "n1 down")]), "n1");
+        log.add_sample(&make_cluster_view("n1", &[(7, 7, "n3 down")]), "");
+        log.add_sample(
+            &make_cluster_view("n2", &[(1, 8, "n3 down"), (2, 90_000, "n1 down")]),
+            "n1",
+        );
         let seen = "kvtop: switched from n1 to n2 ";
-        assert_eq!(log_lines(&log), [seen, "n1 down n2", "n3 down n1+n2"]);
+        assert_eq!(format_log_lines(&log), [seen, "n1 down n2", "n3 down n1+n2"]);
     }
 
     #[test]
     fn same_event_from_several_nodes_is_merged_in_order() {
         let mut log = Log::default();
-        log.add_sample(&view("n2", &[(1, 50_000, "n3 down"), (2, 60_000, "n3 up")]), "");
+        log.add_sample(
+            &make_cluster_view("n2", &[(1, 50_000, "n3 down"), (2, 60_000, "n3 up")]),
+            "",
+        );
         let node = |name: &str, events: &[(u64, Millis, &str)]| NodeEvents {
             node: name.into(),
-            events: view(name, events).events,
+            events: make_cluster_view(name, events).events,
             ..Default::default()
         };
         let silent =
@@ -207,11 +213,14 @@ mod tests {
             silent,
         ];
         log.add_reply(EventsReply { nodes });
-        assert_eq!(log_lines(&log), ["n3 up n2", "n3 down n2+n10", "disk is filling up n10"]);
+        assert_eq!(
+            format_log_lines(&log),
+            ["n3 up n2", "n3 down n2+n10", "disk is filling up n10"]
+        );
         let unresponsive = vec![("n3".to_owned(), "refused".to_owned())];
         assert_eq!(log.coverage(), Some(&LogCoverage { responded: 2, unresponsive }));
         (0..2_000).for_each(|at| {
-            log.add_sample(&view("n2", &[(at, 200_000 + at * 20_000, "x")]), "n2");
+            log.add_sample(&make_cluster_view("n2", &[(at, 200_000 + at * 20_000, "x")]), "n2");
         });
         assert_eq!(log.newest_first().count(), ENTRIES_MAX);
     }

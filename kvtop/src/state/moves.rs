@@ -18,7 +18,7 @@ const SHARE_EPSILON: f64 = 1e-6;
 /// The latest list of operations, with transfer rates derived from earlier responses.
 #[derive(Clone, Debug, Default)]
 pub struct Operations {
-    pub reply: OpsReply,
+    pub make_ops_reply: OpsReply,
     /// The nodes that gain or lose replicas in the newest running operation.
     nodes: BTreeMap<String, MoveNode>,
     progress: BTreeMap<(String, String), ProgressSamples>,
@@ -30,10 +30,10 @@ type ProgressSamples = VecDeque<(Millis, u64)>;
 impl Operations {
     /// Updates the operations and their transfer progress from a new response.
     pub(super) fn update(&mut self, reply: OpsReply) {
-        self.reply = reply;
+        self.make_ops_reply = reply;
         let newest = self.in_progress().next().cloned().unwrap_or_default();
         self.nodes = newest.nodes.into_iter().map(|node| (node.node.clone(), node)).collect();
-        let now = self.reply.observed_at_ms;
+        let now = self.make_ops_reply.observed_at_ms;
         let mut progress = BTreeMap::new();
         for pair in newest.pairs.into_iter().take(PAIRS_MAX) {
             let key = (pair.from, pair.to);
@@ -46,19 +46,19 @@ impl Operations {
 
     /// Returns the unfinished operations, newest first.
     pub fn in_progress(&self) -> impl Iterator<Item = &Op> {
-        self.reply.ops.iter().filter(|op| !is_over(op))
+        self.make_ops_reply.ops.iter().filter(|op| !is_over(op))
     }
 
     /// Returns the finished operations, most recently finished first.
-    pub fn ended(&self) -> Vec<&Op> {
-        let mut ended: Vec<&Op> = self.reply.ops.iter().filter(|op| is_over(op)).collect();
+    pub fn finished(&self) -> Vec<&Op> {
+        let mut ended: Vec<&Op> = self.make_ops_reply.ops.iter().filter(|op| is_over(op)).collect();
         proto::sort::by_key(&mut ended, |op| std::cmp::Reverse((op.ended_at_ms, op.at_ms)));
         ended
     }
 
     /// Returns the transfer rate between a pair of nodes in bytes per second, if known. If the
     /// server did not report a rate, the rate is derived from the progress in earlier responses.
-    pub fn rate(&self, pair: &MovePair) -> Option<f64> {
+    pub fn transfer_rate(&self, pair: &MovePair) -> Option<f64> {
         if pair.bytes_per_second > 0 {
             return Some(pair.bytes_per_second as f64);
         }
@@ -94,7 +94,7 @@ pub fn is_moving(node: &MoveNode) -> bool {
 
 /// Returns whether an operation affects the node, either because it changes the node's share of the
 /// data or because the node still has replicas to receive.
-pub fn is_changing(node: &MoveNode) -> bool {
+pub fn is_affected_by_operation(node: &MoveNode) -> bool {
     node.waiting > 0 || (node.share_before - node.share_after).abs() > SHARE_EPSILON
 }
 
@@ -108,7 +108,7 @@ impl Cluster {
 
     /// Returns the operations, unless the data is missing or stale.
     pub fn operations(&self, now: Millis) -> Option<&Operations> {
-        super::details::if_fresh(self.details.moves.as_ref(), now)
+        super::details::response_if_fresh(self.details.moves.as_ref(), now)
     }
 
     /// Returns a node's share of the data before, during and after the most recently started
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
     use proto::v1::OpState;
 
-    fn reply(at: Millis, bytes_done: u64) -> OpsReply {
+    fn make_ops_reply(at: Millis, bytes_done: u64) -> OpsReply {
         let pair =
             MovePair { from: "n1".into(), to: "n2".into(), bytes_done, ..Default::default() };
         let op = Op { state: OpState::Running.into(), pairs: vec![pair], ..Default::default() };
@@ -147,14 +147,14 @@ mod tests {
     #[test]
     fn unreported_rate_is_derived_from_two_responses() {
         let mut moves = Operations::default();
-        let rate = |moves: &Operations| moves.rate(&moves.reply.ops[0].pairs[0]);
-        moves.update(reply(1_000, 0));
+        let rate = |moves: &Operations| moves.transfer_rate(&moves.make_ops_reply.ops[0].pairs[0]);
+        moves.update(make_ops_reply(1_000, 0));
         assert_eq!(rate(&moves), None, "a rate needs two responses");
-        moves.update(reply(3_000, 4_000));
+        moves.update(make_ops_reply(3_000, 4_000));
         assert_eq!(rate(&moves), Some(2_000.0));
-        moves.update(reply(5_000, 100));
+        moves.update(make_ops_reply(5_000, 100));
         assert_eq!(rate(&moves), None, "the counter was reset");
-        (6..40).for_each(|second| moves.update(reply(second * 1_000, 100)));
+        (6..40).for_each(|second| moves.update(make_ops_reply(second * 1_000, 100)));
         assert_eq!(rate(&moves), Some(0.0));
         assert!(moves.progress.values().all(|samples| samples.len() <= 11));
     }

@@ -64,7 +64,12 @@ impl Default for NodeSeries {
 impl NodeSeries {
     /// Records the node's metrics for the interval between two samples. `observed_at` is the sample
     /// time on the connected node's clock.
-    pub(super) fn record(&mut self, node: &Node, (from, to): (Millis, Millis), then: Millis) {
+    pub(super) fn record(
+        &mut self,
+        node: &Node,
+        (from, to): (Millis, Millis),
+        observed_at: Millis,
+    ) {
         let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
         let stats = node.view.stats.as_ref();
         let kept = stats.map(|stats| {
@@ -76,8 +81,8 @@ impl NodeSeries {
             of(|load| load.get_p99().map(|micros| micros as f64)),
             of(|load| load.put_p99().map(|micros| micros as f64)),
             of(|load| Some(load.rates.failures)),
-            node.lag().age(then).map(|age| age as f64),
-            node.disk_used().map(|used| used * 100.0),
+            node.lag().age(observed_at).map(|age| age as f64),
+            node.disk_used_ratio().map(|used| used * 100.0),
             kept,
         ];
         let sums = sums.map(|value| value.map_or(f32::NAN, |value| value as f32));
@@ -85,7 +90,7 @@ impl NodeSeries {
     }
 
     /// Returns the mean of a metric in each time slice, or `None` for a slice without data.
-    pub fn slices(&self, slices: Slices, metric: NodeMetric) -> Vec<Option<f64>> {
+    pub fn mean_per_slice(&self, slices: Slices, metric: NodeMetric) -> Vec<Option<f64>> {
         let mean = |(from, to)| {
             let means =
                 self.0.overlapping(from, to).map(|it| it.sums[metric as usize] / it.samples);
@@ -94,7 +99,7 @@ impl NodeSeries {
                 .fold((0.0, 0.0), |(sum, count), mean| (sum + f64::from(mean), count + 1.0));
             (count > 0.0).then(|| sum / count)
         };
-        slices.edges().map(mean).collect()
+        slices.time_ranges().map(mean).collect()
     }
 }
 
@@ -112,9 +117,9 @@ mod tests {
             series.0.push(MetricSums { from, to, samples: 1.0, sums });
         }
         let slices = Slices { end: 4_000_000, span: 1_800_000, columns: 30 };
-        let puts = series.slices(slices, NodeMetric::Puts);
+        let puts = series.mean_per_slice(slices, NodeMetric::Puts);
         assert!(puts.iter().all(|mean| (mean.unwrap() - 4.5).abs() < 1.0), "{puts:?}");
-        assert!(series.slices(slices, NodeMetric::Gets).iter().all(Option::is_none));
+        assert!(series.mean_per_slice(slices, NodeMetric::Gets).iter().all(Option::is_none));
         let bytes = series.0.iter().count() * size_of::<MetricSums>();
         assert!(bytes < 20_000, "{bytes}");
     }

@@ -106,7 +106,7 @@ impl CounterTracker {
         if passed < REPORT_GAP_MIN {
             return false;
         }
-        self.load = Some(load_between(&self.base, stats, passed as f64 / 1000.0));
+        self.load = Some(compute_load(&self.base, stats, passed as f64 / 1000.0));
         (self.base, self.base_at) = (stats.clone(), at);
         true
     }
@@ -120,7 +120,7 @@ fn has_restarted(before: &NodeStats, after: &NodeStats) -> bool {
         || counters(before).iter().zip(counters(after)).any(|(b, a)| a < *b)
 }
 
-fn load_between(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
+fn compute_load(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
     let rate = |count: fn(&NodeStats) -> u64| (count(after) - count(before)) as f64 / seconds;
     Load {
         rates: Rates {
@@ -130,12 +130,15 @@ fn load_between(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
             read_repairs: rate(|s| s.read_repairs),
             siblings: rate(|s| s.siblings_seen),
         },
-        gets: histogram_delta(before.get_latency.as_ref(), after.get_latency.as_ref()),
-        puts: histogram_delta(before.put_latency.as_ref(), after.put_latency.as_ref()),
+        gets: compute_histogram_delta(before.get_latency.as_ref(), after.get_latency.as_ref()),
+        puts: compute_histogram_delta(before.put_latency.as_ref(), after.put_latency.as_ref()),
     }
 }
 
-fn histogram_delta(before: Option<&Histogram>, after: Option<&Histogram>) -> LatencyHistogram {
+fn compute_histogram_delta(
+    before: Option<&Histogram>,
+    after: Option<&Histogram>,
+) -> LatencyHistogram {
     let dense = |histogram: Option<&Histogram>| histogram.map_or([0; BUCKETS], dense);
     let mut counts = Box::new(dense(after));
     for (count, old) in counts.iter_mut().zip(dense(before)) {
@@ -148,49 +151,49 @@ fn histogram_delta(before: Option<&Histogram>, after: Option<&Histogram>) -> Lat
 mod tests {
     use super::*;
 
-    fn stats(gets: u64, started_at_ms: u64) -> NodeStats {
+    fn make_stats(gets: u64, started_at_ms: u64) -> NodeStats {
         NodeStats { gets, started_at_ms, ..Default::default() }
     }
 
-    fn gets(track: &CounterTracker) -> Option<f64> {
+    fn current_get_rate(track: &CounterTracker) -> Option<f64> {
         track.load.as_ref().map(|load| load.rates.gets)
     }
 
     #[test]
-    fn a_rate_needs_two_reports_and_uses_the_time_between_them() {
-        let mut track = CounterTracker::new(&stats(100, 1), 1_000);
-        assert_eq!(gets(&track), None);
-        assert!(track.update(&stats(400, 1), 4_000, 10_000));
-        assert_eq!(gets(&track), Some(100.0));
+    fn rate_is_computed_over_interval_between_two_reports() {
+        let mut track = CounterTracker::new(&make_stats(100, 1), 1_000);
+        assert_eq!(current_get_rate(&track), None);
+        assert!(track.update(&make_stats(400, 1), 4_000, 10_000));
+        assert_eq!(current_get_rate(&track), Some(100.0));
     }
 
     #[test]
-    fn a_repeated_report_keeps_the_rate() {
-        let mut track = CounterTracker::new(&stats(0, 1), 1_000);
-        track.update(&stats(50, 1), 2_000, 10_000);
-        assert!(!track.update(&stats(50, 1), 2_000, 10_000));
-        assert_eq!(gets(&track), Some(50.0));
+    fn duplicate_report_does_not_change_rate() {
+        let mut track = CounterTracker::new(&make_stats(0, 1), 1_000);
+        track.update(&make_stats(50, 1), 2_000, 10_000);
+        assert!(!track.update(&make_stats(50, 1), 2_000, 10_000));
+        assert_eq!(current_get_rate(&track), Some(50.0));
     }
 
     #[test]
     fn rate_is_unknown_after_restart_until_next_report() {
-        let mut track = CounterTracker::new(&stats(1_000, 1), 1_000);
-        track.update(&stats(1_100, 1), 2_000, 10_000);
-        track.update(&stats(5_000, 2), 3_000, 10_000);
-        assert_eq!(gets(&track), None, "the node restarted");
-        track.update(&stats(5_010, 2), 4_000, 10_000);
-        assert_eq!(gets(&track), Some(10.0));
-        track.update(&stats(3, 2), 5_000, 10_000);
-        assert_eq!(gets(&track), None, "a counter decreased");
+        let mut track = CounterTracker::new(&make_stats(1_000, 1), 1_000);
+        track.update(&make_stats(1_100, 1), 2_000, 10_000);
+        track.update(&make_stats(5_000, 2), 3_000, 10_000);
+        assert_eq!(current_get_rate(&track), None, "the node restarted");
+        track.update(&make_stats(5_010, 2), 4_000, 10_000);
+        assert_eq!(current_get_rate(&track), Some(10.0));
+        track.update(&make_stats(3, 2), 5_000, 10_000);
+        assert_eq!(current_get_rate(&track), None, "a counter decreased");
     }
 
     #[test]
     fn reports_too_far_apart_are_not_compared() {
-        let mut track = CounterTracker::new(&stats(0, 1), 1_000);
-        track.update(&stats(9_000, 1), 91_000, 10_000);
-        assert_eq!(gets(&track), None);
-        track.update(&stats(9_010, 1), 92_000, 10_000);
-        assert_eq!(gets(&track), Some(10.0));
+        let mut track = CounterTracker::new(&make_stats(0, 1), 1_000);
+        track.update(&make_stats(9_000, 1), 91_000, 10_000);
+        assert_eq!(current_get_rate(&track), None);
+        track.update(&make_stats(9_010, 1), 92_000, 10_000);
+        assert_eq!(current_get_rate(&track), Some(10.0));
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl Ring {
         Some(ring)
     }
 
-    pub fn partitions(&self) -> usize {
+    pub fn partition_count(&self) -> usize {
         1 << self.bits
     }
 
@@ -78,7 +78,7 @@ impl Ring {
         &self.slots[partition * self.n..(partition + 1) * self.n]
     }
 
-    pub fn slot(&self, uid: &[u8]) -> Option<usize> {
+    pub fn find_slot(&self, uid: &[u8]) -> Option<usize> {
         self.members.iter().position(|member| member.uid == uid)
     }
 
@@ -92,7 +92,7 @@ impl Ring {
     /// Returns the name of every other member that shares partitions with the member `slot`,
     /// together with the number of shared partitions. The list is sorted by that number, highest
     /// first.
-    pub fn shared_with(&self, slot: usize) -> Vec<(&str, usize)> {
+    pub fn shared_partition_counts(&self, slot: usize) -> Vec<(&str, usize)> {
         let mut count = vec![0; self.members.len()];
         for row in self.slots.chunks(self.n).filter(|row| row.contains(&slot)) {
             row.iter().for_each(|holder| count[*holder] += 1);
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use proto::v1::{Keyspace, Table};
 
-    fn view(zones: [&str; 4], spread: u32, slots: &[u32]) -> LayoutView {
+    fn make_layout_view(zones: [&str; 4], spread: u32, slots: &[u32]) -> LayoutView {
         let member = |(at, zone): (usize, &str)| proto::v1::Member {
             uid: vec![at as u8].into(),
             name: format!("n{}", at + 1),
@@ -169,10 +169,14 @@ mod tests {
 
     #[test]
     fn ring_reports_replica_positions_and_shared_partitions() {
-        let ring =
-            Ring::from_layout(&view(["a", "a", "b", "b"], 2, &[0, 2, 2, 1, 3, 2, 0, 1])).unwrap();
+        let ring = Ring::from_layout(&make_layout_view(
+            ["a", "a", "b", "b"],
+            2,
+            &[0, 2, 2, 1, 3, 2, 0, 1],
+        ))
+        .unwrap();
         assert_eq!(ring.replica_positions(2), [Some(1), Some(0), Some(1), None]);
-        assert_eq!(ring.shared_with(2), [("n1", 1), ("n2", 1), ("n4", 1)]);
+        assert_eq!(ring.shared_partition_counts(2), [("n1", 1), ("n2", 1), ("n4", 1)]);
         assert_eq!(ring.token_range(1), ("4000".into(), "7fff".into()));
         assert_eq!(
             (ring.required_zones, ring.under_spread),
@@ -184,12 +188,12 @@ mod tests {
     #[test]
     fn inconsistent_layout_is_rejected() {
         let zones = ["a", "b", "c", "d"];
-        assert!(Ring::from_layout(&view(zones, 1, &[0, 1])).is_none(), "too few slots");
+        assert!(Ring::from_layout(&make_layout_view(zones, 1, &[0, 1])).is_none(), "too few slots");
         assert!(
-            Ring::from_layout(&view(zones, 1, &[0, 1, 0, 1, 0, 1, 0, 4])).is_none(),
+            Ring::from_layout(&make_layout_view(zones, 1, &[0, 1, 0, 1, 0, 1, 0, 4])).is_none(),
             "slot 4 has no member"
         );
-        let many = LayoutView { partition_bits: 40, ..view(zones, 1, &[]) };
+        let many = LayoutView { partition_bits: 40, ..make_layout_view(zones, 1, &[]) };
         assert!(Ring::from_layout(&many).is_none());
         assert!(Ring::from_layout(&LayoutView::default()).is_none());
     }

@@ -122,7 +122,7 @@ impl Cluster {
         self.history.clone_from(&now.history);
         self.lags.clone_from(&now.lags);
         self.node_series.clone_from(&now.node_series);
-        self.log = now.log.until(self.view.observed_at_ms);
+        self.log = now.log.snapshot_until(self.view.observed_at_ms);
         self.details.ring.clone_from(&now.details.ring);
     }
 }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use proto::v1::{Event, NodeState, NodeStats, SeenBy};
 
-    fn view(second: u64) -> ClusterView {
+    fn make_cluster_view(second: u64) -> ClusterView {
         let stats = NodeStats { gets: second * 7, ..Default::default() };
         let node = NodeView {
             name: "n1".into(),
@@ -153,10 +153,10 @@ mod tests {
 
     #[test]
     fn past_state_is_restored_with_rates_and_events() {
-        let (mut past, mut now) = (SampleHistory::default(), Cluster::new(view(0), 0));
+        let (mut past, mut now) = (SampleHistory::default(), Cluster::new(make_cluster_view(0), 0));
         for second in 0..4_000 {
-            past.record(&mut view(second), second * 1_000);
-            now.apply_sample(view(second), second * 1_000, 1_000);
+            past.record(&mut make_cluster_view(second), second * 1_000);
+            now.apply_sample(make_cluster_view(second), second * 1_000, 1_000);
         }
         assert!(past.samples.len() < 480, "{}", past.samples.len());
         assert_eq!(past.bytes, past.samples.iter().map(|it| it.view.len()).sum::<usize>());
@@ -177,8 +177,8 @@ mod tests {
         assert!(SampleHistory::default().sample_time_at(5).is_none());
     }
     #[test]
-    fn liveness_states_are_omitted_only_from_stored_large_samples() {
-        let mut view = view(1);
+    fn large_sample_is_stored_without_liveness_states() {
+        let mut view = make_cluster_view(1);
         view.nodes[0].seen_by = vec![SeenBy::default(); 3];
         view.nodes.resize(LIVENESS_NODES_MAX + 1, view.nodes[0].clone());
         let (before, mut past) = (view.clone(), SampleHistory::default());

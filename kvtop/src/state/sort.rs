@@ -74,13 +74,14 @@ impl SortColumn {
             Self::Zone => a.view.zone.cmp(&b.view.zone),
             Self::Lag => b.lag().rank(now).cmp(&a.lag().rank(now)),
             _ => {
-                let value = |node: &Node| self.value(node, now).unwrap_or(f64::NEG_INFINITY);
+                let value =
+                    |node: &Node| self.numeric_value(node, now).unwrap_or(f64::NEG_INFINITY);
                 value(b).total_cmp(&value(a))
             }
         }
     }
 
-    fn value(self, node: &Node, now: Millis) -> Option<f64> {
+    fn numeric_value(self, node: &Node, now: Millis) -> Option<f64> {
         let load = node.load.as_ref();
         let stats = node.view.stats.as_ref();
         match self {
@@ -90,9 +91,9 @@ impl SortColumn {
             Self::GetP99 => load.and_then(|load| load.get_p99()).map(|micros| micros as f64),
             Self::PutP99 => load.and_then(|load| load.put_p99()).map(|micros| micros as f64),
             Self::Failures => load.map(|load| load.rates.failures),
-            Self::Disk => node.disk_used(),
+            Self::Disk => node.disk_used_ratio(),
             Self::Share => Some(node.view.share_ratio),
-            Self::Checked => node.checked_at().map(|at| now.saturating_sub(at) as f64),
+            Self::Checked => node.last_verified_at().map(|at| now.saturating_sub(at) as f64),
             Self::RoundTrip => Some(node.view.latency_us as f64),
             Self::Data => stats.map(|stats| stats.data_bytes as f64),
             Self::Keys => stats.map(|stats| stats.keys as f64),
@@ -129,18 +130,18 @@ impl Node {
     pub fn numeric_field(&self, name: &str, now: Millis) -> Option<f64> {
         match name {
             "lag" => self.lag().age(now).map(|age| age as f64 / 1000.0),
-            "checked" => SortColumn::Checked.value(self, now).map(|age| age / 1000.0),
+            "checked" => SortColumn::Checked.numeric_value(self, now).map(|age| age / 1000.0),
             "share" => Some(self.view.share_ratio * 100.0),
-            "dev" => self.deviation().map(|by| by * 100.0),
-            "disk" => self.disk_used().map(|used| used * 100.0),
-            "get" => SortColumn::Gets.value(self, now),
-            "put" => SortColumn::Puts.value(self, now),
-            "fail" => SortColumn::Failures.value(self, now),
+            "dev" => self.share_deviation().map(|by| by * 100.0),
+            "disk" => self.disk_used_ratio().map(|used| used * 100.0),
+            "get" => SortColumn::Gets.numeric_value(self, now),
+            "put" => SortColumn::Puts.numeric_value(self, now),
+            "fail" => SortColumn::Failures.numeric_value(self, now),
             // Like all durations, latencies are compared in seconds.
-            "p99get" => SortColumn::GetP99.value(self, now).map(|micros| micros / 1e6),
-            "p99put" => SortColumn::PutP99.value(self, now).map(|micros| micros / 1e6),
-            "rtt" => SortColumn::RoundTrip.value(self, now).map(|micros| micros / 1e6),
-            name => SortColumn::from_header(name).and_then(|sort| sort.value(self, now)),
+            "p99get" => SortColumn::GetP99.numeric_value(self, now).map(|micros| micros / 1e6),
+            "p99put" => SortColumn::PutP99.numeric_value(self, now).map(|micros| micros / 1e6),
+            "rtt" => SortColumn::RoundTrip.numeric_value(self, now).map(|micros| micros / 1e6),
+            name => SortColumn::from_header(name).and_then(|sort| sort.numeric_value(self, now)),
         }
     }
 }

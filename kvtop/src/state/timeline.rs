@@ -86,7 +86,7 @@ pub struct Slices {
 
 impl Slices {
     /// Returns the start and end time of each slice, oldest first.
-    pub(super) fn edges(self) -> impl Iterator<Item = (Millis, Millis)> {
+    pub(super) fn time_ranges(self) -> impl Iterator<Item = (Millis, Millis)> {
         let edge = move |column: usize| {
             let back = u128::from(self.span) * (self.columns - column) as u128;
             self.end.saturating_sub((back / self.columns as u128) as u64)

@@ -15,7 +15,7 @@ pub struct QuorumOptions {
 /// Returns the alternative (R, W, mode) settings to compare with the current setting. The
 /// candidates are majority quorums, R=1 with W=N, R=N with W=1, R=W=1, and the current R and W with
 /// strict and sloppy mode swapped. Duplicates and the current setting are omitted.
-pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
+pub fn alternative_quorum_settings(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
     let (n, majority) = (now.n.max(1), now.n / 2 + 1);
     let other = if now.mode() == Mode::Strict { Mode::Sloppy } else { Mode::Strict };
     let candidates = [
@@ -52,7 +52,7 @@ impl Cluster {
     /// Returns the availability of `keyspace` under each evaluated quorum setting, starting with
     /// the current setting. Returns `None` if the data is missing or stale.
     pub fn quorum_options(&self, keyspace: &str, now: Millis) -> Option<&[QuorumMeaning]> {
-        let options = super::details::if_fresh(self.details.quorum_options.as_ref(), now)?;
+        let options = super::details::response_if_fresh(self.details.quorum_options.as_ref(), now)?;
         (options.keyspace == keyspace).then_some(&options.all)
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     fn alternatives_exclude_current_settings() {
         let now =
             |n, r, w| QuorumMeaning { n, r, w, mode: Mode::Strict.into(), ..Default::default() };
-        let of = |n, r, w| alternatives(&now(n, r, w));
+        let of = |n, r, w| alternative_quorum_settings(&now(n, r, w));
         let strict = Mode::Strict;
         assert_eq!(
             of(3, 2, 2),

@@ -37,7 +37,7 @@ impl<'a> Canvas<'a> {
     }
 
     /// Returns the clickable node regions that lie within `area`.
-    pub(super) fn nodes_in(&self, area: Rect) -> Vec<(Rect, Uid)> {
+    pub(super) fn node_regions_in(&self, area: Rect) -> Vec<(Rect, Uid)> {
         let here = self.click_map.0.iter().filter(|(spot, _)| area.union(*spot) == area);
         here.filter_map(|(spot, target)| match target {
             ClickTarget::Node(uid) => Some((*spot, uid.clone())),

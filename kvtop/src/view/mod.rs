@@ -55,7 +55,7 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMa
         draw_status_line(&format!(" {notice}"), theme, area, on);
     }
     let click_map = canvas.finish();
-    theme.finish(buf);
+    theme.apply_ascii_fallback(buf);
     click_map
 }
 
@@ -63,8 +63,8 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMa
 fn draw_filter_prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let text = format!(" /{}_", app.filter.text());
     let keys = "zone:a  state!=up  lag>10s  disk>70   Enter apply  Esc clear ";
-    let room = usize::from(area.width).saturating_sub(text::width(&text));
-    let gap = room.saturating_sub(text::width(keys));
+    let max_width = usize::from(area.width).saturating_sub(text::width(&text));
+    let gap = max_width.saturating_sub(text::width(keys));
     let keys = if gap > 1 { " ".repeat(gap) + keys } else { String::new() };
     draw_status_line(&(text + &keys), theme, area, buf);
 }
@@ -73,5 +73,12 @@ fn draw_filter_prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>
 fn draw_status_line(text: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let line = Rect { y: area.bottom() - 1, height: 1, ..area };
     let gap = usize::from(area.width).saturating_sub(text::width(text));
-    text::put(buf, line, line.x, line.y, &(text.to_owned() + &" ".repeat(gap)), theme.reversed());
+    text::draw_text(
+        buf,
+        line,
+        line.x,
+        line.y,
+        &(text.to_owned() + &" ".repeat(gap)),
+        theme.reversed(),
+    );
 }

@@ -10,12 +10,12 @@ pub use proto::format::{clock, count, latency, rate, size_compact as bytes};
 pub const UNKNOWN: &str = "?";
 
 /// Formats a rate per second, or `?` if it is unknown.
-pub fn rate_per_s(per_second: Option<f64>) -> String {
+pub fn format_rate_per_s(per_second: Option<f64>) -> String {
     per_second.map_or_else(|| UNKNOWN.into(), |r| format!("{}/s", rate(r)))
 }
 
 /// Formats progress in bytes, such as `57.1/91.6GiB`. A total of 0 is shown as unknown.
-pub fn byte_progress(part: u64, whole: u64) -> String {
+pub fn format_byte_progress(part: u64, whole: u64) -> String {
     match whole {
         0 => format!("{}/{UNKNOWN}", bytes(part)),
         _ => size_progress_compact(part, whole),
@@ -23,15 +23,15 @@ pub fn byte_progress(part: u64, whole: u64) -> String {
 }
 
 /// Formats a ratio as a percentage, such as `8.3%` or `100%`.
-pub fn percent(ratio: f64) -> String {
+pub fn format_percentage(ratio: f64) -> String {
     let percent = ratio * 100.0;
     if percent.abs() < 99.95 { proto::format::percent(ratio) } else { format!("{percent:.0}%") }
 }
 
 /// Formats a node's share of the data as a percentage without the `%` sign. The number of decimal
 /// places grows with `node_count`, so that the shares remain distinguishable in large clusters.
-pub fn share(ratio: f64, of: usize) -> String {
-    let decimals = match of {
+pub fn format_share_value(ratio: f64, node_count: usize) -> String {
+    let decimals = match node_count {
         ..50 => 1,
         50..500 => 2,
         _ => 3,
@@ -40,7 +40,7 @@ pub fn share(ratio: f64, of: usize) -> String {
 }
 
 /// Formats a ratio as a signed integer percentage, such as `+12%` or `0%`.
-pub fn deviation(ratio: f64) -> String {
+pub fn format_deviation(ratio: f64) -> String {
     match (ratio * 100.0).round() as i64 {
         0 => "0%".into(),
         percent if percent > 999 => ">999%".into(),
@@ -49,17 +49,17 @@ pub fn deviation(ratio: f64) -> String {
 }
 
 /// Formats a duration with at most two units, such as `12s` or `3m12s`.
-pub fn duration(millis: Millis) -> String {
+pub fn format_millis(millis: Millis) -> String {
     format_seconds(millis / 1000)
 }
 
 /// Formats a duration with one unit, such as `12s` or `3m`.
-pub fn duration_short(millis: Millis) -> String {
+pub fn format_millis_short(millis: Millis) -> String {
     format_coarse(millis / 1000)
 }
 
 /// Formats a sampling interval in seconds, such as `0.25s` or `1s`.
-pub fn interval(millis: Millis) -> String {
+pub fn format_interval(millis: Millis) -> String {
     format!("{}s", millis as f64 / 1000.0)
 }
 
@@ -74,21 +74,27 @@ mod tests {
             ["80us", "0.42ms", "4.1ms", "41ms", "1.2s"]
         );
         assert_eq!([0, 812, 4_300_000, 1 << 40].map(bytes), ["0B", "812B", "4.1MiB", "1.0TiB"]);
-        assert_eq!(byte_progress(61_310_658_151, 98_354_753_536), "57.1/91.6GiB");
-        assert_eq!([byte_progress(3 << 20, 0), byte_progress(12, 800)], ["3.0MiB/?", "12/800B"]);
-        assert_eq!(rate_per_s(None), "?");
-        assert_eq!([0.0833, 1.0].map(percent), ["8.3%", "100%"]);
-        assert_eq!([12, 100, 1_000].map(|of| share(0.00951, of)), ["1.0", "0.95", "0.951"]);
-        assert_eq!([-0.121, 0.004, 0.12].map(deviation), ["-12%", "0%", "+12%"]);
+        assert_eq!(format_byte_progress(61_310_658_151, 98_354_753_536), "57.1/91.6GiB");
+        assert_eq!(
+            [format_byte_progress(3 << 20, 0), format_byte_progress(12, 800)],
+            ["3.0MiB/?", "12/800B"]
+        );
+        assert_eq!(format_rate_per_s(None), "?");
+        assert_eq!([0.0833, 1.0].map(format_percentage), ["8.3%", "100%"]);
+        assert_eq!(
+            [12, 100, 1_000].map(|node_count| format_share_value(0.00951, node_count)),
+            ["1.0", "0.95", "0.951"]
+        );
+        assert_eq!([-0.121, 0.004, 0.12].map(format_deviation), ["-12%", "0%", "+12%"]);
     }
 
     #[test]
-    fn durations_have_two_units_at_most() {
+    fn durations_are_formatted_with_at_most_two_units() {
         assert_eq!(
-            [12_000, 192_000, 10_560_000, 356_400_000].map(duration),
+            [12_000, 192_000, 10_560_000, 356_400_000].map(format_millis),
             ["12s", "3m12s", "2h56m", "4d03h"]
         );
-        assert_eq!([12_000, 192_000].map(duration_short), ["12s", "3m"]);
+        assert_eq!([12_000, 192_000].map(format_millis_short), ["12s", "3m"]);
         assert_eq!(clock(1_700_000_000_000), "22:13:20");
     }
 }

@@ -64,7 +64,7 @@ impl Theme {
 
     /// Returns the sky blue style that is used for charts and for informational messages from
     /// kvtop.
-    pub fn note(&self) -> Style {
+    pub fn note_style(&self) -> Style {
         self.pick_color(
             [Color::Cyan, Color::Indexed(74), Color::Rgb(86, 180, 233)],
             [Color::Cyan, Color::Indexed(32), Color::Rgb(0, 125, 190)],
@@ -74,38 +74,38 @@ impl Theme {
 
     /// Returns the style of a chart, dimmed unless `bright` is set. Warning and critical charts use
     /// the color of their severity.
-    pub fn chart(&self, level: Severity, bright: bool) -> Style {
+    pub fn chart_style(&self, level: Severity, bright: bool) -> Style {
         let style =
-            if level > Severity::Unknown { self.severity_style(level) } else { self.note() };
+            if level > Severity::Unknown { self.severity_style(level) } else { self.note_style() };
         let style = style.remove_modifier(Modifier::BOLD);
         if bright { style } else { style.add_modifier(Modifier::DIM) }
     }
 
     /// Returns whether the palette has enough colors to distinguish nodes.
-    pub fn has_hues(&self) -> bool {
+    pub fn can_color_nodes(&self) -> bool {
         matches!(self.palette, Palette::Indexed | Palette::Rgb) && !self.ascii
     }
 
     /// Returns the color for the node at `index` in a cluster of `node_count` nodes. A `strength`
     /// below 1 blends the color with the background. The hues reserved for warnings and charts are
     /// never used.
-    pub fn hue(&self, at: usize, all: usize, strength: f64) -> Color {
+    pub fn node_color(&self, index: usize, node_count: usize, strength: f64) -> Color {
         // Step by about 2/5 of the hue range so that adjacent nodes get distinct colors.
-        let all = all.max(1);
-        let step = (2 * all / 5).max(1);
-        let step = (step..).find(|step| gcd(*step, all) == 1).unwrap_or(1);
-        let part = (at * step % all) as f64 / all as f64;
+        let node_count = node_count.max(1);
+        let step = (2 * node_count / 5).max(1);
+        let step = (step..).find(|step| gcd(*step, node_count) == 1).unwrap_or(1);
+        let part = (index * step % node_count) as f64 / node_count as f64;
         // Use the hues from lime to teal and from blue to pink.
         let degrees = part * 200.0;
         let degrees = if degrees < 95.0 { 75.0 + degrees } else { 130.0 + degrees };
-        let lightness = match (self.background, at % 2) {
+        let lightness = match (self.background, index % 2) {
             (Background::Light, 0) => 0.40,
             (Background::Light, _) => 0.52,
             (_, 0) => 0.64,
             _ => 0.52,
         };
-        self.nearest_color(mix(
-            hsl(degrees, 0.50, lightness),
+        self.nearest_color(blend_rgb(
+            hsl_to_rgb(degrees, 0.50, lightness),
             self.background_rgb(),
             1.0 - strength,
         ))
@@ -115,7 +115,7 @@ impl Theme {
     /// background.
     pub fn critical_color(&self, strength: f64) -> Color {
         let full = if self.background == Background::Light { [190, 50, 30] } else { [235, 95, 70] };
-        self.nearest_color(mix(full, self.background_rgb(), 1.0 - strength))
+        self.nearest_color(blend_rgb(full, self.background_rgb(), 1.0 - strength))
     }
 
     /// Returns the color of replicas that are being transferred.
@@ -165,7 +165,7 @@ impl Theme {
 
     /// Replaces every non-ASCII character in the buffer if the theme is ASCII-only. This is the
     /// last step of rendering a frame, so it applies to all widgets.
-    pub fn finish(&self, buf: &mut Buffer) {
+    pub fn apply_ascii_fallback(&self, buf: &mut Buffer) {
         if !self.ascii {
             return;
         }
@@ -193,12 +193,13 @@ impl Theme {
 }
 
 /// Blends two RGB colors. `part` is the weight of `b`, from 0 to 1.
-fn mix(a: [u8; 3], b: [u8; 3], part: f64) -> [u8; 3] {
-    let one = |at: usize| f64::from(a[at]) + (f64::from(b[at]) - f64::from(a[at])) * part;
+fn blend_rgb(a: [u8; 3], b: [u8; 3], part: f64) -> [u8; 3] {
+    let one =
+        |index: usize| f64::from(a[index]) + (f64::from(b[index]) - f64::from(a[index])) * part;
     [one(0) as u8, one(1) as u8, one(2) as u8]
 }
 
-fn hsl(degrees: f64, saturation: f64, lightness: f64) -> [u8; 3] {
+fn hsl_to_rgb(degrees: f64, saturation: f64, lightness: f64) -> [u8; 3] {
     let spread = saturation * lightness.min(1.0 - lightness);
     let one = |offset: f64| {
         let k = (offset + degrees / 30.0) % 12.0;
@@ -213,7 +214,7 @@ fn gcd(a: usize, b: usize) -> usize {
 }
 
 /// Returns the symbol for a severity.
-pub fn symbol(level: Severity) -> &'static str {
+pub fn severity_symbol(level: Severity) -> &'static str {
     match level {
         Severity::Ok => "·",
         Severity::Unknown => "?",

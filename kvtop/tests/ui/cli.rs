@@ -2,7 +2,7 @@
 
 use crate::fixture::Scene;
 use crate::fixture::server::{FakeNode, cluster};
-use crate::session::Session;
+use crate::session::PtySession;
 use clap::CommandFactory;
 use rustix::process::Signal;
 use std::process::{Command, Output, Stdio};
@@ -23,7 +23,7 @@ fn refusing_address() -> &'static str {
     &PORT.1
 }
 
-fn kvtop(args: &[&str]) -> Command {
+fn build_kvtop_command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvtop"));
     let variables = ["NO_COLOR", "KVCTL_ENDPOINTS", "COLORTERM", "COLORFGBG", "LC_ALL", "LC_CTYPE"];
     variables.iter().for_each(|variable| {
@@ -35,13 +35,13 @@ fn kvtop(args: &[&str]) -> Command {
     command
 }
 
-fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    split_output(kvtop(args).output().expect("failed to run kvtop"))
+fn run_kvtop(args: &[&str]) -> (Option<i32>, String, String) {
+    split_output(build_kvtop_command(args).output().expect("failed to run kvtop"))
 }
 
 /// Spawns kvtop and returns a closure that waits for its exit code, stdout and stderr. This lets
 /// several kvtop processes collect their samples concurrently.
-fn start(mut command: Command) -> impl FnOnce() -> (Option<i32>, String, String) {
+fn spawn_kvtop(mut command: Command) -> impl FnOnce() -> (Option<i32>, String, String) {
     let child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -57,7 +57,7 @@ fn split_output(output: Output) -> (Option<i32>, String, String) {
 
 #[test]
 fn help_and_version_go_to_stdout() {
-    let (code, out, err) = run(&["--help"]);
+    let (code, out, err) = run_kvtop(&["--help"]);
     assert_eq!((code, err.as_str()), (Some(0), ""));
     for flag in [
         "--endpoint",
@@ -71,12 +71,12 @@ fn help_and_version_go_to_stdout() {
     ] {
         assert!(out.contains(flag), "{flag}");
     }
-    let (code, out, _) = run(&["--version"]);
+    let (code, out, _) = run_kvtop(&["--version"]);
     assert_eq!((code, out), (Some(0), format!("kvtop {}\n", proto::build::description())));
 }
 
 #[test]
-fn bad_usage_exits_2() {
+fn usage_error_exits_with_code_2() {
     for args in [
         &["--nonsense"][..],
         &["--interval", "0.1s"],
@@ -84,20 +84,20 @@ fn bad_usage_exits_2() {
         &["--once", "--size", "0x0"],
         &["-o", "json"],
     ] {
-        let (code, out, err) = run(args);
+        let (code, out, err) = run_kvtop(args);
         assert_eq!((code, out.as_str()), (Some(2), ""), "{args:?}");
         assert!(!err.is_empty());
     }
 }
 
 #[test]
-fn unreachable_cluster_exits_6_promptly_with_empty_stdout() {
+fn unreachable_cluster_promptly_causes_exit_code_6_and_no_output() {
     for args in [&["--once"][..], &["--once", "-o", "json"], &[]] {
         // Try three times. A stalled machine may fail one attempt, but waiting for the 5 s timeout
         // would fail all of them.
         let exits_promptly = || {
             let begun = Instant::now();
-            let (code, out, err) = run(&[args, &["--endpoint", refusing_address()]].concat());
+            let (code, out, err) = run_kvtop(&[args, &["--endpoint", refusing_address()]].concat());
             assert_eq!((code, out.as_str()), (Some(6), ""), "{args:?}");
             assert!(
                 err.starts_with(&format!("kvtop: no node reachable: {} ", refusing_address())),
@@ -117,16 +117,16 @@ fn exit_codes_are_correct_when_stderr_is_unwritable() {
     for (args, expected) in
         [(&["--endpoint", refusing_address()][..], 6), (&["--profile", "none"], 2)]
     {
-        let ended = kvtop(args).stderr(full()).status().expect("failed to run kvtop");
+        let ended = build_kvtop_command(args).stderr(full()).status().expect("failed to run kvtop");
         assert_eq!(ended.code(), Some(expected), "{args:?}");
     }
 }
 
 #[test]
-fn empty_environment_variables_count_as_unset() {
+fn empty_environment_variables_are_treated_as_unset() {
     let command = kvtop::args::Args::command();
     let variables = command.get_arguments().filter_map(|arg| arg.get_env());
-    let mut kvtop = kvtop(&["--once"]);
+    let mut kvtop = build_kvtop_command(&["--once"]);
     // The default port may belong to another process.
     kvtop.envs(variables.map(|name| (name, ""))).args(["--endpoint", refusing_address()]);
     let (code, _, err) = split_output(kvtop.output().expect("failed to run kvtop"));
@@ -134,16 +134,21 @@ fn empty_environment_variables_count_as_unset() {
 }
 
 #[test]
-fn once_prints_a_frame_and_exit_code_reflects_health() {
+fn once_mode_prints_a_frame_and_reports_health_in_exit_code() {
     let (fakes, _scene) = cluster(&[]);
     let once = ["--once", "--endpoint", &fakes[0].address, "--interval", "0.5s"];
-    let healthy = start(kvtop(&once));
+    let healthy = spawn_kvtop(build_kvtop_command(&once));
     let (degraded, _scene) = cluster(&[2]);
     let once = ["--once", "--endpoint", &degraded[0].address, "--interval", "0.5s"];
-    let coloured = start(kvtop(&[&once[..], &["--size", "120x40", "-o", "ansi"]].concat()));
-    let mut mono = kvtop(&[&once[..], &["-o", "ansi"]].concat());
+    let coloured = spawn_kvtop(build_kvtop_command(
+        &[&once[..], &["--size", "120x40", "-o", "ansi"]].concat(),
+    ));
+    let mut mono = build_kvtop_command(&[&once[..], &["-o", "ansi"]].concat());
     mono.env("NO_COLOR", "1");
-    let (mono, json) = (start(mono), start(kvtop(&[&once[..], &["-o", "json"]].concat())));
+    let (mono, json) = (
+        spawn_kvtop(mono),
+        spawn_kvtop(build_kvtop_command(&[&once[..], &["-o", "json"]].concat())),
+    );
 
     let (code, out, err) = healthy();
     assert_eq!((code, err.as_str()), (Some(0), ""), "{out}");
@@ -171,13 +176,13 @@ fn once_prints_a_frame_and_exit_code_reflects_health() {
 }
 
 #[test]
-fn once_waits_for_the_details_of_the_view() {
+fn once_mode_waits_for_view_details() {
     let (fakes, scene) = cluster(&[]);
     scene.send_modify(|scene| Arc::make_mut(scene).catching_up = vec![2]);
     let once = ["--once", "--endpoint", &fakes[0].address, "--interval", "0.5s", "--view"];
     let [lag, nodes, facts] =
         [&["lag", "--size", "120x40"][..], &["nodes"], &["lag", "-o", "json"]]
-            .map(|view| start(kvtop(&[&once[..], view].concat())));
+            .map(|view| spawn_kvtop(build_kvtop_command(&[&once[..], view].concat())));
     let (_, lag, _) = lag();
     assert!(lag.contains("[3Lag]") && lag.contains("partitions") && lag.contains("running"));
     assert!(!lag.contains("? waiting for"), "{lag}");
@@ -195,11 +200,11 @@ fn once_waits_for_the_details_of_the_view() {
 }
 
 #[test]
-fn once_shows_placement_and_transfers() {
+fn once_mode_shows_placement_and_transfers() {
     let ((idle, _scene), (growing, scene)) = (cluster(&[]), cluster(&[]));
     scene.send_modify(|scene| Arc::make_mut(scene).joining = vec![3]);
     let once = |fake: &FakeNode, view: &[&str]| {
-        start(kvtop(
+        spawn_kvtop(build_kvtop_command(
             &[&["--once", "--endpoint", &fake.address, "--interval", "0.5s", "--view"], view]
                 .concat(),
         ))
@@ -224,12 +229,14 @@ fn once_shows_placement_and_transfers() {
 #[test]
 fn number_keys_switch_views() {
     let (fakes, _scene) = cluster(&[2]);
-    let session = Session::start(&fakes[0].address, &[]).wait_for("prod-eu");
-    let session = session.type_keys("3").wait_for("[3Lag]").wait_for("Anti-entropy");
-    let session = session.type_keys("j\r").wait_for("Load as of").wait_for("live elsewhere");
-    let session = session.type_keys("2").wait_for("[2Ring]").wait_for("1st 2nd 3rd replica");
-    let session = session.type_keys("7").wait_for("[7Moves]").wait_for("op-7c10e2aa");
-    let out = session.type_keys("1").wait_for("[1Overview]").type_keys("q").expect_exit(0);
+    let session = PtySession::start(&fakes[0].address, &[]).wait_for_text("prod-eu");
+    let session = session.type_keys("3").wait_for_text("[3Lag]").wait_for_text("Anti-entropy");
+    let session =
+        session.type_keys("j\r").wait_for_text("Load as of").wait_for_text("live elsewhere");
+    let session =
+        session.type_keys("2").wait_for_text("[2Ring]").wait_for_text("1st 2nd 3rd replica");
+    let session = session.type_keys("7").wait_for_text("[7Moves]").wait_for_text("op-7c10e2aa");
+    let out = session.type_keys("1").wait_for_text("[1Overview]").type_keys("q").expect_exit(0);
     assert!(is_terminal_restored(&out));
 }
 
@@ -237,7 +244,7 @@ fn number_keys_switch_views() {
 fn broken_pipe_is_not_an_error() {
     let (fakes, _scene) = cluster(&[]);
     let args = ["--once", "--endpoint", &fakes[0].address, "--for", "0s", "--interval", "0.25s"];
-    let mut child = kvtop(&args)
+    let mut child = build_kvtop_command(&args)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -248,9 +255,9 @@ fn broken_pipe_is_not_an_error() {
 }
 
 #[test]
-fn without_a_terminal_one_frame_and_a_hint_are_printed() {
+fn piped_stdout_prints_one_frame_and_suggests_once_flag() {
     let (fakes, _scene) = cluster(&[]);
-    let (code, out, err) = run(&["--endpoint", &fakes[0].address, "--interval", "0.25s"]);
+    let (code, out, err) = run_kvtop(&["--endpoint", &fakes[0].address, "--interval", "0.25s"]);
     assert_eq!(code, Some(0));
     assert!(out.contains("OK  all 3 nodes up") && !out.contains('\x1b'));
     assert!(err.contains("--once"), "{err}");
@@ -261,7 +268,7 @@ fn is_terminal_restored(out: &str) -> bool {
 }
 
 #[test]
-fn q_quits_immediately_when_no_node_is_reachable() {
+fn quit_key_exits_immediately_when_no_node_is_reachable() {
     let listener =
         std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
     let unresponsive = listener.local_addr().expect("the listener is bound").to_string();
@@ -271,7 +278,7 @@ fn q_quits_immediately_when_no_node_is_reachable() {
         // Try three times. A stalled machine may fail one attempt, but waiting for a response would
         // fail all of them.
         let exits_promptly = || {
-            let session = Session::start(endpoint, &[]).wait_for("connecting");
+            let session = PtySession::start(endpoint, &[]).wait_for_text("connecting");
             let begun = Instant::now();
             let out = session.type_keys(keys).expect_exit(0);
             let took = begun.elapsed();
@@ -283,19 +290,19 @@ fn q_quits_immediately_when_no_node_is_reachable() {
 }
 
 #[test]
-fn signal_exits_and_restores_the_terminal() {
+fn terminal_is_restored_after_termination_signal() {
     for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130), (Signal::HUP, 129)] {
-        let out = Session::start(refusing_address(), &[])
-            .wait_for("connecting")
-            .signal(signal)
+        let out = PtySession::start(refusing_address(), &[])
+            .wait_for_text("connecting")
+            .send_signal(signal)
             .expect_exit(code);
         assert!(is_terminal_restored(&out), "{signal:?}: {out}");
     }
 }
 
 #[test]
-fn panic_restores_the_terminal() {
-    let out = Session::start(refusing_address(), &[("KVTOP_TEST_PANIC", "1")]).expect_exit(101);
+fn terminal_is_restored_after_panic() {
+    let out = PtySession::start(refusing_address(), &[("KVTOP_TEST_PANIC", "1")]).expect_exit(101);
     assert!(is_terminal_restored(&out), "{out}");
     let (_, after) = out.split_once("\x1b[?1049l").expect("kvtop leaves the alternate screen");
     assert!(
@@ -318,8 +325,9 @@ fn has_color(out: &str) -> bool {
 #[test]
 fn selection_is_highlighted_without_color() {
     let (fakes, _scene) = cluster(&[2]);
-    let session = Session::start(&fakes[0].address, &[("NO_COLOR", "1")]).wait_for("prod-eu");
-    let out = session.type_keys("j").wait_for("\x1b[7m>").type_keys("q").expect_exit(0);
+    let session =
+        PtySession::start(&fakes[0].address, &[("NO_COLOR", "1")]).wait_for_text("prod-eu");
+    let out = session.type_keys("j").wait_for_text("\x1b[7m>").type_keys("q").expect_exit(0);
     assert!(
         !out.contains("\x1b[m") && !out.contains("\x1b[;m"),
         "a full reset would erase the selection"
@@ -332,7 +340,7 @@ fn selection_is_highlighted_without_color() {
 /// 30 seconds.
 #[test]
 #[ignore = "serves for five minutes"]
-fn serve() {
+fn serve_fake_cluster_for_manual_testing() {
     let nodes = std::env::var("NODES").ok().and_then(|nodes| nodes.parse().ok()).unwrap_or(3);
     let (sender, scene) = watch::channel(Arc::new(Scene::new(nodes, &[])));
     let fakes: Vec<FakeNode> = (1..=nodes)

@@ -22,11 +22,11 @@ fn type_keys(app: &mut App, keys: &str) -> Effect {
     })
 }
 
-fn frame(app: &App) -> String {
+fn render_frame(app: &App) -> String {
     text(&draw(app, &Theme::MONO, 80, 24))
 }
 
-fn words(words: &[&str]) -> Vec<String> {
+fn to_strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
@@ -34,20 +34,20 @@ fn words(words: &[&str]) -> Vec<String> {
 fn typed_command_runs_and_shows_its_output() {
     let mut app = app_with_samples(&Scene::new(3, &[]), 5);
     type_keys(&mut app, ":nodes list -q");
-    assert!(frame(&app).contains(" :nodes list -q_"), "{}", frame(&app));
-    assert_eq!(type_keys(&mut app, "\n"), Effect::Run(1, words(&["nodes", "list", "-q"])));
-    assert!(frame(&app).contains("kvctl nodes list -q  running"), "{}", frame(&app));
+    assert!(render_frame(&app).contains(" :nodes list -q_"), "{}", render_frame(&app));
+    assert_eq!(type_keys(&mut app, "\n"), Effect::Run(1, to_strings(&["nodes", "list", "-q"])));
+    assert!(render_frame(&app).contains("kvctl nodes list -q  running"), "{}", render_frame(&app));
     let lines = (0..100).map(|line| format!("line {line} {}end", "x".repeat(90))).collect();
     app.update(Event::CommandOutput(1, lines), app.now);
     app.update(Event::CommandOutput(9, vec!["of another".into()]), app.now);
     app.update(Event::CommandExited(1, "exit 0".into()), app.now);
-    let top = frame(&app);
+    let top = render_frame(&app);
     assert!(top.contains("line 0 x") && !top.contains("line 30 ") && top.contains("exit 0"));
     assert!(!top.contains("of another") && !top.contains("end│"));
     type_keys(&mut app, "G→→");
-    assert!(frame(&app).contains("xend") && !frame(&app).contains("line 99"));
+    assert!(render_frame(&app).contains("xend") && !render_frame(&app).contains("line 99"));
     assert_eq!(type_keys(&mut app, "\u{1b}"), Effect::Stop);
-    assert!(frame(&app).contains("[1Overview]"));
+    assert!(render_frame(&app).contains("[1Overview]"));
 }
 
 #[test]
@@ -58,19 +58,19 @@ fn streaming_command_shows_its_last_lines() {
         let lines = (0..100).map(|line| format!("line {}", part * 100 + line)).collect();
         app.update(Event::CommandOutput(1, lines), app.now);
     }
-    assert!(frame(&app).contains("line 19999"), "{}", frame(&app));
+    assert!(render_frame(&app).contains("line 19999"), "{}", render_frame(&app));
     let kept = app.shell.output.as_ref().map(|output| output.lines.len());
     assert_eq!(kept, Some(5_000), "the output must be bounded");
 }
 
 #[test]
-fn only_read_only_commands_run_without_admin() {
+fn mutating_commands_require_admin_flag() {
     let mut app = app_with_samples(&Scene::new(3, &[]), 5);
     for changes in ["nodes remove n1 --yes", "put k v", "kvctl delete k", "unheard-of", "edit k"] {
         let effect = type_keys(&mut app, &format!(":{changes}\n"));
         assert_eq!(effect, Effect::Stop, "{changes}");
-        let shown = frame(&app);
-        assert!(shown.contains("state  nothing was run"), "{changes}: {shown}");
+        let screen_text = render_frame(&app);
+        assert!(screen_text.contains("state  nothing was run"), "{changes}: {screen_text}");
         type_keys(&mut app, "\u{1b}");
     }
     app.permissions = Permissions::Admin { cluster_id: String::new(), protected: None };
@@ -78,7 +78,7 @@ fn only_read_only_commands_run_without_admin() {
     type_keys(&mut app, "\u{1b}");
     app.permissions = Permissions::None;
     assert_eq!(type_keys(&mut app, ":status\n"), Effect::Stop);
-    assert!(frame(&app).contains("while replaying a recording"), "{}", frame(&app));
+    assert!(render_frame(&app).contains("while replaying a recording"), "{}", render_frame(&app));
 }
 
 #[test]
@@ -100,13 +100,13 @@ fn history_recalls_earlier_commands() {
 #[test]
 fn tab_completes_the_common_prefix() {
     let mut app = app_with_samples(&Scene::new(3, &[]), 5);
-    assert_eq!(type_keys(&mut app, ":nodes r\t"), Effect::Complete(words(&["nodes", "r"])));
+    assert_eq!(type_keys(&mut app, ":nodes r\t"), Effect::Complete(to_strings(&["nodes", "r"])));
     let complete = |app: &mut App, typed: &[&str], candidates: &[&str]| {
-        app.update(Event::Completions(words(typed), words(candidates)), app.now);
+        app.update(Event::Completions(to_strings(typed), to_strings(candidates)), app.now);
         app.shell.line.clone().expect("the prompt is still open")
     };
     assert_eq!(complete(&mut app, &["nodes", "r"], &["remove", "replace"]), "nodes re");
-    assert!(frame(&app).contains("nodes re_   remove  replace"), "{}", frame(&app));
+    assert!(render_frame(&app).contains("nodes re_   remove  replace"), "{}", render_frame(&app));
     type_keys(&mut app, "m");
     assert_eq!(
         complete(&mut app, &["nodes", "re"], &["x"]),
@@ -114,6 +114,6 @@ fn tab_completes_the_common_prefix() {
         "late completions are ignored"
     );
     assert_eq!(complete(&mut app, &["nodes", "rem"], &["remove"]), "nodes remove ");
-    assert_eq!(type_keys(&mut app, "\t"), Effect::Complete(words(&["nodes", "remove", ""])));
+    assert_eq!(type_keys(&mut app, "\t"), Effect::Complete(to_strings(&["nodes", "remove", ""])));
     assert_eq!(complete(&mut app, &["nodes", "remove", ""], &["a b"]), "nodes remove 'a b' ");
 }

@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 
 const SIZES: [(u16, u16); 6] = [(120, 40), (80, 24), (60, 15), (40, 10), (20, 5), (10, 1)];
 
-fn scenes() -> Vec<(&'static str, App)> {
+fn make_overview_apps() -> Vec<(&'static str, App)> {
     vec![
         ("connecting", connecting()),
         ("healthy-3", app_with_samples(&Scene::new(3, &[]), 75)),
@@ -24,9 +24,9 @@ fn scenes() -> Vec<(&'static str, App)> {
 
 /// Named dashboards for every view other than the overview. They are built once and shared, because
 /// several tests render them.
-static VIEWS: LazyLock<Vec<(String, App)>> = LazyLock::new(views);
+static VIEWS: LazyLock<Vec<(String, App)>> = LazyLock::new(make_view_apps);
 
-fn views() -> Vec<(String, App)> {
+fn make_view_apps() -> Vec<(String, App)> {
     let scenes = [
         ("healthy-3", app_with_details(&Scene::new(3, &[]), 75), "n2"),
         ("degraded-12", app_with_details(&Scene::troubled(), 75), "n7"),
@@ -36,29 +36,29 @@ fn views() -> Vec<(String, App)> {
     for (scene, app, name) in scenes {
         for (view, action) in [("lag", Action::Lag), ("nodes", Action::Nodes)] {
             let mut app = app.clone();
-            press(&mut app, &[action]);
+            press_keys(&mut app, &[action]);
             views.push((format!("{view}-{scene}"), app));
         }
-        views.push((format!("node-{scene}"), open_node(app, name)));
+        views.push((format!("node-{scene}"), open_node_details(app, name)));
     }
     let troubled = app_with_details(&Scene::troubled(), 75);
     for (view, action) in
         [("keyspaces", Action::Keyspaces), ("requests", Action::Requests), ("log", Action::Log)]
     {
         let mut app = troubled.clone();
-        press(&mut app, &[action]);
+        press_keys(&mut app, &[action]);
         views.push((format!("{view}-degraded-12"), app));
     }
     let mut app = connecting();
-    press(&mut app, &[Action::Lag]);
+    press_keys(&mut app, &[Action::Lag]);
     views.push(("lag-connecting".into(), app));
-    views.extend(ring_and_moves_views());
+    views.extend(make_ring_and_moves_apps());
     views
 }
 
 /// Builds named dashboards that show the ring and moves views, for clusters that are rebalancing,
 /// idle or not yet connected.
-fn ring_and_moves_views() -> Vec<(String, App)> {
+fn make_ring_and_moves_apps() -> Vec<(String, App)> {
     let scenes = [
         ("healthy-3", app_with_details(&Scene::new(3, &[]), 75)),
         ("degraded-12", app_with_details(&Scene::troubled(), 75)),
@@ -72,7 +72,7 @@ fn ring_and_moves_views() -> Vec<(String, App)> {
     for (scene, app) in scenes {
         for (view, action) in views {
             let mut app = app.clone();
-            press(&mut app, &[action]);
+            press_keys(&mut app, &[action]);
             changes.push((format!("{view}-{scene}"), app));
         }
         if scene == "growing-15" {
@@ -83,14 +83,14 @@ fn ring_and_moves_views() -> Vec<(String, App)> {
 }
 
 /// Opens the detail view of the named node.
-fn open_node(mut app: App, name: &str) -> App {
-    let node = app.nodes().into_iter().find(|node| node.view.name == name);
+fn open_node_details(mut app: App, name: &str) -> App {
+    let node = app.visible_nodes().into_iter().find(|node| node.view.name == name);
     app.selected = node.map(|node| node.uid.clone());
-    press(&mut app, &[Action::Nodes, Action::Enter]);
+    press_keys(&mut app, &[Action::Nodes, Action::Enter]);
     app
 }
 
-fn press(app: &mut App, actions: &[Action]) {
+fn press_keys(app: &mut App, actions: &[Action]) {
     for action in actions {
         app.update(Event::Key(*action), app.now);
     }
@@ -98,7 +98,7 @@ fn press(app: &mut App, actions: &[Action]) {
 
 #[test]
 fn overview_matches_snapshots_at_every_size() {
-    for (scene, app) in scenes() {
+    for (scene, app) in make_overview_apps() {
         for (width, height) in SIZES {
             let frame = text(&draw(&app, &Theme::MONO, width, height));
             insta::assert_snapshot!(format!("{scene}-{width}x{height}"), frame);
@@ -128,7 +128,7 @@ fn views_fill_a_large_screen() {
         [("healthy-3", &mut healthy), ("degraded-12", &mut degraded), ("growing-15", &mut growing)]
     {
         for (view, action) in views {
-            press(app, &[action]);
+            press_keys(app, &[action]);
             let frame = text(&draw(app, &Theme::MONO, 160, 48));
             insta::assert_snapshot!(format!("{view}-{scene}-160x48"), frame);
         }
@@ -139,7 +139,7 @@ fn views_fill_a_large_screen() {
 fn syncing_and_unknown_node_details_match_snapshots() {
     let app = app_with_details(&Scene::troubled(), 75);
     for name in ["n4", "n9"] {
-        let frame = text(&draw(&open_node(app.clone(), name), &Theme::MONO, 80, 24));
+        let frame = text(&draw(&open_node_details(app.clone(), name), &Theme::MONO, 80, 24));
         insta::assert_snapshot!(format!("node-{name}-80x24"), frame);
     }
 }
@@ -147,8 +147,8 @@ fn syncing_and_unknown_node_details_match_snapshots() {
 #[test]
 fn unknown_lag_is_never_shown_as_zero() {
     let mut app = app_with_details(&Scene::troubled(), 75);
-    press(&mut app, &[Action::Lag]);
-    let order: Vec<_> = app.nodes().iter().map(|node| node.view.name.clone()).collect();
+    press_keys(&mut app, &[Action::Lag]);
+    let order: Vec<_> = app.visible_nodes().iter().map(|node| node.view.name.clone()).collect();
     assert_eq!(order[..3], ["n4", "n7", "n1"], "the worst lag must come first, then unknown lag");
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     let row = |name: &str| {
@@ -162,16 +162,16 @@ fn unknown_lag_is_never_shown_as_zero() {
 }
 
 #[test]
-fn draining_lag_shows_rate_and_eta() {
+fn lag_view_shows_drain_rate_and_eta_while_catching_up() {
     let mut app = app_with_details(&Scene { catching_up: vec![2], ..Scene::new(3, &[]) }, 75);
-    press(&mut app, &[Action::Lag]);
+    press_keys(&mut app, &[Action::Lag]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     assert!(
         frame.contains("-40/s") && frame.contains("1m25s"),
         "3,400 keys at 40 per second: {frame}"
     );
     app = app_with_details(&Scene { catching_up: vec![2], ..Scene::new(3, &[]) }, 170);
-    press(&mut app, &[Action::Lag]);
+    press_keys(&mut app, &[Action::Lag]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     assert!(
         frame.contains("0/128 partitions lagging") && frame.contains("no pending hints"),
@@ -182,18 +182,18 @@ fn draining_lag_shows_rate_and_eta() {
 #[test]
 fn closing_node_details_returns_to_previous_view() {
     let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
-    press(&mut app, &[Action::Lag, Action::Down, Action::Enter]);
+    press_keys(&mut app, &[Action::Lag, Action::Down, Action::Enter]);
     assert_eq!(app.screen, kvtop::app::Screen::Node);
     let first = app.selected.clone();
-    press(&mut app, &[Action::Down]);
+    press_keys(&mut app, &[Action::Down]);
     assert_ne!(app.selected, first, "the next node must be selected");
-    press(&mut app, &[Action::Escape]);
+    press_keys(&mut app, &[Action::Escape]);
     assert_eq!(app.screen, kvtop::app::Screen::Lag);
     assert!(app.selected.is_some());
-    press(&mut app, &[Action::Escape, Action::Overview]);
+    press_keys(&mut app, &[Action::Escape, Action::Overview]);
     assert_eq!(app.selected, None);
     // The detail view closes when its node leaves the cluster.
-    press(&mut app, &[Action::Last, Action::Enter]);
+    press_keys(&mut app, &[Action::Last, Action::Enter]);
     sample(&mut app, Scene::new(3, &[]).view(6), crate::fixture::START + 6_000);
     assert_eq!((app.screen, app.selected), (kvtop::app::Screen::Overview, None));
 }
@@ -205,15 +205,15 @@ fn selection_help_and_ascii_mode_match_snapshots() {
     let frame = text(&draw(&app, &ascii, 80, 24));
     assert!(frame.is_ascii());
     insta::assert_snapshot!("ascii-80x24", frame);
-    press(&mut app, &[Action::Last]);
+    press_keys(&mut app, &[Action::Last]);
     insta::assert_snapshot!("selected-80x24", text(&draw(&app, &Theme::MONO, 80, 24)));
-    press(&mut app, &[Action::Help]);
+    press_keys(&mut app, &[Action::Help]);
     insta::assert_snapshot!("help-80x24", text(&draw(&app, &Theme::MONO, 80, 24)));
 }
 
 #[test]
 fn text_is_identical_with_and_without_color() {
-    let scenes = scenes().into_iter().map(|(scene, app)| (scene.to_owned(), app));
+    let scenes = make_overview_apps().into_iter().map(|(scene, app)| (scene.to_owned(), app));
     for (scene, app) in scenes.chain(VIEWS.clone()) {
         for (width, height) in SIZES {
             let mono = draw(&app, &Theme::MONO, width, height);
@@ -249,8 +249,8 @@ fn selected_row_is_marked_and_highlighted() {
     for (width, height) in [(120, 40), (80, 24), (60, 15), (40, 10)] {
         let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
         for step in 0..12 {
-            press(&mut app, &[Action::Down]);
-            let name = app.nodes()[step].view.name.clone();
+            press_keys(&mut app, &[Action::Down]);
+            let name = app.visible_nodes()[step].view.name.clone();
             let buf = draw(&app, &Theme::MONO, width, height);
             let rows = buf.content.chunks(usize::from(width)).skip(1);
             let mut selected = rows
@@ -267,16 +267,17 @@ fn selected_row_is_marked_and_highlighted() {
 }
 
 #[test]
-fn the_selection_follows_the_node_and_rows_do_not_jump() {
+fn row_order_is_stable_while_a_node_is_selected() {
     let mut app = app_with_samples(&Scene::new(12, &[]), 3);
-    press(&mut app, &[Action::First, Action::Down]);
-    let order =
-        |app: &App| app.nodes().iter().map(|node| node.view.name.clone()).collect::<Vec<_>>();
+    press_keys(&mut app, &[Action::First, Action::Down]);
+    let order = |app: &App| {
+        app.visible_nodes().iter().map(|node| node.view.name.clone()).collect::<Vec<_>>()
+    };
     let (before, selected) = (order(&app), app.selected.clone());
     sample(&mut app, Scene::new(12, &[9]).view(4), crate::fixture::START + 4_000);
     assert_eq!(order(&app), before);
     assert_eq!(app.selected, selected);
-    press(&mut app, &[Action::Escape]);
+    press_keys(&mut app, &[Action::Escape]);
     assert_eq!(order(&app)[0], "n9", "unhealthy nodes must come first again");
 }
 
@@ -284,7 +285,7 @@ fn the_selection_follows_the_node_and_rows_do_not_jump() {
 fn paused_display_is_frozen_while_sampling_continues() {
     let scene = Scene::new(3, &[]);
     let mut app = app_with_samples(&scene, 10);
-    press(&mut app, &[Action::Pause]);
+    press_keys(&mut app, &[Action::Pause]);
     let body =
         |app: &App| text(&draw(app, &Theme::MONO, 80, 24)).split_once('\n').unwrap().1.to_owned();
     let held = body(&app);
@@ -292,14 +293,14 @@ fn paused_display_is_frozen_while_sampling_continues() {
         sample(&mut app, scene.view(second), crate::fixture::START + second * 1000);
     }
     assert_eq!(body(&app), held);
-    press(&mut app, &[Action::Pause]);
+    press_keys(&mut app, &[Action::Pause]);
     let rates = app.cluster().unwrap().total_rates().0.unwrap();
     assert!((rates.gets - 366.0).abs() < 366.0, "no jump after the pause: {}", rates.gets);
-    assert_eq!(app.cluster().unwrap().history.points_with_rates(), 29);
+    assert_eq!(app.cluster().unwrap().history.count_points_with_rates(), 29);
 }
 
 #[test]
-fn a_node_without_fresh_counters_is_unknown_and_not_counted() {
+fn node_with_stale_counters_is_excluded_from_total_rates() {
     let scene = Scene::new(3, &[]);
     let mut app = app_with_samples(&scene, 10);
     for second in 11..20 {
@@ -315,9 +316,9 @@ fn a_node_without_fresh_counters_is_unknown_and_not_counted() {
 }
 
 #[test]
-fn the_help_lists_every_key() {
+fn help_screen_lists_every_key_binding() {
     let mut app = connecting();
-    press(&mut app, &[Action::Help]);
+    press_keys(&mut app, &[Action::Help]);
     let help = text(&draw(&app, &Theme::MONO, 80, 40));
     for binding in &BINDINGS {
         assert!(
@@ -354,7 +355,7 @@ fn views_render_a_thousand_nodes_quickly() {
     let views = [Action::Overview, Action::Ring, Action::Nodes, Action::Moves, Action::Requests];
     for action in views {
         let mut app = app.clone();
-        press(&mut app, &[action]);
+        press_keys(&mut app, &[action]);
         for (width, height) in SIZES {
             let drawn_within = |limit: std::time::Duration| {
                 let begun = std::time::Instant::now();
@@ -368,7 +369,7 @@ fn views_render_a_thousand_nodes_quickly() {
         }
     }
     let mut app = app;
-    press(&mut app, &[Action::Ring]);
+    press_keys(&mut app, &[Action::Ring]);
     insta::assert_snapshot!("ring-thousand-120x40", text(&draw(&app, &Theme::MONO, 120, 40)));
     insta::assert_snapshot!("ring-thousand-80x24", text(&draw(&app, &Theme::MONO, 80, 24)));
 }
@@ -376,8 +377,8 @@ fn views_render_a_thousand_nodes_quickly() {
 #[test]
 fn joining_nodes_are_marked_and_sorted_first() {
     let mut app = app_with_details(&Scene::growing(), 75);
-    press(&mut app, &[Action::Ring]);
-    let order: Vec<_> = app.nodes().iter().map(|node| node.view.name.clone()).collect();
+    press_keys(&mut app, &[Action::Ring]);
+    let order: Vec<_> = app.visible_nodes().iter().map(|node| node.view.name.clone()).collect();
     assert_eq!(
         order[..4],
         ["n13", "n14", "n15", "n1"],
@@ -386,7 +387,7 @@ fn joining_nodes_are_marked_and_sorted_first() {
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     let row = frame.lines().find(|line| line.contains("│ n13 ")).expect("the node has a row");
     assert!(row.contains("n13 »") && row.contains("0.0  4.0   6.7"), "before, now, after: {row}");
-    press(&mut app, &[Action::Nodes]);
+    press_keys(&mut app, &[Action::Nodes]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("» up, joining"), "{frame}");
 }
@@ -399,7 +400,7 @@ fn removed_node_is_shown_while_it_hands_off_data() {
     (leaves.share_before, leaves.share_now, leaves.share_after) = (0.1, 0.07, 0.0);
     ops.ops[0].nodes.truncate(13);
     app.update(Event::Feed(kvtop::event::FeedEvent::Ops(Box::new(ops))), app.now);
-    press(&mut app, &[Action::Ring]);
+    press_keys(&mut app, &[Action::Ring]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("» n13 leaving, at 7.0%"), "{frame}");
 }
@@ -407,7 +408,7 @@ fn removed_node_is_shown_while_it_hands_off_data() {
 #[test]
 fn stuck_transfer_shows_partition_nodes_step_and_reason() {
     let mut app = app_with_details(&Scene::growing(), 75);
-    press(&mut app, &[Action::Moves]);
+    press_keys(&mut app, &[Action::Moves]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     for words in ["#30 n4 → n13 sync: n4: disk queue full, and 2 more", "▲ 3 stuck", "57.1/91.6GiB"]
     {
@@ -415,7 +416,7 @@ fn stuck_transfer_shows_partition_nodes_step_and_reason() {
     }
     // Stale details must not be shown as current.
     let mut app = app_with_details(&Scene::growing(), 75);
-    press(&mut app, &[Action::Moves]);
+    press_keys(&mut app, &[Action::Moves]);
     for second in 76..90 {
         let view = Scene::growing().view(second);
         sample(&mut app, view, crate::fixture::START + second * 1_000);
@@ -430,16 +431,16 @@ fn stuck_transfer_shows_partition_nodes_step_and_reason() {
 #[test]
 fn transfer_list_scrolls_and_stops_at_its_end() {
     let mut app = app_with_details(&Scene::growing(), 75);
-    press(&mut app, &[Action::Moves, Action::Down, Action::Down]);
+    press_keys(&mut app, &[Action::Moves, Action::Down, Action::Down]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("more pairs, 2 above"), "{frame}");
-    press(&mut app, &[Action::Last, Action::Down, Action::Enter]);
+    press_keys(&mut app, &[Action::Last, Action::Down, Action::Enter]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(
         frame.contains("n3   → n15") && frame.contains("done"),
         "the last pair must be visible: {frame}"
     );
-    press(&mut app, &[Action::First]);
+    press_keys(&mut app, &[Action::First]);
     assert_eq!(app.moves_scroll, 0);
     assert_eq!(app.selected, None, "scrolling must not select a node");
 }
@@ -447,10 +448,10 @@ fn transfer_list_scrolls_and_stops_at_its_end() {
 #[test]
 fn layout_is_requested_only_when_its_id_changes() {
     let mut app = app_with_samples(&Scene::new(3, &[]), 3);
-    press(&mut app, &[Action::Ring]);
+    press_keys(&mut app, &[Action::Ring]);
     assert!(app.required_details().layout && app.required_details().ops);
     app = app_with_details(&Scene::new(3, &[]), 3);
-    press(&mut app, &[Action::Ring]);
+    press_keys(&mut app, &[Action::Ring]);
     assert!(!app.required_details().layout && app.required_details().ops);
     let mut view = Scene::new(3, &[]).view(4);
     view.layout = Some(proto::v1::LayoutRef { id: vec![8; 16].into(), depth: 119 });
@@ -469,9 +470,9 @@ fn samples_of_a_thousand_nodes_are_processed_quickly() {
     for (second, view) in (0..).zip(views) {
         sample(&mut app, view, crate::fixture::START + second * 1_000);
     }
-    press(&mut app, &[Action::Last]);
+    press_keys(&mut app, &[Action::Last]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
-    let last = app.nodes()[999].view.name.clone();
+    let last = app.visible_nodes()[999].view.name.clone();
     assert!(frame.contains(&format!(">{last} ")), "{frame}");
     // Release builds take a few milliseconds. This generous limit still detects superlinear growth
     // in debug builds on a busy machine.

@@ -16,7 +16,7 @@ use ratatui_core::layout::Rect;
 use unicode_width::UnicodeWidthStr;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum FuzzStep {
     Key(KeyEvent),
     Wait(u64),
     Sample {
@@ -37,10 +37,10 @@ enum Step {
     Trying(usize),
     Failed,
     /// A response to the latest admin request, together with command output.
-    Answer(u8),
+    AdminResponse(u8),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn arbitrary_step() -> impl Strategy<Value = FuzzStep> {
     let known: Vec<KeyCode> = "jkgG +-=?qx123445678nsSmy[[]z//aaaa::"
         .chars()
         .map(KeyCode::Char)
@@ -52,24 +52,27 @@ fn step() -> impl Strategy<Value = Step> {
         (1_usize..15, prop::collection::vec(1_usize..15, 0..4), 0_u64..1_000_000, any::<u8>());
     let details = (1_usize..15, prop::collection::vec(1_usize..15, 0..4), 0_u64..100, any::<u8>());
     prop_oneof![
-        2 => details.prop_map(|(nodes, down, second, garble)| Step::Details { nodes, down, second, garble }),
-        4 => prop::sample::select(known).prop_map(|code| Step::Key(KeyEvent::new(code, KeyModifiers::NONE))),
-        1 => any::<char>().prop_map(|c| Step::Key(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL))),
-        1 => (0_u64..10_000_000).prop_map(Step::Wait),
-        4 => sample.prop_map(|(nodes, down, second, garble)| Step::Sample { nodes, down, second, garble }),
-        2 => (0_u16..1000, 0_u16..1000).prop_map(|(x, y)| Step::Click(x, y)),
-        1 => Just(Step::Lost),
-        1 => (0_usize..20).prop_map(Step::Trying),
-        1 => Just(Step::Failed),
-        4 => any::<u8>().prop_map(Step::Answer),
+        2 => details.prop_map(|(nodes, down, second, garble)| FuzzStep::Details { nodes, down, second, garble }),
+        4 => prop::sample::select(known).prop_map(|code| FuzzStep::Key(KeyEvent::new(code, KeyModifiers::NONE))),
+        1 => any::<char>().prop_map(|c| FuzzStep::Key(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL))),
+        1 => (0_u64..10_000_000).prop_map(FuzzStep::Wait),
+        4 => sample.prop_map(|(nodes, down, second, garble)| FuzzStep::Sample { nodes, down, second, garble }),
+        2 => (0_u16..1000, 0_u16..1000).prop_map(|(x, y)| FuzzStep::Click(x, y)),
+        1 => Just(FuzzStep::Lost),
+        1 => (0_usize..20).prop_map(FuzzStep::Trying),
+        1 => Just(FuzzStep::Failed),
+        4 => any::<u8>().prop_map(FuzzStep::AdminResponse),
     ]
 }
 
 /// Corrupts a cluster view with missing fields, unusual names and out-of-range numbers, because
 /// kvtop must tolerate any response from a node. Each bit of `corruption_mask` enables a different
 /// corruption.
-fn garble_view(mut view: proto::v1::ClusterView, how: u8) -> proto::v1::ClusterView {
-    let bit = |n: u8| how >> n & 1 == 1;
+fn corrupt_cluster_view(
+    mut view: proto::v1::ClusterView,
+    corruption_mask: u8,
+) -> proto::v1::ClusterView {
+    let bit = |n: u8| corruption_mask >> n & 1 == 1;
     if bit(0) {
         view.verdict = None;
         view.layout = None;
@@ -120,14 +123,18 @@ fn garble_view(mut view: proto::v1::ClusterView, how: u8) -> proto::v1::ClusterV
     view
 }
 
-fn garble_change(layout: &mut proto::v1::LayoutView, ops: &mut proto::v1::OpsReply, how: u8) {
-    let bit = |n: u8| how >> n & 1 == 1;
+fn corrupt_layout_and_ops(
+    layout: &mut proto::v1::LayoutView,
+    ops: &mut proto::v1::OpsReply,
+    corruption_mask: u8,
+) {
+    let bit = |n: u8| corruption_mask >> n & 1 == 1;
     if bit(1) {
         layout.spread = u32::MAX;
-        layout.members.truncate(usize::from(how >> 4));
+        layout.members.truncate(usize::from(corruption_mask >> 4));
     }
     if bit(2) {
-        layout.partition_bits = u32::from(how);
+        layout.partition_bits = u32::from(corruption_mask);
     }
     for member in layout.members.iter_mut().filter(|_| bit(3)) {
         (member.uid, member.name) = (Vec::new().into(), "日本\n".repeat(9));
@@ -136,7 +143,7 @@ fn garble_change(layout: &mut proto::v1::LayoutView, ops: &mut proto::v1::OpsRep
     for op in ops.ops.iter_mut().filter(|_| bit(4)) {
         (op.state, op.at_ms, op.ended_at_ms, op.eta_ms) = (77, u64::MAX, 0, u64::MAX);
         (op.copies_done, op.bytes_done, op.bytes_total) = (u64::MAX, u64::MAX, 1);
-        op.lines = vec!["\u{1b}".repeat(300); usize::from(how)];
+        op.lines = vec!["\u{1b}".repeat(300); usize::from(corruption_mask)];
         op.pairs.iter_mut().for_each(|pair| pair.bytes_done = u64::MAX);
         let moving = op.pairs.iter_mut().flat_map(|pair| &mut pair.moving);
         moving.for_each(|moving| moving.progress_ratio = f64::NAN);
@@ -149,14 +156,14 @@ fn garble_change(layout: &mut proto::v1::LayoutView, ops: &mut proto::v1::OpsRep
     }
 }
 
-fn apply(app: &mut App, step: Step) -> Effect {
+fn apply_step(app: &mut App, step: FuzzStep) -> Effect {
     let now = app.now;
     match step {
-        Step::Key(key) => {
+        FuzzStep::Key(key) => {
             let event = Event::from_key(key, app.is_typing());
             event.map_or(Effect::None, |event| app.update(event, now))
         }
-        Step::Click(x, y) => {
+        FuzzStep::Click(x, y) => {
             let (width, height) = (160, 48);
             let mut buf = Buffer::empty(Rect::new(0, 0, width, height));
             let spots = view::render(app, &Theme::MONO, buf.area, &mut buf);
@@ -164,12 +171,13 @@ fn apply(app: &mut App, step: Step) -> Effect {
             let target = spots.target_at(at(x, width), at(y, height)).cloned();
             target.map_or(Effect::None, |target| app.update(Event::Click(target), now))
         }
-        Step::Wait(millis) => app.update(Event::Tick, now + millis),
-        Step::Sample { nodes, down, second, garble } => {
-            let view = Box::new(garble_view(Scene::new(nodes, &down).view(second % 100), garble));
+        FuzzStep::Wait(millis) => app.update(Event::Tick, now + millis),
+        FuzzStep::Sample { nodes, down, second, garble } => {
+            let view =
+                Box::new(corrupt_cluster_view(Scene::new(nodes, &down).view(second % 100), garble));
             app.update(Event::Feed(FeedEvent::Sample(view)), now + second % 5_000)
         }
-        Step::Details { nodes, down, second, garble } => {
+        FuzzStep::Details { nodes, down, second, garble } => {
             let joining: Vec<usize> = (5..nodes).collect();
             let scene = Scene {
                 never_seen: vec![2],
@@ -178,7 +186,7 @@ fn apply(app: &mut App, step: Step) -> Effect {
                 ..Scene::new(nodes, &down)
             };
             let (mut layout, mut ops) = (scene.layout(), scene.ops(second));
-            garble_change(&mut layout, &mut ops, garble);
+            corrupt_layout_and_ops(&mut layout, &mut ops, garble);
             let mut meanings = scene.quorum_options();
             if garble & 1 == 1 {
                 meanings.all.iter_mut().for_each(|it| (it.n, it.mode) = (u32::MAX, 77));
@@ -201,18 +209,18 @@ fn apply(app: &mut App, step: Step) -> Effect {
             app.update(Event::Feed(FeedEvent::Partitions(Box::new(partitions))), now);
             app.update(Event::Feed(FeedEvent::Repair(Box::new(repair))), now)
         }
-        Step::Lost => app.update(
+        FuzzStep::Lost => app.update(
             Event::Feed(FeedEvent::Lost {
                 endpoint: "10.0.1.1:7400".into(),
                 reason: "it ended".into(),
             }),
             now,
         ),
-        Step::Trying(position) => {
+        FuzzStep::Trying(position) => {
             let endpoint = format!("10.0.1.{position}:7400");
             app.update(Event::Feed(FeedEvent::Trying { endpoint, position, total: 12 }), now)
         }
-        Step::Answer(garble) => {
+        FuzzStep::AdminResponse(garble) => {
             let dead = garble & 1 == 1;
             let node = "日本\n".repeat(usize::from(garble));
             let mut plan = plan(ChangeKind::Remove(RemoveNode { node, dead }), garble.into());
@@ -223,18 +231,18 @@ fn apply(app: &mut App, step: Step) -> Effect {
             }
             let messages = vec!["x\u{1b}[31m 日".repeat(60); usize::from(garble / 8)];
             for number in 0..25 {
-                let answer = match garble % 3 {
+                let response = match garble % 3 {
                     0 => AdminResponse::Planned(Box::new(plan.clone())),
                     1 => AdminResponse::Stale(Box::new(plan.clone())),
                     _ => AdminResponse::Failed(messages.clone()),
                 };
-                app.update(Event::AdminResponse(number, answer), now);
+                app.update(Event::AdminResponse(number, response), now);
                 app.update(Event::CommandOutput(number, messages.clone()), now);
             }
             let words = kvtop::kvctl::words(app.shell.line.as_deref().unwrap_or(""));
             app.update(Event::Completions(words.unwrap_or_default(), messages), now)
         }
-        Step::Failed => app.update(
+        FuzzStep::Failed => app.update(
             Event::Feed(FeedEvent::Failed { endpoint: "x".into(), reason: "y".repeat(500) }),
             now,
         ),
@@ -245,12 +253,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_events_and_sizes_never_panic(steps in prop::collection::vec(step(), 0..25), width in 0_u16..=300, height in 0_u16..=300) {
+    fn arbitrary_events_and_sizes_never_panic(steps in prop::collection::vec(arbitrary_step(), 0..25), width in 0_u16..=300, height in 0_u16..=300) {
         let mut app = App::new(&["127.0.0.1:7400".to_owned()], 1_000, START);
         let protected = (width % 3 == 0).then(|| "日".repeat(50));
         app.permissions = Permissions::Admin { cluster_id: String::new(), protected };
         for step in steps {
-            apply(&mut app, step);
+            apply_step(&mut app, step);
         }
         for (palette, ascii) in [(Palette::Mono, false), (Palette::Mono, true), (Palette::Rgb, false)] {
             let theme = Theme { palette, background: Background::Light, ascii };
@@ -258,8 +266,8 @@ proptest! {
             prop_assert!(frame.lines().all(|line| ascii == line.is_ascii() || !ascii));
             prop_assert!(frame.lines().all(|line| line.width() <= usize::from(width) + 60));
         }
-        kvtop::once::json(&app);
-        kvtop::once::ansi(&app, &Theme::MONO, (width, height));
+        kvtop::once::render_json(&app);
+        kvtop::once::render_ansi(&app, &Theme::MONO, (width, height));
         let screens = [
             Screen::Overview, Screen::Ring, Screen::Lag, Screen::Nodes, Screen::Node, Screen::Moves,
             Screen::Keyspaces, Screen::Requests, Screen::Log,

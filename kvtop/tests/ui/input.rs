@@ -23,24 +23,24 @@ fn type_keys(app: &mut App, keys: &str) {
     }
 }
 
-fn names(app: &App) -> Vec<String> {
-    app.nodes().iter().map(|node| node.view.name.clone()).collect()
+fn visible_node_names(app: &App) -> Vec<String> {
+    app.visible_nodes().iter().map(|node| node.view.name.clone()).collect()
 }
 
-fn frame(app: &App) -> String {
+fn render_frame(app: &App) -> String {
     text(&draw(app, &Theme::MONO, 120, 40))
 }
 
 /// Clicks the first occurrence of `label` on the screen.
-fn click(app: &mut App, what: &str) {
+fn click_text(app: &mut App, label: &str) {
     let mut buf = Buffer::empty(Rect::new(0, 0, 120, 40));
     let spots = view::render(app, &Theme::MONO, buf.area, &mut buf);
     let (row, line) = (0..)
         .zip(text(&buf).lines().map(str::to_owned).collect::<Vec<_>>())
-        .find(|(_, line)| line.contains(what))
+        .find(|(_, line)| line.contains(label))
         .expect("the text is on screen");
     let column =
-        line[..line.find(what).expect("the line contains the text")].chars().count() as u16;
+        line[..line.find(label).expect("the line contains the text")].chars().count() as u16;
     let target = spots.target_at(column, row).expect("the text is clickable").clone();
     app.update(Event::Click(target), app.now);
 }
@@ -49,59 +49,61 @@ fn click(app: &mut App, what: &str) {
 fn filter_hides_nodes_and_esc_clears_it() {
     let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
     type_keys(&mut app, "/zone:b state!=down");
-    assert!(app.is_typing() && frame(&app).contains(" /zone:b state!=down_"));
-    assert_eq!(names(&app), ["n1", "n10", "n4"]);
+    assert!(app.is_typing() && render_frame(&app).contains(" /zone:b state!=down_"));
+    assert_eq!(visible_node_names(&app), ["n1", "n10", "n4"]);
     type_keys(&mut app, "\n");
-    assert!(!app.is_typing() && frame(&app).contains("3 of 12 match /zone:b state!=down"));
+    assert!(!app.is_typing() && render_frame(&app).contains("3 of 12 match /zone:b state!=down"));
     type_keys(&mut app, "\u{1b}");
-    assert_eq!(names(&app).len(), 12);
+    assert_eq!(visible_node_names(&app).len(), 12);
     type_keys(&mut app, "/qqq\n");
-    assert!(frame(&app).contains("no nodes match \"qqq\""), "q must not quit while typing");
+    assert!(render_frame(&app).contains("no nodes match \"qqq\""), "q must not quit while typing");
     type_keys(&mut app, "/\u{1b}");
-    assert_eq!(names(&app).len(), 12);
+    assert_eq!(visible_node_names(&app).len(), 12);
 }
 
 #[test]
 fn selected_node_stays_visible_when_it_stops_matching() {
     let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
     type_keys(&mut app, "j/state:down\n");
-    assert_eq!((names(&app), app.selected.is_some()), (vec!["n7".to_owned()], true));
+    assert_eq!((visible_node_names(&app), app.selected.is_some()), (vec!["n7".to_owned()], true));
     sample(&mut app, Scene::new(12, &[3]).view(6), START + 6_000);
-    assert_eq!(names(&app), ["n7", "n3"], "n7 is back, and still selected");
+    assert_eq!(visible_node_names(&app), ["n7", "n3"], "n7 is back, and still selected");
     type_keys(&mut app, "/n3\n");
-    assert_eq!((names(&app), app.selected.clone()), (vec!["n3".to_owned()], None));
+    assert_eq!((visible_node_names(&app), app.selected.clone()), (vec!["n3".to_owned()], None));
 }
 
 #[test]
-fn column_headers_and_s_key_change_sort_order() {
+fn header_click_and_sort_key_change_sort_order() {
     let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
     // Include the trailing gap, because the list title also names the sort column.
-    click(&mut app, "put/s  ");
+    click_text(&mut app, "put/s  ");
     assert_eq!(app.sort, Some(SortColumn::Puts));
-    assert_eq!(names(&app)[0], "n12");
-    assert_eq!(names(&app)[11], "n7", "unknown values must sort last");
-    assert!(frame(&app).contains("↓put/s") && frame(&app).contains("Nodes, by put/s"));
-    click(&mut app, "put/s  ");
-    assert!(frame(&app).contains("↑put/s"));
-    assert_eq!(names(&app)[11], "n12");
+    assert_eq!(visible_node_names(&app)[0], "n12");
+    assert_eq!(visible_node_names(&app)[11], "n7", "unknown values must sort last");
+    assert!(
+        render_frame(&app).contains("↓put/s") && render_frame(&app).contains("Nodes, by put/s")
+    );
+    click_text(&mut app, "put/s  ");
+    assert!(render_frame(&app).contains("↑put/s"));
+    assert_eq!(visible_node_names(&app)[11], "n12");
     while app.sort.is_some() {
         type_keys(&mut app, "s");
     }
-    assert_eq!(names(&app)[0], "n7", "unhealthy nodes must come first again");
+    assert_eq!(visible_node_names(&app)[0], "n7", "unhealthy nodes must come first again");
 }
 
 #[test]
-fn clicks_select_and_open_nodes_and_switch_tabs() {
+fn mouse_can_select_nodes_and_switch_tabs() {
     let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
-    click(&mut app, " n10 ");
-    assert_eq!(app.node().map(|node| node.view.name.as_str()), Some("n10"));
-    click(&mut app, ">n10 ");
+    click_text(&mut app, " n10 ");
+    assert_eq!(app.selected_node().map(|node| node.view.name.as_str()), Some("n10"));
+    click_text(&mut app, ">n10 ");
     assert_eq!(app.screen, Screen::Node);
-    click(&mut app, "3Lag");
+    click_text(&mut app, "3Lag");
     assert_eq!(app.screen, Screen::Lag);
     type_keys(&mut app, "\u{1b}1n");
     assert_eq!(
-        app.node().map(|node| node.view.name.as_str()),
+        app.selected_node().map(|node| node.view.name.as_str()),
         Some("n7"),
         "the next unhealthy node must be selected"
     );
@@ -113,9 +115,9 @@ fn history_navigation_shows_earlier_states() {
     for second in 41..=100 {
         sample(&mut app, Scene::new(3, &[]).view(second), START + second * 1_000);
     }
-    assert!(frame(&app).contains("all 3 nodes up"));
+    assert!(render_frame(&app).contains("all 3 nodes up"));
     type_keys(&mut app, "[[[[[[[");
-    let then = frame(&app);
+    let then = render_frame(&app);
     assert!(then.contains("n2 down") && then.contains("PAUSED 1m10s"), "{then}");
     let gets = app
         .cluster()
@@ -124,7 +126,7 @@ fn history_navigation_shows_earlier_states() {
         .gets;
     assert!(gets > 0.0);
     type_keys(&mut app, "]]]]]]]");
-    assert!(app.paused_since().is_none() && frame(&app).contains("LIVE"));
+    assert!(app.paused_since().is_none() && render_frame(&app).contains("LIVE"));
     app.update(Event::Click(ClickTarget::Time(START + 20_000)), app.now);
     assert_eq!(app.paused_since(), Some(START + 20_000));
     type_keys(&mut app, " ");
@@ -132,13 +134,13 @@ fn history_navigation_shows_earlier_states() {
 }
 
 #[test]
-fn y_copies_the_equivalent_kvctl_command() {
+fn copy_key_copies_equivalent_kvctl_command() {
     let mut app = app_with_details(&Scene::growing(), 5);
     let mut copied = |keys: &str| {
         type_keys(&mut app, keys);
         match app.update(Event::Key(Action::Copy), app.now) {
             Effect::Copy(command) => {
-                assert!(frame(&app).contains(&format!("copied: {command}")));
+                assert!(render_frame(&app).contains(&format!("copied: {command}")));
                 command
             }
             other => panic!("{other:?}"),
@@ -163,17 +165,21 @@ fn dragging_over_a_chart_zooms_to_that_range() {
         "the range must be highlighted during the drag"
     );
     app.update(Event::MouseReleased, app.now);
-    assert_eq!((app.range(), app.paused_since()), (Some((at(30), at(80))), Some(at(80))));
+    assert_eq!((app.zoomed_range(), app.paused_since()), (Some((at(30), at(80))), Some(at(80))));
     type_keys(&mut app, "6");
-    assert!(frame(&app).contains("Get latency, 22:13:50 to 22:14:40"), "{}", frame(&app));
+    assert!(
+        render_frame(&app).contains("Get latency, 22:13:50 to 22:14:40"),
+        "{}",
+        render_frame(&app)
+    );
     type_keys(&mut app, "z");
-    assert!(frame(&app).contains("last 2 min") && app.paused_since().is_some());
+    assert!(render_frame(&app).contains("last 2 min") && app.paused_since().is_some());
     type_keys(&mut app, " ");
     // A very short drag counts as a click.
     app.update(Event::Click(ClickTarget::Time(at(80))), app.now);
     app.update(Event::Dragged(at(82)), app.now);
     app.update(Event::MouseReleased, app.now);
-    assert_eq!((app.range(), app.paused_since()), (None, Some(at(80))));
+    assert_eq!((app.zoomed_range(), app.paused_since()), (None, Some(at(80))));
     type_keys(&mut app, " ");
     assert!(app.paused_since().is_none());
 }

@@ -13,36 +13,36 @@ use proto::v1::{Plan, Rebalance};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-fn now() -> Millis {
+fn unix_time_millis() -> Millis {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970").as_millis()
         as Millis
 }
 
 /// A test harness that connects a dashboard to its network feed, without a terminal.
-struct Session {
+struct HeadlessDashboard {
     app: App,
     feed: feed::FeedHandle,
 }
 
-impl Session {
+impl HeadlessDashboard {
     fn start(endpoint: &str, interval: Millis) -> Self {
         let endpoints = vec![endpoint.to_owned()];
         Self {
-            app: App::new(&endpoints, interval, now()),
+            app: App::new(&endpoints, interval, unix_time_millis()),
             feed: feed::start(ConnectOptions::plaintext(endpoints), interval),
         }
     }
 
     /// Processes events until `done` returns true. Panics after ten seconds.
-    async fn run_until(&mut self, what: &str, done: impl Fn(&App) -> bool) {
+    async fn run_until(&mut self, description: &str, done: impl Fn(&App) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
             while !done(&self.app) {
                 let event = self.feed.events.recv().await.expect("the feed is still running");
-                self.app.update(event, now());
+                self.app.update(event, unix_time_millis());
             }
         });
         waited.await.unwrap_or_else(|_| {
-            panic!("timed out after 10 s waiting for {what}; {:?}", self.app.connection)
+            panic!("timed out after 10 s waiting for {description}; {:?}", self.app.connection)
         });
     }
 }
@@ -54,7 +54,7 @@ fn connected_node(app: &App) -> &str {
 #[tokio::test]
 async fn feed_fails_over_and_survives_loss_of_all_nodes() {
     let (mut fakes, scene) = cluster(&[]);
-    let mut session = Session::start(&fakes[0].address, 250);
+    let mut session = HeadlessDashboard::start(&fakes[0].address, 250);
     session
         .run_until("rates", |app| app.cluster().is_some_and(|c| c.total_rates().0.is_some()))
         .await;
@@ -87,12 +87,12 @@ async fn feed_fails_over_and_survives_loss_of_all_nodes() {
 #[tokio::test]
 async fn sampling_interval_can_change_at_runtime() {
     let (fakes, _scene) = cluster(&[]);
-    let mut session = Session::start(&fakes[1].address, 60_000);
+    let mut session = HeadlessDashboard::start(&fakes[1].address, 60_000);
     session
         .run_until("the first sample, before the first interval ends", |app| app.samples == 1)
         .await;
     while session.app.interval > 250 {
-        match session.app.update(Event::Key(Action::Faster), now()) {
+        match session.app.update(Event::Key(Action::Faster), unix_time_millis()) {
             Effect::Interval(interval) => session.feed.set_interval(interval),
             other => panic!("{other:?}"),
         }
@@ -109,9 +109,9 @@ async fn unresponsive_node_is_skipped() {
         frozen.local_addr().expect("the listener is bound").to_string(),
         fakes[2].address.clone(),
     ];
-    let app = App::new(&endpoints, 1_000, now());
+    let app = App::new(&endpoints, 1_000, unix_time_millis());
     let mut session =
-        Session { app, feed: feed::start(ConnectOptions::plaintext(endpoints), 1_000) };
+        HeadlessDashboard { app, feed: feed::start(ConnectOptions::plaintext(endpoints), 1_000) };
     session.run_until("a sample", |app| app.samples > 0).await;
     assert_eq!(connected_node(&session.app), "n3");
 }
@@ -119,16 +119,16 @@ async fn unresponsive_node_is_skipped() {
 #[tokio::test]
 async fn details_are_polled_only_while_their_view_is_open() {
     let (fakes, _scene) = cluster(&[]);
-    let mut session = Session::start(&fakes[0].address, 250);
+    let mut session = HeadlessDashboard::start(&fakes[0].address, 250);
     session.run_until("a sample", |app| app.samples > 0).await;
-    session.app.update(Event::Key(Action::Lag), now());
+    session.app.update(Event::Key(Action::Lag), unix_time_millis());
     session.feed.set_details(session.app.required_details());
     let has_details = |app: &App| {
         let cluster = app.cluster().expect("a sample has arrived");
-        cluster.partitions(app.now).is_some() && cluster.repair(app.now).is_some()
+        cluster.partitions(app.now).is_some() && cluster.repair_status(app.now).is_some()
     };
     session.run_until("partitions and repair", has_details).await;
-    session.app.update(Event::Key(Action::Ring), now());
+    session.app.update(Event::Key(Action::Ring), unix_time_millis());
     session.feed.set_details(session.app.required_details());
     let has_details = |app: &App| {
         let cluster = app.cluster().expect("a sample has arrived");
@@ -136,7 +136,7 @@ async fn details_are_polled_only_while_their_view_is_open() {
     };
     session.run_until("layout and operations", has_details).await;
 
-    session.app.update(Event::Key(Action::Overview), now());
+    session.app.update(Event::Key(Action::Overview), unix_time_millis());
     session.feed.set_details(session.app.required_details());
     let mut after = 0;
     let ended = tokio::time::sleep(Duration::from_secs(4));
@@ -145,8 +145,8 @@ async fn details_are_polled_only_while_their_view_is_open() {
         tokio::select! {
             event = session.feed.events.recv() => {
                 let event = event.expect("the feed is still running");
-                let asked = matches!(event, Event::Feed(FeedEvent::Layout(_) | FeedEvent::Ops(_)));
-                after += usize::from(asked);
+                let is_detail_event = matches!(event, Event::Feed(FeedEvent::Layout(_) | FeedEvent::Ops(_)));
+                after += usize::from(is_detail_event);
             }
             () = &mut ended => break,
         }
@@ -155,13 +155,13 @@ async fn details_are_polled_only_while_their_view_is_open() {
 }
 
 #[tokio::test]
-async fn log_includes_all_nodes_unless_server_lacks_events_rpc() {
+async fn log_shows_events_of_all_nodes_if_events_rpc_is_supported() {
     for is_old in [false, true] {
         let (fakes, scene) = cluster(&[]);
         scene.send_modify(|scene| Arc::make_mut(scene).is_old = is_old);
-        let mut session = Session::start(&fakes[0].address, 250);
+        let mut session = HeadlessDashboard::start(&fakes[0].address, 250);
         session.run_until("a sample", |app| app.samples > 0).await;
-        session.app.update(Event::Key(Action::Log), now());
+        session.app.update(Event::Key(Action::Log), unix_time_millis());
         session.feed.set_details(session.app.required_details());
         let log = |app: &App| app.cluster().expect("a sample has arrived").log.clone();
         session.run_until("the events of all nodes", |app| log(app).coverage().is_some()).await;
@@ -218,11 +218,11 @@ async fn change_is_planned_applied_and_replanned_when_stale() {
 }
 
 /// Waits for the response to the admin request with ID `request_id`.
-async fn wait_for_response(feed: &mut feed::FeedHandle, number: u64) -> AdminResponse {
+async fn wait_for_response(feed: &mut feed::FeedHandle, request_id: u64) -> AdminResponse {
     let answered = tokio::time::timeout(Duration::from_secs(10), async {
         loop {
             match feed.events.recv().await.expect("the feed is still running") {
-                Event::AdminResponse(of, answer) if of == number => return answer,
+                Event::AdminResponse(of, response) if of == request_id => return response,
                 _ => {}
             }
         }

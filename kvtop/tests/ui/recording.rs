@@ -9,7 +9,7 @@ use kvtop::record::{Recorder, RecordingReader};
 use kvtop::view::theme::Theme;
 
 /// Generates feed events that cover `seconds` seconds. One node fails in the last second.
-fn feed_events(seconds: u64) -> Vec<(u64, FeedEvent)> {
+fn make_feed_events(seconds: u64) -> Vec<(u64, FeedEvent)> {
     let sample = |second: u64| {
         let down: &[usize] = if second + 1 == seconds { &[7] } else { &[] };
         let view = Box::new(Scene::new(12, down).view(second));
@@ -24,7 +24,7 @@ fn feed_events(seconds: u64) -> Vec<(u64, FeedEvent)> {
     events
 }
 
-fn frames(app: &mut App) -> Vec<String> {
+fn render_frames(app: &mut App) -> Vec<String> {
     let views = [Action::Overview, Action::Ring, Action::Log, Action::Back, Action::Requests];
     let frame = |action: Action| {
         app.update(Event::Key(action), app.now);
@@ -34,8 +34,8 @@ fn frames(app: &mut App) -> Vec<String> {
 }
 
 #[test]
-fn a_recording_draws_the_same_frames() {
-    let (mut file, events) = (Vec::new(), feed_events(30));
+fn replay_draws_same_frames_as_live_session() {
+    let (mut file, events) = (Vec::new(), make_feed_events(30));
     let mut live = App::new(&["n1:7400".to_owned()], 1_000, START);
     let mut recorder = Recorder::new(&mut file).expect("writing to memory cannot fail");
     for (at, feed) in events {
@@ -44,24 +44,25 @@ fn a_recording_draws_the_same_frames() {
     }
     let mut again = App::new(&["n1:7400".to_owned()], 1_000, START);
     let mut recording = RecordingReader::new(&file[..]).expect("the header is valid");
-    while let Some((at, feed)) = recording.read().expect("the recording is intact") {
+    while let Some((at, feed)) = recording.read_record().expect("the recording is intact") {
         again.update(Event::Replayed(feed, at), at + 3);
     }
-    assert_eq!(frames(&mut live), frames(&mut again));
+    assert_eq!(render_frames(&mut live), render_frames(&mut again));
 }
 
 #[tokio::test]
-async fn replay_is_in_order_and_stays_open_at_the_end() {
+async fn replay_delivers_events_in_order_and_keeps_channel_open() {
     let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = directory.path().join("night.kvtop");
     let mut recorder =
         Recorder::new(std::fs::File::create(&path).expect("failed to create the file"))
             .expect("failed to write the header");
-    let events = feed_events(60);
+    let events = make_feed_events(60);
     for (at, feed) in &events {
         recorder.append(feed, *at).expect("failed to write a record");
     }
-    let (mut handle, clock) = feed::replay(&path, 1_000.0).expect("failed to open the recording");
+    let (mut handle, clock) =
+        feed::start_replay(&path, 1_000.0).expect("failed to open the recording");
     assert!(clock.now(std::time::Instant::now()) >= START);
     for (at, _) in &events {
         match handle.events.recv().await {
@@ -71,5 +72,8 @@ async fn replay_is_in_order_and_stays_open_at_the_end() {
     }
     assert!(handle.events.try_recv().is_err() && !handle.events.is_closed());
     std::fs::write(&path, "something else").expect("failed to overwrite the file");
-    assert!(feed::replay(&path, 1.0).is_err() && feed::replay(directory.path(), 1.0).is_err());
+    assert!(
+        feed::start_replay(&path, 1.0).is_err()
+            && feed::start_replay(directory.path(), 1.0).is_err()
+    );
 }

@@ -13,7 +13,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A kvtop process running in a pseudo-terminal. The process is killed on drop, so a failed test
 /// does not leave it running.
-pub(crate) struct Session {
+pub(crate) struct PtySession {
     child: Child,
     terminal: Arc<Pty>,
     initial_settings: String,
@@ -21,11 +21,11 @@ pub(crate) struct Session {
     output: Vec<u8>,
 }
 
-impl Session {
+impl PtySession {
     pub(crate) fn start(endpoint: &str, variables: &[(&str, &str)]) -> Self {
         let (terminal, device) = open().expect("failed to open a pseudo-terminal");
         terminal.resize(Size::new(24, 80)).expect("failed to resize the pseudo-terminal");
-        let initial_settings = settings(&terminal);
+        let initial_settings = read_terminal_settings(&terminal);
         let child = Command::new(env!("CARGO_BIN_EXE_kvtop"))
             .args(["--endpoint", endpoint])
             .env_clear()
@@ -45,21 +45,28 @@ impl Session {
     }
 
     /// Waits until kvtop has written `text`.
-    pub(crate) fn wait_for(mut self, text: &str) -> Self {
+    pub(crate) fn wait_for_text(mut self, text: &str) -> Self {
         let deadline = Instant::now() + WAIT_MAX;
         while !self.output().contains(text) {
-            assert!(self.receive(deadline).is_ok(), "expected {text:?} in the output of kvtop: {:?}", self.output());
+            assert!(
+                self.receive_output(deadline).is_ok(),
+                "expected {text:?} in the output of kvtop: {:?}",
+                self.output()
+            );
         }
         self
     }
 
     pub(crate) fn type_keys(self, keys: &str) -> Self {
-        (&*self.terminal).write_all(keys.as_bytes()).expect("failed to write to the pseudo-terminal");
+        (&*self.terminal)
+            .write_all(keys.as_bytes())
+            .expect("failed to write to the pseudo-terminal");
         self
     }
 
-    pub(crate) fn signal(self, signal: Signal) -> Self {
-        kill_process(Pid::from_child(&self.child), signal).expect("failed to send a signal to kvtop");
+    pub(crate) fn send_signal(self, signal: Signal) -> Self {
+        kill_process(Pid::from_child(&self.child), signal)
+            .expect("failed to send a signal to kvtop");
         self
     }
 
@@ -67,15 +74,20 @@ impl Session {
     /// returns all of its output.
     pub(crate) fn expect_exit(mut self, code: i32) -> String {
         let deadline = Instant::now() + WAIT_MAX;
-        let end = std::iter::repeat_with(|| self.receive(deadline)).find_map(Result::err);
-        assert_eq!(end, Some(RecvTimeoutError::Disconnected), "kvtop did not exit before the deadline; output: {:?}", self.output());
+        let end = std::iter::repeat_with(|| self.receive_output(deadline)).find_map(Result::err);
+        assert_eq!(
+            end,
+            Some(RecvTimeoutError::Disconnected),
+            "kvtop did not exit before the deadline; output: {:?}",
+            self.output()
+        );
         let status = self.child.wait().expect("failed to wait for kvtop");
         assert_eq!(status.code(), Some(code), "{:?}", self.output());
-        assert_eq!(settings(&self.terminal), self.initial_settings);
+        assert_eq!(read_terminal_settings(&self.terminal), self.initial_settings);
         self.output()
     }
 
-    fn receive(&mut self, deadline: Instant) -> Result<(), RecvTimeoutError> {
+    fn receive_output(&mut self, deadline: Instant) -> Result<(), RecvTimeoutError> {
         let left = deadline.checked_duration_since(Instant::now());
         let chunk = self.chunks.recv_timeout(left.ok_or(RecvTimeoutError::Timeout)?)?;
         self.output.extend(chunk);
@@ -87,7 +99,7 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for PtySession {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -95,6 +107,9 @@ impl Drop for Session {
 }
 
 /// Formats the terminal's modes and control characters as a string, so that they can be compared.
-fn settings(terminal: &Pty) -> String {
-    format!("{:?}", rustix::termios::tcgetattr(terminal).expect("failed to read the terminal settings"))
+fn read_terminal_settings(terminal: &Pty) -> String {
+    format!(
+        "{:?}",
+        rustix::termios::tcgetattr(terminal).expect("failed to read the terminal settings")
+    )
 }

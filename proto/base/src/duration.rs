@@ -36,7 +36,7 @@ pub fn parse(text: &str) -> Option<Duration> {
         if unit >= previous_unit {
             return None;
         }
-        total = total.checked_add(scale(number, unit)?)?;
+        total = total.checked_add(parse_scaled_number(number, unit)?)?;
         if tail.is_empty() {
             return Some(total);
         }
@@ -50,7 +50,7 @@ pub fn parse(text: &str) -> Option<Duration> {
 
 /// Parses a duration like [`parse`], but interprets a number without a unit as seconds.
 pub fn parse_or_seconds(text: &str) -> Option<Duration> {
-    parse(text).or_else(|| scale(text, NANOS_PER_SECOND))
+    parse(text).or_else(|| parse_scaled_number(text, NANOS_PER_SECOND))
 }
 
 /// Parses a duration like [`parse`] and returns it in milliseconds. The result is rounded to the
@@ -95,7 +95,7 @@ fn split_while(text: &str, accept: fn(char) -> bool) -> (&str, &str) {
 
 /// Parses `number` as a count of units of `unit_ns` nanoseconds. Integers are converted exactly,
 /// and fractions are rounded to the nearest nanosecond.
-fn scale(number: &str, unit_ns: u64) -> Option<Duration> {
+fn parse_scaled_number(number: &str, unit_ns: u64) -> Option<Duration> {
     let nanos = match number.parse::<u64>() {
         Ok(whole) => u128::from(whole) * u128::from(unit_ns),
         Err(_) => {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_number_is_in_seconds_only_on_request() {
+    fn parse_or_seconds_treats_unitless_number_as_seconds() {
         assert_eq!(parse_or_seconds("1.5"), Some(Duration::from_millis(1_500)));
         assert_eq!(parse_or_seconds("1m"), Some(Duration::from_secs(60)));
         for text in ["", "-1", "NaN", "inf", "1h30"] {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn milliseconds_round_and_saturate() {
+    fn parse_ms_rounds_and_saturates() {
         assert_eq!(["400us", "1.5ms", "100.1d"].map(parse_ms), [0, 2, 8_648_640_000].map(Some));
         assert_eq!(parse_ms("18446744073709551615s"), Some(u64::MAX));
     }
@@ -180,7 +180,7 @@ mod tests {
         })]
 
         #[test]
-        fn components_add_up(counts in prop::array::uniform6(prop::option::of(0_u64..1_000_000))) {
+        fn duration_is_the_sum_of_its_components(counts in prop::array::uniform6(prop::option::of(0_u64..1_000_000))) {
             let names = ["d", "h", "m", "s", "ms", "us"];
             let micros = [86_400_000_000, 3_600_000_000, 60_000_000, 1_000_000, 1_000, 1];
             let (mut text, mut total) = (String::new(), None);
@@ -193,7 +193,7 @@ mod tests {
         }
 
         #[test]
-        fn formatted_durations_parse_back(ms: u64, shift in 0_u32..64) {
+        fn formatted_durations_round_trip(ms: u64, shift in 0_u32..64) {
             let ms = ms >> shift;
             let formatters: [fn(u64) -> String; 3] = [
                 |ms| format(Duration::from_millis(ms)),

@@ -35,7 +35,7 @@ struct Bench {
 
 impl Bench {
     /// Times `work`, prints one table row, and returns the elapsed time.
-    fn measure(&self, what: &str, baseline: Option<Duration>, work: impl FnOnce()) -> Duration {
+    fn measure(&self, label: &str, baseline: Option<Duration>, work: impl FnOnce()) -> Duration {
         let (before, started) = (ResourceUsage::from_cluster(&self.cluster), Instant::now());
         work();
         let (took, after) = (started.elapsed(), ResourceUsage::from_cluster(&self.cluster));
@@ -43,19 +43,19 @@ impl Bench {
             format!("{:.1} x", baseline.as_secs_f64() / took.as_secs_f64())
         });
         println!(
-            "{what:<24} {:>9.0} {:>12.1} {ratio:>8}",
+            "{label:<24} {:>9.0} {:>12.1} {ratio:>8}",
             self.rows as f64 / took.as_secs_f64(),
             (after.cpu_us - before.cpu_us) as f64 / self.rows as f64,
         );
         took
     }
 
-    fn keys(&self, what: &str) -> Vec<Bytes> {
-        (0..self.rows).map(|i| format!("{what}:{i:07}").into()).collect()
+    fn make_keys(&self, label: &str) -> Vec<Bytes> {
+        (0..self.rows).map(|i| format!("{label}:{i:07}").into()).collect()
     }
 
     fn run_single_requests(&self, client: &Client, puts: bool) {
-        let requests = stream::iter(self.keys("one")).map(|key| async move {
+        let requests = stream::iter(self.make_keys("one")).map(|key| async move {
             let mut kv = client.kv();
             match puts {
                 true => {
@@ -73,7 +73,7 @@ impl Bench {
     }
 
     fn run_batches(&self, client: &Client, puts: bool) {
-        let keys = self.keys("many");
+        let keys = self.make_keys("many");
         let requests = stream::iter(keys.chunks(BATCH_SIZE)).map(|keys| async move {
             let mut kv = client.kv();
             if !puts {
@@ -115,15 +115,15 @@ impl Bench {
     fn measure_backups(&self) {
         let folder = self.cluster.dir().join("backups").display().to_string();
         let backup = ["backup", "create", &folder, "--timeout", "60s"];
-        for what in ["kvctl backup create", "incremental backup"] {
-            self.measure(what, None, || drop(run_ok(self.cluster.kvctl(&backup))));
+        for label in ["kvctl backup create", "incremental backup"] {
+            self.measure(label, None, || drop(run_ok(self.cluster.kvctl(&backup))));
         }
     }
 
     fn compare_single_and_batch(&self) {
         let client = self.cluster.client(0);
         for (name, puts) in [("put", true), ("get", false)] {
-            let one = |what: &str| format!("{name}, {what}");
+            let one = |label: &str| format!("{name}, {label}");
             let alone =
                 self.measure(&one("one by one"), None, || self.run_single_requests(&client, puts));
             self.measure(&one("in batches"), Some(alone), || self.run_batches(&client, puts));

@@ -89,22 +89,22 @@ impl Load {
 
 fn main() {
     // Run with plaintext and then with TLS. The difference is the cost of TLS.
-    for (how, cluster) in
+    for (workload, cluster) in
         [("plaintext", Cluster::start(3)), ("TLS", Cluster::start_tls_with(3, |_| {}))]
     {
         let clients: Vec<Client> = (0..3).map(|at| cluster.client(at)).collect();
-        println!("{how}");
+        println!("{workload}");
         println!(
             "op         conc     ops/s   p50 us   p99 us   server CPU us/op   bytes written/op"
         );
         let mut put = 0;
-        let mut all = |by_http, concurrencies: &[usize]| {
+        let mut all = |use_http, concurrencies: &[usize]| {
             for op in [Op::Put, Op::Get] {
                 for concurrency in concurrencies {
-                    put = measure(
+                    put = measure_workload(
                         &cluster,
                         &clients,
-                        Workload { op, uses_http: by_http },
+                        Workload { op, uses_http: use_http },
                         *concurrency,
                         put,
                     );
@@ -120,7 +120,7 @@ fn main() {
 
 /// Runs one workload at the given concurrency and prints its table row. Returns the number of keys
 /// written so far.
-fn measure(
+fn measure_workload(
     cluster: &Cluster,
     clients: &[Client],
     how: Workload,

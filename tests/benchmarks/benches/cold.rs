@@ -16,12 +16,12 @@ use measure::{ResourceUsage, describe_machine, evict, fill, number_from_env, pro
 use std::path::Path;
 use std::time::Instant;
 use tests::process::{Cluster, Node, run_ok};
-use tests::topology::throttle;
+use tests::topology::set_transfer_rate_limit;
 
 const VALUE_BYTES: usize = 1024;
 
 /// Starts a node and moves it into the cgroup, if one is configured.
-fn start_confined(node: &mut Node) {
+fn start_in_cgroup(node: &mut Node) {
     node.start();
     if let Some(group) = std::env::var_os("KVD_BENCH_CGROUP") {
         std::fs::write(Path::new(&group).join("cgroup.procs"), node.pid().to_string()).unwrap();
@@ -29,13 +29,13 @@ fn start_confined(node: &mut Node) {
 }
 
 /// Times a kvctl command with a cold cache, prints one table row, and returns the command's output.
-fn measure(cluster: &Cluster, what: &str, args: &[&str]) -> Vec<u8> {
+fn measure_kvctl_command(cluster: &Cluster, label: &str, args: &[&str]) -> Vec<u8> {
     evict(cluster);
     let (before, started) = (ResourceUsage::from_cluster(cluster), Instant::now());
     let output = run_ok(cluster.kvctl(args));
     let (took, after) = (started.elapsed(), ResourceUsage::from_cluster(cluster));
     println!(
-        "  {what:<6} {:>6.1} s {:>6.1} s of CPU {:>6} MiB read",
+        "  {label:<6} {:>6.1} s {:>6.1} s of CPU {:>6} MiB read",
         took.as_secs_f64(),
         (after.cpu_us - before.cpu_us) as f64 / 1e6,
         (after.read_bytes - before.read_bytes) >> 20,
@@ -56,19 +56,19 @@ fn main() {
         fill(&cluster, &[0, 1, 2].map(|at| cluster.client(at)), 0..keys, VALUE_BYTES);
         for node in &mut cluster.nodes {
             node.stop(); // memory allocated earlier would not be charged to the cgroup
-            start_confined(node);
+            start_in_cgroup(node);
         }
         (0..3).for_each(|at| cluster.wait_until_up(at, &["n1", "n2", "n3"]));
         settle(&cluster);
-        let rows = measure(&cluster, "dump", &["dump", "--timeout", "60s"]);
+        let rows = measure_kvctl_command(&cluster, "dump", &["dump", "--timeout", "60s"]);
         assert_eq!(rows.split_inclusive(|byte| *byte == b'\n').count() as u64, keys);
 
-        throttle(&cluster, &cluster.client(0), 0); // no rate limit
+        set_transfer_rate_limit(&cluster, &cluster.client(0), 0); // no rate limit
         let mut node = Node::new(cluster.dir(), "n4");
         prepare(&mut node);
-        start_confined(&mut node);
+        start_in_cgroup(&mut node);
         let member = format!("n4={}", node.address);
         cluster.nodes.push(node);
-        measure(&cluster, "join", &["nodes", "add", &member, "--yes"]);
+        measure_kvctl_command(&cluster, "join", &["nodes", "add", &member, "--yes"]);
     }
 }

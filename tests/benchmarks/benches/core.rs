@@ -6,8 +6,8 @@ use divan::{Bencher, black_box};
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Layout, Member, Mode};
-use kvd_core::placement::preference::preference_list;
-use kvd_core::repair::anti_entropy::Descent;
+use kvd_core::placement::preference::build_preference_list;
+use kvd_core::repair::anti_entropy::MerkleDescent;
 use kvd_core::repair::merkle::{self, Digest, LEAVES, Leaf, Span};
 use kvd_core::value::Value;
 use kvd_core::version::context::ContextSealer;
@@ -21,12 +21,12 @@ fn main() {
     divan::main();
 }
 
-fn key() -> Key {
+fn sample_key() -> Key {
     Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"user:00000000000000042"))
         .unwrap()
 }
 
-fn layout(nodes: u128) -> Layout {
+fn make_layout(nodes: u128) -> Layout {
     let member = |i: u128| Member {
         uid: Uid(i.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)),
         name: format!("n{i}"),
@@ -54,29 +54,34 @@ fn layout(nodes: u128) -> Layout {
 }
 
 /// Builds an object with `siblings` values of 1 KiB, each written by a different coordinator.
-fn object(siblings: u64) -> Object {
+fn make_object(siblings: u64) -> Object {
     let mut all = Object::default();
     for i in 1..=siblings {
         let mut clock = HybridClock::resume(Counter::at_ms(1_700_000_000_000));
-        all.merge(&put(None, Some(Clock::new()), i, &mut clock));
+        all.merge(&coordinate_put(None, Some(Clock::new()), i, &mut clock));
     }
     all
 }
 
-fn put(local: Option<Object>, context: Option<Clock>, by: u64, clock: &mut HybridClock) -> Object {
+fn coordinate_put(
+    local: Option<Object>,
+    context: Option<Clock>,
+    actor: u64,
+    clock: &mut HybridClock,
+) -> Object {
     let value = Some(Value::Plain(vec![7; 1024].into()));
     let record = Record {
         value,
-        request: RequestId(u128::from(by)),
+        request: RequestId(u128::from(actor)),
         checksum: 0,
         rank: None,
         expires_at_ms: None,
     };
     let minter = DotSource {
-        incarnation: Incarnation(u128::from(by)),
+        incarnation: Incarnation(u128::from(actor)),
         clock,
         now_ms: 1_700_000_000_000,
-        fresh_actor: Actor(by),
+        fresh_actor: Actor(actor),
     };
     Object::coordinate(local, &WriteIntent::new(context, record), minter).unwrap().object
 }
@@ -89,22 +94,22 @@ fn token(bencher: Bencher<'_, '_>, key_bytes: usize) {
 
 #[divan::bench(args = [3, 12, 100])]
 fn locate(bencher: Bencher<'_, '_>, nodes: u128) {
-    let layout = layout(nodes);
+    let layout = make_layout(nodes);
     let mut token = Token::of(b"k");
     bencher.bench_local(|| {
         token.0 = token.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        preference_list(black_box(&layout), 3, token)
+        build_preference_list(black_box(&layout), 3, token)
     });
 }
 
 #[divan::bench(args = [3, 12, 100])]
 fn plan(nodes: u128) -> Layout {
-    layout(nodes)
+    make_layout(nodes)
 }
 
 #[divan::bench(args = [1, 3])]
 fn merge(bencher: Bencher<'_, '_>, siblings: u64) {
-    let (a, b) = (object(siblings), object(siblings + 1));
+    let (a, b) = (make_object(siblings), make_object(siblings + 1));
     bencher.with_inputs(|| a.clone()).bench_local_values(|mut a| {
         a.merge(black_box(&b));
         a
@@ -114,49 +119,49 @@ fn merge(bencher: Bencher<'_, '_>, siblings: u64) {
 #[divan::bench]
 fn coordinate(bencher: Bencher<'_, '_>) {
     let mut clock = HybridClock::resume(Counter::default());
-    let local = object(1);
+    let local = make_object(1);
     let context = local.clock().clone();
-    bencher
-        .with_inputs(|| (local.clone(), context.clone()))
-        .bench_local_values(|(local, context)| put(Some(local), Some(context), 9, &mut clock));
+    bencher.with_inputs(|| (local.clone(), context.clone())).bench_local_values(
+        |(local, context)| coordinate_put(Some(local), Some(context), 9, &mut clock),
+    );
 }
 
 #[divan::bench(args = [1, 3])]
 fn encode(bencher: Bencher<'_, '_>, siblings: u64) {
-    let object = object(siblings);
+    let object = make_object(siblings);
     bencher.bench_local(|| black_box(&object).encode());
 }
 
 #[divan::bench(args = [1, 3])]
 fn decode(bencher: Bencher<'_, '_>, siblings: u64) {
-    let bytes = Bytes::from(object(siblings).encode());
+    let bytes = Bytes::from(make_object(siblings).encode());
     bencher.bench_local(|| Object::decode(black_box(bytes.clone())).unwrap());
 }
 
 #[divan::bench]
 fn record_encode_1_kib(bencher: Bencher<'_, '_>) {
-    let (key, object) = (record::stored_key(&key()), object(1));
+    let (key, object) = (record::build_stored_key(&sample_key()), make_object(1));
     bencher.bench_local(|| record::encode(black_box(&key), black_box(&object)));
 }
 
 #[divan::bench]
 fn record_decode_1_kib(bencher: Bencher<'_, '_>) {
-    let key = record::stored_key(&key());
-    let bytes = Bytes::from(record::encode(&key, &object(1)));
+    let key = record::build_stored_key(&sample_key());
+    let bytes = Bytes::from(record::encode(&key, &make_object(1)));
     bencher.bench_local(|| record::decode(black_box(&key), bytes.clone()).unwrap());
 }
 
 #[divan::bench]
 fn context_seal(bencher: Bencher<'_, '_>) {
     let (sealer, key, clock) =
-        (ContextSealer::new(ClusterId(1), [7; 16]), key(), object(3).clock().clone());
+        (ContextSealer::new(ClusterId(1), [7; 16]), sample_key(), make_object(3).clock().clone());
     bencher.bench_local(|| sealer.seal(black_box(&key), black_box(&clock)));
 }
 
 #[divan::bench]
 fn context_open(bencher: Bencher<'_, '_>) {
-    let (sealer, key) = (ContextSealer::new(ClusterId(1), [7; 16]), key());
-    let context = Bytes::from(sealer.seal(&key, object(3).clock()));
+    let (sealer, key) = (ContextSealer::new(ClusterId(1), [7; 16]), sample_key());
+    let context = Bytes::from(sealer.seal(&key, make_object(3).clock()));
     bencher.bench_local(|| sealer.open(black_box(&key), &context).unwrap());
 }
 
@@ -164,7 +169,7 @@ fn context_open(bencher: Bencher<'_, '_>) {
 /// the old record and one for the new record.
 #[divan::bench(args = [1, 3])]
 fn merkle_digest(bencher: Bencher<'_, '_>, siblings: u64) {
-    let object = object(siblings);
+    let object = make_object(siblings);
     bencher
         .bench(|| Digest::from_object(black_box(b"user:0000000000000000000"), black_box(&object)));
 }
@@ -173,7 +178,7 @@ fn merkle_digest(bencher: Bencher<'_, '_>, siblings: u64) {
 /// which `divergent_keys` diverge. The round descends the Merkle tree from the shared partitions to
 /// the leaves.
 #[divan::bench(args = [0, 10, 10_000])]
-fn merkle_compare_million_keys(bencher: Bencher<'_, '_>, differing: u32) {
+fn merkle_compare_million_keys(bencher: Bencher<'_, '_>, divergent_keys: u32) {
     const KEYS: u32 = 1_000_000;
     let mut ours = vec![Leaf::default(); LEAVES as usize];
     let mut theirs = ours.clone();
@@ -182,7 +187,7 @@ fn merkle_compare_million_keys(bencher: Bencher<'_, '_>, differing: u32) {
         let digest = Digest(u128::from(i).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
         let place = (digest.0 >> 110) as usize;
         ours[place].add(digest);
-        if i >= differing {
+        if i >= divergent_keys {
             theirs[place].add(digest);
         }
     }
@@ -190,16 +195,20 @@ fn merkle_compare_million_keys(bencher: Bencher<'_, '_>, differing: u32) {
     let (ours, theirs) = (place(ours), place(theirs));
     let partitions: Vec<Span> = (0..256).map(|p| Span::for_partition(p, 256)).collect();
     bencher.bench(|| {
-        let mut descent = Descent::new(partitions.clone());
+        let mut descent = MerkleDescent::new(partitions.clone());
         let mut found = 0;
         loop {
-            let asked = descent.next_spans();
-            let (Some(first), Some(last)) = (asked.first(), asked.last()) else { break };
+            let requested_spans = descent.next_spans();
+            let (Some(first), Some(last)) = (requested_spans.first(), requested_spans.last())
+            else {
+                break;
+            };
             // Scan as the store does, from the first requested leaf to the last.
             let walked = first.first as usize..last.end() as usize;
-            let sums =
-                |side: &[(u32, Leaf)]| merkle::span_hashes(&asked, side[walked.clone()].to_vec());
-            found += descent.compare_hashes(&asked, &sums(&ours), &sums(&theirs)).len();
+            let sums = |side: &[(u32, Leaf)]| {
+                merkle::compute_span_hashes(&requested_spans, side[walked.clone()].to_vec())
+            };
+            found += descent.compare_hashes(&requested_spans, &sums(&ours), &sums(&theirs)).len();
         }
         found
     });

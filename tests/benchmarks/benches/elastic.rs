@@ -3,13 +3,13 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench elastic [-- SECTION]`
 //!
-//! The sections are `grow` and `weight`. These environment variables configure them:
+//! The sections are `bench_adding_node` and `weight`. These environment variables configure them:
 //!
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `KVD_BENCH_MIB` | MiB of values stored on three nodes before the fourth joins | 1024 |
 //! | `KVD_BENCH_RATE`, `KVD_BENCH_CLIENTS` | Requests per second during the join, and the number of clients | 500, 8 |
-//! | `KVD_BENCH_THROTTLE_MIB` | If set, repeats `grow` with this per-node transfer limit in MiB/s | Unset |
+//! | `KVD_BENCH_THROTTLE_MIB` | If set, repeats `bench_adding_node` with this per-node transfer limit in MiB/s | Unset |
 //! | `KVD_BENCH_OPS` | Number of requests per routing strategy | 50000 |
 //!
 //! Throughput and latency are specific to the run and the machine. Compare figures only within one
@@ -34,9 +34,11 @@ use std::time::{Duration, Instant};
 use tests::process::Cluster;
 use tests::random_bytes;
 use tests::rng::Rng;
-use tests::topology::wait_until_done;
+use tests::topology::wait_until_op_done;
 use tests::topology::{
-    add, apply_changes, op_status, plan, reweight, set_zone_and_weight, spread, throttle, try_apply,
+    apply_changes, fetch_op_status, make_add_change, make_weight_change,
+    make_zone_and_weight_change, make_zone_spread_change, request_plan, set_transfer_rate_limit,
+    try_apply_plan,
 };
 use tokio::task::JoinHandle;
 
@@ -44,7 +46,8 @@ const MIB: f64 = 1024.0 * 1024.0;
 
 fn main() {
     let selected = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
-    let sections: [(&str, fn()); 2] = [("grow", grow), ("weight", weight)];
+    let sections: [(&str, fn()); 2] =
+        [("grow", bench_adding_node), ("weight", bench_weighted_load)];
     println!("{}", describe_machine());
     for (name, run) in sections {
         if selected.as_deref().is_none_or(|selected| selected == name) {
@@ -72,16 +75,16 @@ const WINDOW: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
-fn grow() {
-    grow_with_throttle(None);
+fn bench_adding_node() {
+    measure_adding_node(None);
     let mib = number_from_env("KVD_BENCH_THROTTLE_MIB", 0);
     if mib > 0 {
         println!();
-        grow_with_throttle(Some(mib));
+        measure_adding_node(Some(mib));
     }
 }
 
-fn grow_with_throttle(throttle_mib: Option<u64>) {
+fn measure_adding_node(throttle_mib: Option<u64>) {
     let mib = number_from_env("KVD_BENCH_MIB", 1024);
     let mut cluster = Cluster::start(3);
     let clients: Vec<Client> = (0..3).map(|at| cluster.client(at)).collect();
@@ -92,7 +95,7 @@ fn grow_with_throttle(throttle_mib: Option<u64>) {
     println!("filled with {mib} MiB in {took:.1} s: {:.1} MiB/s", mib as f64 / took);
     let n4 = cluster.start_spare_node();
     if let Some(mib) = throttle_mib {
-        throttle(&cluster, &clients[0], mib << 20);
+        set_transfer_rate_limit(&cluster, &clients[0], mib << 20);
     }
     let addresses = cluster.nodes[..3].iter().map(|node| node.address.clone()).collect();
     let load = Load::start(addresses);
@@ -101,14 +104,14 @@ fn grow_with_throttle(throttle_mib: Option<u64>) {
     std::thread::sleep(WINDOW);
     // Use a new client, because the idle ones were not polled and their connections were dropped.
     let client = cluster.client(0);
-    let plan = plan(&cluster, &client, vec![add(&cluster.nodes[n4], "", 0)]);
+    let plan = request_plan(&cluster, &client, vec![make_add_change(&cluster.nodes[n4], "", 0)]);
     let applied = CpuSample::now(&cluster);
-    let started = try_apply(&cluster, &client, &plan, &[]).expect("failed to apply the plan");
+    let started = try_apply_plan(&cluster, &client, &plan, &[]).expect("failed to apply the plan");
     let moved = wait_for_transfer(&cluster, &client, started, applied.at);
     std::thread::sleep(WINDOW);
     let after = CpuSample::now(&cluster);
     let (requests, late) = load.stop();
-    let held = own_view(&cluster, n4).1.data_bytes;
+    let held = fetch_node_self_view(&cluster, n4).1.data_bytes;
 
     let copying = (moved.copied.at - applied.at).as_secs_f64();
     let all = (moved.settled.at - applied.at).as_secs_f64();
@@ -129,7 +132,7 @@ fn grow_with_throttle(throttle_mib: Option<u64>) {
         plan.copies_total,
         held as f64 / MIB,
     );
-    let (rate, workers) = Load::size();
+    let (rate, workers) = Load::read_rate_and_clients();
     println!("clients: {workers}, {rate} requests per second in total, half gets and half puts");
     println!(
         "{:<22} {:>6} {:>6} {:>6} {:>7}   {:>5} {:>6} {:>6} {:>8} {:>8} {:>8}   {:>6} {:>6}",
@@ -155,17 +158,17 @@ fn grow_with_throttle(throttle_mib: Option<u64>) {
         ("after", &moved.settled, &after),
     ];
     for (name, from, to) in phases {
-        for kind in [Kind::Get, Kind::Put] {
+        for kind in [RequestKind::Get, RequestKind::Put] {
             let usual = PhaseStats::from_samples(&requests, kind, &before, &applied);
             let seen = PhaseStats::from_samples(&requests, kind, from, to);
             let (name, about) = match kind {
-                Kind::Get => (
+                RequestKind::Get => (
                     name,
                     format!("{} {:>7.1}", from.format_interval(to), max_delay_ms(&late, from, to)),
                 ),
-                Kind::Put => ("", String::new()),
+                RequestKind::Put => ("", String::new()),
             };
-            println!("{name:<22} {about:>28}   {}", seen.row(kind, &usual));
+            println!("{name:<22} {about:>28}   {}", seen.format_row(kind, &usual));
         }
     }
     println!("nodes, others: CPU cores used by the nodes and by unrelated processes");
@@ -227,7 +230,7 @@ fn wait_for_transfer(
 ) -> TransferResult {
     let (mut copied, mut copies, mut bytes) = (None, 0, 0);
     loop {
-        let now = op_status(cluster, client, &started.id).expect("the operation exists");
+        let now = fetch_op_status(cluster, client, &started.id).expect("the operation exists");
         copies = copies.max(now.copies_total);
         bytes = bytes.max(now.bytes_done);
         let ended = now.ended_at_ms > 0;
@@ -245,7 +248,7 @@ fn wait_for_transfer(
 
 /// Fetches a node's status and statistics from the node itself, because its peers' information may
 /// be stale.
-fn own_view(cluster: &Cluster, position: usize) -> (NodeView, NodeStats) {
+fn fetch_node_self_view(cluster: &Cluster, position: usize) -> (NodeView, NodeStats) {
     let client = cluster.client(position);
     let ask = GetClusterRequest::default();
     let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).unwrap();
@@ -258,13 +261,13 @@ fn own_view(cluster: &Cluster, position: usize) -> (NodeView, NodeStats) {
 // === a steady load ===
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum RequestKind {
     Get,
     Put,
 }
 
 struct RequestSample {
-    kind: Kind,
+    kind: RequestKind,
     /// The scheduled start time of the request. Any delay caused by the previous request counts
     /// toward this request's latency.
     due: Instant,
@@ -302,7 +305,7 @@ fn max_delay_ms(late: &[WakeupDelay], from: &CpuSample, to: &CpuSample) -> f64 {
 
 impl Load {
     /// Reads the request rate, per second, and the number of clients from the environment.
-    fn size() -> (u32, u32) {
+    fn read_rate_and_clients() -> (u32, u32) {
         let number = |name, or| number_from_env(name, or).max(1) as u32;
         (number("KVD_BENCH_RATE", 500), number("KVD_BENCH_CLIENTS", 8))
     }
@@ -312,7 +315,7 @@ impl Load {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build().unwrap();
         let stop = Arc::new(AtomicBool::new(false));
-        let (rate, clients) = Self::size();
+        let (rate, clients) = Self::read_rate_and_clients();
         let every = Duration::from_secs(1) * clients / rate;
         let ready = Arc::new(tokio::sync::Barrier::new(clients as usize + 1));
         let start = |number: u32| {
@@ -365,7 +368,7 @@ struct KeyState {
 impl LoadClient {
     async fn new(number: u32, address: String) -> Self {
         let client = Client::connect(&[address], Duration::from_secs(5)).await.unwrap();
-        let rng = Rng::new(Rng::new(number.into()).bits());
+        let rng = Rng::new(Rng::new(number.into()).next_u64());
         let (rest_of_value, keys) =
             (random_bytes(PUT_BYTES - 8), vec![KeyState::default(); KEYS_PER_CLIENT]);
         Self { number, client, rng, rest_of_value, puts: 0, keys }
@@ -390,10 +393,10 @@ impl LoadClient {
             // Exclude timer lateness from the latency, but include the delay caused by a slow
             // previous request.
             let began = if free > due { due } else { Instant::now() };
-            let (key, get) = (self.rng.below(KEYS_PER_CLIENT), self.rng.percent(50));
+            let (key, get) = (self.rng.below(KEYS_PER_CLIENT), self.rng.percent_chance(50));
             let (kind, failed) = match get {
-                true => (Kind::Get, self.get(key).await),
-                false => (Kind::Put, self.put(key).await),
+                true => (RequestKind::Get, self.get(key).await),
+                false => (RequestKind::Put, self.put(key).await),
             };
             free = Instant::now();
             requests.push(RequestSample { kind, due, took: free - began, failed });
@@ -402,13 +405,13 @@ impl LoadClient {
         requests
     }
 
-    fn name(&self, key: usize) -> Bytes {
+    fn key_name(&self, key: usize) -> Bytes {
         format!("client:{}:{key}", self.number).into()
     }
 
     /// Reads a key, and returns an error message if the get failed or was stale.
     async fn get(&mut self, at: usize) -> Option<String> {
-        let ask = GetRequest { key: self.name(at), ..Default::default() };
+        let ask = GetRequest { key: self.key_name(at), ..Default::default() };
         match self.client.kv().get(ask).await {
             Ok(reply) => {
                 let reply = reply.into_inner();
@@ -426,7 +429,7 @@ impl LoadClient {
     async fn put(&mut self, at: usize) -> Option<String> {
         self.puts += 1;
         let value = [&self.puts.to_be_bytes()[..], &self.rest_of_value].concat().into();
-        let (key, context) = (self.name(at), self.keys[at].context.clone());
+        let (key, context) = (self.key_name(at), self.keys[at].context.clone());
         let ask = PutRequest { key, value, context, ..Default::default() };
         match self.client.kv().put(ask).await {
             Ok(reply) => {
@@ -447,7 +450,7 @@ struct PhaseStats {
 impl PhaseStats {
     fn from_samples(
         requests: &[RequestSample],
-        kind: Kind,
+        kind: RequestKind,
         from: &CpuSample,
         to: &CpuSample,
     ) -> Self {
@@ -458,12 +461,12 @@ impl PhaseStats {
         Self { sorted_us, failed: within.iter().filter(|it| it.failed.is_some()).count() }
     }
 
-    fn row(&self, kind: Kind, usual: &Self) -> String {
+    fn format_row(&self, kind: RequestKind, usual: &Self) -> String {
         let [now, then] =
             [self, usual].map(|seen| [0.5, 0.99, 1.0].map(|q| quantile_ms(&seen.sorted_us, q)));
         format!(
             "{:>5} {:>6} {:>6} {:>8.2} {:>8.2} {:>8.1}   {:>6.2} {:>6.2}",
-            if kind == Kind::Get { "gets" } else { "puts" },
+            if kind == RequestKind::Get { "gets" } else { "puts" },
             self.sorted_us.len(),
             self.failed,
             now[0],
@@ -478,11 +481,11 @@ impl PhaseStats {
 /// Prints each distinct error with its count.
 fn print_failures(requests: &[RequestSample]) {
     let mut counts_by_error: BTreeMap<&str, usize> = BTreeMap::new();
-    for why in requests.iter().filter_map(|it| it.failed.as_deref()) {
-        *counts_by_error.entry(why).or_default() += 1;
+    for reason in requests.iter().filter_map(|it| it.failed.as_deref()) {
+        *counts_by_error.entry(reason).or_default() += 1;
     }
     println!("{} requests failed in total", counts_by_error.values().sum::<usize>());
-    counts_by_error.iter().take(10).for_each(|(why, count)| println!("  {count} x {why}"));
+    counts_by_error.iter().take(10).for_each(|(reason, count)| println!("  {count} x {reason}"));
 }
 
 // === load follows weight ===
@@ -508,10 +511,11 @@ const ROUTINGS: [(&str, Routing); 3] = [
     ("key's first replica", Routing::Replica),
 ];
 
-fn weight() {
+fn bench_weighted_load() {
     println!("5 nodes in one zone:");
     let changes = |weights: &[u32]| {
-        let one = |(at, weight): (usize, &u32)| reweight(&format!("n{}", at + 1), *weight);
+        let one =
+            |(at, weight): (usize, &u32)| make_weight_change(&format!("n{}", at + 1), *weight);
         weights.iter().enumerate().map(one).collect()
     };
     measure_weights(&[1, 2, 4, 1, 2], changes);
@@ -519,9 +523,9 @@ fn weight() {
     let changes = |weights: &[u32]| {
         let zone = |at: usize| ["a", "b", "c"][at / 4];
         let one = |(at, weight): (usize, &u32)| {
-            set_zone_and_weight(&format!("n{}", at + 1), zone(at), *weight)
+            make_zone_and_weight_change(&format!("n{}", at + 1), zone(at), *weight)
         };
-        weights.iter().enumerate().map(one).chain([spread(3)]).collect()
+        weights.iter().enumerate().map(one).chain([make_zone_spread_change(3)]).collect()
     };
     measure_weights(&[1, 2, 4].repeat(4), changes);
     println!(
@@ -538,7 +542,7 @@ fn measure_weights(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
     let names: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
     let clients: Vec<Client> = (0..names.len()).map(|at| cluster.client(at)).collect();
     let all_at_once = apply_changes(&cluster, &clients[0], changes(weights));
-    wait_until_done(&cluster, &clients[0], &all_at_once.id);
+    wait_until_op_done(&cluster, &clients[0], &all_at_once.id);
     let layout =
         cluster.block_on(async { clients[0].admin().get_layout(GetLayoutRequest {}).await });
     let layout = Arc::new(layout.unwrap().into_inner());
@@ -548,7 +552,7 @@ fn measure_weights(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
         tallies.push(run_requests(&cluster, &clients, &layout, routing, run as u64 * ops, ops / 2));
     }
     let of_each: Vec<(NodeView, NodeStats)> =
-        (0..names.len()).map(|at| own_view(&cluster, at)).collect();
+        (0..names.len()).map(|at| fetch_node_self_view(&cluster, at)).collect();
 
     // Each column holds every node's share of one quantity.
     let shares = |counts: &[u64]| {
@@ -633,7 +637,9 @@ fn run_requests(
     first: u64,
     count: u64,
 ) -> NodeCounts {
-    let asked = || (0..clients.len()).map(|at| own_view(cluster, at).1).map(|it| it.gets + it.puts);
+    let asked = || {
+        (0..clients.len()).map(|at| fetch_node_self_view(cluster, at).1).map(|it| it.gets + it.puts)
+    };
     let before: Vec<u64> = asked().collect();
     let mut tally = NodeCounts {
         received: Vec::new(),
@@ -643,7 +649,7 @@ fn run_requests(
     };
     let positions: BTreeMap<String, usize> =
         cluster.nodes.iter().enumerate().map(|(at, node)| (node.name.clone(), at)).collect();
-    for kind in [Kind::Put, Kind::Get] {
+    for kind in [RequestKind::Put, RequestKind::Get] {
         let next = Arc::new(AtomicU64::new(first));
         cluster.block_on(async {
             let worker = |_| {
@@ -659,9 +665,10 @@ fn run_requests(
                         let at = match routing {
                             Routing::First => 0,
                             Routing::RoundRobin => i as usize % clients.len(),
-                            Routing::Replica => positions[first_replica(&layout, &key(i))],
+                            Routing::Replica => positions[find_first_replica(&layout, &key(i))],
                         };
-                        let (coordinator, replicas) = send(&clients[at], kind, key(i)).await;
+                        let (coordinator, replicas) =
+                            send_explained_request(&clients[at], kind, key(i)).await;
                         coordinators.push(positions[&coordinator]);
                         let had_a_part = |it: &&ReplicaAnswer| {
                             !matches!(it.verdict(), Verdict::NotAsked | Verdict::Unspecified)
@@ -673,10 +680,11 @@ fn run_requests(
             };
             for worker in (0..CONCURRENCY).map(worker).collect::<Vec<_>>() {
                 let (coordinators, parts) = worker.await.unwrap();
-                if kind == Kind::Put {
+                if kind == RequestKind::Put {
                     coordinators.into_iter().for_each(|at| tally.coordinated[at] += 1);
                 }
-                let counts = if kind == Kind::Get { &mut tally.reads } else { &mut tally.writes };
+                let counts =
+                    if kind == RequestKind::Get { &mut tally.reads } else { &mut tally.writes };
                 parts.into_iter().for_each(|at| counts[at] += 1);
             }
         });
@@ -691,16 +699,20 @@ fn run_requests(
 }
 
 /// Sends one request, and returns its coordinator and the result at each replica.
-async fn send(client: &Client, kind: Kind, key: Bytes) -> (String, Vec<ReplicaAnswer>) {
+async fn send_explained_request(
+    client: &Client,
+    kind: RequestKind,
+    key: Bytes,
+) -> (String, Vec<ReplicaAnswer>) {
     let (mut kv, explain, timeout_ms) = (client.kv(), true, 30_000);
     match kind {
-        Kind::Get => {
+        RequestKind::Get => {
             let get = GetRequest { key, explain, timeout_ms, ..Default::default() };
             let reply = kv.get(get).await.unwrap().into_inner();
             assert_eq!(reply.siblings.len(), 1);
             (reply.coordinator, reply.replicas)
         }
-        Kind::Put => {
+        RequestKind::Put => {
             let value = vec![7; SMALL_BYTES].into();
             let put = PutRequest { key, value, explain, timeout_ms, ..Default::default() };
             let reply = kv.put(put).await.unwrap().into_inner();
@@ -711,7 +723,7 @@ async fn send(client: &Client, kind: Kind, key: Bytes) -> (String, Vec<ReplicaAn
 
 /// Returns a key's first replica. The replica order is the partition's replica list, rotated by an
 /// offset derived from the key's token.
-fn first_replica<'a>(layout: &'a LayoutView, key: &[u8]) -> &'a str {
+fn find_first_replica<'a>(layout: &'a LayoutView, key: &[u8]) -> &'a str {
     let token = Token::of(key);
     let table = layout.tables.iter().find(|table| table.n == 3).unwrap();
     let partition = token.partition(layout.partition_bits) as usize;

@@ -45,7 +45,7 @@ enum Op {
 }
 
 /// The number of existing keys, and the latest context of each.
-struct Keys {
+struct KeySet {
     count: AtomicU64,
     /// The next RNG seed. Each client gets a new seed in every round. Otherwise, a round would read
     /// the same keys as the previous round and find them cached.
@@ -55,7 +55,7 @@ struct Keys {
 
 struct Bench {
     cluster: Cluster,
-    keys: Arc<Keys>,
+    keys: Arc<KeySet>,
 }
 
 impl Bench {
@@ -66,7 +66,7 @@ impl Bench {
             node.cache_mib = 256; // the default
         });
         let contexts = (0..keys).map(|_| std::sync::Mutex::default()).collect();
-        let keys = Arc::new(Keys { count: 0.into(), seeds: 1.into(), contexts });
+        let keys = Arc::new(KeySet { count: 0.into(), seeds: 1.into(), contexts });
         Self { cluster, keys }
     }
 
@@ -85,25 +85,26 @@ impl Bench {
     }
 
     /// Runs all requests in a single round, and prints one table row.
-    fn run(&self, what: &str, asked: (Op, u64)) {
+    fn run(&self, label: &str, workload: (Op, u64)) {
         let mut line = Measurement::start(&self.cluster);
-        self.run_round(&mut line, asked);
-        line.print(what);
+        self.run_round(&mut line, workload);
+        line.print(label);
     }
 
     /// Returns the ratio of disk usage to the logical size of the stored values. Only files whose
     /// names start with `file_prefix` are counted.
-    fn space_amplification(&self, kind: &str) -> f64 {
+    fn space_amplification(&self, file_prefix: &str) -> f64 {
         let stores = self.cluster.nodes.iter().map(|node| node.data_dir.join("store"));
         let files = stores.flat_map(|store| std::fs::read_dir(store).unwrap().flatten());
-        let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(kind));
+        let files =
+            files.filter(|file| file.file_name().to_string_lossy().starts_with(file_prefix));
         let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum();
         bytes as f64 / (self.keys.count.load(Ordering::Relaxed) * 3 * VALUE_BYTES as u64) as f64
     }
 
     fn print_space_amplification(&self) {
         let [log, spare, database] =
-            ["log", "spare", "shard"].map(|kind| self.space_amplification(kind));
+            ["log", "spare", "shard"].map(|file_prefix| self.space_amplification(file_prefix));
         let all = log + spare + database;
         println!(
             "    space amplification {all:.2}: log {log:.2}, spare {spare:.2}, database \
@@ -114,7 +115,7 @@ impl Bench {
 
 /// Measures the small and the large cluster in alternating rounds, and prints both results and
 /// their ratio.
-fn compare(what: &str, both: [(&Bench, Op, u64); 2]) {
+fn compare_cluster_sizes(label: &str, both: [(&Bench, Op, u64); 2]) {
     let mut lines = Measurement::start_both(both.map(|(bench, ..)| &bench.cluster));
     for _ in 0..ROUNDS {
         for ((bench, op, count), line) in both.into_iter().zip(&mut lines) {
@@ -124,13 +125,13 @@ fn compare(what: &str, both: [(&Bench, Op, u64); 2]) {
             bench.run_round(line, (op, count / ROUNDS));
         }
     }
-    Measurement::print_both(lines, what);
+    Measurement::print_both(lines, label);
 }
 
 async fn run_worker(
     client: Client,
     op: Op,
-    keys: Arc<Keys>,
+    keys: Arc<KeySet>,
     left: Arc<AtomicU64>,
     mut rng: Rng,
 ) -> Vec<u64> {
@@ -174,9 +175,9 @@ fn main() {
     many.run(&format!("new keys up to {before}"), (Op::Put, before));
     let few = Bench::start(2 * tenth);
     few.run(&format!("new keys up to {}", tenth / 2), (Op::Put, tenth / 2));
-    compare("new keys", [(&few, Op::Put, tenth), (&many, Op::Put, third)]);
+    compare_cluster_sizes("new keys", [(&few, Op::Put, tenth), (&many, Op::Put, third)]);
     many.print_space_amplification();
-    compare("get", [(&few, Op::Get(tenth), GETS), (&many, Op::Get(all), GETS)]);
+    compare_cluster_sizes("get", [(&few, Op::Get(tenth), GETS), (&many, Op::Get(all), GETS)]);
     drop(few);
     for count in [all, all / 4, all / 4] {
         many.run(&format!("overwrite {count}"), (Op::Overwrite, count));

@@ -2,7 +2,7 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench healing [-- SECTION]`
 //!
-//! The sections are `pause`, `overload`, `hints`, `converge` and `compare`. Throughput and latency
+//! The sections are `bench_paused_replica`, `bench_overload`, `hints`, `bench_convergence` and `bench_anti_entropy_round`. Throughput and latency
 //! are specific to the run and the machine. Compare figures only within one run.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
@@ -28,18 +28,18 @@ const WORKERS: usize = 16;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(8);
 
 /// Starts a cluster without periodic anti-entropy, so that the benchmark controls when it runs.
-fn start() -> Cluster {
+fn start_cluster() -> Cluster {
     Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())])
 }
 
 fn main() {
     let selected = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
     let sections: [(&str, fn()); 5] = [
-        ("pause", pause),
-        ("overload", overload),
-        ("hints", hints),
-        ("converge", converge),
-        ("compare", compare),
+        ("pause", bench_paused_replica),
+        ("overload", bench_overload),
+        ("hints", bench_hint_delivery),
+        ("converge", bench_convergence),
+        ("compare", bench_anti_entropy_round),
     ];
     for (name, run) in sections {
         if selected.as_deref().is_none_or(|selected| selected == name) {
@@ -51,8 +51,8 @@ fn main() {
 
 // === a paused replica ===
 
-fn pause() {
-    let cluster = start();
+fn bench_paused_replica() {
+    let cluster = start_cluster();
     let clients = [cluster.client(0), cluster.client(2)];
     fill(&cluster, &clients, 0..10_000, 1024);
     let healthy = measure_latency(&clients, 10_000, Instant::now);
@@ -71,9 +71,9 @@ fn pause() {
 const PEAK_CONCURRENCY: usize = 64;
 const OVERLOAD_CONCURRENCY: usize = 12_000;
 
-fn overload() {
+fn bench_overload() {
     const STEADY: Duration = Duration::from_secs(30);
-    let cluster = start();
+    let cluster = start_cluster();
     // Use only the second half of the run, because a new cluster has no checkpoints to write yet.
     let before = run_closed_loop(&cluster, PEAK_CONCURRENCY, STEADY * 2, 0);
     let usual = mean(&before.by_second[30..60]);
@@ -127,7 +127,7 @@ fn run_closed_loop(cluster: &Cluster, workers: usize, time: Duration, run: u64) 
             let mut kv = clients[number % clients.len()].kv();
             let value = bytes::Bytes::from(vec![7; 1024]);
             tokio::spawn(async move {
-                let mut rush =
+                let mut worker_stats =
                     ClosedLoopStats { by_second: vec![0; seconds], ..ClosedLoopStats::default() };
                 for step in 0_u64.. {
                     if started.elapsed() > time {
@@ -146,22 +146,25 @@ fn run_closed_loop(cluster: &Cluster, workers: usize, time: Duration, run: u64) 
                     match outcome {
                         Ok(()) => {
                             let second = started.elapsed().as_secs() as usize;
-                            rush.by_second[second.min(seconds - 1)] += 1;
+                            worker_stats.by_second[second.min(seconds - 1)] += 1;
                         }
                         Err(status) if status.code() == tonic::Code::ResourceExhausted => {
-                            rush.refused += 1;
+                            worker_stats.refused += 1;
                         }
-                        Err(_) => rush.failed += 1,
+                        Err(_) => worker_stats.failed += 1,
                     }
                 }
-                rush
+                worker_stats
             })
         };
         for worker in (0..workers).map(worker).collect::<Vec<_>>() {
-            let rush = worker.await.unwrap();
-            sum.by_second.iter_mut().zip(rush.by_second).for_each(|(sum, count)| *sum += count);
-            sum.refused += rush.refused;
-            sum.failed += rush.failed;
+            let worker_stats = worker.await.unwrap();
+            sum.by_second
+                .iter_mut()
+                .zip(worker_stats.by_second)
+                .for_each(|(sum, count)| *sum += count);
+            sum.refused += worker_stats.refused;
+            sum.failed += worker_stats.failed;
         }
     });
     sum
@@ -169,17 +172,17 @@ fn run_closed_loop(cluster: &Cluster, workers: usize, time: Duration, run: u64) 
 
 // === hints ===
 
-fn hints() {
+fn bench_hint_delivery() {
     const KEYS: u64 = 20_000;
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     let clients = [cluster.client(0), cluster.client(1)];
     cluster.nodes[2].kill();
-    wait_for_state(&cluster, &clients[0], NodeState::Down);
+    wait_for_n3_state(&cluster, &clients[0], NodeState::Down);
     fill(&cluster, &clients, 0..KEYS, 1024);
     cluster.nodes[2].start();
-    wait_for_state(&cluster, &clients[0], NodeState::Up);
+    wait_for_n3_state(&cluster, &clients[0], NodeState::Up);
     let started = Instant::now();
-    wait_until(|| pending_hints(&cluster, &clients[0]) == 0);
+    wait_until(|| count_pending_hints(&cluster, &clients[0]) == 0);
     let took = started.elapsed().as_secs_f64();
     println!(
         "{KEYS} hints of 1 KiB delivered in {took:.1} s: {:.0} per second",
@@ -189,14 +192,14 @@ fn hints() {
 
 // === repairing writes that have no hints ===
 
-fn converge() {
+fn bench_convergence() {
     const KEYS: u64 = 100_000;
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     let clients = [cluster.client(0), cluster.client(1)];
     fill(&cluster, &clients, 0..KEYS, 1024);
     let healthy = measure_latency(&clients, KEYS, Instant::now);
     for (from, missing) in [(KEYS, 5_000), (2 * KEYS, 50_000)] {
-        write_without_n3(&mut cluster, &clients, from..from + missing, 1024);
+        write_while_n3_is_down(&mut cluster, &clients, from..from + missing, 1024);
         let started = Instant::now();
         start_repair(&cluster, &clients[0], "");
         let busy = measure_latency(&clients, KEYS, || {
@@ -215,14 +218,14 @@ fn converge() {
 
 // === the cost of an anti-entropy round ===
 
-fn compare() {
+fn bench_anti_entropy_round() {
     const KEYS: u64 = 1_000_000;
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     let clients = [cluster.client(0), cluster.client(1)];
     fill(&cluster, &clients, 0..KEYS, 64);
     println!("differing of {KEYS}   round n1~n3 s   CPU of all nodes s   repaired");
     for (from, differing) in [(KEYS, 0), (KEYS, 10), (2 * KEYS, 10_000)] {
-        write_without_n3(&mut cluster, &clients, from..from + differing, 64);
+        write_while_n3_is_down(&mut cluster, &clients, from..from + differing, 64);
         // Run one round first, so that no checkpoint from the load is still pending.
         if differing == 0 {
             run_repair_round(&cluster, &clients[0]);
@@ -240,8 +243,9 @@ fn compare() {
 
 /// Starts anti-entropy on n1, and returns the result of its round with n3.
 fn run_repair_round(cluster: &Cluster, client: &Client) -> PairView {
-    let pair =
-        || repair_pairs(cluster, client).into_iter().find(|(n, p)| n == "n1" && p.peer == "n3");
+    let pair = || {
+        fetch_repair_pairs(cluster, client).into_iter().find(|(n, p)| n == "n1" && p.peer == "n3")
+    };
     let before = pair().unwrap().1.rounds;
     start_repair(cluster, client, "n1");
     wait_until(|| pair().is_some_and(|(_, pair)| pair.rounds > before && !pair.running));
@@ -253,34 +257,34 @@ fn run_repair_round(cluster: &Cluster, client: &Client) -> PairView {
 // === shared helpers ===
 
 /// Writes keys while n3 is down, and drops their hints.
-fn write_without_n3(
+fn write_while_n3_is_down(
     cluster: &mut Cluster,
     clients: &[Client],
     keys: std::ops::Range<u64>,
     bytes: usize,
 ) {
     cluster.nodes[2].kill();
-    wait_for_state(cluster, &clients[0], NodeState::Down);
+    wait_for_n3_state(cluster, &clients[0], NodeState::Down);
     fill(cluster, clients, keys, bytes);
     for node in ["n1", "n2"] {
         let action = HintAction::Drop.into();
         let ask = HintsRequest { action, node: node.into(), target: "n3".into() };
         cluster.block_on(async { clients[0].admin().hints(ask).await }).unwrap();
     }
-    wait_until(|| pending_hints(cluster, &clients[0]) == 0);
+    wait_until(|| count_pending_hints(cluster, &clients[0]) == 0);
     cluster.nodes[2].start();
-    wait_for_state(cluster, &clients[0], NodeState::Up);
-    wait_for_state(cluster, &clients[1], NodeState::Up);
+    wait_for_n3_state(cluster, &clients[0], NodeState::Up);
+    wait_for_n3_state(cluster, &clients[1], NodeState::Up);
 }
 
 /// Returns the number of hints that n1 and n2 store for n3.
-fn pending_hints(cluster: &Cluster, client: &Client) -> u64 {
+fn count_pending_hints(cluster: &Cluster, client: &Client) -> u64 {
     let ask = HintsRequest { action: HintAction::List.into(), ..Default::default() };
     let reply = cluster.block_on(async { client.admin().hints(ask).await }).unwrap().into_inner();
     reply.nodes.iter().flat_map(|node| &node.hints).map(|hint| hint.keys).sum()
 }
 
-fn wait_for_state(cluster: &Cluster, client: &Client, state: NodeState) {
+fn wait_for_n3_state(cluster: &Cluster, client: &Client, state: NodeState) {
     wait_until(|| {
         let ask = proto::v1::GetClusterRequest::default();
         let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).unwrap();
@@ -293,7 +297,7 @@ fn start_repair(cluster: &Cluster, client: &Client, node: &str) {
     cluster.block_on(async { client.admin().repair(ask).await }).unwrap();
 }
 
-fn repair_pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
+fn fetch_repair_pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
     let ask = RepairRequest::default();
     let reply = cluster.block_on(async { client.admin().repair(ask).await }).unwrap().into_inner();
     let of = |node: proto::v1::RepairView| {
@@ -308,7 +312,7 @@ fn repair_pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
 fn are_all_pairs_in_sync(cluster: &Cluster, client: &Client, since: Instant) -> bool {
     let since = std::time::SystemTime::now() - since.elapsed();
     let since = since.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
-    let pairs = repair_pairs(cluster, client);
+    let pairs = fetch_repair_pairs(cluster, client);
     pairs.len() == 6 && pairs.iter().all(|(_, pair)| pair.matched_at_ms >= since)
 }
 
@@ -341,9 +345,9 @@ impl LatencyStats {
         self.quantile(0.99)
     }
 
-    fn print(&self, when: &str) {
+    fn print(&self, label: &str) {
         println!(
-            "{when:<18} {:>6} operations, {} failed, p50 {:.1} ms, p99 {:.1} ms, worst {:.1} ms",
+            "{label:<18} {:>6} operations, {} failed, p50 {:.1} ms, p99 {:.1} ms, worst {:.1} ms",
             self.latencies_us.len(),
             self.failed,
             self.quantile(0.5),
@@ -359,7 +363,7 @@ impl LatencyStats {
 fn measure_latency(
     clients: &[Client],
     keys: u64,
-    meanwhile: impl FnOnce() -> Instant,
+    background_work: impl FnOnce() -> Instant,
 ) -> LatencyStats {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
@@ -398,7 +402,7 @@ fn measure_latency(
         })
     };
     let workers: Vec<_> = (0..WORKERS).map(worker).collect();
-    let ended = meanwhile();
+    let ended = background_work();
     std::thread::sleep(WINDOW.saturating_sub(started.elapsed()));
     stop.store(true, Ordering::Relaxed);
     let (mut latencies_us, mut failed) = (Vec::new(), 0);

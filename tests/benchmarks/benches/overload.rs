@@ -13,7 +13,7 @@
 pub mod measure;
 
 use bytes::Bytes;
-use measure::{cpu_us, memory_kib, number_from_env, pin_to_separate_cores};
+use measure::{cpu_us, number_from_env, pin_to_separate_cores, read_memory_usage_kib};
 use proto::client::Client;
 use proto::v1::{ErrorCode, GetRequest, PutRequest};
 use std::collections::BTreeMap;
@@ -79,7 +79,7 @@ impl Drop for Cgroup {
 }
 
 #[derive(Default)]
-struct Counts {
+struct RequestStats {
     ok: AtomicU64,
     overloaded: AtomicU64,
     failed: AtomicU64,
@@ -92,8 +92,8 @@ struct Counts {
     errors: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Counts {
-    fn print_row(&self, what: &str, took: Duration, peak: f64) -> f64 {
+impl RequestStats {
+    fn print_row(&self, label: &str, took: Duration, peak: f64) -> f64 {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let goodput = load(&self.ok) as f64 / took.as_secs_f64();
         let mut latencies = self.latencies_us.lock().unwrap().clone();
@@ -106,7 +106,7 @@ impl Counts {
         };
         let refused = load(&self.overloaded);
         println!(
-            "{what:<22} {goodput:>8.0} {:>5.0}% {:>8.0} {:>9.0} {:>7} {:>8} {:>8.1} {:>8.1} {:>10.1}",
+            "{label:<22} {goodput:>8.0} {:>5.0}% {:>8.0} {:>9.0} {:>7} {:>8} {:>8.1} {:>8.1} {:>10.1}",
             if peak > 0.0 { goodput / peak * 100.0 } else { 100.0 },
             load(&self.cpu_us) as f64 / load(&self.ok).max(1) as f64,
             refused as f64 / took.as_secs_f64(),
@@ -116,8 +116,8 @@ impl Counts {
             quantile(0.99) as f64 / 1000.0,
             load(&self.refused_us) as f64 / refused.max(1) as f64 / 1000.0,
         );
-        for (why, count) in &*self.errors.lock().unwrap() {
-            println!("{:<22} {count} {why}", "");
+        for (reason, count) in &*self.errors.lock().unwrap() {
+            println!("{:<22} {count} {reason}", "");
         }
         goodput
     }
@@ -128,13 +128,13 @@ impl Counts {
 type Contexts = Arc<Vec<tokio::sync::Mutex<Bytes>>>;
 
 /// An HTTP connection pool for one node, modelled on the pool of a typical application.
-struct Pool {
+struct HttpPool {
     address: String,
     idle: Mutex<Vec<Transport>>,
     free: Semaphore,
 }
 
-impl Pool {
+impl HttpPool {
     fn new(address: &str) -> Self {
         let free = Semaphore::new(HTTP_CONNECTIONS_PER_NODE);
         Self { address: address.to_owned(), idle: Mutex::default(), free }
@@ -158,7 +158,7 @@ impl Pool {
 struct RequestGenerator {
     clients: Arc<Vec<Client>>,
     /// One HTTP pool per node.
-    pools: Arc<Vec<Pool>>,
+    pools: Arc<Vec<HttpPool>>,
     value: Bytes,
     contexts: Contexts,
     made: Arc<AtomicU64>,
@@ -171,7 +171,7 @@ impl RequestGenerator {
     }
 }
 
-async fn send_one(requests: &RequestGenerator, counts: &Counts) {
+async fn send_next_request(requests: &RequestGenerator, counts: &RequestStats) {
     let number = requests.made.fetch_add(1, Ordering::Relaxed);
     // Each key gets a put and then a get.
     let keys = (0..).map(|next| ((number / 2).wrapping_mul(7919) + next) % KEYS);
@@ -211,22 +211,22 @@ async fn send_one(requests: &RequestGenerator, counts: &Counts) {
             } else {
                 counts.failed.fetch_add(1, Ordering::Relaxed);
                 let no_answer = || format!("no response: {}", status.message());
-                let why = code.map_or_else(no_answer, |code| code.as_str_name().to_owned());
-                *counts.errors.lock().unwrap().entry(why).or_default() += 1;
+                let reason = code.map_or_else(no_answer, |code| code.as_str_name().to_owned());
+                *counts.errors.lock().unwrap().entry(reason).or_default() += 1;
             }
         }
     }
 }
 
 /// Runs a closed loop, in which each worker sends its next request as soon as it has a response.
-async fn run_closed_loop(requests: &RequestGenerator, time: Duration) -> (Counts, Duration) {
-    let counts = Arc::new(Counts::default());
+async fn run_closed_loop(requests: &RequestGenerator, time: Duration) -> (RequestStats, Duration) {
+    let counts = Arc::new(RequestStats::default());
     let (started, cpu_before) = (Instant::now(), requests.cpu_us());
     let workers = (0..CONCURRENCY).map(|_| {
         let (requests, counts) = (requests.clone(), Arc::clone(&counts));
         tokio::spawn(async move {
             while started.elapsed() < time {
-                send_one(&requests, &counts).await;
+                send_next_request(&requests, &counts).await;
             }
         })
     });
@@ -243,8 +243,8 @@ async fn run_open_loop(
     requests: &RequestGenerator,
     rate: f64,
     time: Duration,
-) -> (Counts, Duration) {
-    let counts = Arc::new(Counts::default());
+) -> (RequestStats, Duration) {
+    let counts = Arc::new(RequestStats::default());
     let (started, cpu_before) = (Instant::now(), requests.cpu_us());
     let mut made = 0_u64;
     let mut tick = tokio::time::interval(Duration::from_millis(2));
@@ -260,7 +260,7 @@ async fn run_open_loop(
             counts.in_flight.fetch_add(1, Ordering::Relaxed);
             let (requests, counts) = (requests.clone(), Arc::clone(&counts));
             tokio::spawn(async move {
-                send_one(&requests, &counts).await;
+                send_next_request(&requests, &counts).await;
                 counts.in_flight.fetch_sub(1, Ordering::Relaxed);
             });
         }
@@ -273,8 +273,8 @@ async fn run_open_loop(
     (Arc::into_inner(counts).unwrap(), took)
 }
 
-fn memory_mib(cluster: &Cluster) -> u64 {
-    cluster.nodes.iter().map(|node| memory_kib(node.pid()).0).sum::<u64>() / 1024
+fn total_memory_mib(cluster: &Cluster) -> u64 {
+    cluster.nodes.iter().map(|node| read_memory_usage_kib(node.pid()).0).sum::<u64>() / 1024
 }
 
 /// A cluster in its own memory cgroup, together with its load generator.
@@ -306,7 +306,9 @@ impl Testbed {
         }
         let requests = RequestGenerator {
             clients: Arc::new(clients),
-            pools: Arc::new(cluster.nodes.iter().map(|node| Pool::new(&node.address)).collect()),
+            pools: Arc::new(
+                cluster.nodes.iter().map(|node| HttpPool::new(&node.address)).collect(),
+            ),
             value: random_bytes(1024).into(),
             contexts: Arc::new((0..KEYS).map(|_| tokio::sync::Mutex::default()).collect()),
             made: Arc::default(),
@@ -318,19 +320,19 @@ impl Testbed {
 
 /// Measures both clusters alternately, and returns the goodput of each round.
 async fn measure_alternately(
-    sides: [&Testbed; 2],
-    turns: u64,
-    when: &str,
+    testbeds: [&Testbed; 2],
+    rounds: u64,
+    phase: &str,
     peaks: [f64; 2],
 ) -> [Vec<f64>; 2] {
     let mut goodputs = [Vec::new(), Vec::new()];
     let began = Instant::now();
-    for _ in 0..turns {
+    for _ in 0..rounds {
         for (at, name) in ["subject", "control"].into_iter().enumerate() {
             let from = began.elapsed().as_secs();
-            let (counts, took) = run_closed_loop(&sides[at].requests, ROUND_DURATION).await;
+            let (counts, took) = run_closed_loop(&testbeds[at].requests, ROUND_DURATION).await;
             goodputs[at].push(counts.print_row(
-                &format!("{name}, {from} s {when}"),
+                &format!("{name}, {from} s {phase}"),
                 took,
                 peaks[at],
             ));
@@ -344,7 +346,7 @@ fn mean(all: &[f64]) -> f64 {
 }
 
 fn main() {
-    let times = number_from_env("KVD_BENCH_TIMES", OVERLOAD_FACTOR);
+    let overload_factor = number_from_env("KVD_BENCH_TIMES", OVERLOAD_FACTOR);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let side = || runtime.block_on(Testbed::start());
     let (it, other) = (side(), side());
@@ -354,12 +356,12 @@ fn main() {
         let most = scope.spawn(|| {
             let mut most = 0;
             while !stop.load(Ordering::Relaxed) {
-                most = memory_mib(&it.cluster).max(most);
+                most = total_memory_mib(&it.cluster).max(most);
                 std::thread::sleep(Duration::from_millis(100));
             }
             most
         });
-        runtime.block_on(run([&it, &other], times));
+        runtime.block_on(run_benchmark([&it, &other], overload_factor));
         stop.store(true, Ordering::Relaxed);
         println!("peak memory of all nodes: {} MiB", most.join().unwrap());
     });
@@ -367,19 +369,24 @@ fn main() {
     assert_eq!(it.requests.nodes.iter().filter(lives).count(), 3);
 }
 
-async fn run(sides: [&Testbed; 2], times: u64) {
+async fn run_benchmark(testbeds: [&Testbed; 2], overload_factor: u64) {
     println!(
         "                       goodput          cpu us  reject/s  failed not sent   p50 ms   \
          p99 ms   reject ms"
     );
-    for side in sides {
+    for side in testbeds {
         run_closed_loop(&side.requests, WARM_UP).await; // lets files grow and checkpoints begin
     }
-    let before = measure_alternately(sides, ROUNDS_BEFORE, "before", [0.0; 2]).await;
+    let before = measure_alternately(testbeds, ROUNDS_BEFORE, "before", [0.0; 2]).await;
     let peaks = [mean(&before[0]), mean(&before[1])];
-    let (counts, took) = run_open_loop(&sides[0].requests, peaks[0] * times as f64, OVERLOAD).await;
-    counts.print_row(&format!("{times}x overload, {} s", OVERLOAD.as_secs()), took, peaks[0]);
-    let after = measure_alternately(sides, ROUNDS_AFTER, "after", peaks).await;
+    let (counts, took) =
+        run_open_loop(&testbeds[0].requests, peaks[0] * overload_factor as f64, OVERLOAD).await;
+    counts.print_row(
+        &format!("{overload_factor}x overload, {} s", OVERLOAD.as_secs()),
+        took,
+        peaks[0],
+    );
+    let after = measure_alternately(testbeds, ROUNDS_AFTER, "after", peaks).await;
     for (turn, goodput) in after[0].iter().enumerate() {
         // Compare with the mean of the control rounds just before and just after.
         let beside = mean(&after[1][turn.saturating_sub(1)..=turn]);

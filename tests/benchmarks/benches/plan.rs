@@ -9,13 +9,13 @@
 //! - `moved/LB`: replicas placed on nodes that did not have them, divided by the lower bound for a
 //!   plan without rounding, which is the sum of max(0, fair share after - fair share before).
 //! - `ms`: the median planning time.
-//! - `table` and `delta`: the size in bytes of the table as u16 slots, and of its changes as
+//! - `table` and `encode_delta`: the size in bytes of the table as u16 slots, and of its changes as
 //!   varint(gap), varint(slot) pairs.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::{Member, Table};
-use kvd_core::placement::planner::{fair_shares, plan, required_partition_bits};
+use kvd_core::placement::planner::{compute_fair_shares, plan_table, required_partition_bits};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -48,8 +48,8 @@ fn main() {
     );
     for nodes in sizes {
         for zones in [1, 3, 5] {
-            for heaviest in [1, 8] {
-                measure(nodes, zones, heaviest);
+            for max_weight in [1, 8] {
+                measure_cluster_shape(nodes, zones, max_weight);
             }
         }
     }
@@ -57,12 +57,12 @@ fn main() {
 
 /// Measures the initial plan for a new cluster, a plan for each kind of change, and a sequence of
 /// changes.
-fn measure(nodes: usize, zones: usize, heaviest: u32) {
+fn measure_cluster_shape(nodes: usize, zones: usize, max_weight: u32) {
     let bits = required_partition_bits(nodes, N, 8);
-    let members = sorted((0..nodes).map(|i| member(i, zones, heaviest)).collect());
+    let members = sort_by_uid((0..nodes).map(|i| make_member(i, zones, max_weight)).collect());
     let joined = |more: usize| {
-        let new = (nodes..nodes + more).map(|i| member(i, zones, heaviest));
-        sorted(members.iter().cloned().chain(new).collect())
+        let new = (nodes..nodes + more).map(|i| make_member(i, zones, max_weight));
+        sort_by_uid(members.iter().cloned().chain(new).collect())
     };
     let mut left = members.clone();
     left.remove(nodes / 2);
@@ -72,14 +72,14 @@ fn measure(nodes: usize, zones: usize, heaviest: u32) {
     let label = format!(
         "{nodes:>6} {:>7} {zones:>5} {:>7}",
         1 << bits,
-        if heaviest == 1 { "equal" } else { "1..8" }
+        if max_weight == 1 { "equal" } else { "1..8" }
     );
     let first = measure_and_print(&label, "bootstrap", None, &members, bits);
     let changes = [("+1", joined(1)), ("-1", left), ("reweight", reweighed)];
     for (change, to) in changes.into_iter().chain([("+10%", joined(nodes.div_ceil(10)))]) {
         measure_and_print(&label, change, Some((&first, &members)), &to, bits);
     }
-    measure_sequence(&label, first, &members, bits, |i| member(i, zones, heaviest));
+    measure_sequence(&label, first, &members, bits, |i| make_member(i, zones, max_weight));
 }
 
 /// Plans twenty consecutive changes, of which half are joins, a quarter removals and a quarter
@@ -101,7 +101,7 @@ fn measure_sequence(
             1 => drop(to.remove(some)),
             _ => to[some].weight = 1 + to[some].weight % 8,
         }
-        let to = sorted(to);
+        let to = sort_by_uid(to);
         let (line, next) = measure_change(Some((&table, &members)), &to, bits, 1);
         worst = worst.max(line.moved as f64 / line.lower_bound);
         all.add(&line);
@@ -190,53 +190,58 @@ fn measure_change(
     let mut table = None;
     for _ in 0..runs {
         let start = Instant::now();
-        table = Some(plan(before.as_ref(), to, N, bits, SPREAD).unwrap());
+        table = Some(plan_table(before.as_ref(), to, N, bits, SPREAD).unwrap());
         times.push(start.elapsed().as_secs_f64() * 1e3);
     }
     let table = table.unwrap();
-    let (fair, has) = (fair_replicas(to, bits), loads(&table, to));
+    let (fair, has) =
+        (compute_fair_replica_counts(to, bits), count_replicas_per_member(&table, to));
     let ratios = has.iter().zip(&fair).map(|(&load, fair)| load as f64 / fair);
     let (max, min) = ratios.fold((0.0, f64::MAX), |(max, min), x| (x.max(max), x.min(min)));
     let had: BTreeMap<Uid, f64> = from.map_or_else(BTreeMap::new, |(_, members)| {
-        members.iter().map(|member| member.uid).zip(self::fair_replicas(members, bits)).collect()
+        members
+            .iter()
+            .map(|member| member.uid)
+            .zip(self::compute_fair_replica_counts(members, bits))
+            .collect()
     });
     let had = to.iter().map(|member| had.get(&member.uid).copied().unwrap_or_default());
     let must = fair.iter().zip(had).map(|(fair, had)| (fair - had).max(0.0)).sum();
-    let moved = count_moved(before.as_ref(), &table);
+    let moved = count_moved_replicas(before.as_ref(), &table);
     let table_bytes = 2 * usize::from(N) * table.partitions();
-    let delta_bytes = delta(before.as_ref(), &table).len();
+    let delta_bytes = encode_delta(before.as_ref(), &table).len();
     (PlanCost { max, min, moved, lower_bound: must, times, table_bytes, delta_bytes }, table)
 }
 
-fn member(i: usize, zones: usize, heaviest: u32) -> Member {
+fn make_member(i: usize, zones: usize, max_weight: u32) -> Member {
     Member {
         uid: Uid((i as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)),
         name: format!("n{i}"),
         address: format!("10.0.{}.{}:7400", i / 250, i % 250),
         zone: format!("z{}", i % zones),
         // Derive a pseudo-random weight from the index.
-        weight: 1 + ((i as u64 + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as u32 % heaviest,
+        weight: 1 + ((i as u64 + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as u32 % max_weight,
     }
 }
 
-fn sorted(mut members: Vec<Member>) -> Vec<Member> {
+fn sort_by_uid(mut members: Vec<Member>) -> Vec<Member> {
     members.sort_by_key(|member| member.uid);
     members
 }
 
 /// Returns each member's fair share, in replicas.
-fn fair_replicas(members: &[Member], bits: u32) -> Vec<f64> {
-    let fair = fair_shares(members, N, bits, SPREAD).unwrap();
+fn compute_fair_replica_counts(members: &[Member], bits: u32) -> Vec<f64> {
+    let fair = compute_fair_shares(members, N, bits, SPREAD).unwrap();
     fair.iter().map(|share| share.num as f64 / share.den as f64).collect()
 }
 
-fn rows(table: &Table) -> impl Iterator<Item = &[u16]> {
+fn iter_rows(table: &Table) -> impl Iterator<Item = &[u16]> {
     (0..table.partitions() as u32).map(|partition| table.row(partition))
 }
 
-fn loads(table: &Table, members: &[Member]) -> Vec<usize> {
+fn count_replicas_per_member(table: &Table, members: &[Member]) -> Vec<usize> {
     let mut loads = vec![0; members.len()];
-    for &slot in rows(table).flatten() {
+    for &slot in iter_rows(table).flatten() {
         if let Some(load) = loads.get_mut(usize::from(slot)) {
             *load += 1;
         }
@@ -244,25 +249,25 @@ fn loads(table: &Table, members: &[Member]) -> Vec<usize> {
     loads
 }
 
-fn count_moved(before: Option<&Table>, after: &Table) -> usize {
+fn count_moved_replicas(before: Option<&Table>, after: &Table) -> usize {
     let Some(before) = before else { return after.partitions() * usize::from(N) };
-    let pairs = rows(before).zip(rows(after));
+    let pairs = iter_rows(before).zip(iter_rows(after));
     pairs.map(|(old, new)| new.iter().filter(|slot| !old.contains(slot)).count()).sum()
 }
 
 /// Encodes the slots that differ between two tables, to estimate the size of an incremental layout
 /// update.
-fn delta(before: Option<&Table>, after: &Table) -> Vec<u8> {
+fn encode_delta(before: Option<&Table>, after: &Table) -> Vec<u8> {
     let mut out = Vec::new();
     let mut gap = 0;
-    for (partition, row) in (0..).zip(rows(after)) {
+    for (partition, row) in (0..).zip(iter_rows(after)) {
         for (place, &slot) in row.iter().enumerate() {
             if before.is_some_and(|before| before.row(partition)[place] == slot) {
                 gap += 1;
                 continue;
             }
-            varint(gap, &mut out);
-            varint(u64::from(slot), &mut out);
+            write_varint(gap, &mut out);
+            write_varint(u64::from(slot), &mut out);
             gap = 0;
         }
     }
@@ -270,7 +275,7 @@ fn delta(before: Option<&Table>, after: &Table) -> Vec<u8> {
 }
 
 /// Appends an unsigned LEB128 integer.
-fn varint(mut value: u64, out: &mut Vec<u8>) {
+fn write_varint(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
         value >>= 7;

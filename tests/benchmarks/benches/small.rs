@@ -28,7 +28,7 @@ const ROUNDS: u64 = 10;
 const GETS_PER_ROUND: u64 = 10_000;
 const GET_CONCURRENCY: usize = 64;
 
-async fn put(client: &Client, keys: Range<u64>, value: &Bytes) {
+async fn put_batch(client: &Client, keys: Range<u64>, value: &Bytes) {
     let put = |i| PutRequest { key: key(i), value: value.clone(), ..PutRequest::default() };
     let batch = PutManyRequest { puts: keys.map(put).collect(), timeout_ms: 60_000 };
     let outcomes = client.kv().put_many(batch).await.unwrap().into_inner().outcomes;
@@ -50,29 +50,29 @@ impl Bench {
         let cluster = Cluster::start_with(1, |node| node.cache_mib = 256); // the default
         let bench = Self { cluster, keys };
         let mut line = Measurement::start(&bench.cluster);
-        bench.put(&mut line, 0..bench.keys_before(0));
-        line.print(&format!("put, up to {}", bench.keys_before(0)));
+        bench.measure_puts(&mut line, 0..bench.key_count_before_round(0));
+        line.print(&format!("put, up to {}", bench.key_count_before_round(0)));
         bench
     }
 
-    fn keys_before(&self, round: u64) -> u64 {
+    fn key_count_before_round(&self, round: u64) -> u64 {
         self.keys * (2 * ROUNDS + round) / (3 * ROUNDS)
     }
 
-    fn put(&self, line: &mut Measurement<'_>, Range { start, end }: Range<u64>) {
+    fn measure_puts(&self, line: &mut Measurement<'_>, Range { start, end }: Range<u64>) {
         let client = &self.cluster.client(0); // reconnect, because an idle client does not respond to pings
         let value = &Bytes::from(random_bytes(VALUE_BYTES));
         let batches =
             stream::iter((start..end).step_by(BATCH_SIZE as usize)).map(|at| async move {
                 let started = Instant::now();
-                put(client, at..end.min(at + BATCH_SIZE), value).await;
+                put_batch(client, at..end.min(at + BATCH_SIZE), value).await;
                 started.elapsed().as_micros() as u64
             });
         let batches = batches.buffer_unordered(BATCH_CONCURRENCY);
         line.run_round(end - start, || self.cluster.block_on(batches.collect()));
     }
 
-    fn get(&self, line: &mut Measurement<'_>, round: u64) {
+    fn measure_gets(&self, line: &mut Measurement<'_>, round: u64) {
         let (client, mut rng) = (self.cluster.client(0), Rng::new(round + 1));
         let keys = (0..GETS_PER_ROUND).map(|_| key(rng.below(self.keys as usize) as u64));
         let gets = stream::iter(keys).map(|key| async {
@@ -88,29 +88,36 @@ impl Bench {
 
 /// Measures the small and the large node in alternating rounds, and prints both results and their
 /// ratio.
-fn compare(what: &str, both: [&Bench; 2], take: impl Fn(&Bench, &mut Measurement<'_>, u64)) {
+fn compare_data_set_sizes(
+    label: &str,
+    both: [&Bench; 2],
+    run_round: impl Fn(&Bench, &mut Measurement<'_>, u64),
+) {
     let mut lines = Measurement::start_both(both.map(|bench| &bench.cluster));
     for round in 0..ROUNDS {
         for (bench, line) in both.iter().zip(&mut lines) {
             warm(&bench.cluster, ""); // every round, because some systems evict pages continuously
-            take(bench, line, round);
+            run_round(bench, line, round);
         }
     }
-    Measurement::print_both(lines, what);
+    Measurement::print_both(lines, label);
 }
 
 fn main() {
     let all = number_from_env("KVD_BENCH_KEYS", 10_000_000);
     println!("{}\n\n{}", describe_machine(), Measurement::HEADER);
     let (many, few) = (Bench::start(all), Bench::start(all / 10));
-    compare("put", [&few, &many], |bench, line, round| {
-        bench.put(line, bench.keys_before(round)..bench.keys_before(round + 1));
+    compare_data_set_sizes("put", [&few, &many], |bench, line, round| {
+        bench.measure_puts(
+            line,
+            bench.key_count_before_round(round)..bench.key_count_before_round(round + 1),
+        );
     });
-    compare("get", [&few, &many], Bench::get);
+    compare_data_set_sizes("get", [&few, &many], Bench::measure_gets);
     // A node catches up between rounds, so only this uninterrupted run shows its sustained rate and
     // worst put latency.
     let mut line = Measurement::start(&many.cluster);
-    many.put(&mut line, all..all + all / 2);
+    many.measure_puts(&mut line, all..all + all / 2);
     line.print("put, 50% more keys");
     println!("\n{}", describe_machine());
 }

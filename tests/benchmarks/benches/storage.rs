@@ -47,20 +47,20 @@ trait Engine {
     fn put(&mut self, keys: &[u64], version: u64);
     fn get(&self, key: u64) -> bool;
     /// Completes any deferred work.
-    fn settle(&self) {}
+    fn finish_background_work(&self) {}
 }
 
-fn key(i: u64) -> Key {
+fn make_key(i: u64) -> Key {
     Key::new(KeyspaceId::from_name("default"), Bytes::from(format!("user:{i:019}"))).unwrap()
 }
 
 /// Builds the object that a replica stores for a 1 KiB value. The object is deterministic, so every
 /// engine stores the same bytes.
-fn object(version: u64) -> Object {
-    object_with_length(version, 1024)
+fn make_object(version: u64) -> Object {
+    make_object_with_length(version, 1024)
 }
 
-fn object_with_length(version: u64, length: usize) -> Object {
+fn make_object_with_length(version: u64, length: usize) -> Object {
     let dot = Dot { actor: Actor(7), counter: Counter(version) };
     let mut clock = Clock::new();
     clock.advance(dot);
@@ -83,8 +83,8 @@ fn object_with_length(version: u64, length: usize) -> Object {
     Object::from_parts(clock, [(dot, record)])
 }
 
-fn stored_key(i: u64) -> Vec<u8> {
-    record::stored_key(&key(i))
+fn make_stored_key(i: u64) -> Vec<u8> {
+    record::build_stored_key(&make_key(i))
 }
 
 /// Decodes and verifies the old record, merges the new object into it, and returns the encoded
@@ -223,24 +223,24 @@ impl Drop for KvdEngine {
 
 impl Engine for KvdEngine {
     fn put(&mut self, keys: &[u64], version: u64) {
-        let object = object(version);
+        let object = make_object(version);
         // Submit the group in one call, like the writes of one peer message.
-        let objects = keys.iter().map(|it| (key(*it), object.clone())).collect();
+        let objects = keys.iter().map(|it| (make_key(*it), object.clone())).collect();
         self.store.merge_all(objects).blocking_recv().unwrap().unwrap();
     }
 
     fn get(&self, i: u64) -> bool {
-        self.store.read(&key(i)).unwrap().is_some()
+        self.store.read(&make_key(i)).unwrap().is_some()
     }
 
-    fn settle(&self) {
+    fn finish_background_work(&self) {
         self.store.checkpoint().blocking_recv().unwrap().unwrap();
     }
 }
 
-struct Redb(redb::Database);
+struct RedbEngine(redb::Database);
 
-impl Redb {
+impl RedbEngine {
     fn open(path: &Path) -> Self {
         let mut builder = redb::Builder::new();
         builder.set_cache_size(CACHE_BYTES);
@@ -252,14 +252,14 @@ impl Redb {
     }
 }
 
-impl Engine for Redb {
+impl Engine for RedbEngine {
     fn put(&mut self, keys: &[u64], version: u64) {
-        let new = object(version);
+        let new = make_object(version);
         let transaction = self.0.begin_write().unwrap();
         {
             let mut table = transaction.open_table(TABLE).unwrap();
             for i in keys {
-                let stored = stored_key(*i);
+                let stored = make_stored_key(*i);
                 let old = table.get(&stored[..]).unwrap();
                 let old = old.map(|bytes| Bytes::copy_from_slice(bytes.value()));
                 let merged = merge_record(old, &new);
@@ -271,19 +271,19 @@ impl Engine for Redb {
 
     fn get(&self, i: u64) -> bool {
         let table = self.0.begin_read().unwrap().open_table(TABLE).unwrap();
-        let stored = stored_key(i);
+        let stored = make_stored_key(i);
         let found = table.get(&stored[..]).unwrap();
         found
             .is_some_and(|bytes| record::decode(&[], Bytes::copy_from_slice(bytes.value())).is_ok())
     }
 }
 
-struct Fjall {
+struct FjallEngine {
     database: fjall::Database,
     keyspace: fjall::Keyspace,
 }
 
-impl Fjall {
+impl FjallEngine {
     fn open(path: &Path) -> Self {
         let database = fjall::Database::builder(path.join("fjall"))
             .cache_size(CACHE_BYTES as u64)
@@ -294,12 +294,12 @@ impl Fjall {
     }
 }
 
-impl Engine for Fjall {
+impl Engine for FjallEngine {
     fn put(&mut self, keys: &[u64], version: u64) {
-        let new = object(version);
+        let new = make_object(version);
         let mut batch = self.database.batch().durability(Some(fjall::PersistMode::SyncData));
         for i in keys {
-            let stored = stored_key(*i);
+            let stored = make_stored_key(*i);
             let old = self.keyspace.get(&stored).unwrap();
             let merged = merge_record(old.map(|bytes| Bytes::copy_from_slice(&bytes)), &new);
             batch.insert(&self.keyspace, stored, &merged[..]);
@@ -308,7 +308,7 @@ impl Engine for Fjall {
     }
 
     fn get(&self, i: u64) -> bool {
-        let found = self.keyspace.get(stored_key(i)).unwrap();
+        let found = self.keyspace.get(make_stored_key(i)).unwrap();
         found.is_some_and(|bytes| record::decode(&[], Bytes::copy_from_slice(&bytes)).is_ok())
     }
 }
@@ -319,7 +319,7 @@ struct ResourceUsage {
     written: u64,
 }
 
-fn resource_usage() -> ResourceUsage {
+fn read_resource_usage() -> ResourceUsage {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
@@ -328,7 +328,7 @@ fn resource_usage() -> ResourceUsage {
     ResourceUsage { cpu_us: ticks * 10_000, written: written.parse().unwrap() }
 }
 
-fn random(state: &mut u64) -> u64 {
+fn next_random(state: &mut u64) -> u64 {
     *state ^= *state << 13;
     *state ^= *state >> 7;
     *state ^= *state << 17;
@@ -336,18 +336,20 @@ fn random(state: &mut u64) -> u64 {
 }
 
 /// Waits up to ten seconds until the engine's background threads are nearly idle.
-fn wait_until_quiet() {
+fn wait_until_idle() {
     for _ in 0..20 {
-        let before = resource_usage().cpu_us;
+        let before = read_resource_usage().cpu_us;
         std::thread::sleep(Duration::from_millis(500));
-        if resource_usage().cpu_us - before <= 10_000 {
+        if read_resource_usage().cpu_us - before <= 10_000 {
             return;
         }
     }
 }
 
 fn number_from_env(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|it| it.parse().expect("invalid environment variable: expected an unsigned integer"))
+    std::env::var(name)
+        .ok()
+        .map(|it| it.parse().expect("invalid environment variable: expected an unsigned integer"))
 }
 
 /// For each engine in `names`, creates a store, loads the data set and calls `measure` with the
@@ -358,31 +360,31 @@ fn with_each_engine(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
         let dir = tempfile::tempdir().unwrap();
         let mut engine: Box<dyn Engine> = match name {
             "kvd" => Box::new(KvdEngine::open(dir.path())),
-            "redb" => Box::new(Redb::open(dir.path())),
-            _ => Box::new(Fjall::open(dir.path())),
+            "redb" => Box::new(RedbEngine::open(dir.path())),
+            _ => Box::new(FjallEngine::open(dir.path())),
         };
         all.chunks(500).for_each(|chunk| engine.put(chunk, 1));
-        engine.settle();
-        wait_until_quiet();
+        engine.finish_background_work();
+        wait_until_idle();
         measure(name, &mut *engine);
     }
 }
 
 fn measure_puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
     let (mut state, mut version) = (0x2545_f491_4f6c_dd1d, 2);
-    let (before, started) = (resource_usage(), Instant::now());
+    let (before, started) = (read_resource_usage(), Instant::now());
     let mut latencies = Vec::new();
     while started.elapsed() < run {
-        let keys: Vec<u64> = (0..group).map(|_| random(&mut state) % KEYS).collect();
+        let keys: Vec<u64> = (0..group).map(|_| next_random(&mut state) % KEYS).collect();
         let at = Instant::now();
         engine.put(&keys, version);
         latencies.push(at.elapsed().as_micros() as u64);
         version += 1;
     }
     let took = started.elapsed();
-    engine.settle();
-    wait_until_quiet(); // deferred work counts toward the cost of the puts
-    let after = resource_usage();
+    engine.finish_background_work();
+    wait_until_idle(); // deferred work counts toward the cost of the puts
+    let after = read_resource_usage();
     let puts = latencies.len() * group;
     latencies.sort_unstable();
     let quantile = |q: f64| latencies[((latencies.len() - 1) as f64 * q) as usize];
@@ -398,20 +400,20 @@ fn measure_puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration
 
 fn measure_gets(name: &str, engine: &dyn Engine, run: Duration) {
     let mut state = 0x2545_f491_4f6c_dd1d;
-    for (what, span) in [("hot", 10_000), ("all", KEYS)] {
+    for (label, span) in [("hot", 10_000), ("all", KEYS)] {
         for i in 0..span {
             engine.get(i);
         }
-        let (before, started, mut gets) = (resource_usage(), Instant::now(), 0);
+        let (before, started, mut gets) = (read_resource_usage(), Instant::now(), 0);
         while started.elapsed() < run {
             for _ in 0..1000 {
-                assert!(engine.get(random(&mut state) % span));
+                assert!(engine.get(next_random(&mut state) % span));
             }
             gets += 1000;
         }
-        let cpu = resource_usage().cpu_us - before.cpu_us;
+        let cpu = read_resource_usage().cpu_us - before.cpu_us;
         println!(
-            "{name:<6} get {what:<5} {:>9.0} gets/s {:>38.2} CPU us/get",
+            "{name:<6} get {label:<5} {:>9.0} gets/s {:>38.2} CPU us/get",
             gets as f64 / started.elapsed().as_secs_f64(),
             cpu as f64 / gets as f64
         );
@@ -423,22 +425,23 @@ fn measure_gets(name: &str, engine: &dyn Engine, run: Duration) {
 fn measure_overwrites(engine: &mut KvdEngine, all: u64, length: usize) {
     const GROUP: u64 = 64;
     let mut state = 0x2545_f491_4f6c_dd1d;
-    let (mut before, mut written) = (resource_usage(), [0, 0]);
+    let (mut before, mut written) = (read_resource_usage(), [0, 0]);
     let groups = all / GROUP;
     for group in 0..groups {
         if group == groups / 2 {
-            (before, written) = (resource_usage(), engine.written.snapshot());
+            (before, written) = (read_resource_usage(), engine.written.snapshot());
         }
-        let object = object_with_length(all + group, length);
-        let keys = (0..GROUP).map(|_| random(&mut state) % all);
-        let waiting: Vec<_> = keys.map(|it| engine.store.merge(key(it), object.clone())).collect();
+        let object = make_object_with_length(all + group, length);
+        let keys = (0..GROUP).map(|_| next_random(&mut state) % all);
+        let waiting: Vec<_> =
+            keys.map(|it| engine.store.merge(make_key(it), object.clone())).collect();
         waiting.into_iter().for_each(|synced| synced.blocking_recv().unwrap().unwrap());
     }
     let (after, puts) = (engine.written.snapshot(), groups / 2 * GROUP);
     println!(
         "{length} bytes, {all:>9} keys: overwrite {:>5.1} CPU us, {:>5} B to the log and {:>5} B \
          to the database; space amplification {:.2}, of which the database is {:.2}",
-        (resource_usage().cpu_us - before.cpu_us) as f64 / puts as f64,
+        (read_resource_usage().cpu_us - before.cpu_us) as f64 / puts as f64,
         (after[0] - written[0]) / puts,
         (after[1] - written[1]) / puts,
         engine.store.stats().data_bytes as f64 / (all * length as u64) as f64,
@@ -453,25 +456,25 @@ fn measure_growth(path: &Path, length: usize) {
     let mut engine = KvdEngine::open(path);
     for all in [100_000, 300_000, 1_000_000, 3_000_000] {
         let (there, window) = (engine.store.stats().keys, all / 10);
-        let (mut before, mut slowest) = (resource_usage(), Duration::ZERO);
+        let (mut before, mut slowest) = (read_resource_usage(), Duration::ZERO);
         for first in (there..all).step_by(GROUP as usize) {
             if first.abs_diff(all - window) < GROUP {
-                before = resource_usage();
+                before = read_resource_usage();
             }
             let began = Instant::now();
-            let object = object_with_length(first + 1, length);
+            let object = make_object_with_length(first + 1, length);
             let keys = first..(first + GROUP).min(all);
             let waiting: Vec<_> =
-                keys.map(|it| engine.store.merge(key(it), object.clone())).collect();
+                keys.map(|it| engine.store.merge(make_key(it), object.clone())).collect();
             waiting.into_iter().for_each(|synced| synced.blocking_recv().unwrap().unwrap());
             slowest = slowest.max(began.elapsed());
         }
-        let put = resource_usage();
-        engine.settle(); // deferred work must not count toward the gets
-        let settled = resource_usage();
+        let put = read_resource_usage();
+        engine.finish_background_work(); // deferred work must not count toward the gets
+        let settled = read_resource_usage();
         let (mut state, gets) = (0x2545_f491_4f6c_dd1d, 200_000);
         for _ in 0..gets {
-            assert!(engine.get(random(&mut state) % all));
+            assert!(engine.get(next_random(&mut state) % all));
         }
         println!(
             "{length} bytes, {all:>9} keys: new key {:>5.1} CPU us {:>6} B written, slowest \
@@ -479,7 +482,7 @@ fn measure_growth(path: &Path, length: usize) {
             (put.cpu_us - before.cpu_us) as f64 / window as f64,
             (put.written - before.written) / window,
             slowest.as_millis(),
-            (resource_usage().cpu_us - settled.cpu_us) as f64 / f64::from(gets),
+            (read_resource_usage().cpu_us - settled.cpu_us) as f64 / f64::from(gets),
         );
         measure_overwrites(&mut engine, all, length);
     }
@@ -488,14 +491,18 @@ fn measure_growth(path: &Path, length: usize) {
 fn main() {
     println!("{KEYS} keys of 1 KiB, caches of {} MiB", CACHE_BYTES >> 20);
     // `cargo bench -p benchmarks --bench storage -- kvd redb` runs only these two engines.
-    let asked: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
-    if asked == ["growth"] {
+    let selected_engines: Vec<String> =
+        std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    if selected_engines == ["growth"] {
         for length in [1024, 100] {
             measure_growth(tempfile::tempdir().unwrap().path(), length);
         }
         return;
     }
-    let is_selected = |name: &&str| asked.is_empty() || asked.iter().any(|asked| asked == name);
+    let is_selected = |name: &&str| {
+        selected_engines.is_empty()
+            || selected_engines.iter().any(|selected_engines| selected_engines == name)
+    };
     let names: Vec<&str> = ["redb", "kvd", "fjall"].into_iter().filter(is_selected).collect();
     let run = Duration::from_secs(number_from_env("KVD_BENCH_SECONDS").unwrap_or(3));
     let put = |group: u64| {

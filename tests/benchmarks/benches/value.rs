@@ -13,7 +13,7 @@ const LENGTHS: [usize; 3] = [1 << 10, 64 << 10, 1 << 20];
 fn main() {
     for codec in [Codec::Lz4, Codec::Zstd] {
         for length in LENGTHS {
-            let kept = compress(codec, &records(length)).stored().len();
+            let kept = compress(codec, &generate_json_records(length)).stored_bytes().len();
             println!("{codec:?}: {length} bytes of records compress to {kept}");
         }
     }
@@ -27,7 +27,7 @@ fn next_random(state: &mut u64) -> u64 {
 }
 
 /// Generates typical JSON records, with repeated field names and random numbers.
-fn records(length: usize) -> Bytes {
+fn generate_json_records(length: usize) -> Bytes {
     let (mut text, mut state) = (String::new(), 7);
     while text.len() < length {
         let (user, amount, at) =
@@ -39,7 +39,7 @@ fn records(length: usize) -> Bytes {
 }
 
 /// Generates incompressible bytes.
-fn noise(length: usize) -> Bytes {
+fn generate_incompressible_bytes(length: usize) -> Bytes {
     let mut state = 7;
     std::iter::repeat_with(|| next_random(&mut state) as u8).take(length).collect()
 }
@@ -50,19 +50,19 @@ fn bench_compress(bencher: Bencher<'_, '_>, codec: Codec, value: Bytes) {
 }
 
 fn bench_decompress(bencher: Bencher<'_, '_>, codec: Codec, length: usize) {
-    let kept = compress(codec, &records(length));
+    let kept = compress(codec, &generate_json_records(length));
     let bencher = bencher.counter(BytesCount::new(length));
     bencher.bench_local(|| decompress(black_box(&kept)));
 }
 
 #[divan::bench(args = LENGTHS)]
 fn lz4_compress(bencher: Bencher<'_, '_>, length: usize) {
-    bench_compress(bencher, Codec::Lz4, records(length));
+    bench_compress(bencher, Codec::Lz4, generate_json_records(length));
 }
 
 #[divan::bench(args = LENGTHS)]
 fn lz4_compress_noise(bencher: Bencher<'_, '_>, length: usize) {
-    bench_compress(bencher, Codec::Lz4, noise(length));
+    bench_compress(bencher, Codec::Lz4, generate_incompressible_bytes(length));
 }
 
 #[divan::bench(args = LENGTHS)]
@@ -72,12 +72,12 @@ fn lz4_decompress(bencher: Bencher<'_, '_>, length: usize) {
 
 #[divan::bench(args = LENGTHS)]
 fn zstd_compress(bencher: Bencher<'_, '_>, length: usize) {
-    bench_compress(bencher, Codec::Zstd, records(length));
+    bench_compress(bencher, Codec::Zstd, generate_json_records(length));
 }
 
 #[divan::bench(args = LENGTHS)]
 fn zstd_compress_noise(bencher: Bencher<'_, '_>, length: usize) {
-    bench_compress(bencher, Codec::Zstd, noise(length));
+    bench_compress(bencher, Codec::Zstd, generate_incompressible_bytes(length));
 }
 
 #[divan::bench(args = LENGTHS)]

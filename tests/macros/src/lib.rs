@@ -12,10 +12,10 @@ use proc_macro::{Delimiter, TokenStream, TokenTree};
 /// "text")]` work as usual, except that the string argument is mandatory.
 #[proc_macro_attribute]
 pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
-    let mut calls = method_calls(arguments);
+    let mut calls = arguments_to_method_calls(arguments);
     let mut function: Vec<TokenTree> = Vec::new();
     for token in item {
-        match attribute_call(&token) {
+        match attribute_to_method_call(&token) {
             Some(call) => {
                 function.pop(); // the `#`
                 calls += &call;
@@ -30,11 +30,12 @@ pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
             ::tests::runner::Test::new(concat!(module_path!(), \"::{name}\"), {name}){calls}
         }}"
     );
-    let registration: TokenStream = registration.parse().expect("failed to parse the generated test registration");
+    let registration: TokenStream =
+        registration.parse().expect("failed to parse the generated test registration");
     function.into_iter().chain(registration).collect()
 }
 
-fn method_calls(arguments: TokenStream) -> String {
+fn arguments_to_method_calls(arguments: TokenStream) -> String {
     let mut tokens = arguments.into_iter();
     let mut calls = String::new();
     while let Some(token) = tokens.next() {
@@ -54,7 +55,7 @@ fn method_calls(arguments: TokenStream) -> String {
 
 /// Translates the bracketed part of an `#[ignore]` or `#[should_panic]` attribute into a method
 /// call. Returns `None` for any other token.
-fn attribute_call(token: &TokenTree) -> Option<String> {
+fn attribute_to_method_call(token: &TokenTree) -> Option<String> {
     let TokenTree::Group(brackets) = token else { return None };
     if brackets.delimiter() != Delimiter::Bracket {
         return None;

@@ -5,7 +5,7 @@ use crate::rng::Rng;
 
 /// Returns whether any permutation of the steps is a valid linearization. Steps that received no
 /// response may be omitted from the permutation.
-fn brute_force_check(steps: &[Step], left: &[usize], state: State) -> bool {
+fn is_linearizable_by_brute_force(steps: &[Step], left: &[usize], state: State) -> bool {
     let is_over = |at: &usize| steps[*at].completed_at.is_none();
     left.iter().all(is_over)
         || left.iter().any(|at| {
@@ -15,17 +15,17 @@ fn brute_force_check(steps: &[Step], left: &[usize], state: State) -> bool {
             let rest: Vec<usize> = left.iter().copied().filter(|other| other != at).collect();
             comes_first
                 && steps[*at].is_valid_in(state)
-                && brute_force_check(steps, &rest, steps[*at].written.unwrap_or(state))
+                && is_linearizable_by_brute_force(steps, &rest, steps[*at].written.unwrap_or(state))
         })
 }
 
-fn below(rng: &mut Rng, end: usize) -> u64 {
+fn random_below(rng: &mut Rng, end: usize) -> u64 {
     rng.below(end) as u64
 }
 
-fn random_step(rng: &mut Rng, number: u64) -> Step {
-    let some_state = |rng: &mut Rng| (rng.below(3) > 0).then(|| below(rng, 4));
-    let asked = below(rng, 20);
+fn generate_random_step(rng: &mut Rng, number: u64) -> Step {
+    let some_state = |rng: &mut Rng| (rng.below(3) > 0).then(|| random_below(rng, 4));
+    let asked = random_below(rng, 20);
     let found = match rng.below(4) {
         0 => Observation::Any,
         1 => Observation::Not(some_state(rng)),
@@ -36,23 +36,27 @@ fn random_step(rng: &mut Rng, number: u64) -> Step {
         1 => Some(None),
         _ => Some(Some(number % 4)),
     };
-    let answered = (rng.below(5) > 0).then(|| asked + below(rng, 8));
+    let answered = (rng.below(5) > 0).then(|| asked + random_below(rng, 8));
     Step { invoked_at: asked, completed_at: answered, observed: found, written: left }
 }
 
 #[test]
 fn checker_agrees_with_brute_force() {
-    let (mut sound, mut wrong) = (0, 0);
+    let (mut linearizable_count, mut non_linearizable_count) = (0, 0);
     for seed in 0..20_000 {
         let mut rng = Rng::new(seed);
-        let steps: Vec<Step> =
-            (0..1 + below(&mut rng, 6)).map(|number| random_step(&mut rng, number)).collect();
+        let steps: Vec<Step> = (0..1 + random_below(&mut rng, 6))
+            .map(|number| generate_random_step(&mut rng, number))
+            .collect();
         let all: Vec<usize> = (0..steps.len()).collect();
-        let is_linearizable = brute_force_check(&steps, &all, None);
+        let is_linearizable = is_linearizable_by_brute_force(&steps, &all, None);
         assert_eq!(check_linearizable(&steps).is_ok(), is_linearizable, "seed {seed}: {steps:#?}");
-        if is_linearizable { sound += 1 } else { wrong += 1 }
+        if is_linearizable { linearizable_count += 1 } else { non_linearizable_count += 1 }
     }
-    assert!(sound > 1000 && wrong > 1000, "{sound} linearizable, {wrong} not linearizable");
+    assert!(
+        linearizable_count > 1000 && non_linearizable_count > 1000,
+        "{linearizable_count} linearizable, {non_linearizable_count} not linearizable"
+    );
 }
 
 #[test]
@@ -62,8 +66,10 @@ fn long_history_is_checked_quickly_and_stale_read_is_detected() {
     for at in 0..2000 {
         // Each step takes effect at one instant, and is invoked shortly before and completed
         // shortly after it.
-        let (asked, answered) =
-            ((at * 10_u64).saturating_sub(below(&mut rng, 60)), at * 10 + below(&mut rng, 60));
+        let (asked, answered) = (
+            (at * 10_u64).saturating_sub(random_below(&mut rng, 60)),
+            at * 10 + random_below(&mut rng, 60),
+        );
         let writes = rng.below(3) == 0;
         let found = if writes { Observation::Any } else { Observation::Exactly(state) };
         let left = writes.then_some(Some(at));

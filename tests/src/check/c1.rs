@@ -3,7 +3,7 @@
 //! Compares all writes with the final reads, which merge all replicas after the load has stopped.
 //! The property holds at every consistency level. Runs in O(n log n) time.
 
-use super::graph::{KeyGraph, versions};
+use super::graph::{KeyGraph, read_versions};
 use super::{Violation, format_versions};
 use crate::history::{History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,16 +21,16 @@ fn check_key(graph: &KeyGraph<'_>) -> Vec<Violation> {
     let Some(last) = graph.finals.last() else {
         let acked = graph.writes.iter().filter(|write| write.succeeded_at_ns().is_some()).count();
         let message = format!("no final read succeeded for a key with {acked} acknowledged writes");
-        return if acked > 0 { vec![violation(graph, "", message)] } else { Vec::new() };
+        return if acked > 0 { vec![make_violation(graph, "", message)] } else { Vec::new() };
     };
-    let mut found = find_lost(graph, last);
-    found.extend(find_resurrected(graph, last));
+    let mut found = find_lost_values(graph, last);
+    found.extend(find_resurrected_values(graph, last));
     found
 }
 
-fn find_lost(graph: &KeyGraph<'_>, last: &Op) -> Vec<Violation> {
+fn find_lost_values(graph: &KeyGraph<'_>, last: &Op) -> Vec<Violation> {
     let mut accounted_for: BTreeSet<&str> = BTreeSet::new();
-    let shown = versions(last).iter().filter_map(|version| graph.find_put(&version.value));
+    let shown = read_versions(last).iter().filter_map(|version| graph.find_put(&version.value));
     // A delete leaves nothing visible. If it may have been stored, the values that it covered may
     // be absent.
     let deletes = graph.writes.iter().copied();
@@ -38,7 +38,7 @@ fn find_lost(graph: &KeyGraph<'_>, last: &Op) -> Vec<Violation> {
     for write in shown.chain(deletes) {
         graph.visit_covered(write, &mut accounted_for, |_| {});
     }
-    accounted_for.extend(versions(last).iter().map(|version| &version.value[..]));
+    accounted_for.extend(read_versions(last).iter().map(|version| &version.value[..]));
 
     let acked = graph.writes.iter().filter(|write| write.succeeded_at_ns().is_some());
     let acked = acked.filter_map(|write| Some((write, write.value()?)));
@@ -47,26 +47,26 @@ fn find_lost(graph: &KeyGraph<'_>, last: &Op) -> Vec<Violation> {
         let returned = format_versions(last);
         let message =
             format!("{write} is lost: {last} returned {returned}, none of which covers it");
-        violation(graph, value, message)
+        make_violation(graph, value, message)
     });
     violations.collect()
 }
 
-fn find_resurrected(graph: &KeyGraph<'_>, last: &Op) -> Vec<Violation> {
+fn find_resurrected_values(graph: &KeyGraph<'_>, last: &Op) -> Vec<Violation> {
     let mut replaced: BTreeMap<&Version, &Op> = BTreeMap::new();
     let before = |write: &&&Op| write.succeeded_at_ns().is_some_and(|at| at < last.invoked_ns);
     for write in graph.writes.iter().filter(before) {
         replaced.extend(write.covers().iter().map(|version| (version, *write)));
     }
-    let back = versions(last).iter().filter_map(|version| {
+    let back = read_versions(last).iter().filter_map(|version| {
         let by = replaced.get(version)?;
         let message = format!("{last} returned {version}, which {by} had covered");
-        Some(violation(graph, &version.value, message))
+        Some(make_violation(graph, &version.value, message))
     });
     back.collect()
 }
 
-fn violation(graph: &KeyGraph<'_>, value: &str, message: String) -> Violation {
+fn make_violation(graph: &KeyGraph<'_>, value: &str, message: String) -> Violation {
     Violation { check: "C1", key: graph.key.into(), value: value.into(), message }
 }
 
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_uncovered_value_is_reported_as_lost() {
+    fn missing_value_is_lost_if_no_write_superseded_it() {
         let lost = "
             0-10 s1 put a
             20-30 s2 put b

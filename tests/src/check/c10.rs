@@ -4,7 +4,7 @@
 //! the read must not return A, regardless of clock skew. The rule applies to gets in strict
 //! keyspaces and to final reads in all keyspaces. Runs in O(n log n) time.
 
-use super::graph::{KeyGraph, versions};
+use super::graph::{KeyGraph, read_versions};
 use super::{Violation, format_versions};
 use crate::history::{Action, History, Op};
 
@@ -13,7 +13,7 @@ pub fn check_last_write_wins(history: &History) -> Vec<Violation> {
     let of_key = |graph: &KeyGraph<'_>| {
         let gets = if history.run.strict { &graph.gets[..] } else { &[] };
         let reads = gets.iter().chain(&graph.finals).copied();
-        let last = latest_acknowledged_writes(graph);
+        let last = index_latest_acknowledged_writes(graph);
         let judged = reads.filter_map(|read| {
             let before = last.partition_point(|(ended_ns, _)| *ended_ns < read.invoked_ns);
             check_read(graph, read, last[..before].last()?.1)
@@ -25,7 +25,7 @@ pub fn check_last_write_wins(history: &History) -> Vec<Violation> {
 
 /// Returns one entry per acknowledged write, sorted by acknowledgement time. Each entry holds that
 /// time and the most recently invoked write that had been acknowledged by then.
-fn latest_acknowledged_writes<'a>(graph: &KeyGraph<'a>) -> Vec<(u64, &'a Op)> {
+fn index_latest_acknowledged_writes<'a>(graph: &KeyGraph<'a>) -> Vec<(u64, &'a Op)> {
     let acked = graph.writes.iter().filter_map(|write| Some((write.succeeded_at_ns()?, *write)));
     let mut acked: Vec<(u64, &Op)> = acked.collect();
     acked.sort_by_key(|(ended_ns, _)| *ended_ns);
@@ -44,7 +44,7 @@ fn check_read(graph: &KeyGraph<'_>, read: &Op, last: &Op) -> Option<Violation> {
     let violation = |value: &str, message| {
         Some(Violation { check: "C10", key: graph.key.into(), value: value.into(), message })
     };
-    let shown = match versions(read) {
+    let shown = match read_versions(read) {
         [] => None,
         [only] => Some(&only.value[..]),
         _ => return violation("", format!("{read} returned {}", format_versions(read))),
@@ -75,12 +75,12 @@ mod tests {
     use super::*;
     use crate::check::script::{parse_history, violation_values};
 
-    fn violating_values(script: &str) -> Vec<String> {
+    fn find_violating_values(script: &str) -> Vec<String> {
         violation_values(&check_last_write_wins(&parse_history(script)))
     }
 
     #[test]
-    fn read_may_return_last_sequential_or_any_concurrent_write() {
+    fn read_may_return_latest_write_or_a_concurrent_write() {
         let right = "
             0-10 s1 put a
             11-12 s2 get a
@@ -94,15 +94,21 @@ mod tests {
             90-95 s1 delete
             96-99 s3 get
             100-110 s3 final d";
-        assert_eq!(violating_values(right), [""; 0]);
+        assert_eq!(find_violating_values(right), [""; 0]);
     }
 
     #[test]
-    fn stale_multiple_and_deleted_values_are_reported() {
-        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a"), ["b"]);
-        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a b"), [""]);
-        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s1 delete\n 40-50 s2 final a"), [""]);
-        assert_eq!(violating_values("0-10 s1 put a\n 20-30 s2 get"), ["a"]);
-        assert_eq!(violating_values("0-10 s1 delete\n 20-30 s1 put a\n 40-50 s2 get"), ["a"]);
+    fn read_of_stale_or_deleted_or_multiple_values_is_reported() {
+        assert_eq!(find_violating_values("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a"), ["b"]);
+        assert_eq!(
+            find_violating_values("0-10 s1 put a\n 20-30 s1 put b\n 40-50 s2 get a b"),
+            [""]
+        );
+        assert_eq!(
+            find_violating_values("0-10 s1 put a\n 20-30 s1 delete\n 40-50 s2 final a"),
+            [""]
+        );
+        assert_eq!(find_violating_values("0-10 s1 put a\n 20-30 s2 get"), ["a"]);
+        assert_eq!(find_violating_values("0-10 s1 delete\n 20-30 s1 put a\n 40-50 s2 get"), ["a"]);
     }
 }

@@ -5,7 +5,7 @@
 //! it, and none of the values that it covered. See `sweep.rs` for the running time.
 
 use super::graph::KeyGraph;
-use super::sweep::{Finding, SettledWrite, sweep};
+use super::sweep::{Finding, SettledWrite, sweep_reads};
 use super::{Violation, format_versions};
 use crate::history::History;
 
@@ -21,7 +21,7 @@ fn check_key(graph: &KeyGraph<'_>) -> Vec<Violation> {
         let since_ns = write.succeeded_at_ns()?;
         Some(SettledWrite { write, since_ns, by: write })
     });
-    let violations = sweep(graph, acked.collect(), &graph.gets).into_iter().map(|finding| {
+    let violations = sweep_reads(graph, acked.collect(), &graph.gets).into_iter().map(|finding| {
         let (value, message) = match finding {
             Finding::Missing(read, SettledWrite { write, .. }) => (
                 write.value().unwrap_or_default(),
@@ -56,12 +56,12 @@ mod tests {
             90-95 s3 get b
             100-110 s2 delete over c
             120-130 s3 get";
-        assert_eq!(violating_values(regular), [""; 0]);
+        assert_eq!(find_violating_values(regular), [""; 0]);
     }
 
     #[test]
     fn read_concurrent_with_a_write_may_miss_it() {
-        assert_eq!(violating_values("0-30 s1 put a\n20-40 s2 get\n30-50 s3 get"), [""; 0]);
+        assert_eq!(find_violating_values("0-30 s1 put a\n20-40 s2 get\n30-50 s3 get"), [""; 0]);
     }
 
     #[test]
@@ -87,21 +87,21 @@ mod tests {
 
     #[test]
     fn missing_sibling_is_reported() {
-        assert_eq!(violating_values("0-10 s1 put a\n0-10 s2 put b\n20-30 s3 get b"), ["a"]);
+        assert_eq!(find_violating_values("0-10 s1 put a\n0-10 s2 put b\n20-30 s3 get b"), ["a"]);
     }
 
     #[test]
     fn covering_write_must_be_invoked_before_the_read_ends() {
         let late = "0-10 s1 put a\n20-30 s2 get\n40-50 s1 delete over a";
-        assert_eq!(violating_values(late), ["a"]);
-        assert_eq!(violating_values(&late.replace("40-50", "25-50")), [""; 0]);
+        assert_eq!(find_violating_values(late), ["a"]);
+        assert_eq!(find_violating_values(&late.replace("40-50", "25-50")), [""; 0]);
     }
 
     #[test]
     fn indeterminate_delete_explains_missing_value_but_rejected_delete_does_not() {
         let story = |end: &str| format!("0-10 s1 put a\n{end} s1 delete over a\n40-50 s2 get");
-        assert_eq!(violating_values(&story("20-30!")), ["a"]);
-        assert_eq!(violating_values(&story("20-30?")), [""; 0]);
+        assert_eq!(find_violating_values(&story("20-30!")), ["a"]);
+        assert_eq!(find_violating_values(&story("20-30?")), [""; 0]);
     }
 
     #[test]
@@ -111,11 +111,11 @@ mod tests {
             20-30 s2 get a
             40-50 s2 put b over a
             100-110 s3 get b";
-        assert_eq!(violating_values(read_early), [""; 0]);
-        assert_eq!(violating_values(&read_early.replace("get b", "get a b")), ["a"]);
+        assert_eq!(find_violating_values(read_early), [""; 0]);
+        assert_eq!(find_violating_values(&read_early.replace("get b", "get a b")), ["a"]);
     }
 
-    fn violating_values(script: &str) -> Vec<String> {
+    fn find_violating_values(script: &str) -> Vec<String> {
         violation_values(&check_regular_register(&parse_history(script)))
     }
 }

@@ -5,8 +5,8 @@
 //! own writes. The running time is that of `sweep.rs`, plus time proportional to the total size of
 //! all read results.
 
-use super::graph::{KeyGraph, versions};
-use super::sweep::{Finding, SettledWrite, sweep};
+use super::graph::{KeyGraph, read_versions};
+use super::sweep::{Finding, SettledWrite, sweep_reads};
 use super::{Violation, format_versions};
 use crate::history::{History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +55,7 @@ fn check_reads<'a>(
     mut settled: Vec<SettledWrite<'a>>,
 ) -> Vec<Violation> {
     let mut shown: BTreeMap<&str, SettledWrite<'_>> = BTreeMap::new();
-    for (read, version) in returned_versions(reads) {
+    for (read, version) in iter_returned_versions(reads) {
         // A value that was never written need not appear again. C9 reports it.
         let (Some(write), Some(since_ns)) =
             (graph.find_put(&version.value), read.succeeded_at_ns())
@@ -69,27 +69,27 @@ fn check_reads<'a>(
         }
     }
     settled.extend(shown.into_values());
-    let violations = sweep(graph, settled, reads).into_iter().map(|finding| match finding {
+    let violations = sweep_reads(graph, settled, reads).into_iter().map(|finding| match finding {
         Finding::Missing(read, SettledWrite { write, by, .. }) => {
             let (value, returned) = (write.value().unwrap_or_default(), format_versions(read));
             let message = format!("{read} returned {returned}, but earlier {by} had shown {value}");
-            violation(graph, value, message)
+            make_violation(graph, value, message)
         }
         Finding::Replaced(read, version, SettledWrite { write, by, .. }) => {
             let message = format!("{read} returned {version}, covered by {write}, shown by {by}");
-            violation(graph, &version.value, message)
+            make_violation(graph, &version.value, message)
         }
     });
     let mut found: Vec<Violation> = violations.collect();
-    found.extend(find_resurrected(graph, reads));
+    found.extend(find_resurrected_versions(graph, reads));
     found
 }
 
 /// Finds versions that reappear: one read returns the version, a later read does not, and a third
 /// read returns it again.
-fn find_resurrected(graph: &KeyGraph<'_>, reads: &[&Op]) -> Vec<Violation> {
+fn find_resurrected_versions(graph: &KeyGraph<'_>, reads: &[&Op]) -> Vec<Violation> {
     let mut seen: BTreeMap<&Version, (u64, &Op)> = BTreeMap::new();
-    for (read, version) in returned_versions(reads) {
+    for (read, version) in iter_returned_versions(reads) {
         let Some(ended_ns) = read.succeeded_at_ns() else { continue };
         let (first_ns, last) = seen.entry(version).or_insert((ended_ns, read));
         *first_ns = ended_ns.min(*first_ns);
@@ -101,21 +101,21 @@ fn find_resurrected(graph: &KeyGraph<'_>, reads: &[&Op]) -> Vec<Violation> {
         let between = reads.get(from..to)?.iter();
         let lacking = |read: &&Op| {
             read.succeeded_at_ns().is_some_and(|ended_ns| ended_ns < last.invoked_ns)
-                && versions(read).iter().all(|other| other.value != version.value)
+                && read_versions(read).iter().all(|other| other.value != version.value)
         };
         let gone = between.copied().find(lacking)?;
         let message = format!("{last} returned {version}, which was gone when {gone} returned");
         let message = format!("{message} {}, after it had been shown", format_versions(gone));
-        Some(violation(graph, &version.value, message))
+        Some(make_violation(graph, &version.value, message))
     });
     back.collect()
 }
 
-fn returned_versions<'a>(reads: &[&'a Op]) -> impl Iterator<Item = (&'a Op, &'a Version)> {
-    reads.iter().flat_map(|&read| versions(read).iter().map(move |version| (read, version)))
+fn iter_returned_versions<'a>(reads: &[&'a Op]) -> impl Iterator<Item = (&'a Op, &'a Version)> {
+    reads.iter().flat_map(|&read| read_versions(read).iter().map(move |version| (read, version)))
 }
 
-fn violation(graph: &KeyGraph<'_>, value: &str, message: String) -> Violation {
+fn make_violation(graph: &KeyGraph<'_>, value: &str, message: String) -> Violation {
     Violation { check: "C4", key: graph.key.into(), value: value.into(), message }
 }
 
@@ -124,11 +124,11 @@ mod tests {
     use super::*;
     use crate::check::script::{parse_history, violation_values};
 
-    fn across_clients(script: &str) -> Vec<String> {
+    fn find_violations_across_clients(script: &str) -> Vec<String> {
         violation_values(&check_monotonic_reads(&parse_history(script), ReadScope::AllClients))
     }
 
-    fn within_sessions(script: &str) -> Vec<String> {
+    fn find_violations_within_sessions(script: &str) -> Vec<String> {
         violation_values(&check_monotonic_reads(&parse_history(script), ReadScope::Session))
     }
 
@@ -143,33 +143,44 @@ mod tests {
             90-100 s3 get b
             110-? s2 delete over b
             120-130 s3 get";
-        assert_eq!(across_clients(sound), [""; 0]);
+        assert_eq!(find_violations_across_clients(sound), [""; 0]);
     }
 
     #[test]
-    fn new_then_old_value_across_clients_is_reported() {
+    fn reading_old_value_after_another_client_read_new_value_is_reported() {
         let script = "
             0-10 s1 put a
             20-? s1 put b over a
             30-40 s2 get b
             50-60 s3 get a";
-        assert_eq!(across_clients(script), ["b", "a"]);
-        assert_eq!(within_sessions(script), [""; 0], "the reads belong to different sessions");
-        assert_eq!(within_sessions(&script.replace("s3", "s2")), ["b", "a"]);
+        assert_eq!(find_violations_across_clients(script), ["b", "a"]);
+        assert_eq!(
+            find_violations_within_sessions(script),
+            [""; 0],
+            "the reads belong to different sessions"
+        );
+        assert_eq!(find_violations_within_sessions(&script.replace("s3", "s2")), ["b", "a"]);
         let found = check_monotonic_reads(&parse_history(script), ReadScope::AllClients);
         assert!(found[0].message.contains("earlier the get (op 2, session 2"), "{}", found[0]);
     }
 
     #[test]
     fn concurrent_reads_may_return_different_values() {
-        assert_eq!(across_clients("0-? s1 put a\n20-50 s2 get a\n30-60 s3 get"), [""; 0]);
+        assert_eq!(
+            find_violations_across_clients("0-? s1 put a\n20-50 s2 get a\n30-60 s3 get"),
+            [""; 0]
+        );
     }
 
     #[test]
     fn session_must_read_its_own_writes() {
         let script = "0-10 s1 put a\n20-30 s1 get\n20-30 s2 get";
-        assert_eq!(within_sessions(script), ["a"]);
-        assert_eq!(across_clients(script), [""; 0], "no read had returned the value");
+        assert_eq!(find_violations_within_sessions(script), ["a"]);
+        assert_eq!(
+            find_violations_across_clients(script),
+            [""; 0],
+            "no read had returned the value"
+        );
     }
 
     #[test]
@@ -180,9 +191,12 @@ mod tests {
             40-? s2 delete over a
             50-60 s3 get
             70-80 s3 get a";
-        assert_eq!(across_clients(script), ["a"]);
-        assert_eq!(across_clients(&script.replace("50-60", "50-75")), [""; 0]);
+        assert_eq!(find_violations_across_clients(script), ["a"]);
+        assert_eq!(find_violations_across_clients(&script.replace("50-60", "50-75")), [""; 0]);
         // The duplicate from the retried put was not covered.
-        assert_eq!(across_clients(&script.replace("70-80 s3 get a", "70-80 s3 get a'")), [""; 0]);
+        assert_eq!(
+            find_violations_across_clients(&script.replace("70-80 s3 get a", "70-80 s3 get a'")),
+            [""; 0]
+        );
     }
 }

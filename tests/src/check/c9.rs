@@ -4,7 +4,7 @@
 //! The property holds for every read at every consistency level. Runs in O(n log n) time.
 
 use super::Violation;
-use super::graph::versions;
+use super::graph::read_versions;
 use crate::history::{Dot, History, Op, Outcome};
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ pub fn find_phantoms(history: &History) -> Vec<Violation> {
     let mut found = Vec::new();
     for op in &history.ops {
         found.extend(find_duplicate_dots(op, &mut named));
-        for version in versions(op) {
+        for version in read_versions(op) {
             let put = puts.get(&(&op.key[..], &version.value[..]));
-            if let Some(why) = phantom_reason(put.copied(), op) {
-                let message = format!("{op} returned {version}, which {why}");
+            if let Some(reason) = explain_phantom(put.copied(), op) {
+                let message = format!("{op} returned {version}, which {reason}");
                 let (key, value) = (op.key.clone(), version.value.clone());
                 found.push(Violation { check: "C9", key, value, message });
             }
@@ -29,13 +29,13 @@ pub fn find_phantoms(history: &History) -> Vec<Violation> {
     found
 }
 
-fn phantom_reason(put: Option<&Op>, read: &Op) -> Option<String> {
+fn explain_phantom(put: Option<&Op>, read: &Op) -> Option<String> {
     let put = match put {
         None => return Some("was never written to this key".into()),
         Some(put) => put,
     };
     match (&put.outcome, read.ended_ns) {
-        (Outcome::DefiniteFail(why), _) => Some(format!("was rejected: {put}: {why}")),
+        (Outcome::DefiniteFail(reason), _) => Some(format!("was rejected: {put}: {reason}")),
         (_, Some(ended_ns)) if put.invoked_ns > ended_ns => {
             Some(format!("was written later: {put}"))
         }
@@ -51,7 +51,7 @@ fn find_duplicate_dots<'a>(
 ) -> Vec<Violation> {
     let own = op.response().and_then(|answer| answer.dot);
     let own_name = op.value().map_or_else(|| format!("the delete of op {}", op.id), str::to_owned);
-    let read = versions(op).iter().map(|version| (version.dot, version.value.clone()));
+    let read = read_versions(op).iter().map(|version| (version.dot, version.value.clone()));
     let mut found = Vec::new();
     for (dot, name) in read.chain(own.map(|dot| (dot, own_name))) {
         let (before, by) = named.entry((&op.key, dot)).or_insert_with(|| (name.clone(), op));

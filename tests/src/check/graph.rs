@@ -87,7 +87,7 @@ impl<'a> KeyGraph<'a> {
         let until_ns = read.ended_ns.unwrap_or(u64::MAX);
         let (mut seen, mut above) = (BTreeSet::from([value]), vec![value]);
         while let Some(value) = above.pop() {
-            if versions(read).iter().any(|version| version.value == value) {
+            if read_versions(read).iter().any(|version| version.value == value) {
                 return true;
             }
             let covering = self.covering.get(value).into_iter().flatten();
@@ -104,6 +104,6 @@ impl<'a> KeyGraph<'a> {
 }
 
 /// Returns the versions in a read's response.
-pub(super) fn versions(read: &Op) -> &[Version] {
+pub(super) fn read_versions(read: &Op) -> &[Version] {
     read.response().map(|answer| &answer.versions[..]).unwrap_or_default()
 }

@@ -62,7 +62,7 @@ pub fn check_linearizable(steps: &[Step]) -> Result<(), Vec<Step>> {
         if count == answered {
             return Ok(());
         }
-        let next = next_candidates(&steps, &happened);
+        let next = find_next_candidates(&steps, &happened);
         if count >= furthest.0 {
             furthest = (count, next.clone());
         }
@@ -100,7 +100,7 @@ fn is_relevant(step: &Step, steps: &[Step]) -> bool {
 
 /// Returns the indexes of the steps that may be linearized next. A step qualifies if it was invoked
 /// before any other pending step completed.
-fn next_candidates(steps: &[&Step], happened: &[u64]) -> Vec<usize> {
+fn find_next_candidates(steps: &[&Step], happened: &[u64]) -> Vec<usize> {
     let (mut next, mut first_answer) = (Vec::new(), u64::MAX);
     for (at, step) in steps.iter().enumerate() {
         if happened[at / 64] & 1 << (at % 64) != 0 {

@@ -9,7 +9,7 @@
 //! close to the number of siblings. A pass takes about O(n log n) time. In addition, each read
 //! scans the puts that are in flight or received no response.
 
-use super::graph::{KeyGraph, versions};
+use super::graph::{KeyGraph, read_versions};
 use crate::history::{Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ pub(super) enum Finding<'a> {
 
 /// Checks `reads`, which must be in invocation order. A missing or resurrected value is reported
 /// only for the first read that reveals it.
-pub(super) fn sweep<'a>(
+pub(super) fn sweep_reads<'a>(
     graph: &KeyGraph<'a>,
     mut settled: Vec<SettledWrite<'a>>,
     reads: &[&'a Op],
@@ -82,7 +82,7 @@ impl<'a> SweepState<'a> {
             }
             there
         });
-        for version in versions(read) {
+        for version in read_versions(read) {
             if let Some(settled) = self.replaced.remove(version) {
                 found.push(Finding::Replaced(read, version, settled));
             }

@@ -76,11 +76,11 @@ impl Transport {
     /// Connects to a node over HTTP or gRPC.
     pub async fn open(
         address: &str,
-        by_http: bool,
+        use_http: bool,
         dial: &Dial,
         connect_timeout: Duration,
     ) -> Result<Self, String> {
-        if !by_http {
+        if !use_http {
             let client = Client::connect_by(dial, &[address.to_owned()], connect_timeout).await;
             return client.map(Self::Grpc).map_err(|error| error.to_string());
         }
@@ -177,7 +177,7 @@ async fn send_http(connection: &mut Connection, request: &Request) -> Result<Rep
         (Request::Get(_), 200) => vec![response.body],
         (Request::Get(_), 409) => decode_siblings(&response),
         (_, 204) => return Ok(Reply::Write(WriteReply { context, ..Default::default() })),
-        _ => return Err(error_status(&response)),
+        _ => return Err(status_from_http_error(&response)),
     };
     let siblings =
         values.into_iter().map(|value| Sibling { value: value.into(), ..Default::default() });
@@ -192,7 +192,7 @@ fn decode_siblings(response: &HttpResponse) -> Vec<Vec<u8>> {
     values.filter_map(decode).collect()
 }
 
-fn error_status(response: &HttpResponse) -> Status {
+fn status_from_http_error(response: &HttpResponse) -> Status {
     let error_body = response.json();
     let text = |name: &str| error_body[name].as_str().unwrap_or_default().to_owned();
     let outcome = match &text("outcome")[..] {

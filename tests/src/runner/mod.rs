@@ -72,14 +72,14 @@ impl Test {
         self.path.split_once("::").map_or(self.path, |(_, name)| name)
     }
 
-    fn trial(&'static self, arguments: &Arguments, scheduler: Arc<Scheduler>) -> Trial {
+    fn to_trial(&'static self, arguments: &Arguments, scheduler: Arc<Scheduler>) -> Trial {
         // The library prints a reason only for tests that it considers ignored at run time.
         let uses_flag = arguments.ignored || arguments.include_ignored || arguments.list;
         let captures = !arguments.nocapture && !arguments.show_output;
         let trial = Trial::ignorable_test(self.name(), move || {
             let reason = match self.ignore.filter(|_| !uses_flag) {
                 Some(reason) => Some(reason.to_owned()),
-                None => requirements::reason_to_skip(self.needs)?,
+                None => requirements::find_skip_reason(self.needs)?,
             };
             if let Some(reason) = reason {
                 return Ok(Completion::ignored_with(reason));
@@ -108,8 +108,8 @@ impl Test {
         Err(format!("{}\n{status}", String::from_utf8_lossy(&output)).into())
     }
 
-    fn run_here(&self) {
-        requirements::declare(self.needs);
+    fn run_in_process(&self) {
+        requirements::declare_requirements(self.needs);
         let started = Instant::now();
         let outcome = std::panic::catch_unwind(self.function);
         self.record_times(started);
@@ -120,7 +120,10 @@ impl Test {
             (Err(panic), Some(text)) => {
                 let message = panic.downcast_ref::<String>().map(String::as_str);
                 let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
-                assert!(message.is_some_and(|it| it.contains(text)), "expected the panic message to contain {text:?}");
+                assert!(
+                    message.is_some_and(|it| it.contains(text)),
+                    "expected the panic message to contain {text:?}"
+                );
             }
         }
     }
@@ -129,7 +132,7 @@ impl Test {
     /// `KVD_TEST_TIMES`.
     fn record_times(&self, started: Instant) {
         let Some(path) = std::env::var_os("KVD_TEST_TIMES") else { return };
-        let cpu = scheduler::own_cpu_seconds().unwrap_or(f64::NAN);
+        let cpu = scheduler::read_process_cpu_seconds().unwrap_or(f64::NAN);
         let line = format!("{:.1}\t{cpu:.1}\t{}\n", started.elapsed().as_secs_f64(), self.name());
         let file = File::options().create(true).append(true).open(path);
         file.and_then(|mut file| file.write_all(line.as_bytes()))
@@ -148,7 +151,7 @@ pub fn main() -> ExitCode {
         && flag == IN_PROCESS_FLAG
     {
         let test = tests.iter().find(|test| test.name() == name);
-        test.unwrap_or_else(|| panic!("there is no test named {name}")).run_here();
+        test.unwrap_or_else(|| panic!("there is no test named {name}")).run_in_process();
         return ExitCode::SUCCESS;
     }
     assert!(!tests.is_empty(), "no tests are registered");
@@ -172,7 +175,7 @@ pub fn main() -> ExitCode {
     arguments.skip = excluded.map(|test| test.name().to_owned()).collect();
     arguments.exact = true;
 
-    let trials = tests.iter().map(|test| test.trial(&arguments, Arc::clone(&scheduler)));
+    let trials = tests.iter().map(|test| test.to_trial(&arguments, Arc::clone(&scheduler)));
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }
 

@@ -27,12 +27,12 @@ const TICKS_PER_SECOND: f64 = 100.0;
 pub(super) struct Scheduler {
     cores: usize,
     tests_max: usize,
-    state: Mutex<State>,
+    state: Mutex<SchedulerState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct SchedulerState {
     /// The number of tickets issued so far. Each test takes a ticket, so that tests are admitted in
     /// FIFO order.
     tickets: usize,
@@ -63,13 +63,13 @@ impl Scheduler {
         state.tickets += 1;
         let turn = self.changed.wait_while(state, |state| state.admitted < ticket);
         state = turn.unwrap_or_else(PoisonError::into_inner);
-        let is_full = |state: &mut State| state.running >= self.cores;
+        let is_full = |state: &mut SchedulerState| state.running >= self.cores;
         while is_full(&mut state) {
-            let before = machine_busy_seconds();
+            let before = read_machine_busy_seconds();
             let waited = self.changed.wait_timeout_while(state, SAMPLE_INTERVAL, is_full);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
             let limit = BUSY_FRACTION_MAX * self.cores as f64 * SAMPLE_INTERVAL.as_secs_f64();
-            if before.zip(machine_busy_seconds()).is_some_and(|(from, to)| to - from < limit) {
+            if before.zip(read_machine_busy_seconds()).is_some_and(|(from, to)| to - from < limit) {
                 break;
             }
         }
@@ -79,7 +79,7 @@ impl Scheduler {
         Permit(self)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SchedulerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -92,19 +92,19 @@ impl Drop for Permit<'_> {
 }
 
 /// Returns the total non-idle time of all cores, or `None` if Linux's `/proc` is unavailable.
-fn machine_busy_seconds() -> Option<f64> {
+fn read_machine_busy_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/stat").ok()?;
     // user, nice, system, idle, iowait, irq, softirq, steal
     let fields = stat.split_whitespace().skip(1).take(8).enumerate();
-    seconds(fields.filter(|(index, _)| *index != 3).map(|(_, ticks)| ticks))
+    sum_ticks_as_seconds(fields.filter(|(index, _)| *index != 3).map(|(_, ticks)| ticks))
 }
 
 /// Returns the CPU time, in seconds, used by this process and by its reaped child processes.
-pub(super) fn own_cpu_seconds() -> Option<f64> {
+pub(super) fn read_process_cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    seconds(stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4))
+    sum_ticks_as_seconds(stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4))
 }
 
-fn seconds<'a>(ticks: impl Iterator<Item = &'a str>) -> Option<f64> {
+fn sum_ticks_as_seconds<'a>(ticks: impl Iterator<Item = &'a str>) -> Option<f64> {
     ticks.map(|ticks| Some(ticks.parse::<f64>().ok()? / TICKS_PER_SECOND)).sum()
 }

@@ -11,16 +11,18 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::load::{Load, LoadOptions, Summary};
-use tests::process::{Cluster, Node, assign_own_address, memory_kib, run_ok, text};
-use tests::rng::test_seed;
+use tests::process::{
+    Cluster, Node, assign_own_address, read_memory_usage_kib, run_ok, to_string_lossy,
+};
+use tests::rng::choose_test_seed;
 use tests::siege::{ATTACKS, Siege, record_traffic, replay_requests};
 
-fn open_files(node: &Node) -> usize {
+fn count_open_files(node: &Node) -> usize {
     fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap().count()
 }
 
 #[test(long, needs(PROCFS))]
-fn cluster_serves_normal_clients_under_abusive_traffic_without_leaks() {
+fn abusive_traffic_does_not_fail_normal_requests_or_leak_resources() {
     let cluster = Cluster::start(3);
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
@@ -34,19 +36,19 @@ fn cluster_serves_normal_clients_under_abusive_traffic_without_leaks() {
         eventually("the load to make progress", || (load.invoked_count() > 1000).then_some(()));
         Summary::from_history(&load.stop())
     };
-    let files_before: Vec<usize> = cluster.nodes.iter().map(open_files).collect();
+    let files_before: Vec<usize> = cluster.nodes.iter().map(count_open_files).collect();
 
     let load = Load::start(&cluster.nodes, options);
-    let siege = Siege::start(&ATTACKS, addresses, recorded, large, test_seed());
+    let siege = Siege::start(&ATTACKS, addresses, recorded, large, choose_test_seed());
     // The attack must last long enough for each slow client to hold its connection for its full
     // duration.
-    let (began, duration) = (Instant::now(), Duration::from_secs(tests::size(13, 60)));
+    let (began, duration) = (Instant::now(), Duration::from_secs(tests::select_size(13, 60)));
     let mut memory = vec![0; 3];
     while began.elapsed() < duration
         || (siege.connections() <= 500 && began.elapsed() < tests::WAIT_TIMEOUT)
     {
         for (most, node) in memory.iter_mut().zip(&cluster.nodes) {
-            *most = memory_kib(node.pid()).0.max(*most);
+            *most = read_memory_usage_kib(node.pid()).0.max(*most);
         }
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -66,13 +68,13 @@ fn cluster_serves_normal_clients_under_abusive_traffic_without_leaks() {
     for (position, node) in cluster.nodes.iter().enumerate() {
         assert!(!node.log().contains("panicked"), "{}", node.log());
         eventually("connections to be closed", || {
-            (open_files(node) <= files_before[position] + 8).then_some(())
+            (count_open_files(node) <= files_before[position] + 8).then_some(())
         });
         // The limit covers the 16 MiB page cache, four memtables and the client memory budget.
         assert!(memory[position] < 700 * 1024, "{memory:?} KiB");
         cluster.wait_until_up(position, &["n1", "n2", "n3"]);
     }
-    let status = text(&run_ok(cluster.kvctl(&["status"])));
+    let status = to_string_lossy(&run_ok(cluster.kvctl(&["status"])));
     assert!(status.contains("agreed by 3 of 3"), "{status}");
 }
 
@@ -81,23 +83,23 @@ const CLIENT_NICE_INCREMENT: i32 = 5;
 
 /// Splits a `/proc` `stat` line after the command name. Returns the prefix that ends with the name,
 /// and the remaining fields.
-fn split_stat(stat: &str) -> (&str, Vec<&str>) {
+fn split_proc_stat(stat: &str) -> (&str, Vec<&str>) {
     let (name, rest) = stat.rsplit_once(')').unwrap();
     (name, rest.split_whitespace().collect())
 }
 
 /// Returns this process's nice value, which the nodes inherit.
-fn own_niceness() -> i32 {
-    split_stat(&fs::read_to_string("/proc/self/stat").unwrap()).1[16].parse().unwrap()
+fn read_own_nice_value() -> i32 {
+    split_proc_stat(&fs::read_to_string("/proc/self/stat").unwrap()).1[16].parse().unwrap()
 }
 
 /// Returns the nice value and the CPU time (in clock ticks) of every thread that serves clients on
 /// `node`.
-fn client_threads(node: &Node) -> Vec<(i32, u64)> {
+fn read_client_thread_stats(node: &Node) -> Vec<(i32, u64)> {
     let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
     let stat = |task: std::io::Result<fs::DirEntry>| {
         let stat = fs::read_to_string(task.ok()?.path().join("stat")).ok()?; // the thread may have exited
-        let (name, fields) = split_stat(&stat);
+        let (name, fields) = split_proc_stat(&stat);
         let number = |at: usize| fields[at].parse::<i64>().unwrap();
         let used = (number(11) + number(12)) as u64;
         name.ends_with("(kvd-clients").then_some((number(16) as i32, used))
@@ -107,15 +109,19 @@ fn client_threads(node: &Node) -> Vec<(i32, u64)> {
 
 #[test(needs(PROCFS))]
 fn client_threads_have_lower_priority_than_peer_threads() {
-    let secured = Cluster::start_tls_with(2, |_| {});
+    let tls_cluster = Cluster::start_tls_with(2, |_| {});
     // Without TLS, peers are recognized by their addresses.
-    let clear = Cluster::start_with(2, assign_own_address);
-    for cluster in [secured, clear] {
-        let used = |node: &Node| client_threads(node).iter().map(|(_, used)| used).sum::<u64>();
+    let plaintext_cluster = Cluster::start_with(2, assign_own_address);
+    for cluster in [tls_cluster, plaintext_cluster] {
+        let used =
+            |node: &Node| read_client_thread_stats(node).iter().map(|(_, used)| used).sum::<u64>();
         let (coordinator, other) = (&cluster.nodes[0], &cluster.nodes[1]);
-        let threads = client_threads(coordinator);
-        let nicer = CLIENT_NICE_INCREMENT + own_niceness();
-        assert!(!threads.is_empty() && threads.iter().all(|it| it.0 == nicer), "{threads:?}");
+        let threads = read_client_thread_stats(coordinator);
+        let expected_nice = CLIENT_NICE_INCREMENT + read_own_nice_value();
+        assert!(
+            !threads.is_empty() && threads.iter().all(|it| it.0 == expected_nice),
+            "{threads:?}"
+        );
         let client = cluster.client(0);
         let before = (used(coordinator), used(other));
         eventually("requests to consume CPU time on the client threads", || {
@@ -137,13 +143,13 @@ fn client_threads_have_lower_priority_than_peer_threads() {
 #[test(needs(PROCFS))]
 fn members_with_hostnames_are_recognized_by_resolved_address() {
     let named = |address: &str| address.replace("127.0.0.1:", "localhost:");
-    let mut cluster = Cluster::blank_with(2, |node| {
+    let mut cluster = Cluster::start_blank_with(2, |node| {
         node.env.push(("KVD_ADVERTISE", named(&node.address)));
     });
     cluster.nodes.iter_mut().for_each(|node| node.address = named(&node.address));
     let cluster = cluster.init();
     let coordinator = &cluster.nodes[0];
-    let used = || client_threads(coordinator).iter().map(|(_, used)| used).sum::<u64>();
+    let used = || read_client_thread_stats(coordinator).iter().map(|(_, used)| used).sum::<u64>();
     // Clients connect from the same address, so they are treated as peers.
     eventually("requests to be served by peer threads", || {
         let (client, before) = (cluster.client(0), used());
@@ -173,17 +179,17 @@ fn send_and_read_until_closed(address: &str, message: &[u8]) -> Vec<u8> {
 
 #[test]
 fn incomplete_handshake_times_out() {
-    let clear = Cluster::start(1);
-    send_and_read_until_closed(&clear.nodes[0].address, b"PRI * HTTP/2");
-    let secured = Cluster::start_tls_with(1, |_| {});
-    let node = &secured.nodes[0];
+    let plaintext_cluster = Cluster::start(1);
+    send_and_read_until_closed(&plaintext_cluster.nodes[0].address, b"PRI * HTTP/2");
+    let tls_cluster = Cluster::start_tls_with(1, |_| {});
+    let node = &tls_cluster.nodes[0];
     send_and_read_until_closed(&node.address, b"\x16\x03\x01");
     eventually("the timeout to be logged", || {
         node.log().contains("TLS handshake timed out after 5 s").then_some(())
     });
     // A plaintext HTTP/1.1 client gets an error in its own protocol.
     let received = send_and_read_until_closed(&node.address, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n");
-    let received = text(&received);
+    let received = to_string_lossy(&received);
     assert!(received.starts_with("HTTP/1.1 400") && received.contains("speaks TLS"), "{received}");
 }
 
@@ -201,9 +207,9 @@ fn rejected_large_request_does_not_break_the_connection() {
     // Rejecting requests before their bodies are read must not cause a connection error.
     let outcomes = cluster.block_on(futures_util::future::join_all((0..200).map(put)));
     for outcome in outcomes {
-        let refused = outcome.unwrap_err();
-        let detail = proto::error::detail(&refused).unwrap_or_else(|| panic!("{refused:?}"));
-        assert_eq!(detail.code(), ErrorCode::Draining, "{refused:?}");
+        let rejected = outcome.unwrap_err();
+        let detail = proto::error::detail(&rejected).unwrap_or_else(|| panic!("{rejected:?}"));
+        assert_eq!(detail.code(), ErrorCode::Draining, "{rejected:?}");
     }
 }
 
@@ -212,13 +218,13 @@ fn slow_reader_is_disconnected() {
     let cluster = Cluster::start(1);
     let (_, large) = record_traffic(&cluster);
     let node = &cluster.nodes[0];
-    let files = open_files(node);
+    let files = count_open_files(node);
     let mut stream = TcpStream::connect(&node.address).unwrap();
     replay_requests(&mut stream, &large).unwrap();
     eventually("the slow reader to be logged", || {
         node.log().contains("the client is transferring data too slowly").then_some(())
     });
-    eventually("the socket to be closed", || (open_files(node) <= files).then_some(()));
+    eventually("the socket to be closed", || (count_open_files(node) <= files).then_some(()));
     drop(stream); // keep the client side open until now
 }
 
@@ -245,44 +251,49 @@ fn burst_of_plaintext_connections_is_served() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     node.signal(Signal::STOP); // so that all connections are pending when it resumes
-    let come = |_| {
+    let connect_and_send = |_| {
         let mut stream = TcpStream::connect(&node.address).unwrap();
         stream.set_read_timeout(Some(tests::WAIT_TIMEOUT)).unwrap();
         stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
         stream
     };
-    let crowd: Vec<TcpStream> = (0..120).map(come).collect();
+    let streams: Vec<TcpStream> = (0..120).map(connect_and_send).collect();
     node.signal(Signal::CONT);
-    for mut stream in crowd {
+    for mut stream in streams {
         let mut received = Vec::new();
         let ended = stream.read_to_end(&mut received);
-        assert!(text(&received).starts_with("HTTP/1.1 200"), "{ended:?} {}", text(&received));
+        assert!(
+            to_string_lossy(&received).starts_with("HTTP/1.1 200"),
+            "{ended:?} {}",
+            to_string_lossy(&received)
+        );
     }
 }
 
 #[test]
-fn watch_streams_are_limited() {
+fn number_of_watch_streams_is_limited() {
     let cluster = Cluster::start(1);
     // One connection allows at most 128 streams.
     let clients = [0, 0, 0].map(|node| cluster.client(node));
-    let ask = WatchClusterRequest { interval_ms: 60_000, ..Default::default() };
+    let request = WatchClusterRequest { interval_ms: 60_000, ..Default::default() };
     let mut watches = Vec::new();
-    let refused = (0..300).find_map(|number| {
+    let rejected = (0..300).find_map(|number| {
         let mut admin = clients[number % clients.len()].admin();
-        match cluster.block_on(admin.watch_cluster(ask)) {
+        match cluster.block_on(admin.watch_cluster(request)) {
             Ok(watch) => watches.push(watch),
-            Err(refused) => return Some(refused),
+            Err(rejected) => return Some(rejected),
         }
         None
     });
-    let refused = refused.unwrap_or_else(|| panic!("all {} watches were accepted", watches.len()));
-    assert_eq!(proto::error::detail(&refused).unwrap().code(), ErrorCode::Overloaded);
+    let rejected =
+        rejected.unwrap_or_else(|| panic!("all {} watches were accepted", watches.len()));
+    assert_eq!(proto::error::detail(&rejected).unwrap().code(), ErrorCode::Overloaded);
     assert_eq!(watches.len(), 256);
     // Closing a watch frees its slot.
     watches.pop();
     eventually("a free watch slot", || {
         let mut admin = clients[0].admin();
-        cluster.block_on(admin.watch_cluster(ask)).ok()
+        cluster.block_on(admin.watch_cluster(request)).ok()
     });
 }
 
@@ -330,10 +341,10 @@ fn rapid_reconnects_are_throttled_but_served() {
     assert!(node.log().contains(&message), "{}", node.log());
     // The number of waiting connections is also limited.
     let connect = |_| TcpStream::connect(&node.address).unwrap();
-    let at_once: Vec<TcpStream> = (0..3 * BURST + 64).map(connect).collect();
+    let streams: Vec<TcpStream> = (0..3 * BURST + 64).map(connect).collect();
     let message = format!("rejected: more than {PER_SECOND} new connections per second");
     eventually("the rejection to be logged", || node.log().contains(&message).then_some(()));
-    drop(at_once);
+    drop(streams);
 }
 
 #[test(needs(PROCFS))]
@@ -350,23 +361,24 @@ fn client_requests_stay_within_the_memory_budget() {
             }
         });
     let outcomes = cluster.block_on(futures_util::future::join_all(puts));
-    let refused: Vec<&tonic::Status> = outcomes.iter().filter_map(|it| it.as_ref().err()).collect();
-    assert!((1..24).contains(&refused.len()), "some puts, but not all, must be rejected");
-    for status in &refused {
+    let rejected: Vec<&tonic::Status> =
+        outcomes.iter().filter_map(|it| it.as_ref().err()).collect();
+    assert!((1..24).contains(&rejected.len()), "some puts, but not all, must be rejected");
+    for status in &rejected {
         let detail = proto::error::detail(status).unwrap_or_else(|| panic!("{status:?}"));
         assert_eq!(detail.code(), ErrorCode::Overloaded, "{status:?}");
     }
-    println!("{} of 24 rejected", refused.len());
-    let ask = GetClusterRequest::default();
-    let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).unwrap();
+    println!("{} of 24 rejected", rejected.len());
+    let request = GetClusterRequest::default();
+    let view = cluster.block_on(async { client.admin().get_cluster(request).await }).unwrap();
     let stats = view.into_inner().nodes[0].stats.clone().unwrap();
-    assert_eq!(stats.failures, refused.len() as u64, "rejections count as failures");
+    assert_eq!(stats.failures, rejected.len() as u64, "rejections count as failures");
     // The memory is available again.
     let mut kv = client.kv();
     let key = b"after".as_slice().into();
     let put = PutRequest { key, value, ..Default::default() };
     cluster.block_on(async { kv.put(put).await }).unwrap();
-    assert!(memory_kib(cluster.nodes[0].pid()).0 < 600 * 1024);
+    assert!(read_memory_usage_kib(cluster.nodes[0].pid()).0 < 600 * 1024);
 
     // Many concurrent scans of this data stay within the limit too.
     cluster.nodes[0].stop();
@@ -389,9 +401,12 @@ fn client_requests_stay_within_the_memory_budget() {
             }
         }
     });
-    let before = memory_kib(cluster.nodes[0].pid()).1;
+    let before = read_memory_usage_kib(cluster.nodes[0].pid()).1;
     let pages = cluster.block_on(futures_util::future::join_all(scans));
-    assert!(pages.iter().all(|page| page.items.len() == 1), "each page must hold one value, because a single value exceeds the page size");
-    let grew_kib = memory_kib(cluster.nodes[0].pid()).1 - before;
+    assert!(
+        pages.iter().all(|page| page.items.len() == 1),
+        "each page must hold one value, because a single value exceeds the page size"
+    );
+    let grew_kib = read_memory_usage_kib(cluster.nodes[0].pid()).1 - before;
     assert!(grew_kib < 600 * 1024, "{grew_kib} KiB for 200 pages of 8 MiB");
 }

@@ -9,8 +9,8 @@ use rustix::process::Signal;
 use tests::check;
 use tests::eventually;
 use tests::load::{Load, LoadOptions, Summary};
-use tests::process::{Cluster, run, run_ok, text};
-use tests::rng::test_seed;
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::rng::choose_test_seed;
 use tests::scenario::wait_until_no_hints;
 use tests::topology::assert_exit_code;
 
@@ -18,11 +18,11 @@ use tests::topology::assert_exit_code;
 /// without optimisation.
 const REQUEST_TIMEOUT_MS: u32 = 30_000;
 
-fn put(key: &str, value: impl Into<Bytes>) -> PutRequest {
+fn make_put_request(key: &str, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() }
 }
 
-fn put_all(
+fn send_put_batch(
     cluster: &Cluster,
     via: usize,
     puts: Vec<PutRequest>,
@@ -37,7 +37,7 @@ fn put_all(
     reply.into_inner().outcomes.into_iter().map(outcome).collect()
 }
 
-fn get_all(cluster: &Cluster, via: usize, keys: &[String]) -> GetManyReply {
+fn send_get_batch(cluster: &Cluster, via: usize, keys: &[String]) -> GetManyReply {
     let keys = keys.iter().map(|key| Bytes::from(key.clone())).collect();
     let request =
         GetManyRequest { keys, timeout_ms: REQUEST_TIMEOUT_MS, ..GetManyRequest::default() };
@@ -45,7 +45,7 @@ fn get_all(cluster: &Cluster, via: usize, keys: &[String]) -> GetManyReply {
     cluster.block_on(async { client.kv().get_many(request).await }).unwrap().into_inner()
 }
 
-fn get_results(reply: GetManyReply) -> Vec<Result<GetReply, ErrorCode>> {
+fn unpack_get_results(reply: GetManyReply) -> Vec<Result<GetReply, ErrorCode>> {
     let outcome = |one: proto::v1::GetOutcome| match one.outcome.unwrap() {
         get_outcome::Outcome::Found(reply) => Ok(reply),
         get_outcome::Outcome::Failed(detail) => Err(detail.code()),
@@ -53,40 +53,44 @@ fn get_results(reply: GetManyReply) -> Vec<Result<GetReply, ErrorCode>> {
     reply.outcomes.into_iter().map(outcome).collect()
 }
 
-fn values(reply: GetReply) -> Vec<String> {
-    reply.siblings.iter().map(|sibling| text(&sibling.value)).collect()
+fn extract_values(reply: GetReply) -> Vec<String> {
+    reply.siblings.iter().map(|sibling| to_string_lossy(&sibling.value)).collect()
 }
 
 #[test]
 fn each_key_in_a_batch_has_its_own_outcome() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["put", "old", "v0"]));
-    let seen = get_results(get_all(&cluster, 0, &["old".into()])).remove(0).unwrap().context;
+    let seen =
+        unpack_get_results(send_get_batch(&cluster, 0, &["old".into()])).remove(0).unwrap().context;
     let puts = vec![
-        put("a", "1"),
-        PutRequest { context: seen, ..put("old", "v1") },
-        put("", "no key"),
-        PutRequest { w: Some(9), ..put("w", "too many") },
-        PutRequest { replace: true, ..put("a", "2") },
-        put("large", vec![b'x'; 300_000]),
-        PutRequest { keyspace: "none".into(), ..put("b", "no keyspace") },
+        make_put_request("a", "1"),
+        PutRequest { context: seen, ..make_put_request("old", "v1") },
+        make_put_request("", "no key"),
+        PutRequest { w: Some(9), ..make_put_request("w", "too many") },
+        PutRequest { replace: true, ..make_put_request("a", "2") },
+        make_put_request("large", vec![b'x'; 300_000]),
+        PutRequest { keyspace: "none".into(), ..make_put_request("b", "no keyspace") },
     ];
-    let outcomes = put_all(&cluster, 1, puts);
+    let outcomes = send_put_batch(&cluster, 1, puts);
     let codes: Vec<_> = outcomes.iter().map(|outcome| outcome.as_ref().err().copied()).collect();
-    let refused = [ErrorCode::KeyInvalid, ErrorCode::QuorumInvalid, ErrorCode::KeyspaceUnknown];
-    let [key, quorum, keyspace] = refused.map(Some);
+    let rejected = [ErrorCode::KeyInvalid, ErrorCode::QuorumInvalid, ErrorCode::KeyspaceUnknown];
+    let [key, quorum, keyspace] = rejected.map(Some);
     assert_eq!(codes, [None, None, key, quorum, None, None, keyspace]);
     // The context that a write returns can be used for the next write.
     let context = outcomes[1].as_ref().unwrap().context.clone();
-    put_all(&cluster, 2, vec![PutRequest { context, ..put("old", "v2") }])[0].as_ref().unwrap();
+    send_put_batch(&cluster, 2, vec![PutRequest { context, ..make_put_request("old", "v2") }])[0]
+        .as_ref()
+        .unwrap();
 
     // Puts of the same key are applied in order.
-    let a = get_results(get_all(&cluster, 1, &["a".into()])).remove(0).unwrap();
-    assert_eq!(values(a), ["2"]);
+    let a = unpack_get_results(send_get_batch(&cluster, 1, &["a".into()])).remove(0).unwrap();
+    assert_eq!(extract_values(a), ["2"]);
 
     let keys = ["old", "none", "large"].map(String::from);
-    let mut read = get_results(get_all(&cluster, 2, &keys)).into_iter().map(Result::unwrap);
-    assert_eq!(values(read.next().unwrap()), ["v2"]);
+    let mut read =
+        unpack_get_results(send_get_batch(&cluster, 2, &keys)).into_iter().map(Result::unwrap);
+    assert_eq!(extract_values(read.next().unwrap()), ["v2"]);
     assert_eq!(read.next().unwrap(), GetReply::default());
     assert_eq!(read.next().unwrap().siblings[0].value.len(), 300_000);
 }
@@ -95,39 +99,40 @@ fn each_key_in_a_batch_has_its_own_outcome() {
 fn oversized_batch_get_returns_a_prefix_of_the_keys() {
     let cluster = Cluster::start(3);
     let keys: Vec<String> = (0..10).map(|i| format!("k{i}")).collect();
-    let puts = keys.iter().map(|key| put(key, vec![b'x'; 1 << 20])).collect();
-    assert!(put_all(&cluster, 0, puts).iter().all(Result::is_ok));
+    let puts = keys.iter().map(|key| make_put_request(key, vec![b'x'; 1 << 20])).collect();
+    assert!(send_put_batch(&cluster, 0, puts).iter().all(Result::is_ok));
     let (mut rest, mut replies) = (&keys[..], 0);
     while !rest.is_empty() {
-        let read = get_results(get_all(&cluster, 1, rest));
+        let read = unpack_get_results(send_get_batch(&cluster, 1, rest));
         assert!(!read.is_empty() && read.len() < 4, "{}", read.len());
         assert!(read.iter().all(|it| it.as_ref().unwrap().siblings[0].value.len() == 1 << 20));
         rest = &rest[read.len()..];
         replies += 1;
     }
     assert!(replies > 2);
-    let many = vec![put("k", "v"); 1025];
+    let many = vec![make_put_request("k", "v"); 1025];
     let client = cluster.client(0);
     let request = PutManyRequest { puts: many, timeout_ms: 0 };
-    let refused = cluster.block_on(async { client.kv().put_many(request).await }).unwrap_err();
-    assert_eq!(proto::error::detail(&refused).unwrap().code(), ErrorCode::ArgumentInvalid);
+    let rejected = cluster.block_on(async { client.kv().put_many(request).await }).unwrap_err();
+    assert_eq!(proto::error::detail(&rejected).unwrap().code(), ErrorCode::ArgumentInvalid);
 }
 
 #[test]
-fn batch_reaches_a_replica_that_was_down() {
+fn batch_writes_reach_a_replica_after_it_restarts() {
     let mut cluster = Cluster::start(3);
     let keys: Vec<String> = (0..600).map(|i| format!("k{i}")).collect();
-    let puts = |value: &str| keys.iter().map(|key| put(key, value.to_owned())).collect();
+    let puts =
+        |value: &str| keys.iter().map(|key| make_put_request(key, value.to_owned())).collect();
     cluster.nodes[2].kill();
-    assert!(put_all(&cluster, 0, puts("v")).iter().all(Result::is_ok));
+    assert!(send_put_batch(&cluster, 0, puts("v")).iter().all(Result::is_ok));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     for key in [&keys[0], &keys[599]] {
         let copy = || cluster.read_copy(0, "n3", key.as_bytes());
         eventually("the write to reach the restarted node", || copy().present.then_some(()));
     }
-    let read = get_results(get_all(&cluster, 2, &keys));
-    assert!(read.into_iter().all(|it| values(it.unwrap()) == ["v"]));
+    let read = unpack_get_results(send_get_batch(&cluster, 2, &keys));
+    assert!(read.into_iter().all(|it| extract_values(it.unwrap()) == ["v"]));
 }
 
 /// In a five-node cluster, no node is a replica of every key, so the coordinator must forward part
@@ -141,19 +146,23 @@ fn batches_behave_the_same_through_every_node() {
         let value = format!("by {via}");
         let puts = keys.iter().zip(&contexts).map(|(key, context)| PutRequest {
             context: context.clone(),
-            ..put(key, value.clone())
+            ..make_put_request(key, value.clone())
         });
-        let outcomes = put_all(&cluster, via, puts.collect());
+        let outcomes = send_put_batch(&cluster, via, puts.collect());
         contexts = outcomes.into_iter().map(|outcome| outcome.unwrap().context).collect();
-        let read = get_results(get_all(&cluster, (via + 2) % 5, &keys));
+        let read = unpack_get_results(send_get_batch(&cluster, (via + 2) % 5, &keys));
         assert!(read.len() == keys.len());
-        assert!(read.into_iter().all(|it| values(it.unwrap()) == [value.as_str()]));
+        assert!(read.into_iter().all(|it| extract_values(it.unwrap()) == [value.as_str()]));
     }
     // An error from the forwarding target is relayed to the client for that key only.
-    let full = vec![put("full", "v"); 128];
-    assert!(put_all(&cluster, 0, full).iter().all(Result::is_ok));
+    let full = vec![make_put_request("full", "v"); 128];
+    assert!(send_put_batch(&cluster, 0, full).iter().all(Result::is_ok));
     for via in 0..5 {
-        let outcomes = put_all(&cluster, via, vec![put("full", "v"), put("other", "v")]);
+        let outcomes = send_put_batch(
+            &cluster,
+            via,
+            vec![make_put_request("full", "v"), make_put_request("other", "v")],
+        );
         let codes = outcomes.iter().map(|outcome| outcome.as_ref().err().copied());
         assert_eq!(codes.collect::<Vec<_>>(), [Some(ErrorCode::TooManySiblings), None]);
     }
@@ -162,21 +171,24 @@ fn batches_behave_the_same_through_every_node() {
 /// Runs `batch` while one node is paused, and asserts that the batch completes before the
 /// coordinator drops its connection to the paused node. The connection is dropped after 3 seconds
 /// of silence.
-fn with_one_node_paused(nodes: usize, batch: impl Fn(&Cluster, usize, &[String])) {
+fn assert_batch_does_not_wait_for_paused_node(
+    nodes: usize,
+    batch: impl Fn(&Cluster, usize, &[String]),
+) {
     let cluster = Cluster::start(nodes);
     let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let keys: Vec<String> = (0..200).map(|i| format!("k{i}")).collect();
-    let puts = keys.iter().map(|key| put(key, "v")).collect();
-    assert!(put_all(&cluster, 0, puts).iter().all(Result::is_ok));
+    let puts = keys.iter().map(|key| make_put_request(key, "v")).collect();
+    assert!(send_put_batch(&cluster, 0, puts).iter().all(Result::is_ok));
     for via in 0..nodes - 1 {
         (0..nodes).for_each(|via| cluster.wait_until_up(via, &names));
-        let broke = format!("lost peer connection to n{nodes}");
-        let given_up = || cluster.nodes[via].log().matches(&broke).count();
-        let before = given_up();
+        let disconnect_message = format!("lost peer connection to n{nodes}");
+        let count_disconnects = || cluster.nodes[via].log().matches(&disconnect_message).count();
+        let before = count_disconnects();
         cluster.nodes[nodes - 1].signal(Signal::STOP);
         batch(&cluster, via, &keys);
-        let after = given_up();
+        let after = count_disconnects();
         cluster.nodes[nodes - 1].signal(Signal::CONT);
         assert_eq!(after, before, "the batch through n{} waited for the paused node", via + 1);
     }
@@ -185,20 +197,21 @@ fn with_one_node_paused(nodes: usize, batch: impl Fn(&Cluster, usize, &[String])
 #[test]
 fn batch_get_does_not_wait_for_a_paused_node() {
     for nodes in [3, 5] {
-        with_one_node_paused(nodes, |cluster, via, keys| {
-            let read = get_results(get_all(cluster, via, keys));
+        assert_batch_does_not_wait_for_paused_node(nodes, |cluster, via, keys| {
+            let read = unpack_get_results(send_get_batch(cluster, via, keys));
             assert!(read.len() == keys.len());
-            assert!(read.into_iter().all(|it| values(it.unwrap()) == ["v"]));
+            assert!(read.into_iter().all(|it| extract_values(it.unwrap()) == ["v"]));
         });
     }
 }
 
 #[test]
-fn replacing_batch_put_does_not_wait_for_a_paused_node() {
+fn batch_put_with_replace_does_not_wait_for_a_paused_node() {
     for nodes in [3, 5] {
-        with_one_node_paused(nodes, |cluster, via, keys| {
-            let puts = keys.iter().map(|key| PutRequest { replace: true, ..put(key, "v") });
-            assert!(put_all(cluster, via, puts.collect()).iter().all(Result::is_ok));
+        assert_batch_does_not_wait_for_paused_node(nodes, |cluster, via, keys| {
+            let puts =
+                keys.iter().map(|key| PutRequest { replace: true, ..make_put_request(key, "v") });
+            assert!(send_put_batch(cluster, via, puts.collect()).iter().all(Result::is_ok));
         });
     }
 }
@@ -210,20 +223,20 @@ fn batch_forwarded_to_a_paused_or_killed_node_is_written_once() {
     let mut cluster = Cluster::start(5);
     let mut load = Load::start(
         &cluster.nodes,
-        LoadOptions { seed: test_seed(), in_batches: true, ..LoadOptions::default() },
+        LoadOptions { seed: choose_test_seed(), in_batches: true, ..LoadOptions::default() },
     );
-    let pass = |more| {
+    let wait_for_requests = |more| {
         let enough = load.invoked_count() + more;
         eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     for victim in 0..3 {
-        pass(300);
+        wait_for_requests(300);
         cluster.nodes[victim].signal(Signal::STOP);
-        pass(300);
+        wait_for_requests(300);
         cluster.nodes[victim].signal(Signal::CONT);
-        pass(300);
+        wait_for_requests(300);
         cluster.nodes[victim + 1].kill();
-        pass(300);
+        wait_for_requests(300);
         cluster.nodes[victim + 1].start();
         (0..5).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3", "n4", "n5"]));
     }
@@ -243,25 +256,25 @@ fn acknowledged_batch_writes_survive_node_crashes() {
     let load = Load::start(
         &cluster.nodes,
         LoadOptions {
-            seed: test_seed(),
+            seed: choose_test_seed(),
             keyspace: "strict".into(),
             strict: true,
             in_batches: true,
             ..LoadOptions::default()
         },
     );
-    let pass = |more| {
+    let wait_for_requests = |more| {
         let enough = load.invoked_count() + more;
         eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     for victim in 0..3 {
-        pass(300);
+        wait_for_requests(300);
         cluster.nodes[victim].kill();
-        pass(300);
+        wait_for_requests(300);
         cluster.nodes[victim].start();
         (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     }
-    pass(300);
+    wait_for_requests(300);
     let history = load.stop_and_read_all(3);
     check::assert_consistent(&history, cluster.dir());
     let summary = Summary::from_history(&history);
@@ -269,7 +282,7 @@ fn acknowledged_batch_writes_survive_node_crashes() {
 }
 
 #[test]
-fn a_linearizable_batch_get_reports_that_a_majority_holds_the_value() {
+fn linearizable_batch_get_reports_that_a_majority_holds_the_value() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
     run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
@@ -304,7 +317,7 @@ fn batches_and_loads_are_as_available_as_single_requests() {
     };
     let readable: Vec<bool> = keys.iter().map(single_get).collect();
     assert!(!readable[0], "a fallback cannot prove that a key is absent");
-    let batch = get_results(get_all(&cluster, via, &keys));
+    let batch = unpack_get_results(send_get_batch(&cluster, via, &keys));
     assert_eq!(batch.iter().map(Result::is_ok).collect::<Vec<_>>(), readable);
 
     let load = |keys: &[String], options: &[&str]| {
@@ -317,41 +330,47 @@ fn batches_and_loads_are_as_available_as_single_requests() {
     assert_exit_code(&load(&keys[..1], &["--strict"]), 5);
     let loaded = load(&keys, &[]);
     assert_exit_code(&loaded, 0);
-    assert!(text(&loaded.stderr).contains("none of their replicas could be read"));
-    let batch = get_results(get_all(&cluster, via, &keys));
+    assert!(to_string_lossy(&loaded.stderr).contains("none of their replicas could be read"));
+    let batch = unpack_get_results(send_get_batch(&cluster, via, &keys));
     assert!(
-        batch.len() == keys.len() && batch.into_iter().all(|it| values(it.unwrap()) == ["loaded"])
+        batch.len() == keys.len()
+            && batch.into_iter().all(|it| extract_values(it.unwrap()) == ["loaded"])
     );
 
-    let puts = (0..300).map(|i| PutRequest { replace: true, ..put(&format!("new{i}"), "v") });
-    assert!(put_all(&cluster, via, puts.collect()).iter().all(Result::is_ok));
+    let puts =
+        (0..300).map(|i| PutRequest { replace: true, ..make_put_request(&format!("new{i}"), "v") });
+    assert!(send_put_batch(&cluster, via, puts.collect()).iter().all(Result::is_ok));
 }
 
 #[test]
-fn puts_of_one_key_stay_ordered_under_both_names_of_the_default_keyspace() {
+fn batch_preserves_put_order_across_default_keyspace_aliases() {
     let cluster = Cluster::start(1);
     let puts = [("", "first"), ("default", "second")].map(|(keyspace, value)| PutRequest {
         keyspace: keyspace.into(),
         replace: true,
-        ..put("k", value)
+        ..make_put_request("k", value)
     });
-    assert!(put_all(&cluster, 0, puts.into()).iter().all(Result::is_ok));
+    assert!(send_put_batch(&cluster, 0, puts.into()).iter().all(Result::is_ok));
     assert_eq!(
-        values(get_results(get_all(&cluster, 0, &["k".into()])).remove(0).unwrap()),
+        extract_values(
+            unpack_get_results(send_get_batch(&cluster, 0, &["k".into()])).remove(0).unwrap()
+        ),
         ["second"]
     );
 }
 
 /// With N=1, a put needs only one fallback, so the coordinator alone can accept it.
 #[test]
-fn a_batch_put_at_a_fallback_reaches_its_only_replica() {
+fn batch_put_accepted_by_a_fallback_is_handed_off_to_the_replica() {
     let mut cluster = Cluster::start(2);
     run_ok(cluster.kvctl(&["keyspaces", "create", "single", "--n", "1"]));
     cluster.nodes[1].kill();
     cluster.wait_until_up(0, &["n1"]);
     let keys: Vec<String> = (0..40).map(|i| format!("k{i}")).collect();
-    let puts = keys.iter().map(|key| PutRequest { keyspace: "single".into(), ..put(key, "v") });
-    assert!(put_all(&cluster, 0, puts.collect()).iter().all(Result::is_ok));
+    let puts = keys
+        .iter()
+        .map(|key| PutRequest { keyspace: "single".into(), ..make_put_request(key, "v") });
+    assert!(send_put_batch(&cluster, 0, puts.collect()).iter().all(Result::is_ok));
     cluster.nodes[1].start();
     (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
     wait_until_no_hints(&cluster);
@@ -360,7 +379,9 @@ fn a_batch_put_at_a_fallback_reaches_its_only_replica() {
         GetManyRequest { keyspace: "single".into(), keys, r: None, timeout_ms: REQUEST_TIMEOUT_MS };
     let client = cluster.client(1);
     let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
-    let read: Vec<_> =
-        get_results(reply.into_inner()).into_iter().map(|it| values(it.unwrap())).collect();
+    let read: Vec<_> = unpack_get_results(reply.into_inner())
+        .into_iter()
+        .map(|it| extract_values(it.unwrap()))
+        .collect();
     assert_eq!(read, vec![["v"]; 40]);
 }

@@ -1,7 +1,7 @@
 //! Tests for `kvctl bench`.
 
 use tests::process::{Cluster, run_ok};
-use tests::topology::json;
+use tests::topology::parse_json_output;
 
 #[test]
 fn bench_works_on_a_tls_cluster_over_grpc_and_http() {
@@ -12,9 +12,12 @@ fn bench_works_on_a_tls_cluster_over_grpc_and_http() {
             .split(' ')
             .collect::<Vec<_>>();
         args.extend((protocol == "http").then_some("--http"));
-        let found = json(&run_ok(cluster.kvctl(&args)));
+        let found = parse_json_output(&run_ok(cluster.kvctl(&args)));
         let data = &found["data"];
-        assert_eq!((data["protocol"].as_str(), &data["errors"]), (Some(protocol), &json(b"[]")));
+        assert_eq!(
+            (data["protocol"].as_str(), &data["errors"]),
+            (Some(protocol), &parse_json_output(b"[]"))
+        );
         assert_eq!(data["nodes"].as_array().unwrap().len(), 3);
         let all = data["operations"].as_array().unwrap().last().unwrap();
         assert_ne!(all["answered"], "0", "{found:#}");

@@ -2,7 +2,7 @@
 //! data and verifies the dump.
 
 use std::process::{Command, Stdio};
-use tests::process::{Node, binary};
+use tests::process::{Node, binary_path};
 
 #[test(long)]
 fn non_interactive_job_builds_a_cluster_and_verifies_its_dump() {
@@ -10,7 +10,7 @@ fn non_interactive_job_builds_a_cluster_and_verifies_its_dump() {
     let mut nodes: Vec<Node> =
         ["n1", "n2", "n3", "n4", "n5"].map(|name| Node::new(dir.path(), name)).into();
     nodes.iter_mut().for_each(Node::start);
-    let programs = binary("kvctl").parent().unwrap().display().to_string();
+    let programs = binary_path("kvctl").parent().unwrap().display().to_string();
     let mut job = Command::new("bash");
     job.args(["-ec", include_str!("ci_job.sh")]).current_dir(dir.path()).stdin(Stdio::null());
     job.env_clear().env("HOME", dir.path()).env("PATH", format!("{programs}:/usr/bin:/bin"));

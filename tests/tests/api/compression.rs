@@ -6,7 +6,7 @@ use proto::v1::{ErrorCode, GetRequest, PutRequest, ScanRequest};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use tests::process::{Cluster, run_ok, text};
+use tests::process::{Cluster, run_ok, to_string_lossy};
 use tests::{eventually, random_bytes};
 
 /// The test keyspaces, one per compression setting. Each name is paired with the codec ID that is
@@ -14,7 +14,7 @@ use tests::{eventually, random_bytes};
 const KEYSPACES: [(&str, Option<u8>); 3] = [("off", None), ("lz4", Some(1)), ("zstd", Some(2))];
 
 /// Starts a three-node cluster and creates the keyspaces in `KEYSPACES`.
-fn start() -> Cluster {
+fn start_cluster_with_keyspaces() -> Cluster {
     let cluster = Cluster::start(3);
     for (codec, _) in KEYSPACES {
         run_ok(cluster.kvctl(&["keyspaces", "create", codec, "--compression", codec]));
@@ -35,7 +35,7 @@ struct StoredValue {
 
 /// Writes compressible, incompressible, short and empty values to all replicas. The coordinator is
 /// chosen round-robin.
-fn fill(cluster: &Cluster) -> Vec<StoredValue> {
+fn write_sample_values(cluster: &Cluster) -> Vec<StoredValue> {
     let sentence = b"to be compressed or not to be, that is the question; ";
     let words = |length| sentence.iter().copied().cycle().take(length).collect::<Vec<u8>>();
     let mut all = Vec::new();
@@ -68,7 +68,7 @@ fn fill(cluster: &Cluster) -> Vec<StoredValue> {
 }
 
 /// Reads a value through node `via`.
-fn get(cluster: &Cluster, via: usize, stored: &StoredValue) -> Vec<u8> {
+fn read_value(cluster: &Cluster, via: usize, stored: &StoredValue) -> Vec<u8> {
     let (keyspace, key) = (stored.keyspace.into(), stored.key.clone().into());
     let request = GetRequest { keyspace, key, ..Default::default() };
     let client = cluster.client(via);
@@ -98,7 +98,7 @@ fn locate_value(file: &[u8], stored: &StoredValue) -> Vec<(usize, u8, usize)> {
 }
 
 /// Returns the paths of the log segments and database files in the data directory `dir`.
-fn record_files(dir: &Path) -> Vec<std::path::PathBuf> {
+fn list_record_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let files = std::fs::read_dir(dir.join("store")).unwrap().map(|entry| entry.unwrap().path());
     let has_records = |path: &std::path::PathBuf| {
         let name = path.file_name().unwrap().to_string_lossy();
@@ -109,11 +109,16 @@ fn record_files(dir: &Path) -> Vec<std::path::PathBuf> {
 
 #[test]
 fn compressed_values_round_trip_and_use_less_space() {
-    let mut cluster = start();
-    let all = fill(&cluster);
+    let mut cluster = start_cluster_with_keyspaces();
+    let all = write_sample_values(&cluster);
     for stored in &all {
         for via in 0..3 {
-            assert!(get(&cluster, via, stored) == stored.value, "{} by n{}", stored.key, via + 1);
+            assert!(
+                read_value(&cluster, via, stored) == stored.value,
+                "{} by n{}",
+                stored.key,
+                via + 1
+            );
         }
         let copy = cluster.read_copy_in(stored.keyspace, 0, "n3", stored.key.as_bytes());
         assert!(copy.copies[0].value == stored.value, "{}", stored.key);
@@ -124,27 +129,31 @@ fn compressed_values_round_trip_and_use_less_space() {
         let page = cluster.block_on(async { client.kv().scan(request).await });
         let page = page.unwrap().into_inner();
         let items = page.items.iter().map(|item| (&item.key[..], &item.siblings[0].value[..]));
-        let mut shown: Vec<(&[u8], &[u8])> = items.collect();
-        shown.sort();
+        let mut reported: Vec<(&[u8], &[u8])> = items.collect();
+        reported.sort();
         let here = all.iter().filter(|stored| stored.keyspace == keyspace);
         let mut put: Vec<_> = here.map(|it| (it.key.as_bytes(), &it.value[..])).collect();
         put.sort();
-        assert!(shown == put, "a scan of {keyspace} did not return the values that were written");
+        assert!(
+            reported == put,
+            "a scan of {keyspace} did not return the values that were written"
+        );
     }
 
     assert!(cluster.nodes[1].stop().success());
-    let store: Vec<u8> = record_files(&cluster.nodes[1].data_dir)
+    let store: Vec<u8> = list_record_files(&cluster.nodes[1].data_dir)
         .into_iter()
         .flat_map(|path| std::fs::read(path).unwrap())
         .collect();
     for stored in &all {
-        let places = locate_value(&store, stored);
-        assert!(!places.is_empty(), "{} is missing from n2's data files", stored.key);
-        for (at, codec, length) in places {
-            let as_it_was = length == stored.value.len() && store[at..][..length] == stored.value;
-            assert_eq!(as_it_was, stored.codec.is_none(), "{}", stored.key);
+        let locations = locate_value(&store, stored);
+        assert!(!locations.is_empty(), "{} is missing from n2's data files", stored.key);
+        for (at, codec, length) in locations {
+            let is_uncompressed =
+                length == stored.value.len() && store[at..][..length] == stored.value;
+            assert_eq!(is_uncompressed, stored.codec.is_none(), "{}", stored.key);
             assert_eq!(codec, stored.codec.unwrap_or(0), "{}", stored.key);
-            assert!(as_it_was || length < stored.value.len() / 8, "{}: {length}", stored.key);
+            assert!(is_uncompressed || length < stored.value.len() / 8, "{}: {length}", stored.key);
         }
     }
 
@@ -163,12 +172,12 @@ fn compressed_values_round_trip_and_use_less_space() {
 
 #[test]
 fn corrupt_compressed_value_is_never_served_and_scrub_repairs_it() {
-    let mut cluster = start();
-    let all = fill(&cluster);
+    let mut cluster = start_cluster_with_keyspaces();
+    let all = write_sample_values(&cluster);
     let compressed: Vec<&StoredValue> =
         all.iter().filter(|stored| stored.codec.is_some()).collect();
     assert!(cluster.nodes[1].stop().success());
-    for path in record_files(&cluster.nodes[1].data_dir) {
+    for path in list_record_files(&cluster.nodes[1].data_dir) {
         let bytes = std::fs::read(&path).unwrap();
         let file = File::options().write(true).open(&path).unwrap();
         for (at, _, length) in compressed.iter().flat_map(|stored| locate_value(&bytes, stored)) {
@@ -179,7 +188,7 @@ fn corrupt_compressed_value_is_never_served_and_scrub_repairs_it() {
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
     for stored in &compressed[..2] {
-        assert!(get(&cluster, 1, stored) == stored.value, "{}", stored.key);
+        assert!(read_value(&cluster, 1, stored) == stored.value, "{}", stored.key);
     }
     run_ok(cluster.kvctl_via(0, &["scrub", "start"]));
     eventually("the scrubs to finish and repair all corrupt records", || {
@@ -205,7 +214,7 @@ fn corrupt_compressed_value_is_never_served_and_scrub_repairs_it() {
 
 #[test]
 fn response_size_limits_apply_to_uncompressed_values() {
-    let cluster = start();
+    let cluster = start_cluster_with_keyspaces();
     let client = cluster.client(0);
     let put = |key: &str, bytes: usize| PutRequest {
         keyspace: "zstd".into(),
@@ -214,7 +223,7 @@ fn response_size_limits_apply_to_uncompressed_values() {
         timeout_ms: 20_000,
         ..Default::default()
     };
-    let refused = cluster.block_on(async {
+    let rejected = cluster.block_on(async {
         for i in 0..8 {
             client.kv().put(put(&format!("k{i}"), 2 << 20)).await.unwrap();
         }
@@ -223,7 +232,7 @@ fn response_size_limits_apply_to_uncompressed_values() {
         }
         client.kv().put(put("k", 8 << 20)).await.unwrap_err()
     });
-    assert_eq!(detail(&refused).unwrap().code(), ErrorCode::ObjectTooLarge);
+    assert_eq!(detail(&rejected).unwrap().code(), ErrorCode::ObjectTooLarge);
     let request = GetRequest { keyspace: "zstd".into(), key: "k".into(), ..Default::default() };
     let reply = cluster.block_on(async { client.kv().get(request).await }).unwrap().into_inner();
     assert_eq!(reply.siblings.len(), 3);
@@ -247,12 +256,12 @@ fn response_size_limits_apply_to_uncompressed_values() {
 
 #[test]
 fn keyspace_reports_its_compression_codec() {
-    let cluster = start();
+    let cluster = start_cluster_with_keyspaces();
     for (codec, _) in KEYSPACES {
-        let shown = run_ok(cluster.kvctl_via(2, &["keyspaces", "show", codec, "-o", "json"]));
-        let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
-        assert_eq!(shown["data"]["compression"], codec);
+        let reported = run_ok(cluster.kvctl_via(2, &["keyspaces", "show", codec, "-o", "json"]));
+        let reported: serde_json::Value = serde_json::from_slice(&reported).unwrap();
+        assert_eq!(reported["data"]["compression"], codec);
     }
-    let listed = text(&run_ok(cluster.kvctl(&["keyspaces", "list"])));
+    let listed = to_string_lossy(&run_ok(cluster.kvctl(&["keyspaces", "list"])));
     assert!(listed.lines().next().unwrap().contains("  COMPRESSION  "), "{listed}");
 }

@@ -5,21 +5,21 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tests::eventually;
 use tests::http::send_request;
 use tests::net;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 
 /// Settings for frequent anti-entropy rounds and prompt collection of expired values.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "1s"), ("KVD_GC_AFTER", "1s")];
 
-fn start() -> Cluster {
+fn start_cluster() -> Cluster {
     let settings = || SETTINGS.map(|(name, value)| (name, value.to_owned()));
     Cluster::start_with(3, |node| node.env.extend(settings()))
 }
 
-fn get_exit_code(cluster: &Cluster, via: usize, key: &str) -> Option<i32> {
+fn kvctl_get_exit_code(cluster: &Cluster, via: usize, key: &str) -> Option<i32> {
     run(cluster.kvctl_via(via, &["get", key, "--r", "1"])).status.code()
 }
 
-fn total_records(cluster: &Cluster) -> Option<u64> {
+fn count_stored_records(cluster: &Cluster) -> Option<u64> {
     let client = cluster.client(0);
     let ask = GetClusterRequest { ask: true, ..Default::default() };
     let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).ok()?;
@@ -27,48 +27,55 @@ fn total_records(cluster: &Cluster) -> Option<u64> {
 }
 
 #[test]
-fn stale_replica_does_not_resurrect_value_replaced_by_an_expired_one() {
-    let mut cluster = start();
+fn stale_replica_does_not_resurrect_old_value_after_new_value_expires() {
+    let mut cluster = start_cluster();
     run_ok(cluster.kvctl(&["put", "session", "old"]));
     eventually("all replicas to store the old value", || {
-        (total_records(&cluster)? == 3).then_some(())
+        (count_stored_records(&cluster)? == 3).then_some(())
     });
     cluster.nodes[2].kill();
     run_ok(cluster.kvctl(&["put", "session", "new", "--ttl", "2s"]));
-    assert_eq!(text(&run_ok(cluster.kvctl(&["get", "session"]))), "new");
-    let gone =
-        |cluster: &Cluster, via| (get_exit_code(cluster, via, "session") == Some(3)).then_some(());
+    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl(&["get", "session"]))), "new");
+    let gone = |cluster: &Cluster, via| {
+        (kvctl_get_exit_code(cluster, via, "session") == Some(3)).then_some(())
+    };
     eventually("the new value to expire", || gone(&cluster, 0));
     cluster.nodes[2].start();
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     eventually("the restarted node to drop the old value", || gone(&cluster, 2));
     eventually("all records to be collected", || {
         run_ok(cluster.kvctl(&["gc", "run"]));
-        (total_records(&cluster)? == 0).then_some(())
+        (count_stored_records(&cluster)? == 0).then_some(())
     });
     assert!((0..3).all(|via| gone(&cluster, via).is_some()));
 }
 
 #[test]
 fn dump_and_load_preserve_expiry_times() {
-    let cluster = start();
+    let cluster = start_cluster();
     run_ok(cluster.kvctl(&["put", "long", "v", "--ttl", "1h"]));
     run_ok(cluster.kvctl(&["put", "short", "v", "--ttl", "2s"]));
     let dump = run_ok(cluster.kvctl(&["dump"]));
-    assert_eq!(text(&dump).matches("expires_at_ms").count(), 2, "{}", text(&dump));
+    assert_eq!(
+        to_string_lossy(&dump).matches("expires_at_ms").count(),
+        2,
+        "{}",
+        to_string_lossy(&dump)
+    );
     eventually("the short-lived value to expire", || {
-        (get_exit_code(&cluster, 0, "short") == Some(3)).then_some(())
+        (kvctl_get_exit_code(&cluster, 0, "short") == Some(3)).then_some(())
     });
     run_ok(cluster.kvctl(&["keyspaces", "create", "copy"]));
     run_ok(cluster.kvctl(&["load", "-", "-k", "copy"]).stdin(&dump[..]));
-    let shown = text(&run_ok(cluster.kvctl(&["get", "long", "-k", "copy", "-o", "json"])));
+    let shown =
+        to_string_lossy(&run_ok(cluster.kvctl(&["get", "long", "-k", "copy", "-o", "json"])));
     assert!(shown.contains("expires_at"), "{shown}");
     assert_eq!(run(cluster.kvctl(&["get", "short", "-k", "copy"])).status.code(), Some(3));
 }
 
 #[test]
 fn ttl_of_a_put_overrides_the_keyspace_default() {
-    let cluster = start();
+    let cluster = start_cluster();
     run_ok(cluster.kvctl(&[
         "keyspaces",
         "create",
@@ -98,7 +105,7 @@ fn ttl_of_a_put_overrides_the_keyspace_default() {
 
 #[test]
 fn touch_extends_expiry_and_a_later_put_replaces_the_value() {
-    let cluster = start();
+    let cluster = start_cluster();
     run_ok(cluster.kvctl(&["keyspaces", "create", "sessions", "--conflicts", "newest"]));
     for keyspace in ["default", "sessions"] {
         let path = format!("/v1/kv/{keyspace}/session");
@@ -121,14 +128,18 @@ fn touch_extends_expiry_and_a_later_put_replaces_the_value() {
 
 #[test]
 fn expired_values_are_removed_under_max_ttl_while_a_node_is_down() {
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     let create = ["keyspaces", "create", "sessions", "--ttl-max", "2s", "--conflicts", "newest"];
     run_ok(cluster.kvctl(&create));
     for refused in ["0", "3s"] {
         let put = ["put", "-k", "sessions", "--blind", "a", "v", "--ttl", refused];
         let output = run(cluster.kvctl(&put));
-        assert_eq!(output.status.code(), Some(2), "{}", text(&output.stderr));
-        assert!(text(&output.stderr).contains("2s or less"), "{}", text(&output.stderr));
+        assert_eq!(output.status.code(), Some(2), "{}", to_string_lossy(&output.stderr));
+        assert!(
+            to_string_lossy(&output.stderr).contains("2s or less"),
+            "{}",
+            to_string_lossy(&output.stderr)
+        );
     }
     cluster.nodes[2].kill();
     let rows: String = (0..5000).map(|number| format!("session-{number},v\n")).collect();
@@ -159,7 +170,7 @@ fn removing_an_expired_value_keeps_a_later_tombstone() {
     let write = |method, key: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
         let answer = send_request(&address, (method, &format!("/v1/kv/s/{key}")), headers, body);
-        assert_eq!(answer.status, 204, "{}", text(&answer.body));
+        assert_eq!(answer.status, 204, "{}", to_string_lossy(&answer.body));
     };
     // The marker expires last: once it has been removed, the other two have been considered.
     for key in ["replaced?w=3", "sibling?w=3", "marker?w=3"] {
@@ -195,34 +206,43 @@ fn removing_an_expired_value_keeps_a_later_tombstone() {
     cluster.nodes[2].start();
     eventually("the tombstones to be collected", || {
         run_gc(&cluster)?;
-        (total_records(&cluster)? == 0).then_some(())
+        (count_stored_records(&cluster)? == 0).then_some(())
     });
 }
 
 /// Sends an HTTP request with a `Kvd-TTL` header and returns the response status. The request path
 /// is relative to `/v1/kv/`.
-fn status(cluster: &Cluster, via: usize, request: (&str, &str), ttl: &str, body: &[u8]) -> u16 {
+fn send_with_ttl(
+    cluster: &Cluster,
+    via: usize,
+    request: (&str, &str),
+    ttl: &str,
+    body: &[u8],
+) -> u16 {
     let (method, path) = (request.0, format!("/v1/kv/{}", request.1));
     send_request(&cluster.nodes[via].address, (method, &path), &[("kvd-ttl", ttl)], body).status
 }
 
 #[test(needs(NETWORK))]
-fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value() {
+fn overwrite_on_an_isolated_replica_survives_touches_of_the_old_value() {
     net::with_private_network(|net| {
         let settings = || SETTINGS.map(|(name, value)| (name, value.to_owned()));
-        let cluster = net.cluster_with(3, |node| node.env.extend(settings()));
+        let cluster = net.start_cluster_with(3, |node| node.env.extend(settings()));
         let create = ["keyspaces", "create", "--ttl-max", "4s", "--mode", "strict"];
         run_ok(cluster.kvctl(&[&create[..], &["s"]].concat()));
         run_ok(cluster.kvctl(&[&create[..], &["marks", "--n", "1"]].concat()));
         let stored_on_n3 =
             |keyspace, key: &str| cluster.read_copy_in(keyspace, 2, "n3", key.as_bytes());
         let marker = (0..).map(|number| format!("m{number}")).find(|key| {
-            assert_eq!(status(&cluster, 2, ("PUT", &format!("marks/{key}")), "4s", b"v"), 204);
+            assert_eq!(
+                send_with_ttl(&cluster, 2, ("PUT", &format!("marks/{key}")), "4s", b"v"),
+                204
+            );
             stored_on_n3("marks", key).present
         });
         let marker = marker.unwrap();
         for key in ["s/replaced?w=3", "s/extended?w=3"] {
-            assert_eq!(status(&cluster, 0, ("PUT", key), "4s", b"old"), 204);
+            assert_eq!(send_with_ttl(&cluster, 0, ("PUT", key), "4s", b"old"), 204);
         }
 
         let n3 = &cluster.nodes[2].address;
@@ -241,7 +261,7 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
                 // The marker has one replica and expires last. Once it is removed, n3 has had the
                 // opportunity to remove the other two keys unilaterally.
                 let path = format!("marks/{marker}");
-                assert_eq!(status(&cluster, 2, ("PUT", &path), "4s", b"v"), 204);
+                assert_eq!(send_with_ttl(&cluster, 2, ("PUT", &path), "4s", b"v"), 204);
                 eventually("n3 to remove the marker", || {
                     // The command updates the expiry index, and then fails because the other
                     // members are unreachable.
@@ -255,7 +275,7 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
             });
             eventually("the partition to outlast the maximum TTL", || {
                 for key in ["s/replaced", "s/extended"] {
-                    assert_ne!(status(&cluster, 0, ("PATCH", key), "4s", b""), 404, "{key}");
+                    assert_ne!(send_with_ttl(&cluster, 0, ("PATCH", key), "4s", b""), 404, "{key}");
                 }
                 faults.is_finished().then_some(())
             });
@@ -264,18 +284,20 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
         net.heal();
         let (replaced, extended) = eventually("a read of all replicas", || {
             // Both values must still be extended, or they would simply expire.
-            status(&cluster, 0, ("PATCH", "s/replaced"), "4s", b"");
-            status(&cluster, 0, ("PATCH", "s/extended"), "4s", b"");
+            send_with_ttl(&cluster, 0, ("PATCH", "s/replaced"), "4s", b"");
+            send_with_ttl(&cluster, 0, ("PATCH", "s/extended"), "4s", b"");
             let get = |key| {
                 let path = format!("/v1/kv/s/{key}?r=3&timeout=300ms");
                 let answer = send_request(&cluster.nodes[0].address, ("GET", &path), &[], b"");
-                (answer.status < 500).then(|| (answer.status, text(&answer.body)))
+                (answer.status < 500).then(|| (answer.status, to_string_lossy(&answer.body)))
             };
             Some((get("replaced")?, get("extended")?))
         });
         assert_eq!(replaced.0, 404, "the replaced value was resurrected: {}", replaced.1);
         assert_eq!(extended, (200, "old".to_owned()));
-        eventually("every record to be removed", || (total_records(&cluster)? == 0).then_some(()));
+        eventually("every record to be removed", || {
+            (count_stored_records(&cluster)? == 0).then_some(())
+        });
     });
 }
 
@@ -286,9 +308,9 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
     // In a private network, the loopback interface carries only this cluster's traffic.
     net::with_private_network(|net| {
         let mut cluster =
-            net.cluster_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
+            net.start_cluster_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
         let value: Vec<u8> = (0..VALUE_BYTES).map(|at| (at % 251) as u8).collect();
-        assert_eq!(status(&cluster, 0, ("PUT", "default/k?w=3"), "1h", &value), 204);
+        assert_eq!(send_with_ttl(&cluster, 0, ("PUT", "default/k?w=3"), "1h", &value), 204);
         let counter = |position: usize, file: &str, label: &str| -> u64 {
             let path = format!("/proc/{}/{file}", cluster.nodes[position].pid());
             let all = std::fs::read_to_string(path).unwrap();
@@ -299,7 +321,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
         let (written_before, sent_before) = (written(), sent());
         for turn in 0..TOUCHES {
             let via = turn as usize % 3;
-            assert_eq!(status(&cluster, via, ("PATCH", "default/k"), "2h", b""), 204);
+            assert_eq!(send_with_ttl(&cluster, via, ("PATCH", "default/k"), "2h", b""), 204);
         }
         // The margin is for the log, which may fill a spare segment with zeros at any time.
         let limit = TOUCHES * VALUE_BYTES / 2;
@@ -311,7 +333,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
 
         // A replica that lacks the value must receive it before it acknowledges the touch.
         cluster.nodes[2].kill();
-        assert_eq!(status(&cluster, 0, ("PUT", "default/missed"), "1h", &value), 204);
+        assert_eq!(send_with_ttl(&cluster, 0, ("PUT", "default/missed"), "1h", &value), 204);
         for position in 0..2 {
             let node = format!("n{}", position + 1);
             run_ok(cluster.kvctl(&["hints", "pause", "--node", &node]));
@@ -322,7 +344,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
             let copy = |node| cluster.read_copy_in("default", 0, node, key.as_bytes());
             eventually("the touch to reach n3", || {
                 let path = format!("default/{key}");
-                assert_eq!(status(&cluster, 0, ("PATCH", &path), "3h", b""), 204);
+                assert_eq!(send_with_ttl(&cluster, 0, ("PATCH", &path), "3h", b""), 204);
                 (copy("n3").digest == copy("n1").digest).then_some(())
             });
             assert!(copy("n3").copies[0].value == value, "{key}");

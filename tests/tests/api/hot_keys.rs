@@ -7,35 +7,39 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tests::eventually;
-use tests::process::{Cluster, run, run_ok, text};
-use tests::topology::json;
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::topology::parse_json_output;
 
 /// Returns the test keys, most of which belong to one key group.
-fn keys() -> Vec<Bytes> {
+fn sample_keys() -> Vec<Bytes> {
     let key = |i| if i % 4 == 0 { format!("user{i}/x") } else { format!("ann/{i}") };
     (0..200).map(|i| key(i).into()).collect()
 }
 
-fn put_all(cluster: &Cluster) {
+fn create_keyspace_with_sample_keys(cluster: &Cluster) {
     let n = cluster.nodes.len().to_string();
     run_ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/", "--n", &n]));
     let put = |key| PutRequest { keyspace: "events".into(), key, ..PutRequest::default() };
-    let request = PutManyRequest { puts: keys().into_iter().map(put).collect(), timeout_ms: 0 };
+    let request =
+        PutManyRequest { puts: sample_keys().into_iter().map(put).collect(), timeout_ms: 0 };
     let client = cluster.client(0);
     cluster.block_on(async { client.kv().put_many(request).await }).unwrap();
 }
 
-async fn read_until(client: &Client, is_over: &AtomicBool) {
-    let request =
-        GetManyRequest { keyspace: "events".into(), keys: keys(), ..GetManyRequest::default() };
-    while !is_over.load(Ordering::Relaxed) {
+async fn read_until_stopped(client: &Client, is_stopped: &AtomicBool) {
+    let request = GetManyRequest {
+        keyspace: "events".into(),
+        keys: sample_keys(),
+        ..GetManyRequest::default()
+    };
+    while !is_stopped.load(Ordering::Relaxed) {
         client.kv().get_many(request.clone()).await.unwrap();
     }
 }
 
 /// Runs `check` while background clients continuously read the test keys.
-fn under_load(cluster: &Cluster, check: impl FnOnce()) {
-    let (is_over, dial, address) =
+fn run_under_read_load(cluster: &Cluster, check: impl FnOnce()) {
+    let (is_stopped, dial, address) =
         (AtomicBool::new(false), cluster.dial(), [cluster.nodes[0].address.clone()]);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -43,11 +47,11 @@ fn under_load(cluster: &Cluster, check: impl FnOnce()) {
             runtime.unwrap().block_on(async {
                 let client = Client::connect_by(&dial, &address, Duration::from_secs(5)).await;
                 let client = client.ok().unwrap();
-                let clients = (0..4).map(|_| read_until(&client, &is_over));
+                let clients = (0..4).map(|_| read_until_stopped(&client, &is_stopped));
                 futures_util::future::join_all(clients).await;
             });
         });
-        let _stops = StopOnDrop(&is_over);
+        let _stops = StopOnDrop(&is_stopped);
         check();
     });
 }
@@ -66,20 +70,21 @@ fn busiest_key_group_is_listed_first() {
     let cluster = Cluster::start(3);
     let nothing = eventually("every node to report its hot keys", || {
         let hot = run(cluster.kvctl(&["hot", "-o", "json"]));
-        hot.status.success().then(|| json(&hot.stdout))
+        hot.status.success().then(|| parse_json_output(&hot.stdout))
     });
     assert_eq!(nothing["data"], serde_json::json!([]));
-    put_all(&cluster);
-    under_load(&cluster, || {
+    create_keyspace_with_sample_keys(&cluster);
+    run_under_read_load(&cluster, || {
         eventually("ann/ to be the hottest", || {
-            let hot = json(&run_ok(cluster.kvctl(&["hot", "--node", "n1", "-o", "json"])));
+            let hot =
+                parse_json_output(&run_ok(cluster.kvctl(&["hot", "--node", "n1", "-o", "json"])));
             let first = hot["data"][0].clone();
             let share = first["share_ratio"].as_f64()?;
             let is_it = first["group"] == "ann/" && first["keyspace"] == "events";
             (is_it && (0.6..0.9).contains(&share)).then_some(())
         });
     });
-    let table = text(&run_ok(cluster.kvctl(&["hot"])));
+    let table = to_string_lossy(&run_ok(cluster.kvctl(&["hot"])));
     assert!(table.lines().any(|line| line.contains("events") && line.contains("ann/")), "{table}");
 }
 
@@ -89,13 +94,15 @@ fn status_warns_about_a_node_saturated_by_one_key_group() {
     // Pin the node to one CPU, so that a single client saturates it.
     let pid = cluster.nodes[0].pid().to_string();
     let pinned = Command::new("taskset").args(["-acp", "0", &pid]).output().unwrap();
-    assert!(pinned.status.success(), "{}", text(&pinned.stderr));
-    put_all(&cluster);
-    let verdict =
-        || json(&run_ok(cluster.kvctl(&["status", "-o", "json"])))["data"]["verdict"].clone();
+    assert!(pinned.status.success(), "{}", to_string_lossy(&pinned.stderr));
+    create_keyspace_with_sample_keys(&cluster);
+    let verdict = || {
+        parse_json_output(&run_ok(cluster.kvctl(&["status", "-o", "json"])))["data"]["verdict"]
+            .clone()
+    };
     let has_warning = || verdict().to_string().contains("n1 has a hot group in events");
     assert!(!has_warning());
-    under_load(&cluster, || {
+    run_under_read_load(&cluster, || {
         eventually("a warning", || has_warning().then_some(()));
         assert_eq!(verdict()["next"], "kvctl hot");
     });

@@ -8,10 +8,10 @@ use std::io::Write;
 use std::sync::Arc;
 use tests::eventually;
 use tests::http::{HttpResponse, connect, send_raw, send_request, send_request_on};
-use tests::process::{Cluster, Node, client_files, run_ok};
+use tests::process::{Cluster, Node, client_tls_files, run_ok};
 
 /// Sends a request, and checks that the response conforms to the OpenAPI specification.
-fn checked_request(
+fn send_checked_request(
     node: &Node,
     method: &str,
     path: &str,
@@ -30,23 +30,30 @@ fn checked_request(
     let method = if method == "HEAD" { "get" } else { &method.to_lowercase() };
     let responses = &contract["paths"][template][method]["responses"];
     let described = &responses[answer.status.to_string()];
-    assert!(described.is_object(), "{method} {template}: status {} is missing from the OpenAPI specification", answer.status);
+    assert!(
+        described.is_object(),
+        "{method} {template}: status {} is missing from the OpenAPI specification",
+        answer.status
+    );
     let kind = answer.header("content-type");
     assert!(kind.is_empty() || described["content"][kind].is_object(), "{template}: {kind}");
     for name in answer.headers.keys().filter(|name| name.starts_with("kvd-")) {
         let headers = described["headers"].as_object();
         let known = headers.into_iter().flatten().any(|(known, _)| known.to_lowercase() == *name);
-        assert!(known || answer.status == 404, "{method} {template}: header {name} is missing from the OpenAPI specification");
+        assert!(
+            known || answer.status == 404,
+            "{method} {template}: header {name} is missing from the OpenAPI specification"
+        );
     }
     answer
 }
 
-fn get(node: &Node, path: &str) -> HttpResponse {
-    checked_request(node, "GET", path, &[], b"")
+fn send_get(node: &Node, path: &str) -> HttpResponse {
+    send_checked_request(node, "GET", path, &[], b"")
 }
 
-fn put(node: &Node, path: &str, headers: &[(&str, &str)], value: &[u8]) -> HttpResponse {
-    let answer = checked_request(node, "PUT", path, headers, value);
+fn send_put(node: &Node, path: &str, headers: &[(&str, &str)], value: &[u8]) -> HttpResponse {
+    let answer = send_checked_request(node, "PUT", path, headers, value);
     assert_eq!(answer.status, 204, "{answer:?}");
     answer
 }
@@ -56,45 +63,46 @@ fn put_get_conflict_resolution_and_delete_work_over_http() {
     let cluster = Cluster::start(3);
     let [a, b, c] = &cluster.nodes[..] else { panic!("expected three nodes") };
     let path = "/v1/kv/default/user%2F1";
-    let absent = get(a, path);
+    let absent = send_get(a, path);
     assert_eq!((absent.status, &absent.json()["code"]), (404, &json!("NOT_FOUND")));
     let value: Vec<u8> = (0..=255).cycle().take(100_000).collect();
-    put(a, path, &[], &value);
-    let found = get(b, path);
+    send_put(a, path, &[], &value);
+    let found = send_get(b, path);
     assert_eq!((found.status, found.body == value), (200, true));
     assert_eq!(run_ok(cluster.kvctl(&["get", "user/1"])), value, "gRPC returns the same value");
-    let head = checked_request(c, "HEAD", path, &[], b"");
+    let head = send_checked_request(c, "HEAD", path, &[], b"");
     assert_eq!((head.status, head.body.len()), (200, 0));
     assert_eq!(head.header("content-length"), "100000");
 
     // A put without a context replaces the current value, whichever node receives it.
     for (number, node) in [a, b, c, a].into_iter().enumerate() {
-        put(node, path, &[], format!("v{number}").as_bytes());
+        send_put(node, path, &[], format!("v{number}").as_bytes());
     }
-    assert_eq!(get(b, path).body, b"v3");
+    assert_eq!(send_get(b, path).body, b"v3");
 
     // A put with a context replaces only the values that the context covers.
-    let seen = get(a, path).header("kvd-context").to_owned();
-    put(b, path, &[("Kvd-Context", &seen)], b"one");
-    let beside = put(c, path, &[("kvd-context", &seen)], b"other");
+    let seen = send_get(a, path).header("kvd-context").to_owned();
+    send_put(b, path, &[("Kvd-Context", &seen)], b"one");
+    let beside = send_put(c, path, &[("kvd-context", &seen)], b"other");
     assert_eq!(beside.header("kvd-values"), "2");
-    let several = get(a, path);
+    let several = send_get(a, path);
     assert_eq!((several.status, &several.json()["code"]), (409, &json!("SEVERAL_VALUES")));
     assert_eq!(several.json()["values"].as_array().unwrap().len(), 2);
-    put(a, path, &[("kvd-context", several.header("kvd-context"))], b"both");
-    assert_eq!(get(c, path).body, b"both");
+    send_put(a, path, &[("kvd-context", several.header("kvd-context"))], b"both");
+    assert_eq!(send_get(c, path).body, b"both");
 
-    assert_eq!(checked_request(b, "DELETE", path, &[], b"").status, 204);
-    assert_eq!(get(a, path).status, 404);
-    assert_eq!(checked_request(b, "DELETE", "/v1/kv/default/never", &[], b"").status, 204);
+    assert_eq!(send_checked_request(b, "DELETE", path, &[], b"").status, 204);
+    assert_eq!(send_get(a, path).status, 404);
+    assert_eq!(send_checked_request(b, "DELETE", "/v1/kv/default/never", &[], b"").status, 204);
 }
 
 #[test]
 fn batch_request_returns_an_outcome_per_key() {
     let cluster = Cluster::start(3);
     let [a, b, _] = &cluster.nodes[..] else { panic!("expected three nodes") };
-    let post =
-        |node, body: &str| checked_request(node, "POST", "/v1/kv/default", &[], body.as_bytes());
+    let post = |node, body: &str| {
+        send_checked_request(node, "POST", "/v1/kv/default", &[], body.as_bytes())
+    };
     let lines = |answer: HttpResponse| -> Vec<Value> {
         assert_eq!(answer.status, 200, "{answer:?}");
         let text = String::from_utf8(answer.body).unwrap();
@@ -113,7 +121,7 @@ fn batch_request_returns_an_outcome_per_key() {
     // A put without a context replaces the values that a get would return.
     lines(post(b, "{\"key\":\"u/1\",\"value\":\"Anna\"}{\"key\":\"u/2\",\"value\":\"Bobby\"}"));
     for (key, value) in [("u/1", "Anna"), ("u/2", "Bobby")] {
-        assert_eq!(get(a, &format!("/v1/kv/default/{key}")).body, value.as_bytes());
+        assert_eq!(send_get(a, &format!("/v1/kv/default/{key}")).body, value.as_bytes());
     }
     for wrong in ["", "[1]", "{\"kye\":\"k\"}", "{\"key\":\"k\",\"ttl\":\"1h\"}"] {
         let refused = post(a, wrong);
@@ -122,16 +130,16 @@ fn batch_request_returns_an_outcome_per_key() {
 }
 
 #[test]
-fn a_keyspace_is_listed_page_by_page() {
+fn keyspace_listing_is_paginated() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     for number in 0..25 {
-        put(node, &format!("/v1/kv/default/a+{number}"), &[], format!("v{number}").as_bytes());
+        send_put(node, &format!("/v1/kv/default/a+{number}"), &[], format!("v{number}").as_bytes());
     }
-    put(node, "/v1/kv/default/%ff", &[], b"\xff");
+    send_put(node, "/v1/kv/default/%ff", &[], b"\xff");
     let (mut keys, mut next) = (Vec::new(), String::new());
     loop {
-        let page = get(node, &format!("/v1/kv/default?prefix=a%2B&limit=10&after={next}"));
+        let page = send_get(node, &format!("/v1/kv/default?prefix=a%2B&limit=10&after={next}"));
         assert_eq!(page.status, 200);
         for line in str::from_utf8(&page.body).unwrap().lines() {
             let line: Value = serde_json::from_str(line).unwrap();
@@ -148,7 +156,7 @@ fn a_keyspace_is_listed_page_by_page() {
     keys.sort();
     keys.dedup();
     assert_eq!(keys.len(), 25);
-    let all = get(node, "/v1/kv/default?keys_only=true");
+    let all = send_get(node, "/v1/kv/default?keys_only=true");
     let all = str::from_utf8(&all.body).unwrap();
     assert!(all.lines().count() == 26 && all.contains(r#"{"key_b64":"/w=="}"#), "{all}");
 }
@@ -157,11 +165,11 @@ fn a_keyspace_is_listed_page_by_page() {
 fn put_without_a_context_replaces_values_on_reachable_replicas() {
     let mut cluster = Cluster::start(3);
     let path = "/v1/kv/default/k";
-    put(&cluster.nodes[0], path, &[], b"old");
+    send_put(&cluster.nodes[0], path, &[], b"old");
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     for number in 0..3 {
-        let answer = checked_request(
+        let answer = send_checked_request(
             &cluster.nodes[0],
             "PUT",
             &format!("{path}?w=1"),
@@ -170,33 +178,33 @@ fn put_without_a_context_replaces_values_on_reachable_replicas() {
         );
         assert_eq!(answer.status, 204, "{answer:?}");
     }
-    let alone = get(&cluster.nodes[0], &format!("{path}?r=1"));
+    let alone = send_get(&cluster.nodes[0], &format!("{path}?r=1"));
     assert_eq!((alone.status, alone.body), (200, b"2".to_vec()));
     let strict = format!("{path}?w=1&strict=true");
-    let refused = checked_request(&cluster.nodes[0], "PUT", &strict, &[], b"x");
+    let refused = send_checked_request(&cluster.nodes[0], "PUT", &strict, &[], b"x");
     assert_eq!((refused.status, &refused.json()["outcome"]), (503, &json!("not_applied")));
     cluster.nodes[1].start();
     cluster.nodes[2].start();
     eventually("all replicas to respond", || {
-        let all = get(&cluster.nodes[1], &format!("{path}?r=3"));
+        let all = send_get(&cluster.nodes[1], &format!("{path}?r=3"));
         (all.status == 200 && all.body == b"2").then_some(())
     });
 }
 
 #[test]
-fn unknown_outcome_returns_headers_for_an_idempotent_retry() {
+fn response_with_unknown_outcome_includes_headers_for_a_safe_retry() {
     let cluster = Cluster::start(3);
     let path = "/v1/kv/default/k";
-    put(&cluster.nodes[0], path, &[], b"old");
+    send_put(&cluster.nodes[0], path, &[], b"old");
     for node in &cluster.nodes[1..] {
         node.signal(Signal::STOP);
     }
     // One replica accepts the write and two are paused. The context comes from a read of that one
     // replica.
-    let seen = get(&cluster.nodes[0], &format!("{path}?r=1"));
+    let seen = send_get(&cluster.nodes[0], &format!("{path}?r=1"));
     let headers = [("kvd-context", seen.header("kvd-context"))];
     let asked = format!("{path}?timeout=1s&w=3&strict=true");
-    let doubtful = checked_request(&cluster.nodes[0], "PUT", &asked, &headers, b"new");
+    let doubtful = send_checked_request(&cluster.nodes[0], "PUT", &asked, &headers, b"new");
     for node in &cluster.nodes[1..] {
         node.signal(Signal::CONT);
     }
@@ -204,10 +212,10 @@ fn unknown_outcome_returns_headers_for_an_idempotent_retry() {
     let headers = ["kvd-context", "kvd-request-id"].map(|name| (name, doubtful.header(name)));
     assert_eq!(headers[1].1.len(), 32);
     eventually("the retry to succeed", || {
-        let answer = checked_request(&cluster.nodes[1], "PUT", path, &headers, b"new");
+        let answer = send_checked_request(&cluster.nodes[1], "PUT", path, &headers, b"new");
         (answer.status == 204).then_some(())
     });
-    let found = get(&cluster.nodes[2], path);
+    let found = send_get(&cluster.nodes[2], path);
     assert_eq!((found.status, found.body), (200, b"new".to_vec()));
 }
 
@@ -232,7 +240,7 @@ fn invalid_requests_are_rejected_with_a_reason_and_store_nothing() {
         ("PUT", "/v1/kv/default/k", &[], &large, 413, "VALUE_TOO_LARGE"),
         ("GET", "/v1/kv/default?after=%21", &[], b"", 400, "Kvd-Next"),
     ] {
-        let answer = checked_request(node, method, path, headers, body);
+        let answer = send_checked_request(node, method, path, headers, body);
         let text = String::from_utf8_lossy(&answer.body);
         assert_eq!(answer.status, status, "{method} {path}: {text}");
         assert!(text.contains(expected_text), "{method} {path}: {text}");
@@ -257,22 +265,22 @@ fn invalid_requests_are_rejected_with_a_reason_and_store_nothing() {
     // The node rejects an oversized body without sending 100 Continue.
     let waits = format!("{head}expect: 100-continue\r\ncontent-length: 999999999\r\n\r\n");
     assert_eq!(raw(waits.as_bytes()), 413);
-    assert_eq!(get(node, "/v1/kv/default/k").status, 404, "nothing was stored");
+    assert_eq!(send_get(node, "/v1/kv/default/k").status, 404, "nothing was stored");
 }
 
 #[test]
 fn probes_report_liveness_and_readiness() {
-    let blank = Cluster::blank(2);
-    assert_eq!(get(&blank.nodes[0], "/healthz").status, 200);
-    assert_eq!(get(&blank.nodes[0], "/readyz").json()["code"], "BLANK");
+    let blank = Cluster::start_blank(2);
+    assert_eq!(send_get(&blank.nodes[0], "/healthz").status, 200);
+    assert_eq!(send_get(&blank.nodes[0], "/readyz").json()["code"], "BLANK");
     let cluster = blank.init();
     let node = &cluster.nodes[0];
-    assert_eq!(get(node, "/readyz").status, 200);
+    assert_eq!(send_get(node, "/readyz").status, 200);
     run_ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
-    let ready = get(node, "/readyz");
+    let ready = send_get(node, "/readyz");
     assert_eq!((ready.status, &ready.json()["code"]), (503, &json!("DRAINING")));
-    assert_eq!(get(node, "/healthz").status, 200);
-    assert_eq!(get(node, "/openapi.json").json()["openapi"], "3.0.3");
+    assert_eq!(send_get(node, "/healthz").status, 200);
+    assert_eq!(send_get(node, "/openapi.json").json()["openapi"], "3.0.3");
 }
 
 #[test]
@@ -283,7 +291,7 @@ fn https_requests_are_authorized_by_client_certificate() {
     let path = access.display().to_string();
     let cluster = Cluster::start_tls_with(1, |node| node.env.push(("KVD_ACCESS", path.clone())));
     let node = &cluster.nodes[0];
-    let admin = client_files(&cluster.dir().join("certs"), "admin");
+    let admin = client_tls_files(&cluster.dir().join("certs"), "admin");
     let ca = admin.ca.unwrap();
     let own = certificates(admin.cert.as_ref().unwrap()).unwrap();
     let key = || key_for(admin.key.as_ref().unwrap(), admin.cert.as_ref().unwrap()).unwrap();
@@ -299,26 +307,36 @@ fn https_requests_are_authorized_by_client_certificate() {
     assert_eq!(ask_as(true, "PUT", "/v1/kv/default/k"), 204);
     assert_eq!(ask_as(true, "GET", "/v1/kv/default/k"), 200);
     assert_eq!(ask_as(false, "GET", "/v1/kv/default/k"), 403);
-    assert_eq!(ask_as(false, "PUT", "/v1/kv/unknown/k"), 403, "expected 403, because a 404 response would list the keyspaces");
+    assert_eq!(
+        ask_as(false, "PUT", "/v1/kv/unknown/k"),
+        403,
+        "expected 403, because a 404 response would list the keyspaces"
+    );
     assert_eq!(ask_as(false, "GET", "/readyz"), 200, "probes need no client certificate");
 }
 
 /// Sends a request to the first node. `path` is relative to `/v1/kv/`.
-fn kv_request(
+fn send_kv_request(
     cluster: &Cluster,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &str,
 ) -> HttpResponse {
-    checked_request(&cluster.nodes[0], method, &format!("/v1/kv/{path}"), headers, body.as_bytes())
+    send_checked_request(
+        &cluster.nodes[0],
+        method,
+        &format!("/v1/kv/{path}"),
+        headers,
+        body.as_bytes(),
+    )
 }
 
 #[test]
 fn a_rejected_request_stores_nothing() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
-    let etag = kv_request(&cluster, "PUT", "locks/k", &[], "1").header("etag").to_owned();
+    let etag = send_kv_request(&cluster, "PUT", "locks/k", &[], "1").header("etag").to_owned();
     let put = r#"{"key":"k","value":"2"}"#;
     let (with_get, too_many) = (format!(r#"{put}{{"key":"k"}}"#), r#"{"key":"k"}"#.repeat(1025));
     for (method, path, header, body, status) in [
@@ -334,11 +352,11 @@ fn a_rejected_request_stores_nothing() {
         ("PUT", "locks/k", Some(("kvd-tll", "1h")), "2", 400),
         ("DELETE", "locks/k", Some(("kvd-ttl", "1h")), "", 400),
     ] {
-        let response = kv_request(&cluster, method, path, &Vec::from_iter(header), body);
+        let response = send_kv_request(&cluster, method, path, &Vec::from_iter(header), body);
         assert_eq!(response.status, status, "{method} {path} {header:?}");
         assert_eq!(response.json()["outcome"], "not_applied");
         assert_eq!(
-            kv_request(&cluster, "GET", "locks/k", &[], "").body,
+            send_kv_request(&cluster, "GET", "locks/k", &[], "").body,
             b"1",
             "{method} {path} {header:?}"
         );
@@ -349,8 +367,9 @@ fn a_rejected_request_stores_nothing() {
 fn conditional_requests_accept_lists_wildcards_and_weak_tags() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
-    let send =
-        |method, name, tags: &str| kv_request(&cluster, method, "locks/k", &[(name, tags)], "");
+    let send = |method, name, tags: &str| {
+        send_kv_request(&cluster, method, "locks/k", &[(name, tags)], "")
+    };
     assert_eq!(send("PUT", "if-match", "*").status, 412);
     let first = send("PUT", "if-none-match", "*").header("etag").to_owned();
     let second = send("PUT", "if-match", "*").header("etag").to_owned();
@@ -364,19 +383,19 @@ fn conditional_requests_accept_lists_wildcards_and_weak_tags() {
 }
 
 #[test]
-fn a_delete_with_the_context_of_a_missing_key_keeps_later_values() {
+fn delete_with_context_from_a_404_keeps_later_values() {
     let cluster = Cluster::start(3);
-    let missing = kv_request(&cluster, "GET", "default/k", &[], "");
-    assert_eq!(kv_request(&cluster, "PUT", "default/k?w=3", &[], "later").status, 204);
+    let missing = send_kv_request(&cluster, "GET", "default/k", &[], "");
+    assert_eq!(send_kv_request(&cluster, "PUT", "default/k?w=3", &[], "later").status, 204);
     let context = [("kvd-context", missing.header("kvd-context"))];
-    assert_eq!(kv_request(&cluster, "DELETE", "default/k", &context, "").status, 204);
-    assert_eq!(kv_request(&cluster, "GET", "default/k", &[], "").body, b"later");
+    assert_eq!(send_kv_request(&cluster, "DELETE", "default/k", &context, "").status, 204);
+    assert_eq!(send_kv_request(&cluster, "GET", "default/k", &[], "").body, b"later");
 }
 
 #[test]
-fn openapi_describes_the_key_limit_head_and_etags() {
-    let cluster = Cluster::blank(1);
-    let contract = checked_request(&cluster.nodes[0], "GET", "/openapi.json", &[], b"").json();
+fn openapi_documents_key_length_limit_and_etag_headers() {
+    let cluster = Cluster::start_blank(1);
+    let contract = send_checked_request(&cluster.nodes[0], "GET", "/openapi.json", &[], b"").json();
     let key = &contract["paths"]["/v1/kv/{keyspace}/{key}"];
     assert_eq!(key["parameters"][1]["schema"]["maxLength"], proto::KEY_BYTES_MAX);
     for (method, status) in [("get", "200"), ("head", "200"), ("put", "204"), ("delete", "204")] {

@@ -4,9 +4,9 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
-use tests::json_schema::violations;
-use tests::process::{Cluster, Node, binary, run, run_ok, text};
-use tests::topology::json;
+use tests::json_schema::find_violations;
+use tests::process::{Cluster, Node, binary_path, run, run_ok, to_string_lossy};
+use tests::topology::parse_json_output;
 
 /// The `kvctl` commands to run, one per line. They are ordered so that every command produces
 /// output. A leading number is the expected exit code, which defaults to 0. `$n4` and `$n5` stand
@@ -120,9 +120,9 @@ const DESIRED_STATE: &str = "
 /// Returns the schema that `kvctl schema` prints for `name`, modified to forbid additional
 /// properties. The published schema allows later releases to add fields, but the current release
 /// must declare every field that it prints.
-fn schema(cluster: &Cluster, name: &str) -> Value {
+fn fetch_strict_schema(cluster: &Cluster, name: &str) -> Value {
     let words: Vec<&str> = ["schema"].into_iter().chain(name.split(' ')).collect();
-    let mut schema = json(&run_ok(cluster.kvctl(&words)));
+    let mut schema = parse_json_output(&run_ok(cluster.kvctl(&words)));
     forbid_additional_properties(&mut schema);
     schema
 }
@@ -142,19 +142,19 @@ fn forbid_additional_properties(schema: &mut Value) {
 
 /// Validates every JSON document in the output against a schema, and returns the number of
 /// documents.
-fn check(schema: &Value, printed: &[u8], what: &str) -> usize {
+fn validate_documents(schema: &Value, printed: &[u8], description: &str) -> usize {
     let documents = serde_json::Deserializer::from_slice(printed).into_iter::<Value>();
     let check = |document: Result<Value, _>| {
         let document = document.unwrap();
-        let wrong = violations(schema, &document);
-        assert!(wrong.is_empty(), "{what}: {wrong:#?}\n{document:#}");
+        let errors = find_violations(schema, &document);
+        assert!(errors.is_empty(), "{description}: {errors:#?}\n{document:#}");
     };
     documents.map(check).count()
 }
 
 /// Returns the names of all commands that print JSON.
-fn commands(cluster: &Cluster) -> BTreeSet<String> {
-    let listed = json(&run_ok(cluster.kvctl(&["schema", "-o", "json"])));
+fn list_json_commands(cluster: &Cluster) -> BTreeSet<String> {
+    let listed = parse_json_output(&run_ok(cluster.kvctl(&["schema", "-o", "json"])));
     let documents = listed["data"].as_array().unwrap();
     let commands = documents.iter().flat_map(|it| it["commands"].as_array().unwrap());
     commands.map(|command| command.as_str().unwrap().to_owned()).collect()
@@ -162,7 +162,7 @@ fn commands(cluster: &Cluster) -> BTreeSet<String> {
 
 #[test(long)]
 fn every_command_output_matches_its_schema() {
-    let cluster = Cluster::blank(3);
+    let cluster = Cluster::start_blank(3);
     let mut blank = ["n4", "n5"].map(|name| Node::new(cluster.dir(), name));
     blank.iter_mut().for_each(Node::start);
     let file = |name: &str| cluster.dir().join(name).display().to_string();
@@ -172,8 +172,8 @@ fn every_command_output_matches_its_schema() {
     let members: Vec<String> = members.collect();
     let init = format!("cluster init --name test --yes {}", members.join(" "));
 
-    let all = commands(&cluster);
-    let error_schema = schema(&cluster, "error");
+    let all = list_json_commands(&cluster);
+    let error_schema = fetch_strict_schema(&cluster, "error");
     let mut untried = all.clone();
     for line in [init.as_str()].into_iter().chain(COMMANDS.trim().lines().map(str::trim)) {
         let (exit, command) = match line.split_once(' ') {
@@ -192,11 +192,12 @@ fn every_command_output_matches_its_schema() {
         let name = all.iter().filter(|name| format!("{command} ").starts_with(&format!("{name} ")));
         let name = name.max_by_key(|name| name.len()).unwrap();
         let output = run(cluster.kvctl(&["-o", "json"]).with_args(&typed));
-        let error = text(&output.stderr);
+        let error = to_string_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(exit), "{line}: {error}");
-        let printed = check(&schema(&cluster, name), &output.stdout, line);
+        let printed =
+            validate_documents(&fetch_strict_schema(&cluster, name), &output.stdout, line);
         let failed = error.lines().filter(|line| line.starts_with("{\"error\""));
-        let failed = check(&error_schema, failed.collect::<String>().as_bytes(), line);
+        let failed = validate_documents(&error_schema, failed.collect::<String>().as_bytes(), line);
         assert!(printed + failed > 0, "{line} printed nothing");
         untried.remove(name);
     }
@@ -208,11 +209,14 @@ fn every_command_output_matches_its_schema() {
 fn edit_output_matches_its_schema() {
     let cluster = Cluster::start(1);
     run_ok(cluster.kvctl(&["put", "brief", "v", "--ttl", "1h"]));
-    let edit = format!("{} edit brief -o json", binary("kvctl").display());
+    let edit = format!("{} edit brief -o json", binary_path("kvctl").display());
     let mut terminal = Command::new("script");
     terminal.args(["-qec", &edit, "/dev/null"]).env("EDITOR", "echo more >");
     terminal.env("KVCTL_ENDPOINTS", &cluster.nodes[0].address).env("HOME", cluster.dir());
     terminal.env_remove("CI"); // kvctl is never interactive in CI
     let output = terminal.stdin(Stdio::null()).output().unwrap();
-    assert_eq!(check(&schema(&cluster, "edit"), &output.stdout, "edit"), 1);
+    assert_eq!(
+        validate_documents(&fetch_strict_schema(&cluster, "edit"), &output.stdout, "edit"),
+        1
+    );
 }

@@ -4,77 +4,91 @@ use proto::token::Token;
 use rustix::process::Signal;
 use tests::eventually;
 use tests::http::{HttpResponse, send_request};
-use tests::process::{Cluster, run, run_ok, text};
-use tests::topology::json;
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::topology::parse_json_output;
 
-const CREATE: [&str; 7] = ["keyspaces", "create", "events", "--group-by", "/", "--mode", "strict"];
+const CREATE_KEYSPACE_ARGS: [&str; 7] =
+    ["keyspaces", "create", "events", "--group-by", "/", "--mode", "strict"];
 
 /// Writes `value` to each of `keys` with `kvctl load`.
-fn load(cluster: &Cluster, via: usize, keys: impl Iterator<Item = String>, value: &str) {
+fn load_keys(cluster: &Cluster, via: usize, keys: impl Iterator<Item = String>, value: &str) {
     let rows: String = keys.map(|key| format!("{key},{value}\n")).collect();
     let table = format!("key,value\n{rows}");
     let args = ["load", "-", "-k", "events", "--key", "key", "--value", "value"];
     run_ok(cluster.kvctl_via(via, &args).stdin(table.as_bytes()));
 }
 
-fn ls(cluster: &Cluster, via: usize, args: &[&str]) -> Vec<String> {
+fn list_keys(cluster: &Cluster, via: usize, args: &[&str]) -> Vec<String> {
     let args = [&["ls", "-k", "events", "-o", "name", "--limit", "10000"], args].concat();
-    text(&run_ok(cluster.kvctl_via(via, &args))).lines().map(str::to_owned).collect()
+    to_string_lossy(&run_ok(cluster.kvctl_via(via, &args))).lines().map(str::to_owned).collect()
 }
 
-fn names(keys: impl IntoIterator<Item = u32>) -> Vec<String> {
+fn make_key_names(keys: impl IntoIterator<Item = u32>) -> Vec<String> {
     keys.into_iter().map(|number| format!("ann/{number:05}")).collect()
 }
 
-fn http(cluster: &Cluster, query: &str) -> HttpResponse {
+fn list_over_http(cluster: &Cluster, query: &str) -> HttpResponse {
     send_request(&cluster.nodes[1].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"")
 }
 
 #[test]
 fn any_range_of_a_key_group_is_listed_in_order() {
     let cluster = Cluster::start(3);
-    run_ok(cluster.kvctl(&CREATE));
-    load(&cluster, 0, names((0..3000).rev()).into_iter(), "v");
-    load(
+    run_ok(cluster.kvctl(&CREATE_KEYSPACE_ARGS));
+    load_keys(&cluster, 0, make_key_names((0..3000).rev()).into_iter(), "v");
+    load_keys(
         &cluster,
         0,
         ["bob/1", "bob/2", "an/1", "ann//", "anna/1"].map(String::from).into_iter(),
         "v",
     );
-    assert_eq!(ls(&cluster, 1, &["ann/0"]), names(0..3000));
-    assert_eq!(ls(&cluster, 2, &["ann/0", "--reverse"]), names((0..3000).rev()));
-    assert_eq!(ls(&cluster, 0, &["ann/", "--from", "00010", "--to", "00013"]), names(10..13));
-    assert_eq!(ls(&cluster, 0, &["ann/000", "--reverse", "--from", "98"]), names([99, 98]));
-    assert_eq!(ls(&cluster, 0, &["bob/"]), ["bob/1", "bob/2"]);
-    assert_eq!(ls(&cluster, 0, &["nobody/"]), [""; 0]);
-    assert_eq!(ls(&cluster, 0, &[]).len(), 3005, "all groups");
-    assert_eq!(ls(&cluster, 0, &["ann"]).len(), 3002, "several groups");
+    assert_eq!(list_keys(&cluster, 1, &["ann/0"]), make_key_names(0..3000));
+    assert_eq!(list_keys(&cluster, 2, &["ann/0", "--reverse"]), make_key_names((0..3000).rev()));
+    assert_eq!(
+        list_keys(&cluster, 0, &["ann/", "--from", "00010", "--to", "00013"]),
+        make_key_names(10..13)
+    );
+    assert_eq!(
+        list_keys(&cluster, 0, &["ann/000", "--reverse", "--from", "98"]),
+        make_key_names([99, 98])
+    );
+    assert_eq!(list_keys(&cluster, 0, &["bob/"]), ["bob/1", "bob/2"]);
+    assert_eq!(list_keys(&cluster, 0, &["nobody/"]), [""; 0]);
+    assert_eq!(list_keys(&cluster, 0, &[]).len(), 3005, "all groups");
+    assert_eq!(list_keys(&cluster, 0, &["ann"]).len(), 3002, "several groups");
 
     // List the group over HTTP, page by page in reverse order.
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
         let query = format!("prefix=ann/0&reverse=true&keys_only=true&limit=700&after={after}");
-        let page = http(&cluster, &query);
+        let page = list_over_http(&cluster, &query);
         assert_eq!(page.status, 200);
-        let line = |line: &str| json(line.as_bytes())["key"].as_str().unwrap().to_owned();
-        found.extend(text(&page.body).lines().map(line));
+        let line =
+            |line: &str| parse_json_output(line.as_bytes())["key"].as_str().unwrap().to_owned();
+        found.extend(to_string_lossy(&page.body).lines().map(line));
         after = page.header("kvd-next").to_owned();
         if after.is_empty() {
             break;
         }
     }
-    assert_eq!(found, names((0..3000).rev()));
+    assert_eq!(found, make_key_names((0..3000).rev()));
 
     // A deleted key is not listed by any node.
     run_ok(cluster.kvctl(&["delete", "-k", "events", "ann/00011"]));
     (0..3).for_each(|via| {
         assert_eq!(
-            ls(&cluster, via, &["ann/", "--from", "00010", "--to", "00013"]),
-            names([10, 12])
+            list_keys(&cluster, via, &["ann/", "--from", "00010", "--to", "00013"]),
+            make_key_names([10, 12])
         );
     });
-    let located =
-        json(&run_ok(cluster.kvctl(&["locate", "-k", "events", "ann/00011", "-o", "json"])));
+    let located = parse_json_output(&run_ok(cluster.kvctl(&[
+        "locate",
+        "-k",
+        "events",
+        "ann/00011",
+        "-o",
+        "json",
+    ])));
     assert_eq!(located["data"]["token"], Token::of(b"ann/").to_string(), "md5sum of the group");
 }
 
@@ -85,7 +99,7 @@ fn invalid_key_group_requests_are_rejected_with_a_hint() {
     let refused = |args: &[&str]| {
         let output = run(cluster.kvctl(args));
         assert!(!output.status.success(), "{args:?}");
-        text(&output.stderr)
+        to_string_lossy(&output.stderr)
     };
     let error = refused(&["put", "-k", "events", "ann", "v", "--blind"]);
     assert!(error.contains("uses key groups") && error.contains("GROUP/KEY"), "{error}");
@@ -97,11 +111,11 @@ fn invalid_key_group_requests_are_rejected_with_a_hint() {
         let error = refused(&["keyspaces", "create", "other", "--n", "1", "--group-by", mark]);
         assert!(error.contains("punctuation"), "{error}");
     }
-    assert_eq!(http_status(&cluster, "prefix=ann&reverse=true"), 400);
-    assert_eq!(http_status(&cluster, "prefix=ann/&reverse=true"), 200);
+    assert_eq!(list_status_over_http(&cluster, "prefix=ann&reverse=true"), 400);
+    assert_eq!(list_status_over_http(&cluster, "prefix=ann/&reverse=true"), 200);
 }
 
-fn http_status(cluster: &Cluster, query: &str) -> u16 {
+fn list_status_over_http(cluster: &Cluster, query: &str) -> u16 {
     send_request(&cluster.nodes[0].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"")
         .status
 }
@@ -111,24 +125,25 @@ fn listing_includes_writes_acknowledged_while_a_replica_was_down() {
     let mut cluster = Cluster::start_with(3, |node| {
         node.env.push(("KVD_REPAIR_EVERY", "1h".to_owned())); // so that only reads can reconcile the replicas
     });
-    run_ok(cluster.kvctl(&CREATE));
-    load(&cluster, 0, names(0..50).into_iter(), "old");
+    run_ok(cluster.kvctl(&CREATE_KEYSPACE_ARGS));
+    load_keys(&cluster, 0, make_key_names(0..50).into_iter(), "old");
     cluster.nodes[2].kill();
-    load(&cluster, 0, names(40..60).into_iter(), "new");
+    load_keys(&cluster, 0, make_key_names(40..60).into_iter(), "new");
     run_ok(cluster.kvctl(&["delete", "-k", "events", "ann/00000"]));
     // Stop one up-to-date replica, so that the quorum consists of the other one and the stale one.
     cluster.nodes[2].start();
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     cluster.nodes[0].kill();
-    let expected: Vec<(String, String)> = names(1..60)
+    let expected: Vec<(String, String)> = make_key_names(1..60)
         .into_iter()
         .enumerate()
         .map(|(at, key)| (key, if at < 39 { "old" } else { "new" }.to_owned()))
         .collect();
     for via in [1, 2] {
         cluster.wait_until_up(via, &["n2", "n3"]);
-        let listed =
-            json(&run_ok(cluster.kvctl_via(via, &["ls", "-k", "events", "ann/", "-o", "json"])));
+        let listed = parse_json_output(&run_ok(
+            cluster.kvctl_via(via, &["ls", "-k", "events", "ann/", "-o", "json"]),
+        ));
         let value = |it: &serde_json::Value| {
             let value = it["values"][0]["value_b64"].as_str().unwrap();
             (
@@ -141,25 +156,25 @@ fn listing_includes_writes_acknowledged_while_a_replica_was_down() {
     }
     cluster.nodes[1].kill();
     let alone = run(cluster.kvctl_via(2, &["ls", "-k", "events", "ann/", "--timeout", "2s"]));
-    assert_eq!(alone.status.code(), Some(5), "{}", text(&alone.stderr));
+    assert_eq!(alone.status.code(), Some(5), "{}", to_string_lossy(&alone.stderr));
 }
 
 #[test]
 fn anti_entropy_repairs_part_of_a_large_key_group() {
     let mut cluster =
         Cluster::start_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "1s".to_owned())));
-    run_ok(cluster.kvctl(&CREATE));
-    load(&cluster, 0, names(0..3000).into_iter(), "old");
+    run_ok(cluster.kvctl(&CREATE_KEYSPACE_ARGS));
+    load_keys(&cluster, 0, make_key_names(0..3000).into_iter(), "old");
     // Pause hinted handoff, so that only anti-entropy can deliver the writes that n3 misses.
     for node in ["n1", "n2"] {
         run_ok(cluster.kvctl(&["hints", "pause", "--node", node]));
     }
     cluster.nodes[2].kill();
-    load(&cluster, 0, names(1500..1510).into_iter(), "new");
+    load_keys(&cluster, 0, make_key_names(1500..1510).into_iter(), "new");
     cluster.nodes[2].start();
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     eventually("the copies to be equal", || {
-        let copies = names([1500, 1509]).into_iter().map(|key| {
+        let copies = make_key_names([1500, 1509]).into_iter().map(|key| {
             let copy = cluster.read_copy_in("events", 0, "n3", key.as_bytes());
             copy.copies.first().map(|it| it.value.to_vec())
         });
@@ -168,15 +183,17 @@ fn anti_entropy_repairs_part_of_a_large_key_group() {
 }
 
 #[test]
-fn small_pages_find_the_live_keys_among_many_expired_ones() {
+fn listing_with_small_pages_finds_live_keys_among_expired_ones() {
     let cluster = Cluster::start(3);
-    run_ok(cluster.kvctl(&[&CREATE[..], &["--ttl", "1s"]].concat()));
-    load(&cluster, 0, names(0..30_000).into_iter(), "v");
-    let live = names([15_000, 15_001, 15_007]);
+    run_ok(cluster.kvctl(&[&CREATE_KEYSPACE_ARGS[..], &["--ttl", "1s"]].concat()));
+    load_keys(&cluster, 0, make_key_names(0..30_000).into_iter(), "v");
+    let live = make_key_names([15_000, 15_001, 15_007]);
     for key in &live {
         run_ok(cluster.kvctl(&["put", "-k", "events", key, "v", "--ttl", "0"]));
     }
-    eventually("the other keys to expire", || (ls(&cluster, 0, &["ann/"]) == live).then_some(()));
+    eventually("the other keys to expire", || {
+        (list_keys(&cluster, 0, &["ann/"]) == live).then_some(())
+    });
 
     // A prefix without the separator walks the ring instead of one group.
     for (query, is_reverse) in
@@ -184,10 +201,12 @@ fn small_pages_find_the_live_keys_among_many_expired_ones() {
     {
         let (mut found, mut after) = (Vec::new(), String::new());
         loop {
-            let page = http(&cluster, &format!("{query}&limit=1&timeout=10s&after={after}"));
-            assert_eq!(page.status, 200, "{}", text(&page.body));
-            let key = |line: &str| json(line.as_bytes())["key"].as_str().unwrap().to_owned();
-            let keys: Vec<String> = text(&page.body).lines().map(key).collect();
+            let page =
+                list_over_http(&cluster, &format!("{query}&limit=1&timeout=10s&after={after}"));
+            assert_eq!(page.status, 200, "{}", to_string_lossy(&page.body));
+            let key =
+                |line: &str| parse_json_output(line.as_bytes())["key"].as_str().unwrap().to_owned();
+            let keys: Vec<String> = to_string_lossy(&page.body).lines().map(key).collect();
             after = page.header("kvd-next").to_owned();
             assert!(keys.len() == 1 || (keys.is_empty() && after.is_empty()), "{query}: {keys:?}");
             found.extend(keys);
@@ -207,8 +226,8 @@ fn small_pages_find_the_live_keys_among_many_expired_ones() {
 #[test]
 fn group_listing_fails_over_from_a_paused_replica() {
     let cluster = Cluster::start(3);
-    run_ok(cluster.kvctl(&CREATE));
-    load(&cluster, 0, (0..8).map(|group| format!("{group}/k")), "v");
+    run_ok(cluster.kvctl(&CREATE_KEYSPACE_ARGS));
+    load_keys(&cluster, 0, (0..8).map(|group| format!("{group}/k")), "v");
     let address = &cluster.nodes[0].address;
     let list = |group| {
         send_request(
@@ -228,7 +247,7 @@ fn group_listing_fails_over_from_a_paused_replica() {
         });
         frozen.signal(Signal::CONT);
         for (group, response) in responses.iter().enumerate() {
-            let body = text(&response.body);
+            let body = to_string_lossy(&response.body);
             assert!(response.status == 200 && body.contains(&format!("{group}/k")), "{body}");
         }
     }

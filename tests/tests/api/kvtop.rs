@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::process::{Cluster, binary, run, run_ok, text};
+use tests::process::{Cluster, binary_path, run, run_ok, to_string_lossy};
 
 /// A private tmux session that runs kvtop. The terminal settings are recorded before kvtop starts
 /// and after it exits.
@@ -18,16 +18,26 @@ impl Terminal {
     /// Starts kvtop with a clean environment, so that `args` is its only configuration.
     fn start(dir: &Path, args: &str) -> Self {
         let terminal = Self { socket: dir.join("tmux"), dir: dir.to_owned() };
-        let (at, program) = (dir.display(), binary("kvtop"));
+        let (at, program) = (dir.display(), binary_path("kvtop"));
         let line = format!(
             "stty -a >{at}/before; {} {args}; echo ended $?; stty -a >{at}/after; exec sleep 60",
             program.display()
         );
-        terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "120", "-y", "40", &line]);
+        terminal.run_tmux(&[
+            "-f",
+            "/dev/null",
+            "new-session",
+            "-d",
+            "-x",
+            "120",
+            "-y",
+            "40",
+            &line,
+        ]);
         terminal
     }
 
-    fn tmux(&self, args: &[&str]) -> String {
+    fn run_tmux(&self, args: &[&str]) -> String {
         let mut tmux = Command::new("tmux");
         tmux.arg("-S").arg(&self.socket).args(args);
         let variables = std::env::vars().map(|(name, _)| name);
@@ -36,36 +46,39 @@ impl Terminal {
         });
         tmux.env("HOME", &self.dir).env("LANG", "C.UTF-8").env_remove("XDG_CONFIG_HOME");
         let done = tmux.output().unwrap();
-        assert!(done.status.success(), "{args:?}: {}", text(&done.stderr));
-        text(&done.stdout)
+        assert!(done.status.success(), "{args:?}: {}", to_string_lossy(&done.stderr));
+        to_string_lossy(&done.stdout)
     }
 
-    fn screen(&self) -> String {
-        self.tmux(&["capture-pane", "-p"])
+    fn capture_screen(&self) -> String {
+        self.run_tmux(&["capture-pane", "-p"])
     }
 
     /// Sends `keys` to the terminal as literal text.
     fn type_text(&self, keys: &str) {
-        self.tmux(&["send-keys", "-l", keys]);
+        self.run_tmux(&["send-keys", "-l", keys]);
     }
 
     /// Sends key presses to the terminal. Keys are given by their tmux names, such as `Enter`.
     fn press_keys(&self, keys: &[&str]) {
-        self.tmux(&[&["send-keys"], keys].concat());
+        self.run_tmux(&[&["send-keys"], keys].concat());
     }
 
     /// Waits until all of `words` are on the screen, and returns the elapsed time.
     fn wait_for_text(&self, words: &[&str]) -> Duration {
         let begun = Instant::now();
-        eventually(&format!("{words:?} to appear on this screen:\n{}", self.screen()), || {
-            let screen = self.screen();
-            words.iter().all(|word| screen.contains(word)).then_some(())
-        });
+        eventually(
+            &format!("{words:?} to appear on this screen:\n{}", self.capture_screen()),
+            || {
+                let screen = self.capture_screen();
+                words.iter().all(|word| screen.contains(word)).then_some(())
+            },
+        );
         begun.elapsed()
     }
 
     /// Asserts that the terminal settings were restored.
-    fn assert_restored(&self) {
+    fn assert_settings_restored(&self) {
         let after = eventually("stty after kvtop", || {
             let after = std::fs::read_to_string(self.dir.join("after")).ok()?;
             (!after.is_empty()).then_some(after)
@@ -116,7 +129,7 @@ fn kvtop_reports_cluster_changes_and_survives_node_failures() {
     terminal.type_text("q");
     terminal.wait_for_text(&["ended 0"]);
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
-    terminal.assert_restored();
+    terminal.assert_settings_restored();
 }
 
 /// Adds a node through kvtop's action menu, and confirms the plan that kvtop displays.
@@ -134,7 +147,7 @@ fn add_node_from_kvtop(cluster: &mut Cluster, terminal: &Terminal) {
         "live copies never drop",
     ]);
     let dry = run(cluster.kvctl(&["nodes", "add", &member, "--dry-run"]));
-    let plan_output = text(&dry.stdout);
+    let plan_output = to_string_lossy(&dry.stdout);
     let safety = plan_output
         .lines()
         .find(|line| line.contains("safety"))
@@ -142,7 +155,10 @@ fn add_node_from_kvtop(cluster: &mut Cluster, terminal: &Terminal) {
     let words = safety.trim().trim_start_matches("safety").trim();
     // The peak disk usage can change between the two plans, so its percentage is not compared.
     let words = words.trim_end_matches('%').trim_end_matches(|it: char| it.is_ascii_digit());
-    assert!(terminal.screen().contains(words), "kvtop must show the same text as kvctl: {words}");
+    assert!(
+        terminal.capture_screen().contains(words),
+        "kvtop must show the same text as kvctl: {words}"
+    );
     terminal.press_keys(&["Tab", "Enter"]);
     terminal.wait_for_text(&[" started: "]);
     terminal.press_keys(&["Enter"]);
@@ -157,7 +173,7 @@ fn add_node_from_kvtop(cluster: &mut Cluster, terminal: &Terminal) {
 }
 
 #[test(needs(TMUX))]
-fn signal_restores_the_terminal_while_a_command_runs() {
+fn terminal_is_restored_on_sigterm_during_a_command() {
     let cluster = Cluster::start(1);
     let terminal =
         Terminal::start(cluster.dir(), &format!("--endpoint {}", cluster.nodes[0].address));
@@ -169,19 +185,19 @@ fn signal_restores_the_terminal_while_a_command_runs() {
     terminal.type_text(":status --watch=1s -o jsonl");
     terminal.press_keys(&["Enter"]);
     terminal.wait_for_text(&["running", "kvctl.status"]);
-    let shell = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
-    let kvtop = children(shell.trim()).pop().expect("kvtop is running");
-    let kvctl = children(&kvtop).pop().expect("kvctl is running");
+    let shell = terminal.run_tmux(&["display-message", "-p", "#{pane_pid}"]);
+    let kvtop = list_child_pids(shell.trim()).pop().expect("kvtop is running");
+    let kvctl = list_child_pids(&kvtop).pop().expect("kvctl is running");
     kill_process(Pid::from_raw(kvtop.parse().unwrap()).unwrap(), Signal::TERM).unwrap();
     terminal.wait_for_text(&["ended 143"]);
-    terminal.assert_restored();
+    terminal.assert_settings_restored();
     // A zombie process has an empty command line.
     let line = std::fs::read(format!("/proc/{kvctl}/cmdline")).unwrap_or_default();
-    assert!(line.is_empty(), "kvctl must exit with kvtop: {}", text(&line));
+    assert!(line.is_empty(), "kvctl must exit with kvtop: {}", to_string_lossy(&line));
 }
 
 /// Returns the PIDs of the children of process `pid`, whichever of its threads spawned them.
-fn children(pid: &str) -> Vec<String> {
+fn list_child_pids(pid: &str) -> Vec<String> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let started = threads.map(|thread| {
         std::fs::read_to_string(thread.unwrap().path().join("children")).unwrap_or_default()

@@ -4,8 +4,8 @@ use tests::check;
 use tests::eventually;
 use tests::faults::Shim;
 use tests::load::{Load, LoadOptions, Summary};
-use tests::process::{Cluster, run, run_ok, text};
-use tests::rng::test_seed;
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::rng::choose_test_seed;
 
 fn create_keyspace(cluster: &Cluster) {
     let create = ["keyspaces", "create", "sessions", "--conflicts", "newest", "--mode", "strict"];
@@ -21,12 +21,18 @@ fn repeated_puts_without_a_context_leave_one_value() {
         run_ok(cluster.kvctl_via(i % 3, &["put", "-k", "sessions", "k", &value]));
     }
     for via in 0..3 {
-        assert_eq!(text(&run_ok(cluster.kvctl_via(via, &["get", "-k", "sessions", "k"]))), "149");
+        assert_eq!(
+            to_string_lossy(&run_ok(cluster.kvctl_via(via, &["get", "-k", "sessions", "k"]))),
+            "149"
+        );
     }
     run_ok(cluster.kvctl_via(1, &["delete", "-k", "sessions", "k"]));
     assert_eq!(run(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"])).status.code(), Some(3));
     run_ok(cluster.kvctl_via(0, &["put", "-k", "sessions", "k", "back"]));
-    assert_eq!(text(&run_ok(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"]))), "back");
+    assert_eq!(
+        to_string_lossy(&run_ok(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"]))),
+        "back"
+    );
 }
 
 /// The last replica's acknowledgement of a batch arrives after the coordinator has already
@@ -57,7 +63,7 @@ fn last_acknowledged_put_wins_despite_clock_skew() {
     create_keyspace(&cluster);
     for (node, days) in cluster.nodes.iter_mut().zip([10, -10, 0]) {
         assert!(node.stop().success());
-        node.env = shim.clock_ahead(days);
+        node.env = shim.clock_offset_days_env(days);
         node.start();
     }
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
@@ -77,7 +83,7 @@ fn check_last_write_wins_during_crashes(cluster: &mut Cluster, tries: u32) {
     let load = Load::start(
         &cluster.nodes,
         LoadOptions {
-            seed: test_seed(),
+            seed: choose_test_seed(),
             keyspace: "sessions".into(),
             strict: true,
             last_write_wins: true,
@@ -86,17 +92,17 @@ fn check_last_write_wins_during_crashes(cluster: &mut Cluster, tries: u32) {
             ..LoadOptions::default()
         },
     );
-    let pass = |more| {
+    let wait_for_requests = |more| {
         let enough = load.invoked_count() + more;
         eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     for victim in [0, 1] {
-        pass(400);
+        wait_for_requests(400);
         cluster.nodes[victim].kill();
-        pass(400);
+        wait_for_requests(400);
         cluster.nodes[victim].start();
     }
-    pass(400);
+    wait_for_requests(400);
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     let history = load.stop_and_read_all(3);
     check::assert_consistent(&history, cluster.dir());

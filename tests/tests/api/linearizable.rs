@@ -11,17 +11,20 @@ use tests::check::linearizability::{Step, check_linearizable};
 use tests::eventually;
 use tests::faults::Shim;
 use tests::http::send_request;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::register_client::run_client;
-use tests::rng::{Rng, test_seed};
-use tests::topology::{add, apply_changes, error_code, json, remove, wait_until_done};
+use tests::rng::{Rng, choose_test_seed};
+use tests::topology::{
+    apply_changes, extract_error_code, make_add_change, make_remove_change, parse_json_output,
+    wait_until_op_done,
+};
 use tonic::Status;
 
-const CREATE: [&str; 5] = ["keyspaces", "create", "locks", "--mode", "linearizable"];
+const CREATE_KEYSPACE_ARGS: [&str; 5] = ["keyspaces", "create", "locks", "--mode", "linearizable"];
 
-fn start(nodes: usize) -> Cluster {
+fn start_cluster(nodes: usize) -> Cluster {
     let cluster = Cluster::start(nodes);
-    run_ok(cluster.kvctl(&CREATE));
+    run_ok(cluster.kvctl(&CREATE_KEYSPACE_ARGS));
     cluster
 }
 
@@ -40,7 +43,7 @@ impl RetryingClient {
         Self { dial: cluster.dial(), nodes, client: None, at: first }
     }
 
-    async fn send_until_definite<T>(
+    async fn send_until_definitive_outcome<T>(
         &mut self,
         send: impl AsyncFn(&Client, bool) -> Result<T, Status>,
     ) -> Result<T, Status> {
@@ -57,7 +60,7 @@ impl RetryingClient {
             }
             if let Some(client) = &self.client {
                 match send(client, std::mem::replace(&mut was_sent, true)).await {
-                    Err(status) if error_code(&status) != ErrorCode::ConditionFailed => {}
+                    Err(status) if extract_error_code(&status) != ErrorCode::ConditionFailed => {}
                     outcome => return outcome,
                 }
             }
@@ -68,14 +71,14 @@ impl RetryingClient {
 }
 
 /// Builds a request ID from a client ID and a sequence number.
-fn request_id(client: u64, number: u64) -> Vec<u8> {
+fn make_request_id(client: u64, number: u64) -> Vec<u8> {
     [client.to_be_bytes(), (number + 1).to_be_bytes()].concat()
 }
 
 #[test]
 fn exactly_one_client_acquires_a_lock_despite_a_node_crash() {
     const ROUNDS: u64 = 40;
-    let mut cluster = start(3);
+    let mut cluster = start_cluster(3);
     for round in 0..ROUNDS {
         if round == ROUNDS / 2 {
             cluster.nodes[1].kill();
@@ -89,13 +92,13 @@ fn exactly_one_client_acquires_a_lock_despite_a_node_crash() {
                         key: format!("lock-{round}").into(),
                         value: client_id.to_string().into(),
                         only_if: OnlyIf::Absent.into(),
-                        request_id: request_id(client_id, round).into(),
+                        request_id: make_request_id(client_id, round).into(),
                         ..PutRequest::default()
                     };
                     let send = async |client: &Client, retry| {
                         client.kv().put(PutRequest { retry, ..put.clone() }).await
                     };
-                    client.send_until_definite(send).await.is_ok()
+                    client.send_until_definitive_outcome(send).await.is_ok()
                 }
             });
             futures_util::future::join_all(tries).await
@@ -108,7 +111,7 @@ fn exactly_one_client_acquires_a_lock_despite_a_node_crash() {
 fn every_increment_counts_once_despite_node_crashes() {
     const CLIENTS: u64 = 8;
     const INCREMENTS_PER_CLIENT: u64 = 125;
-    let mut cluster = start(3);
+    let mut cluster = start_cluster(3);
     let clients: Vec<_> =
         (0..CLIENTS).map(|client_id| RetryingClient::new(&cluster, client_id as usize)).collect();
     let done = AtomicU64::new(0);
@@ -124,13 +127,13 @@ fn every_increment_counts_once_despite_node_crashes() {
                             keyspace: "locks".into(),
                             key: "hits".into(),
                             by: 1,
-                            request_id: request_id(client_id, number).into(),
+                            request_id: make_request_id(client_id, number).into(),
                             ..AddRequest::default()
                         };
                         let send = async |client: &Client, retry| {
                             client.kv().add(AddRequest { retry, ..add.clone() }).await
                         };
-                        let sum = client.send_until_definite(send).await.unwrap();
+                        let sum = client.send_until_definitive_outcome(send).await.unwrap();
                         sums.push(sum.into_inner().number);
                         done.fetch_add(1, Ordering::Relaxed);
                     }
@@ -152,11 +155,12 @@ fn every_increment_counts_once_despite_node_crashes() {
         let sums = counting.join().unwrap();
         assert!(sums.iter().all(|sums| sums.is_sorted()), "each client must see increasing sums");
     });
-    let total = text(&run_ok(cluster.kvctl(&["-k", "locks", "incr", "hits", "--by", "0"])));
+    let total =
+        to_string_lossy(&run_ok(cluster.kvctl(&["-k", "locks", "incr", "hits", "--by", "0"])));
     assert_eq!(total.trim(), (CLIENTS * INCREMENTS_PER_CLIENT).to_string());
 }
 
-const LISTS: u64 = 6;
+const LIST_COUNT: u64 = 6;
 
 /// One observation of a list: the invocation time, the response time and the list's contents.
 type ListObservation = (Duration, Duration, Vec<u8>);
@@ -166,60 +170,61 @@ type ListObservation = (Duration, Duration, Vec<u8>);
 /// Each list value contains all earlier appends in order, so the write order can be read directly
 /// from the values.
 fn check_appends_are_linearizable(cluster: &mut Cluster, inject_faults: impl FnOnce(&mut Cluster)) {
-    let clients: Vec<_> =
-        (0..LISTS as usize * 2).map(|client_id| RetryingClient::new(cluster, client_id)).collect();
-    let is_over = AtomicBool::new(false);
+    let clients: Vec<_> = (0..LIST_COUNT as usize * 2)
+        .map(|client_id| RetryingClient::new(cluster, client_id))
+        .collect();
+    let is_stopped = AtomicBool::new(false);
     let observed = std::thread::scope(|scope| {
-        let is_over = &is_over;
+        let is_stopped = &is_stopped;
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let working = scope.spawn(move || {
             let began = Instant::now();
             let appending = (0_u64..).zip(clients);
-            let appending =
-                appending.map(|(client_id, client)| append(client_id, client, began, is_over));
+            let appending = appending
+                .map(|(client_id, client)| run_append_loop(client_id, client, began, is_stopped));
             runtime.block_on(futures_util::future::join_all(appending))
         });
         inject_faults(cluster);
-        is_over.store(true, Ordering::Relaxed);
+        is_stopped.store(true, Ordering::Relaxed);
         working.join().unwrap()
     });
-    for list in 0..LISTS as usize {
-        check_list_history([&observed[list][..], &observed[list + LISTS as usize]].concat());
+    for list in 0..LIST_COUNT as usize {
+        check_list_history([&observed[list][..], &observed[list + LIST_COUNT as usize]].concat());
     }
 }
 
-async fn append(
+async fn run_append_loop(
     client_id: u64,
     mut client: RetryingClient,
     began: Instant,
-    is_over: &AtomicBool,
+    is_stopped: &AtomicBool,
 ) -> Vec<ListObservation> {
     let (mut observed, mut number) = (Vec::new(), 0);
-    let (keyspace, key) = ("locks".to_owned(), format!("list-{}", client_id % LISTS));
-    while !is_over.load(Ordering::Relaxed) {
+    let (keyspace, key) = ("locks".to_owned(), format!("list-{}", client_id % LIST_COUNT));
+    while !is_stopped.load(Ordering::Relaxed) {
         number += 1;
-        let asked = began.elapsed();
+        let invoked_at = began.elapsed();
         let (keyspace, key) = (keyspace.clone(), key.clone());
         let get = GetRequest { keyspace, key: key.into(), ..GetRequest::default() };
         let read = async |client: &Client, _| client.kv().get(get.clone()).await;
-        let there = client.send_until_definite(read).await.unwrap().into_inner();
-        let list = there.siblings.first().map(|it| it.value.to_vec()).unwrap_or_default();
-        observed.push((asked, began.elapsed(), list.clone()));
+        let reply = client.send_until_definitive_outcome(read).await.unwrap().into_inner();
+        let list = reply.siblings.first().map(|it| it.value.to_vec()).unwrap_or_default();
+        observed.push((invoked_at, began.elapsed(), list.clone()));
         let put = PutRequest {
             value: [&list[..], format!("{client_id}.{number} ").as_bytes()].concat().into(),
-            context: there.context,
+            context: reply.context,
             only_if: OnlyIf::Unchanged.into(),
-            request_id: request_id(client_id, number).into(),
+            request_id: make_request_id(client_id, number).into(),
             keyspace: get.keyspace.clone(),
             key: get.key.clone(),
             ..PutRequest::default()
         };
-        let asked = began.elapsed();
+        let invoked_at = began.elapsed();
         let send = async |client: &Client, retry| {
             client.kv().put(PutRequest { retry, ..put.clone() }).await
         };
-        if client.send_until_definite(send).await.is_ok() {
-            observed.push((asked, began.elapsed(), put.value.to_vec()));
+        if client.send_until_definitive_outcome(send).await.is_ok() {
+            observed.push((invoked_at, began.elapsed(), put.value.to_vec()));
         }
     }
     observed
@@ -229,9 +234,14 @@ fn check_list_history(mut observed: Vec<ListObservation>) {
     observed.sort_by_key(|(_, _, list)| list.len());
     for pair in observed.windows(2) {
         let (shorter, longer) = (&pair[0].2, &pair[1].2);
-        assert!(longer.starts_with(shorter), "{}\n{}", text(shorter), text(longer));
+        assert!(
+            longer.starts_with(shorter),
+            "{}\n{}",
+            to_string_lossy(shorter),
+            to_string_lossy(longer)
+        );
     }
-    let longest = text(&observed.last().unwrap().2);
+    let longest = to_string_lossy(&observed.last().unwrap().2);
     let names: Vec<&str> = longest.split_whitespace().collect();
     assert_eq!(
         names.iter().collect::<BTreeSet<_>>().len(),
@@ -242,17 +252,17 @@ fn check_list_history(mut observed: Vec<ListObservation>) {
     // A request that starts after another has completed must observe at least the same appends.
     let (mut by_start, mut by_end): (Vec<_>, Vec<_>) =
         (observed.iter().collect(), observed.iter().collect());
-    by_start.sort_by_key(|(asked, ..)| *asked);
+    by_start.sort_by_key(|(invoked_at, ..)| *invoked_at);
     by_end.sort_by_key(|(_, answered, _)| *answered);
     let (mut answered, mut most) = (by_end.into_iter().peekable(), 0);
-    for (asked, _, list) in by_start {
-        while let Some((.., before)) = answered.next_if(|(_, answered, _)| answered < asked) {
+    for (invoked_at, _, list) in by_start {
+        while let Some((.., before)) = answered.next_if(|(_, answered, _)| answered < invoked_at) {
             most = most.max(before.len());
         }
         assert!(
             list.len() >= most,
             "stale read: an earlier response contained a longer list than {}",
-            text(list)
+            to_string_lossy(list)
         );
     }
 }
@@ -264,11 +274,11 @@ fn check_registers_are_linearizable(
     (clients, keys): (u64, usize),
     inject_faults: impl FnOnce(&mut Cluster, &AtomicU64),
 ) -> usize {
-    let seed = test_seed();
+    let seed = choose_test_seed();
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
-    let (dial, is_over, done) = (cluster.dial(), AtomicBool::new(false), AtomicU64::new(0));
+    let (dial, is_stopped, done) = (cluster.dial(), AtomicBool::new(false), AtomicU64::new(0));
     let steps = std::thread::scope(|scope| {
-        let (is_over, done) = (&is_over, &done);
+        let (is_stopped, done) = (&is_stopped, &done);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let working = scope.spawn(move || {
             let began = Instant::now();
@@ -279,19 +289,19 @@ fn check_registers_are_linearizable(
                     endpoints,
                     Rng::new(seed ^ client_id),
                     began,
-                    (is_over, done),
+                    (is_stopped, done),
                 )
             });
             runtime.block_on(futures_util::future::join_all(workers))
         });
         inject_faults(cluster, done);
-        is_over.store(true, Ordering::Relaxed);
+        is_stopped.store(true, Ordering::Relaxed);
         working.join().unwrap().concat()
     });
-    let mut of_keys = vec![Vec::new(); keys];
+    let mut steps_by_key = vec![Vec::new(); keys];
     let count = steps.len();
-    steps.into_iter().for_each(|(key, step)| of_keys[key].push(step));
-    for (key, steps) in of_keys.iter().enumerate() {
+    steps.into_iter().for_each(|(key, step)| steps_by_key[key].push(step));
+    for (key, steps) in steps_by_key.iter().enumerate() {
         let done = steps.iter().filter(|step: &&Step| step.completed_at.is_some()).count();
         assert!(done > 30, "too few completed operations: {done}");
         if let Err(stuck) = check_linearizable(steps) {
@@ -306,13 +316,13 @@ fn check_registers_are_linearizable(
 
 #[test]
 fn random_operations_are_linearizable_under_crashes_and_pauses() {
-    check_registers_are_linearizable(&mut start(3), (8, 6), |cluster, _| {
+    check_registers_are_linearizable(&mut start_cluster(3), (8, 6), |cluster, _| {
         for victim in [0, 1, 2] {
             let_clients_run();
             cluster.nodes[victim].kill();
             let_clients_run();
             cluster.nodes[victim].start();
-            wait_until_three_up(cluster);
+            wait_until_three_nodes_up(cluster);
             pause_briefly(cluster, (victim + 1) % 3);
         }
     });
@@ -321,28 +331,29 @@ fn random_operations_are_linearizable_under_crashes_and_pauses() {
 /// A long-running linearizability test that `.ci/release` runs.
 #[test]
 #[ignore = "takes 15 minutes; KVD_STEPS overrides the default of one million steps"]
-fn million_operations_are_linearizable() {
+fn one_million_operations_are_linearizable() {
     let target_steps = std::env::var("KVD_STEPS").map_or(1_000_000, |steps| steps.parse().unwrap());
-    let count = check_registers_are_linearizable(&mut start(3), (64, 4000), |cluster, done| {
-        for round in 0.. {
-            let steps = done.load(Ordering::Relaxed);
-            eprintln!("round {round}: {steps} steps");
-            if steps >= target_steps {
-                return;
+    let count =
+        check_registers_are_linearizable(&mut start_cluster(3), (64, 4000), |cluster, done| {
+            for round in 0.. {
+                let steps = done.load(Ordering::Relaxed);
+                eprintln!("round {round}: {steps} steps");
+                if steps >= target_steps {
+                    return;
+                }
+                let victim = round % 3;
+                let_clients_run();
+                cluster.nodes[victim].kill();
+                let_clients_run();
+                if round % 4 == 3 {
+                    restart_without_data(cluster, victim);
+                } else {
+                    cluster.nodes[victim].start();
+                    wait_until_three_nodes_up(cluster);
+                }
+                pause_briefly(cluster, (victim + 1) % 3);
             }
-            let victim = round % 3;
-            let_clients_run();
-            cluster.nodes[victim].kill();
-            let_clients_run();
-            if round % 4 == 3 {
-                restart_without_data(cluster, victim);
-            } else {
-                cluster.nodes[victim].start();
-                wait_until_three_up(cluster);
-            }
-            pause_briefly(cluster, (victim + 1) % 3);
-        }
-    });
+        });
     eprintln!("{count} steps");
 }
 
@@ -358,19 +369,19 @@ fn pause_briefly(cluster: &Cluster, victim: usize) {
     cluster.nodes[victim].signal(Signal::CONT);
 }
 
-fn wait_until_three_up(cluster: &Cluster) {
+fn wait_until_three_nodes_up(cluster: &Cluster) {
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
 }
 
 #[test]
 fn appends_are_linearizable_across_node_restarts() {
-    check_appends_are_linearizable(&mut start(3), |cluster| {
+    check_appends_are_linearizable(&mut start_cluster(3), |cluster| {
         for victim in [0, 1, 2, 0] {
             let_clients_run();
             cluster.nodes[victim].kill();
             let_clients_run();
             cluster.nodes[victim].start();
-            wait_until_three_up(cluster);
+            wait_until_three_nodes_up(cluster);
         }
     });
 }
@@ -387,12 +398,12 @@ fn restart_without_data(cluster: &mut Cluster, victim: usize) {
     eventually("the node to count toward read quorums again", || {
         node.log()[observed..].contains("this node counts toward read quorums again").then_some(())
     });
-    wait_until_three_up(cluster);
+    wait_until_three_nodes_up(cluster);
 }
 
 #[test]
 fn appends_are_linearizable_when_a_node_loses_its_data() {
-    check_appends_are_linearizable(&mut start(3), |cluster| {
+    check_appends_are_linearizable(&mut start_cluster(3), |cluster| {
         for (victim, next) in [(1, 0), (2, 1)] {
             let_clients_run();
             cluster.nodes[victim].kill();
@@ -401,29 +412,33 @@ fn appends_are_linearizable_when_a_node_loses_its_data() {
             cluster.nodes[next].kill(); // the recovered node is now needed for a majority
             let_clients_run();
             cluster.nodes[next].start();
-            wait_until_three_up(cluster);
+            wait_until_three_nodes_up(cluster);
         }
     });
 }
 
 #[test]
 fn appends_are_linearizable_when_most_replicas_are_replaced() {
-    check_appends_are_linearizable(&mut start(3), |cluster| {
+    check_appends_are_linearizable(&mut start_cluster(3), |cluster| {
         let_clients_run();
         let client = cluster.client(2);
         let new: Vec<usize> = (0..2).map(|_| cluster.start_spare_node()).collect();
-        let adds = new.iter().map(|at| add(&cluster.nodes[*at], "", 0)).collect();
+        let adds = new.iter().map(|at| make_add_change(&cluster.nodes[*at], "", 0)).collect();
         let op = apply_changes(cluster, &client, adds);
-        wait_until_done(cluster, &client, &op.id);
-        let op = apply_changes(cluster, &client, vec![remove("n1", false), remove("n2", false)]);
-        wait_until_done(cluster, &client, &op.id);
+        wait_until_op_done(cluster, &client, &op.id);
+        let op = apply_changes(
+            cluster,
+            &client,
+            vec![make_remove_change("n1", false), make_remove_change("n2", false)],
+        );
+        wait_until_op_done(cluster, &client, &op.id);
         let_clients_run();
     });
 }
 
 #[test]
-fn replacing_an_unreachable_majority_requires_explicit_force() {
-    let mut cluster = start(3);
+fn replacing_a_node_without_a_live_majority_requires_force() {
+    let mut cluster = start_cluster(3);
     run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
     let new = cluster.start_spare_node();
     let with = format!("n4={}", cluster.nodes[new].address);
@@ -436,38 +451,42 @@ fn replacing_an_unreachable_majority_requires_explicit_force() {
     cluster.wait_until_up(0, &["n1"]);
     let refused = replace(&cluster, "data-loss,minority");
     assert_eq!(refused.status.code(), Some(8));
-    assert!(text(&refused.stderr).contains("second-majority"), "{}", text(&refused.stderr));
+    assert!(
+        to_string_lossy(&refused.stderr).contains("second-majority"),
+        "{}",
+        to_string_lossy(&refused.stderr)
+    );
     // With two of three replicas up, no second majority can exist.
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n3"]);
     let replaced = replace(&cluster, "data-loss");
-    assert!(replaced.status.success(), "{}", text(&replaced.stderr));
+    assert!(replaced.status.success(), "{}", to_string_lossy(&replaced.stderr));
 }
 
 #[test(needs(PRELOAD))]
 fn appends_are_linearizable_despite_clock_skew() {
-    let mut cluster = start(3);
+    let mut cluster = start_cluster(3);
     let shim = Shim::build(cluster.dir());
     for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
         assert!(node.stop().success());
-        node.env = shim.clock_ahead(days);
+        node.env = shim.clock_offset_days_env(days);
         node.start();
     }
-    wait_until_three_up(&cluster);
+    wait_until_three_nodes_up(&cluster);
     check_appends_are_linearizable(&mut cluster, |cluster| {
         for victim in [1, 0, 2, 1] {
             let_clients_run();
             cluster.nodes[victim].kill();
             let_clients_run();
             cluster.nodes[victim].start();
-            wait_until_three_up(cluster);
+            wait_until_three_nodes_up(cluster);
         }
     });
 }
 
 #[test]
 fn lock_is_released_after_its_ttl_and_not_before() {
-    let cluster = start(3);
+    let cluster = start_cluster(3);
     let lock = |client_id: &str| {
         let args = ["-k", "locks", "put", "leader", client_id, "--if-absent", "--ttl", "2s"];
         run(cluster.kvctl(&args)).status.code()
@@ -484,17 +503,22 @@ fn lock_is_released_after_its_ttl_and_not_before() {
     let again = ["-k", "locks", "put", "leader", "bob", "--if-context", &from_file, "--ttl", "1m"];
     run_ok(cluster.kvctl(&again));
     let failed = run(cluster.kvctl(&again));
-    assert_eq!(failed.status.code(), Some(4), "the context is stale: {}", text(&failed.stderr));
+    assert_eq!(
+        failed.status.code(),
+        Some(4),
+        "the context is stale: {}",
+        to_string_lossy(&failed.stderr)
+    );
 }
 
 /// Increments a counter by 1 over HTTP. Returns the new sum, or `None` if the request failed.
 fn increment(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> Option<i64> {
     let path = format!("/v1/kv/{path}?add=1");
     let answer = send_request(&cluster.nodes[via].address, ("POST", &path), headers, b"");
-    (answer.status == 200).then(|| text(&answer.body).parse().unwrap())
+    (answer.status == 200).then(|| to_string_lossy(&answer.body).parse().unwrap())
 }
 
-fn expiry(cluster: &Cluster, via: usize, path: &str) -> String {
+fn get_expiry_header(cluster: &Cluster, via: usize, path: &str) -> String {
     let answer =
         send_request(&cluster.nodes[via].address, ("GET", &format!("/v1/kv/{path}")), &[], b"");
     answer.header("kvd-expires-at-ms").to_owned()
@@ -502,39 +526,39 @@ fn expiry(cluster: &Cluster, via: usize, path: &str) -> String {
 
 #[test]
 fn only_the_increment_that_creates_a_counter_sets_its_expiry() {
-    let cluster = start(3);
+    let cluster = start_cluster(3);
     run_ok(cluster.kvctl(&["-k", "locks", "incr", "added", "--ttl", "1h"]));
     run_ok(cluster.kvctl(&["-k", "locks", "put", "put", "1", "--ttl", "1h"]));
     run_ok(cluster.kvctl(&["-k", "locks", "incr", "permanent"]));
     for path in ["locks/added", "locks/put", "locks/permanent"] {
-        let before = expiry(&cluster, 0, path);
+        let before = get_expiry_header(&cluster, 0, path);
         assert_eq!(before.is_empty(), path == "locks/permanent");
         for (via, headers) in
             [&[][..], &[("kvd-ttl", "1ms")], &[("kvd-ttl", "0")]].iter().enumerate()
         {
             assert_eq!(increment(&cluster, via, path, headers), Some(via as i64 + 2));
-            assert_eq!(expiry(&cluster, via, path), before, "{path}");
+            assert_eq!(get_expiry_header(&cluster, via, path), before, "{path}");
         }
     }
     run_ok(cluster.kvctl(&["keyspaces", "create", "short", "--mode=linearizable", "--ttl-max=1h"]));
     for ttl in ["2h", "0"] {
         let refused = run(cluster.kvctl(&["-k", "short", "incr", "n", "--ttl", ttl]));
-        assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
+        assert_eq!(refused.status.code(), Some(2), "{}", to_string_lossy(&refused.stderr));
     }
 }
 
 #[test(needs(PRELOAD))]
-fn busy_counter_expires_but_never_early_despite_clock_skew() {
+fn busy_counter_expires_no_earlier_than_its_ttl_despite_clock_skew() {
     const TTL: Duration = Duration::from_secs(2);
-    let mut cluster = start(3);
+    let mut cluster = start_cluster(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "limits", "--mode=linearizable", "--ttl=2s"]));
     let shim = Shim::build(cluster.dir());
     for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
         assert!(node.stop().success());
-        node.env = shim.clock_ahead(days);
+        node.env = shim.clock_offset_days_env(days);
         node.start();
     }
-    wait_until_three_up(&cluster);
+    wait_until_three_nodes_up(&cluster);
     // The key's first replica dies in one of the rounds.
     for victim in 0..3 {
         let (via, sent) = ((victim + 1) % 3, Instant::now());
@@ -547,14 +571,14 @@ fn busy_counter_expires_but_never_early_despite_clock_skew() {
         });
         assert!(last < 1000 && sent.elapsed() >= TTL, "{last} after {:?}", sent.elapsed());
         cluster.nodes[victim].start();
-        wait_until_three_up(&cluster);
+        wait_until_three_nodes_up(&cluster);
     }
 }
 
 #[test]
 fn first_increment_after_expiry_starts_a_new_window() {
     let cluster = Cluster::start(1);
-    run_ok(cluster.kvctl(&[&CREATE[..], &["--n", "1"]].concat()));
+    run_ok(cluster.kvctl(&[&CREATE_KEYSPACE_ARGS[..], &["--n", "1"]].concat()));
     let first = [("kvd-ttl", "20ms"), ("kvd-request-id", "00000000000000010000000000000001")];
     assert_eq!(increment(&cluster, 0, "locks/n", &first), Some(1));
     for ttl in ["20ms"; 10].into_iter().chain(["1h"]) {
@@ -569,7 +593,7 @@ fn first_increment_after_expiry_starts_a_new_window() {
 
 #[test]
 fn http_supports_conditional_writes_and_increments() {
-    let cluster = start(3);
+    let cluster = start_cluster(3);
     let (node, other) = (&cluster.nodes[0].address, &cluster.nodes[2].address);
     let put = |headers: &[(&str, &str)], value: &[u8]| {
         send_request(node, ("PUT", "/v1/kv/locks/k"), headers, value)
@@ -591,8 +615,8 @@ fn http_supports_conditional_writes_and_increments() {
     let elsewhere =
         send_request(node, ("PUT", "/v1/kv/default/k"), &[("if-none-match", "*")], b"1");
     assert_eq!(elsewhere.status, 400);
-    assert!(text(&elsewhere.body).contains("--mode linearizable"));
-    let listed = json(&run_ok(cluster.kvctl(&["-k", "locks", "ls", "-o", "json"])));
+    assert!(to_string_lossy(&elsewhere.body).contains("--mode linearizable"));
+    let listed = parse_json_output(&run_ok(cluster.kvctl(&["-k", "locks", "ls", "-o", "json"])));
     assert_eq!(listed["data"][0]["values"][0]["value_b64"], "dGV4dA==");
 }
 
@@ -601,7 +625,7 @@ fn increments_on_diverged_replicas_are_all_counted() {
     let mut cluster = Cluster::start(3);
     let add = |cluster: &Cluster, via, by| {
         let sum = run(cluster.kvctl_via(via, &["incr", "hits", "--by", by, "--timeout", "5s"]));
-        text(&sum.stdout).trim().parse::<i64>().ok()
+        to_string_lossy(&sum.stdout).trim().parse::<i64>().ok()
     };
     assert_eq!((add(&cluster, 0, "5"), add(&cluster, 1, "-2")), (Some(5), Some(3)));
     // Each of two nodes accepts an increment that the other one misses.
@@ -612,7 +636,7 @@ fn increments_on_diverged_replicas_are_all_counted() {
     cluster.wait_until_up(0, &["n1", "n3"]);
     assert!(add(&cluster, 0, "100").is_some());
     cluster.nodes[1].start();
-    wait_until_three_up(&cluster);
+    wait_until_three_nodes_up(&cluster);
     for via in 0..3 {
         eventually("the counter to include all increments", || {
             (add(&cluster, via, "0") == Some(113)).then_some(())
@@ -624,7 +648,7 @@ fn increments_on_diverged_replicas_are_all_counted() {
 
 #[test]
 fn requests_fail_without_a_majority_and_succeed_once_it_returns() {
-    let mut cluster = start(3);
+    let mut cluster = start_cluster(3);
     run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
     cluster.nodes[0].kill();
     run_ok(cluster.kvctl_via(1, &["-k", "locks", "put", "k", "w"]));
@@ -637,6 +661,6 @@ fn requests_fail_without_a_majority_and_succeed_once_it_returns() {
     cluster.wait_until_up(0, &["n1", "n2"]);
     eventually("the majority to respond", || {
         let got = run(cluster.kvctl_via(0, &["-k", "locks", "get", "k"]));
-        got.status.success().then(|| assert_eq!(text(&got.stdout), "w"))
+        got.status.success().then(|| assert_eq!(to_string_lossy(&got.stdout), "w"))
     });
 }

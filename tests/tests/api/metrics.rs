@@ -7,17 +7,17 @@ use std::net::TcpStream;
 use std::process::Command;
 use tests::WAIT_TIMEOUT;
 use tests::http::send_request;
-use tests::process::{Cluster, free_address, run_ok, text};
-use tests::requirements::{Requirement, optional_tool};
-use tests::sources::{read, root};
+use tests::process::{Cluster, reserve_address, run_ok, to_string_lossy};
+use tests::requirements::{Requirement, require_optional_tool};
+use tests::sources::{read_workspace_file, workspace_root};
 
 /// Scrapes `/metrics` and returns the sample values. Each map key is the exported metric name,
 /// including its labels.
-fn scrape(address: &str) -> BTreeMap<String, f64> {
+fn scrape_metrics(address: &str) -> BTreeMap<String, f64> {
     let answer = send_request(address, ("GET", "/metrics"), &[], b"");
     assert_eq!(answer.status, 200, "{answer:?}");
     assert!(answer.header("content-type").starts_with("application/openmetrics-text"));
-    let page = text(&answer.body);
+    let page = to_string_lossy(&answer.body);
     assert!(page.ends_with("# EOF\n"), "{page}");
     let lines = page.lines().filter(|line| !line.starts_with('#'));
     let sample = |line: &str| {
@@ -28,7 +28,7 @@ fn scrape(address: &str) -> BTreeMap<String, f64> {
 }
 
 /// Returns a sample's metric family name, without labels or histogram suffixes.
-fn family(sample: &str) -> String {
+fn metric_family_name(sample: &str) -> String {
     let name = sample.split('{').next().unwrap();
     let parts = ["_bucket", "_sum", "_count"].into_iter();
     parts.fold(name, |name, part| name.strip_suffix(part).unwrap_or(name)).to_owned()
@@ -36,15 +36,15 @@ fn family(sample: &str) -> String {
 
 /// Returns the metric family names that appear in `text`. Any word that starts with `kvd_` or
 /// `process_` is treated as a metric name.
-fn metric_names(text: &str) -> BTreeSet<String> {
+fn extract_metric_names(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let ours = words.filter(|word| word.starts_with("kvd_") || word.starts_with("process_"));
-    ours.map(family).collect()
+    ours.map(metric_family_name).collect()
 }
 
 #[test]
-fn coordinator_counts_requests_and_labels_peers_by_name() {
-    let metrics = free_address();
+fn metrics_count_requests_and_label_peers_by_name() {
+    let metrics = reserve_address();
     let mut cluster = Cluster::start_with(3, |node| {
         if node.name == "n1" {
             node.env.push(("KVD_METRICS_LISTEN", metrics.clone()));
@@ -57,10 +57,10 @@ fn coordinator_counts_requests_and_labels_peers_by_name() {
     send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/nowhere/a"), &[], b"");
     cluster.nodes[2].kill();
     tests::eventually("n3 to be down", || {
-        let found = scrape(&metrics);
+        let found = scrape_metrics(&metrics);
         (found[r#"kvd_peer_up{peer="n3"}"#] == 0.0).then_some(())
     });
-    let found = scrape(&metrics);
+    let found = scrape_metrics(&metrics);
     let requests = |labels: &str| {
         found.get(&format!("kvd_requests_total{{{labels}}}")).copied().unwrap_or(0.0)
     };
@@ -86,19 +86,21 @@ fn docs_alerts_and_dashboard_match_the_exported_metrics() {
     let cluster = Cluster::start(1);
     run_ok(cluster.kvctl(&["put", "k", "v"]));
     // Metric families are declared even before they have samples.
-    let page = text(&send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body);
+    let page = to_string_lossy(
+        &send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body,
+    );
     let declared = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    let there: BTreeSet<String> = declared
+    let exported: BTreeSet<String> = declared
         .map(|line| {
             let (name, kind) = line.split_once(' ').unwrap();
             if kind == "counter" { format!("{name}_total") } else { name.to_owned() }
         })
         .collect();
-    let documented = metric_names(&read("docs/reference/metrics.md"));
+    let documented = extract_metric_names(&read_workspace_file("docs/reference/metrics.md"));
     let only_with_tls = BTreeSet::from(["kvd_certificate_expiry_timestamp_seconds".to_owned()]);
-    assert_eq!(documented, &there | &only_with_tls);
+    assert_eq!(documented, &exported | &only_with_tls);
     for file in ["kvd/packaging/monitoring/alerts.yml", "kvd/packaging/monitoring/dashboard.json"] {
-        let used = metric_names(&read(file));
+        let used = extract_metric_names(&read_workspace_file(file));
         assert!(
             !used.is_empty() && used.is_subset(&documented),
             "{file}: {:?}",
@@ -108,11 +110,11 @@ fn docs_alerts_and_dashboard_match_the_exported_metrics() {
 }
 
 const PROMTOOL: Requirement =
-    Requirement { name: "Prometheus", probe: || optional_tool("promtool") };
+    Requirement { name: "Prometheus", probe: || require_optional_tool("promtool") };
 
 #[test(needs(PROMTOOL))]
 fn prometheus_accepts_the_alert_rules() {
-    let rules = root().join("kvd/packaging/monitoring/alerts.yml");
+    let rules = workspace_root().join("kvd/packaging/monitoring/alerts.yml");
     let checked = Command::new("promtool").args(["check", "rules"]).arg(rules).output().unwrap();
-    assert!(checked.status.success(), "{}", text(&checked.stderr));
+    assert!(checked.status.success(), "{}", to_string_lossy(&checked.stderr));
 }

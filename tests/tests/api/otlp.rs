@@ -16,8 +16,8 @@ use tonic::server::{Grpc, NamedService, UnaryService};
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
-const PARENT: &str = "00f067aa0ba902b7";
+const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+const PARENT_SPAN_ID: &str = "00f067aa0ba902b7";
 
 /// The fields of `opentelemetry.proto.collector.trace.v1.ExportTraceServiceRequest` that the tests
 /// inspect.
@@ -92,7 +92,7 @@ const OTLP: Requirement = Requirement {
     name: "the otlp feature",
     probe: || {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        if exports_spans(&cluster(1, &listener)) {
+        if is_span_export_enabled(&start_cluster_with_collector(1, &listener)) {
             return Ok(());
         }
         assert!(std::env::var_os("KVD_OTLP").is_none(), "kvd is built without the otlp feature");
@@ -100,7 +100,7 @@ const OTLP: Requirement = Requirement {
     },
 };
 
-fn cluster(nodes: usize, collector: &TcpListener) -> Cluster {
+fn start_cluster_with_collector(nodes: usize, collector: &TcpListener) -> Cluster {
     let address = format!("http://{}", collector.local_addr().unwrap());
     Cluster::start_with(nodes, |node| {
         node.env.push(("OTEL_EXPORTER_OTLP_ENDPOINT", address.clone()));
@@ -108,7 +108,7 @@ fn cluster(nodes: usize, collector: &TcpListener) -> Cluster {
     })
 }
 
-fn exports_spans(cluster: &Cluster) -> bool {
+fn is_span_export_enabled(cluster: &Cluster) -> bool {
     eventually("the node to log whether it exports spans", || {
         let log = cluster.nodes[0].log();
         let is_disabled = log.contains("built without the otlp feature");
@@ -117,9 +117,9 @@ fn exports_spans(cluster: &Cluster) -> bool {
     })
 }
 
-fn put(cluster: &Cluster, key: &str, flags: &str) {
+fn send_traced_put(cluster: &Cluster, key: &str, flags: &str) {
     let path = format!("/v1/kv/default/{key}?w=3");
-    let traced = format!("00-{TRACE}-{PARENT}-{flags}");
+    let traced = format!("00-{TRACE_ID}-{PARENT_SPAN_ID}-{flags}");
     let node = &cluster.nodes[0].address;
     assert_eq!(send_request(node, ("PUT", &path), &[("traceparent", &traced)], b"v").status, 204);
 }
@@ -127,8 +127,8 @@ fn put(cluster: &Cluster, key: &str, flags: &str) {
 #[test(needs(OTLP))]
 fn collector_receives_coordinator_span_with_replica_child_spans() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let cluster = cluster(3, &listener);
-    assert!(exports_spans(&cluster));
+    let cluster = start_cluster_with_collector(3, &listener);
+    assert!(is_span_export_enabled(&cluster));
     let collector = Collector::default();
     let exported = Arc::clone(&collector.0);
     listener.set_nonblocking(true).unwrap();
@@ -142,8 +142,8 @@ fn collector_receives_coordinator_span_with_replica_child_spans() {
             .serve_with_incoming(incoming)
             .await
     });
-    put(&cluster, "not-recorded", "00");
-    put(&cluster, "recorded", "01");
+    send_traced_put(&cluster, "not-recorded", "00");
+    send_traced_put(&cluster, "recorded", "01");
     let hex = proto::format::hex;
     let (root_span, spans) = eventually(
         "both replica spans to be exported as children of the coordinator's span",
@@ -155,8 +155,8 @@ fn collector_receives_coordinator_span_with_replica_child_spans() {
             (writes.count() == 2).then_some((root_span, spans))
         },
     );
-    assert_eq!(hex(&root_span.parent_id), PARENT);
-    assert!(spans.iter().all(|span| hex(&span.trace) == TRACE), "{spans:?}");
+    assert_eq!(hex(&root_span.parent_id), PARENT_SPAN_ID);
+    assert!(spans.iter().all(|span| hex(&span.trace) == TRACE_ID), "{spans:?}");
     // Spans of the unsampled request would have arrived by now, because it was sent first.
     let mut others = spans.iter().filter(|span| span.id != root_span.id);
     assert!(others.all(|span| span.parent_id == root_span.id), "{spans:?}");
@@ -166,10 +166,10 @@ fn collector_receives_coordinator_span_with_replica_child_spans() {
 fn unresponsive_collector_does_not_delay_requests() {
     // The collector accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let cluster = cluster(3, &listener);
-    assert!(exports_spans(&cluster));
+    let cluster = start_cluster_with_collector(3, &listener);
+    assert!(is_span_export_enabled(&cluster));
     let begun = Instant::now();
-    (0..100).for_each(|number| put(&cluster, &format!("k{number}"), "01"));
+    (0..100).for_each(|number| send_traced_put(&cluster, &format!("k{number}"), "01"));
     // A single export attempt takes this long to time out.
     assert!(begun.elapsed() < Duration::from_secs(10));
 }

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 use std::process::Command;
-use tests::process::{Cluster, text};
-use tests::requirements::python;
+use tests::process::{Cluster, to_string_lossy};
+use tests::requirements::python_interpreter;
 
 #[test(needs(PYTHON_GRPC))]
-fn a_python_client_puts_gets_sees_siblings_and_deletes_over_tls() {
-    let python = python();
+fn python_client_can_read_write_and_delete_over_tls() {
+    let python = python_interpreter();
     let cluster = Cluster::start_tls_with(3, |_| {});
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let files = &cluster.files;
@@ -18,7 +18,7 @@ fn a_python_client_puts_gets_sees_siblings_and_deletes_over_tls() {
         .args([&files.ca, &files.cert, &files.key].map(|file| file.clone().unwrap()))
         .output()
         .unwrap();
-    let printed = text(&ran.stdout) + &text(&ran.stderr);
+    let printed = to_string_lossy(&ran.stdout) + &to_string_lossy(&ran.stderr);
     assert!(ran.status.success() && printed.contains("delete errors: ok"), "{printed}");
     assert!(
         printed.contains("speaks TLS: connect over https"),

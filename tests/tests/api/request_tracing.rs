@@ -6,7 +6,7 @@ use tests::eventually;
 use tests::http::send_request;
 use tests::process::{Cluster, Node, run_ok};
 
-const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
 fn wait_for_log_line(node: &Node, words: &[&str]) -> String {
     eventually(&format!("{words:?} in the log"), || {
@@ -21,14 +21,15 @@ fn slow_request_is_logged_with_its_trace_id_and_replica_timings() {
     let cluster =
         Cluster::start_with(3, |node| node.env.push(("KVD_LOG_SLOW_MS", "300".to_owned())));
     let node = &cluster.nodes[0];
-    let traced = format!("00-{TRACE}-00f067aa0ba902b7-01");
+    let traced = format!("00-{TRACE_ID}-00f067aa0ba902b7-01");
     let put =
         |path: &str| send_request(&node.address, ("PUT", path), &[("traceparent", &traced)], b"v");
     assert_eq!(put("/v1/kv/default/quick?w=3").status, 204);
     cluster.nodes[2].signal(Signal::STOP);
     assert_eq!(put("/v1/kv/default/slow?w=3&timeout=600ms").status, 504);
     let logged = wait_for_log_line(node, &["slow put", "key=\"slow\""]);
-    for words in [TRACE, "WARN", "local disk", "n2 ", "n3 ", "failed=\"QUORUM_UNMET\"", "took_ms="]
+    for words in
+        [TRACE_ID, "WARN", "local disk", "n2 ", "n3 ", "failed=\"QUORUM_UNMET\"", "took_ms="]
     {
         assert!(logged.contains(words), "{words}: {logged}");
     }
@@ -39,7 +40,7 @@ fn slow_request_is_logged_with_its_trace_id_and_replica_timings() {
     let mut get = tonic::Request::new(get);
     get.metadata_mut().insert("traceparent", traced.parse().unwrap());
     assert!(cluster.block_on(async { client.kv().get(get).await }).is_err());
-    assert!(wait_for_log_line(node, &["slow get"]).contains(TRACE));
+    assert!(wait_for_log_line(node, &["slow get"]).contains(TRACE_ID));
     cluster.nodes[2].signal(Signal::CONT);
     assert!(!node.log().contains("key=\"quick\""), "a fast request must not be logged");
 }
@@ -58,7 +59,7 @@ fn replica_details_are_returned_only_with_explain() {
 }
 
 #[test]
-fn replicas_log_slow_work_with_the_trace_id_of_the_request() {
+fn replicas_log_slow_writes_with_the_trace_id_of_the_request() {
     // Each key has two replicas among three nodes, so one node has to forward the put.
     let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_LOG_SLOW_MS", "1".to_owned())));
     run_ok(cluster.kvctl(&["keyspaces", "create", "pairs", "--n", "2", "--conflicts", "newest"]));

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::time::SystemTime;
 use tests::eventually;
 use tests::http::{self, HttpResponse, send_request};
-use tests::process::{Cluster, Node, run, run_ok, text};
+use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
 
 fn start_with_locks_keyspace() -> Cluster {
     let cluster = Cluster::start(3);
@@ -15,16 +15,16 @@ fn start_with_locks_keyspace() -> Cluster {
 
 /// Derives a deterministic request ID from `number`. The IDs are scrambled so that they resemble
 /// random UUIDs.
-fn id(number: u128) -> String {
+fn make_request_id(number: u128) -> String {
     format!("{:032x}", number.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645))
 }
 
-fn post(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
+fn send_post(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
     send_request(&cluster.nodes[via].address, ("POST", &format!("/v1/kv/{path}")), headers, b"")
 }
 
 /// Sends a request for a key in the `locks` keyspace.
-fn request(
+fn send_lock_request(
     node: &Node,
     method: &str,
     key: &str,
@@ -40,25 +40,28 @@ fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
 }
 
-fn sum(answer: &HttpResponse) -> u128 {
-    assert_eq!(answer.status, 200, "{}", text(&answer.body));
-    text(&answer.body).parse().unwrap()
+fn parse_sum(answer: &HttpResponse) -> u128 {
+    assert_eq!(answer.status, 200, "{}", to_string_lossy(&answer.body));
+    to_string_lossy(&answer.body).parse().unwrap()
 }
 
 #[test]
 fn linearizable_key_deduplicates_recent_requests_and_never_reapplies_older_ones() {
     let cluster = start_with_locks_keyspace();
     let add = |number, retry| {
-        let headers = [("kvd-request-id", &id(number)[..]), ("kvd-retry", retry)];
-        post(&cluster, number as usize % 3, "locks/n?add=1&timeout=30s", &headers)
+        let headers = [("kvd-request-id", &make_request_id(number)[..]), ("kvd-retry", retry)];
+        send_post(&cluster, number as usize % 3, "locks/n?add=1&timeout=30s", &headers)
     };
-    (1..=200).for_each(|number| assert_eq!(sum(&add(number, "false")), number));
-    (137..=200).for_each(|number| assert_eq!(sum(&add(number, "true")), number));
+    (1..=200).for_each(|number| assert_eq!(parse_sum(&add(number, "false")), number));
+    (137..=200).for_each(|number| assert_eq!(parse_sum(&add(number, "true")), number));
     let forgotten = add(136, "true");
-    assert_eq!((forgotten.status, forgotten.header("kvd-request-id")), (504, &id(136)[..]));
+    assert_eq!(
+        (forgotten.status, forgotten.header("kvd-request-id")),
+        (504, &make_request_id(136)[..])
+    );
     assert_eq!(add(201, "yes").status, 400);
-    assert_eq!(post(&cluster, 0, "locks/n?add=1", &[("kvd-retry", "true")]).status, 400);
-    assert_eq!(sum(&add(201, "false")), 201);
+    assert_eq!(send_post(&cluster, 0, "locks/n?add=1", &[("kvd-retry", "true")]).status, 400);
+    assert_eq!(parse_sum(&add(201, "false")), 201);
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn write_forwarded_to_a_paused_replica_is_not_reported_as_not_applied() {
         });
         match answer.status {
             504 => assert_eq!(answer.header("kvd-request-id").len(), 32),
-            status => assert_eq!((status, found), (503, 404), "{}", text(&answer.body)),
+            status => assert_eq!((status, found), (503, 404), "{}", to_string_lossy(&answer.body)),
         }
     }
 }
@@ -116,24 +119,29 @@ fn rejected_lock_request_is_not_applied_when_a_paused_replica_resumes() {
 }
 
 #[test]
-fn retried_increment_counts_once_at_every_replica() {
+fn increment_retried_on_any_replica_is_applied_once() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));
     let add = |via, number| {
-        sum(&post(&cluster, via, "all/n?add=1&timeout=30s", &[("kvd-request-id", &id(number))]))
+        parse_sum(&send_post(
+            &cluster,
+            via,
+            "all/n?add=1&timeout=30s",
+            &[("kvd-request-id", &make_request_id(number))],
+        ))
     };
     (1..=9).for_each(|number| assert_eq!(add(0, number), number));
     (1..=9).for_each(|number| assert_eq!(add(number as usize % 3, number), 9));
 }
 
 #[test]
-fn increment_retried_on_both_sides_of_a_partition_loses_no_other_increment() {
+fn retrying_an_increment_across_a_partition_does_not_lose_other_increments() {
     let mut cluster = Cluster::start(2);
     run_ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "2", "--r", "1", "--w", "1"]));
-    tests::topology::wait_until_level_active(&cluster);
+    tests::topology::wait_until_protocol_level_active(&cluster);
     let add = |cluster: &Cluster, via, by: u32, number| {
         let path = format!("one/n?add={by}&timeout=30s");
-        sum(&post(cluster, via, &path, &[("kvd-request-id", &id(number))]))
+        parse_sum(&send_post(cluster, via, &path, &[("kvd-request-id", &make_request_id(number))]))
     };
     cluster.nodes[1].kill();
     assert_eq!((add(&cluster, 0, 100, 1), add(&cluster, 0, 1, 3)), (100, 101));
@@ -143,45 +151,52 @@ fn increment_retried_on_both_sides_of_a_partition_loses_no_other_increment() {
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
     let both = send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
-    assert_eq!(sum(&both), 202);
+    assert_eq!(parse_sum(&both), 202);
     eventually("the counter to include both shards", || {
         (add(&cluster, 0, 0, 4) == 202).then_some(())
     });
 }
 
 #[test]
-fn only_one_put_with_the_context_of_a_missing_key_succeeds() {
+fn only_one_put_with_context_from_a_404_succeeds() {
     let cluster = start_with_locks_keyspace();
     let [n1, n2, n3] = &cluster.nodes[..] else { unreachable!() };
-    let missing = request(n1, "GET", "k", &[], "");
+    let missing = send_lock_request(n1, "GET", "k", &[], "");
     assert_eq!(missing.status, 404);
     for (key, context) in [("k", missing.header("kvd-context")), ("other", "kvc1.")] {
-        let put =
-            |node, value| request(node, "PUT", key, &[("kvd-context", context)], value).status;
+        let put = |node, value| {
+            send_lock_request(node, "PUT", key, &[("kvd-context", context)], value).status
+        };
         assert_eq!((put(n2, "first"), put(n3, "second")), (204, 412), "{context}");
-        assert_eq!(request(n1, "GET", key, &[], "").body, b"first");
+        assert_eq!(send_lock_request(n1, "GET", key, &[], "").body, b"first");
     }
 }
 
 #[test]
-fn a_request_with_a_lower_id_is_applied_or_unknown_but_never_dropped() {
+fn request_with_an_out_of_order_id_is_never_silently_dropped() {
     let cluster = start_with_locks_keyspace();
     let add = |key: &str, id: String| {
-        request(&cluster.nodes[0], "POST", &format!("{key}?add=1"), &[("kvd-request-id", &id)], "")
+        send_lock_request(
+            &cluster.nodes[0],
+            "POST",
+            &format!("{key}?add=1"),
+            &[("kvd-request-id", &id)],
+            "",
+        )
     };
     for count in 1..=20 {
         let uuid_v7 = format!("0190a5c3-1f00-7abc-8000-{:012x}", 100 - count);
-        assert_eq!(sum(&add("uuids", uuid_v7)), count);
+        assert_eq!(parse_sum(&add("uuids", uuid_v7)), count);
     }
     let sequence = |number: u8| add("sequence", format!("00000000000000aa{number:016x}"));
-    assert_eq!((sum(&sequence(5)), sequence(4).status, sum(&sequence(6))), (1, 504, 2));
+    assert_eq!((parse_sum(&sequence(5)), sequence(4).status, parse_sum(&sequence(6))), (1, 504, 2));
 }
 
 #[test]
 fn delayed_attempt_has_no_effect_after_its_retry_completed() {
     let cluster = start_with_locks_keyspace();
     let [n1, n2, _] = &cluster.nodes[..] else { unreachable!() };
-    let (delete, acquire) = (id(1), id(2));
+    let (delete, acquire) = (make_request_id(1), make_request_id(2));
     // Each first attempt stays in flight, because the node has received all but its last line.
     let begin = |method: &str, key: &str, id: &str| {
         let mut stream = http::connect(&n1.address);
@@ -194,17 +209,21 @@ fn delayed_attempt_has_no_effect_after_its_retry_completed() {
         move || http::send_raw(&mut stream, b"\r\n", false).status
     };
     let mut delayed = begin("DELETE", "k", &delete);
-    assert_eq!(request(n2, "DELETE", "k", &[("kvd-request-id", &delete)], "").status, 204);
-    assert_eq!(request(n2, "PUT", "k", &[], "later").status, 204);
+    assert_eq!(
+        send_lock_request(n2, "DELETE", "k", &[("kvd-request-id", &delete)], "").status,
+        204
+    );
+    assert_eq!(send_lock_request(n2, "PUT", "k", &[], "later").status, 204);
     assert_eq!(delayed(), 204);
-    assert_eq!(request(n2, "GET", "k", &[], "").body, b"later");
+    assert_eq!(send_lock_request(n2, "GET", "k", &[], "").body, b"later");
 
     let mut delayed = begin("PUT", "k", &acquire);
     let retry = [("if-none-match", "*"), ("kvd-request-id", &acquire), ("kvd-retry", "true")];
-    assert_eq!(request(n2, "PUT", "k", &retry, "").status, 412);
-    (0..80).for_each(|_| assert_eq!(request(n2, "PUT", "k", &retry[..1], "x").status, 412));
-    assert_eq!(request(n2, "DELETE", "k", &[], "").status, 204);
-    assert_eq!((delayed(), request(n2, "GET", "k", &[], "").status), (412, 404));
+    assert_eq!(send_lock_request(n2, "PUT", "k", &retry, "").status, 412);
+    (0..80)
+        .for_each(|_| assert_eq!(send_lock_request(n2, "PUT", "k", &retry[..1], "x").status, 412));
+    assert_eq!(send_lock_request(n2, "DELETE", "k", &[], "").status, 204);
+    assert_eq!((delayed(), send_lock_request(n2, "GET", "k", &[], "").status), (412, 404));
 }
 
 #[test]
@@ -212,20 +231,20 @@ fn a_retry_after_tombstone_collection_is_not_applied_again() {
     let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_GC_AFTER", "1s".into())));
     run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
     let node = &cluster.nodes[0];
-    let retry = [("kvd-request-id", &id(1)[..]), ("kvd-retry", "true")];
-    assert_eq!(request(node, "PUT", "k", &retry[..1], "v").status, 204);
-    assert_eq!(request(node, "DELETE", "k", &[], "").status, 204);
+    let retry = [("kvd-request-id", &make_request_id(1)[..]), ("kvd-retry", "true")];
+    assert_eq!(send_lock_request(node, "PUT", "k", &retry[..1], "v").status, 204);
+    assert_eq!(send_lock_request(node, "DELETE", "k", &[], "").status, 204);
     let is_collected =
         |on: &Node| cluster.read_copy_in("locks", 0, &on.name, b"k").copies.is_empty();
     eventually("the tombstone to be collected", || {
         cluster.nodes.iter().all(is_collected).then_some(())
     });
-    let unknown = request(node, "PUT", "k", &retry, "v");
-    assert_eq!((unknown.status, request(node, "GET", "k", &[], "").status), (504, 404));
+    let unknown = send_lock_request(node, "PUT", "k", &retry, "v");
+    assert_eq!((unknown.status, send_lock_request(node, "GET", "k", &[], "").status), (504, 404));
     // The context of a 504 keeps an unconditional write unconditional.
-    assert_eq!(request(node, "PUT", "k", &[], "other").status, 204);
+    assert_eq!(send_lock_request(node, "PUT", "k", &[], "other").status, 204);
     let context = [("kvd-context", unknown.header("kvd-context"))];
-    assert_eq!(request(node, "PUT", "k", &context, "v").status, 204);
+    assert_eq!(send_lock_request(node, "PUT", "k", &context, "v").status, 204);
 }
 
 #[test]
@@ -236,8 +255,8 @@ fn expiry_is_measured_from_the_latest_write() {
         let previous_ms = now_ms();
         let sent_ms =
             eventually("the clock to advance", || Some(now_ms()).filter(|it| *it > previous_ms));
-        assert_eq!(request(node, "PUT", "k", &[("kvd-ttl", "1h")], "v").status, 204);
-        let get = request(node, "GET", "k", &[], "");
+        assert_eq!(send_lock_request(node, "PUT", "k", &[("kvd-ttl", "1h")], "v").status, 204);
+        let get = send_lock_request(node, "GET", "k", &[], "");
         let written_ms = get.header("kvd-expires-at-ms").parse::<u64>().unwrap() - 3_600_000;
         assert!((sent_ms..=now_ms()).contains(&written_ms), "sent {sent_ms}, written {written_ms}");
     }
@@ -255,11 +274,14 @@ fn a_linearizable_keyspace_honours_its_ttl_and_quorum_options() {
         "--ttl",
         "1h",
     ]));
-    assert_eq!(sum(&request(&cluster.nodes[0], "POST", "n?add=1", &[], "")), 1);
-    assert_ne!(request(&cluster.nodes[0], "GET", "n", &[], "").header("kvd-expires-at-ms"), "");
+    assert_eq!(parse_sum(&send_lock_request(&cluster.nodes[0], "POST", "n?add=1", &[], "")), 1);
+    assert_ne!(
+        send_lock_request(&cluster.nodes[0], "GET", "n", &[], "").header("kvd-expires-at-ms"),
+        ""
+    );
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    let status = |method, key| request(&cluster.nodes[0], method, key, &[], "").status;
+    let status = |method, key| send_lock_request(&cluster.nodes[0], method, key, &[], "").status;
     assert_eq!(
         [status("PUT", "k?w=3"), status("GET", "k?r=3"), status("GET", "k")],
         [503, 503, 404]
@@ -269,7 +291,7 @@ fn a_linearizable_keyspace_honours_its_ttl_and_quorum_options() {
 }
 
 #[test]
-fn kvctl_puts_a_key_whose_replicas_are_all_down() {
+fn kvctl_put_succeeds_when_all_replicas_are_down() {
     let mut cluster = Cluster::start(2);
     run_ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "1"]));
     cluster.nodes[1].kill();
@@ -286,12 +308,12 @@ fn kvctl_puts_a_key_whose_replicas_are_all_down() {
 #[test]
 fn list_runs_consensus_on_a_key_whose_replicas_disagree() {
     let mut cluster = start_with_locks_keyspace();
-    assert_eq!(request(&cluster.nodes[0], "PUT", "k?w=3", &[], "old").status, 204);
+    assert_eq!(send_lock_request(&cluster.nodes[0], "PUT", "k?w=3", &[], "old").status, 204);
     cluster.nodes.iter_mut().for_each(|node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes[..2].iter_mut().for_each(Node::start);
     eventually("a put without n3", || {
-        (request(&cluster.nodes[0], "PUT", "k", &[], "new").status == 204).then_some(())
+        (send_lock_request(&cluster.nodes[0], "PUT", "k", &[], "new").status == 204).then_some(())
     });
     cluster.nodes[1].kill();
     cluster.nodes[2].start();

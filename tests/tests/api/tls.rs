@@ -17,12 +17,14 @@ use std::time::{Duration, SystemTime};
 use tests::eventually;
 use tests::load::{Load, LoadOptions, Summary};
 use tests::pki::{Ca, CertSpec, write_atomically};
-use tests::process::{Cluster, Kvctl, Node, binary, client_files, make_certs, run, run_ok, text};
+use tests::process::{
+    Cluster, Kvctl, Node, binary_path, client_tls_files, make_certs, run, run_ok, to_string_lossy,
+};
 
 /// Asserts that kvctl exits with `code` and that its standard error contains every expected string.
-fn assert_fails(kvctl: Kvctl, code: i32, expected_text: &[&str]) {
+fn assert_kvctl_fails(kvctl: Kvctl, code: i32, expected_text: &[&str]) {
     let Output { status, stderr, stdout } = run(kvctl);
-    let stderr = text(&stderr);
+    let stderr = to_string_lossy(&stderr);
     assert_eq!(status.code(), Some(code), "{stderr}");
     assert!(stdout.is_empty());
     for part in expected_text {
@@ -43,13 +45,13 @@ fn certs_dir(cluster: &Cluster) -> PathBuf {
 /// Issues a client certificate and returns the client's TLS files.
 fn issue_client_files(
     ca: &Ca,
-    trusts: &Path,
+    ca_path: &Path,
     dir: &Path,
     file: &str,
     leaf: &CertSpec,
 ) -> ClientFiles {
-    let (cert, key) = ca.sign(dir, file, leaf);
-    ClientFiles { ca: Some(trusts.to_owned()), cert: Some(cert), key: Some(key) }
+    let (cert, key) = ca.issue_certificate(dir, file, leaf);
+    ClientFiles { ca: Some(ca_path.to_owned()), cert: Some(cert), key: Some(key) }
 }
 
 #[test]
@@ -71,13 +73,18 @@ fn tls_cluster_serves_requests_and_lists_its_certificates() {
     }
     let files = &cluster.files;
     let path = |file: &Option<PathBuf>| file.clone().unwrap();
-    let top = Command::new(binary("kvtop"))
+    let top = Command::new(binary_path("kvtop"))
         .args(["--once", "--for", "300ms", "--endpoint", &cluster.nodes[1].address])
         .args(["--tls-ca".into(), path(&files.ca)])
         .args(["--tls-cert".into(), path(&files.cert), "--tls-key".into(), path(&files.key)])
         .output()
         .unwrap();
-    assert!(text(&top.stdout).contains("3 nodes"), "{}{}", text(&top.stdout), text(&top.stderr));
+    assert!(
+        to_string_lossy(&top.stdout).contains("3 nodes"),
+        "{}{}",
+        to_string_lossy(&top.stdout),
+        to_string_lossy(&top.stderr)
+    );
     // Connect through a profile, whose paths are relative to the configuration file.
     let address = &cluster.nodes[0].address;
     let config = cluster.dir().join("config.toml");
@@ -85,24 +92,24 @@ fn tls_cluster_serves_requests_and_lists_its_certificates() {
         "{ ca = \"certs/ca.pem\", cert = \"certs/admin.pem\", key = \"certs/admin-key.pem\" }";
     let profile = format!("[profiles.here]\nendpoints = [\"{address}\"]\ntls = {tls}\n");
     fs::write(&config, profile).unwrap();
-    let by_profile = Command::new(binary("kvctl"))
+    let by_profile = Command::new(binary_path("kvctl"))
         .args(["get", "k", "--profile", "here"])
         .env_clear()
         .env("KVCTL_CONFIG", &config)
         .output()
         .unwrap();
-    assert_eq!(by_profile.stdout, b"v", "{}", text(&by_profile.stderr));
+    assert_eq!(by_profile.stdout, b"v", "{}", to_string_lossy(&by_profile.stderr));
 }
 
 #[test]
-fn handshake_failure_is_explained_by_both_client_and_node() {
+fn client_and_node_both_report_why_a_handshake_failed() {
     let cluster = Cluster::start_tls_with(1, |_| {});
     let (dir, node) = (cluster.dir(), &cluster.nodes[0]);
     let ca = cluster.files.ca.clone().unwrap();
     let status = |files: &ClientFiles| Kvctl::new(dir, &node.address, &["status"]).with_tls(files);
 
     // A plaintext client on a TLS port.
-    assert_fails(
+    assert_kvctl_fails(
         status(&ClientFiles::default()),
         10,
         &["error[TLS]", "speaks TLS", "try    kvctl --tls-ca FILE status"],
@@ -114,7 +121,7 @@ fn handshake_failure_is_explained_by_both_client_and_node() {
     let strange_ca = dir.join("strange-ca.pem");
     write_atomically(&strange_ca, stranger.pem());
     let trusts_another = ClientFiles { ca: Some(strange_ca.clone()), ..Default::default() };
-    assert_fails(
+    assert_kvctl_fails(
         status(&trusts_another),
         10,
         &["not signed by a trusted CA", "the CA that signed the node certificates"],
@@ -123,7 +130,7 @@ fn handshake_failure_is_explained_by_both_client_and_node() {
 
     // A client certificate signed by an untrusted CA.
     let forged = issue_client_files(&stranger, &ca, dir, "forged", &CertSpec::client("admin"));
-    assert_fails(
+    assert_kvctl_fails(
         status(&forged),
         10,
         &["rejected our certificate", "signed by a CA that the nodes trust"],
@@ -134,7 +141,7 @@ fn handshake_failure_is_explained_by_both_client_and_node() {
     run_ok(status(&ClientFiles { ca: Some(ca), ..Default::default() }));
     // Missing or invalid files are reported before anything is sent.
     let absent = ClientFiles { ca: Some("/nonexistent/ca.pem".into()), ..Default::default() };
-    assert_fails(status(&absent), 2, &["cannot read /nonexistent/ca.pem"]);
+    assert_kvctl_fails(status(&absent), 2, &["cannot read /nonexistent/ca.pem"]);
 }
 
 #[test]
@@ -164,17 +171,21 @@ fn invalid_certificates_are_rejected_with_a_reason() {
         ("early", early(CertSpec::node("n1")), "is not valid yet"),
         ("elsewhere", elsewhere, "presented a certificate for db1.example.net, not for 127.0.0.1"),
     ] {
-        let (cert, key) = ca.sign(dir, file, &leaf);
-        let address = serve_tls(&cert, &key);
+        let (cert, key) = ca.issue_certificate(dir, file, &leaf);
+        let address = start_mock_tls_server(&cert, &key);
         let files = ClientFiles { ca: Some(ca_file.clone()), ..Default::default() };
-        assert_fails(Kvctl::new(dir, &address, &["status"]).with_tls(&files), 10, &[expected_text]);
+        assert_kvctl_fails(
+            Kvctl::new(dir, &address, &["status"]).with_tls(&files),
+            10,
+            &[expected_text],
+        );
     }
 
     // Invalid client certificates.
     let server = CertSpec { purposes: vec![ServerAuth], ..CertSpec::client("admin") };
     let mut node = Node::new(dir, "n1");
     make_certs(&dir.join("certs"), 1, &[]);
-    ca.sign(dir, "n1", &CertSpec::node("n1"));
+    ca.issue_certificate(dir, "n1", &CertSpec::node("n1"));
     node.enable_tls(dir);
     node.start();
     for (file, leaf, log) in [
@@ -192,13 +203,13 @@ fn invalid_certificates_are_rejected_with_a_reason() {
     ] {
         let files = issue_client_files(&ca, &ca_file, dir, file, &leaf);
         let status = Kvctl::new(dir, &node.address, &["status"]).with_tls(&files);
-        assert_fails(status, 10, &["rejected our certificate"]);
+        assert_kvctl_fails(status, 10, &["rejected our certificate"]);
         wait_for_log(&node, log);
     }
 }
 
 /// Starts a mock TLS server that presents `cert`, and returns the server's address.
-fn serve_tls(cert: &Path, key: &Path) -> String {
+fn start_mock_tls_server(cert: &Path, key: &Path) -> String {
     let provider = proto::tls::provider();
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -224,8 +235,8 @@ fn tls_client_on_a_plaintext_port_gets_a_clear_error() {
     let mut cluster = Cluster::start(1);
     let certs = cluster.dir().join("certs");
     make_certs(&certs, 1, &["admin"]);
-    cluster.files = client_files(&certs, "admin");
-    assert_fails(cluster.kvctl(&["status"]), 10, &["does not use TLS", "remove --tls-ca"]);
+    cluster.files = client_tls_files(&certs, "admin");
+    assert_kvctl_fails(cluster.kvctl(&["status"]), 10, &["does not use TLS", "remove --tls-ca"]);
     wait_for_log(&cluster.nodes[0], "the client uses TLS, but this port does not");
 }
 
@@ -237,33 +248,45 @@ fn node_with_an_invalid_certificate_fails_to_start_with_a_reason() {
     write_atomically(&dir.join("ca.pem"), ca.pem());
     let now = SystemTime::now();
     let hour = Duration::from_secs(3600);
-    ca.sign(dir, "good", &CertSpec::node("n1"));
-    ca.sign(
+    ca.issue_certificate(dir, "good", &CertSpec::node("n1"));
+    ca.issue_certificate(
         dir,
         "expired",
         &CertSpec { not_before: now - 2 * hour, not_after: now - hour, ..CertSpec::node("n1") },
     );
-    ca.sign(
+    ca.issue_certificate(
         dir,
         "early",
         &CertSpec { not_before: now + hour, not_after: now + 2 * hour, ..CertSpec::node("n1") },
     );
-    ca.sign(dir, "client", &CertSpec { names: vec!["app".into()], ..CertSpec::client("app") });
-    other.sign(dir, "foreign", &CertSpec::node("n1"));
+    ca.issue_certificate(
+        dir,
+        "client",
+        &CertSpec { names: vec!["app".into()], ..CertSpec::client("app") },
+    );
+    other.issue_certificate(dir, "foreign", &CertSpec::node("n1"));
     // These certificates are valid for only one side of a peer connection.
-    ca.sign(dir, "server", &CertSpec { purposes: vec![ServerAuth], ..CertSpec::node("n1") });
-    ca.sign(dir, "caller", &CertSpec { purposes: vec![ClientAuth], ..CertSpec::node("n1") });
-    ca.sign(dir, "signer", &CertSpec { is_ca: true, ..CertSpec::node("n1") });
+    ca.issue_certificate(
+        dir,
+        "server",
+        &CertSpec { purposes: vec![ServerAuth], ..CertSpec::node("n1") },
+    );
+    ca.issue_certificate(
+        dir,
+        "caller",
+        &CertSpec { purposes: vec![ClientAuth], ..CertSpec::node("n1") },
+    );
+    ca.issue_certificate(dir, "signer", &CertSpec { is_ca: true, ..CertSpec::node("n1") });
     let pattern = CertSpec { names: vec!["*.kvd.internal".into()], ..CertSpec::node("n1") };
-    ca.sign(dir, "pattern", &pattern);
+    ca.issue_certificate(dir, "pattern", &pattern);
     let past = CertSpec {
         not_before: now - 2 * hour,
         not_after: now - hour,
         ..CertSpec::client("middle CA")
     };
-    ca.intermediate(&past).sign(dir, "below-past", &CertSpec::node("n1"));
+    ca.create_intermediate(&past).issue_certificate(dir, "below-past", &CertSpec::node("n1"));
     let servers = CertSpec { purposes: vec![ServerAuth], ..CertSpec::client("middle CA") };
-    ca.intermediate(&servers).sign(dir, "below-servers", &CertSpec::node("n1"));
+    ca.create_intermediate(&servers).issue_certificate(dir, "below-servers", &CertSpec::node("n1"));
     fs::copy(dir.join("good.pem"), dir.join("swapped.pem")).unwrap();
     fs::copy(dir.join("client-key.pem"), dir.join("swapped-key.pem")).unwrap();
     fs::write(dir.join("empty.pem"), "").unwrap();
@@ -287,8 +310,8 @@ fn node_with_an_invalid_certificate_fails_to_start_with_a_reason() {
         ("empty", "contains no PEM certificate"),
         ("absent", unreadable.as_str()),
     ] {
-        let files = client_files(dir, file);
-        let refused = Command::new(binary("kvd"))
+        let files = client_tls_files(dir, file);
+        let refused = Command::new(binary_path("kvd"))
             .env_clear()
             .args(["--listen", "127.0.0.1:0"])
             .args(["--data-dir".into(), dir.join("data")])
@@ -297,7 +320,7 @@ fn node_with_an_invalid_certificate_fails_to_start_with_a_reason() {
             .args(["--tls-key".into(), files.key.unwrap()])
             .output()
             .unwrap();
-        let message = text(&refused.stderr);
+        let message = to_string_lossy(&refused.stderr);
         assert_eq!(refused.status.code(), Some(1), "{message}");
         assert!(
             message.contains(expected_text) && message.contains(&format!("{file}.pem")),
@@ -350,9 +373,13 @@ fn only_node_certificates_are_accepted_for_peer_calls() {
     foreign.start();
     let mut clear = Node::new(dir.path(), "clear");
     clear.start();
-    for (node, why) in [(&foreign, "not signed by a trusted CA"), (&clear, "does not use TLS")] {
+    for (node, reason) in [(&foreign, "not signed by a trusted CA"), (&clear, "does not use TLS")] {
         let add = format!("x={}", node.address);
-        assert_fails(cluster.kvctl(&["nodes", "add", &add, "--yes"]), 6, &[&node.address, why]);
+        assert_kvctl_fails(
+            cluster.kvctl(&["nodes", "add", &add, "--yes"]),
+            6,
+            &[&node.address, reason],
+        );
     }
     wait_for_log(&foreign, "rejected our certificate");
 }
@@ -365,16 +392,16 @@ fn write_ca_bundle(dir: &Path, cas: &[&Ca]) {
 }
 
 #[test]
-fn certificate_rotation_under_load_fails_no_request() {
+fn certificate_rotation_under_load_does_not_fail_requests() {
     let dir = tempfile::tempdir().unwrap();
     let certs = dir.path().join("certs");
     fs::create_dir(&certs).unwrap();
     let (old, new) = (Ca::new("the old CA"), Ca::new("the new CA"));
     write_ca_bundle(&certs, &[&old]);
     let names = ["n1", "n2", "n3", "admin"];
-    names.iter().for_each(|name| drop(old.sign(&certs, name, &CertSpec::node(name))));
-    let files = client_files(&certs, "admin");
-    let mut cluster = Cluster::blank_with(3, |node| {
+    names.iter().for_each(|name| drop(old.issue_certificate(&certs, name, &CertSpec::node(name))));
+    let files = client_tls_files(&certs, "admin");
+    let mut cluster = Cluster::start_blank_with(3, |node| {
         node.enable_tls(&certs);
         // Connections also reach their maximum age during the test.
         node.env.push(("KVD_CONNECTION_AGE", "3s".into()));
@@ -395,19 +422,24 @@ fn certificate_rotation_under_load_fails_no_request() {
         &cluster.nodes,
         LoadOptions { dial, per_second: Some(300), ..LoadOptions::default() },
     );
-    let pass = |more: usize| {
+    let wait_for_requests = |more: usize| {
         let enough = load.invoked_count() + more;
         eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
     };
     let reload = |step: &str| {
         let reloaded = run_ok(cluster.kvctl(&["certs", "reload"]).with_tls(&both));
-        assert_eq!(text(&reloaded).lines().count(), 4, "{step}: {}", text(&reloaded));
-        pass(600);
+        assert_eq!(
+            to_string_lossy(&reloaded).lines().count(),
+            4,
+            "{step}: {}",
+            to_string_lossy(&reloaded)
+        );
+        wait_for_requests(600);
     };
-    pass(300);
+    wait_for_requests(300);
     write_ca_bundle(&certs, &[&old, &new]);
     reload("trust both CAs");
-    names.iter().for_each(|name| drop(new.sign(&certs, name, &CertSpec::node(name))));
+    names.iter().for_each(|name| drop(new.issue_certificate(&certs, name, &CertSpec::node(name))));
     reload("present the new certificates");
     write_ca_bundle(&certs, &[&new]);
     // This time, reload with SIGHUP.
@@ -417,15 +449,28 @@ fn certificate_rotation_under_load_fails_no_request() {
             (node.log().matches("reloaded certificate for").count() == 3).then_some(())
         });
     });
-    pass(600);
+    wait_for_requests(600);
     let shown = run_ok(cluster.kvctl(&["certs", "list", "-o", "tsv"]).with_tls(&both));
-    assert_eq!(text(&shown).matches("the new CA").count(), 3, "{}", text(&shown));
+    assert_eq!(
+        to_string_lossy(&shown).matches("the new CA").count(),
+        3,
+        "{}",
+        to_string_lossy(&shown)
+    );
     // An invalid certificate is rejected, and the current one stays in use.
-    new.sign(&certs, "n2", &CertSpec { purposes: vec![ServerAuth], ..CertSpec::node("n2") });
+    new.issue_certificate(
+        &certs,
+        "n2",
+        &CertSpec { purposes: vec![ServerAuth], ..CertSpec::node("n2") },
+    );
     let partly = run(cluster.kvctl(&["certs", "reload"]).with_tls(&both));
-    assert_eq!(partly.status.code(), Some(12), "{}", text(&partly.stderr));
-    assert!(text(&partly.stdout).contains("n2.pem lacks clientAuth"), "{}", text(&partly.stdout));
-    pass(300);
+    assert_eq!(partly.status.code(), Some(12), "{}", to_string_lossy(&partly.stderr));
+    assert!(
+        to_string_lossy(&partly.stdout).contains("n2.pem lacks clientAuth"),
+        "{}",
+        to_string_lossy(&partly.stdout)
+    );
+    wait_for_requests(300);
     let summary = Summary::from_history(&load.stop());
     for kind in ["get", "put", "delete"] {
         let counts = summary.stats_for(kind);
@@ -461,7 +506,7 @@ fn plaintext_connections_are_recycled_without_failing_requests() {
     }
 }
 
-const ACCESS: &str = r#"
+const ACCESS_FILE: &str = r#"
 admin = { "*" = "admin" }
 orders = { orders = "write", default = "read" }
 "#;
@@ -470,22 +515,23 @@ orders = { orders = "write", default = "read" }
 fn access_file_is_enforced_and_admin_actions_are_audited() {
     let dir = tempfile::tempdir().unwrap();
     let access = dir.path().join("access.toml");
-    fs::write(&access, ACCESS).unwrap();
+    fs::write(&access, ACCESS_FILE).unwrap();
     let path = access.display().to_string();
     let cluster = Cluster::start_tls_with(3, |node| node.env.push(("KVD_ACCESS", path.clone())));
     let certs = certs_dir(&cluster);
     make_certs(&certs, 0, &["orders", "nobody"]);
-    let by = |who: &str, args: &[&str]| cluster.kvctl(args).with_tls(&client_files(&certs, who));
+    let by =
+        |who: &str, args: &[&str]| cluster.kvctl(args).with_tls(&client_tls_files(&certs, who));
     run_ok(by("admin", &["keyspaces", "create", "orders"]));
     run_ok(by("admin", &["put", "k", "v"]));
 
     assert_eq!(run_ok(by("orders", &["get", "k"])), b"v");
-    assert_fails(
+    assert_kvctl_fails(
         by("orders", &["put", "k", "w"]),
         10,
         &["orders does not have write permission in keyspace default"],
     );
-    assert_fails(by("orders", &["delete", "k"]), 10, &["does not have write permission"]);
+    assert_kvctl_fails(by("orders", &["delete", "k"]), 10, &["does not have write permission"]);
     run_ok(by("orders", &["put", "-k", "orders", "o", "1"]));
     assert_eq!(run_ok(by("orders", &["get", "-k", "orders", "o"])), b"1");
     run_ok(by("orders", &["status"]));
@@ -497,30 +543,34 @@ fn access_file_is_enforced_and_admin_actions_are_audited() {
         &["hints", "pause"],
         &["certs", "reload"],
     ] {
-        assert_fails(
+        assert_kvctl_fails(
             by("orders", args),
             10,
             &["error[NOT_PERMITTED]", "orders does not have admin permission"],
         );
     }
-    assert_fails(by("nobody", &["get", "k"]), 10, &["NOT_PERMITTED"]);
-    assert_fails(
+    assert_kvctl_fails(by("nobody", &["get", "k"]), 10, &["NOT_PERMITTED"]);
+    assert_kvctl_fails(
         by("nobody", &["status"]),
         10,
         &["nobody is not listed in this node's access file"],
     );
     let unknown = ClientFiles { ca: cluster.files.ca.clone(), ..Default::default() };
     let nameless = cluster.kvctl(&["get", "k"]).with_tls(&unknown);
-    assert_fails(nameless, 10, &["CERTIFICATE_WANTED", "--tls-cert"]);
+    assert_kvctl_fails(nameless, 10, &["CERTIFICATE_WANTED", "--tls-cert"]);
 
     // Permissions can be reloaded at run time, and an invalid file changes nothing.
-    fs::write(&access, ACCESS.replace("default = \"read\"", "default = \"write\"")).unwrap();
+    fs::write(&access, ACCESS_FILE.replace("default = \"read\"", "default = \"write\"")).unwrap();
     run_ok(by("admin", &["certs", "reload"]));
     run_ok(by("orders", &["put", "k", "w"]));
     fs::write(&access, "orders = { default = \"write\" }").unwrap();
     let refused = run(by("admin", &["certs", "reload"]));
     assert_eq!(refused.status.code(), Some(8));
-    assert!(text(&refused.stdout).contains("defines no admin"), "{}", text(&refused.stdout));
+    assert!(
+        to_string_lossy(&refused.stdout).contains("defines no admin"),
+        "{}",
+        to_string_lossy(&refused.stdout)
+    );
     run_ok(by("admin", &["scrub", "start", "--node", "n1"]));
 
     let audit = |line: &str| -> serde_json::Value { serde_json::from_str(line).unwrap() };
@@ -532,14 +582,17 @@ fn access_file_is_enforced_and_admin_actions_are_audited() {
             text.lines().map(audit).collect::<Vec<_>>()
         })
         .collect();
-    let is_there = |who: &str, what: &str, outcome: &str| {
+    let has_audit_entry = |who: &str, what: &str, outcome: &str| {
         lines
             .iter()
             .any(|line| line["who"] == who && line["what"] == what && line["outcome"] == outcome)
     };
-    assert!(is_there("admin", "create keyspace", "done"), "{lines:#?}");
-    assert!(is_there("orders", "create keyspace", "NOT_PERMITTED"), "{lines:#?}");
-    assert!(is_there("orders", "drain", "NOT_PERMITTED") && is_there("admin", "scrub", "done"));
+    assert!(has_audit_entry("admin", "create keyspace", "done"), "{lines:#?}");
+    assert!(has_audit_entry("orders", "create keyspace", "NOT_PERMITTED"), "{lines:#?}");
+    assert!(
+        has_audit_entry("orders", "drain", "NOT_PERMITTED")
+            && has_audit_entry("admin", "scrub", "done")
+    );
     assert!(
         !lines.iter().any(|line| line["what"] == "get"),
         "data requests must not be in the audit log"
@@ -547,15 +600,16 @@ fn access_file_is_enforced_and_admin_actions_are_audited() {
 }
 
 #[test]
-fn watch_ends_when_its_permission_is_revoked() {
+fn watch_stream_ends_when_the_client_loses_permission() {
     let dir = tempfile::tempdir().unwrap();
     let access = dir.path().join("access.toml");
-    fs::write(&access, ACCESS).unwrap();
+    fs::write(&access, ACCESS_FILE).unwrap();
     let path = access.display().to_string();
     let cluster = Cluster::start_tls_with(1, |node| node.env.push(("KVD_ACCESS", path.clone())));
     let certs = certs_dir(&cluster);
     make_certs(&certs, 0, &["orders"]);
-    let dial = Dial { tls: ClientTls::load(&client_files(&certs, "orders")).unwrap(), from: None };
+    let dial =
+        Dial { tls: ClientTls::load(&client_tls_files(&certs, "orders")).unwrap(), from: None };
     let address = [cluster.nodes[0].address.clone()];
     let client = cluster.block_on(Client::connect_by(&dial, &address, Duration::from_secs(10)));
     let ask = WatchClusterRequest { interval_ms: 250, ..Default::default() };
@@ -576,15 +630,15 @@ fn connection_is_closed_when_its_ca_is_no_longer_trusted() {
     fs::create_dir(&certs).unwrap();
     let (nodes, clients) = (Ca::new("CA of nodes"), Ca::new("CA of clients"));
     write_ca_bundle(&certs, &[&nodes]);
-    nodes.sign(&certs, "n1", &CertSpec::node("n1"));
-    nodes.sign(&certs, "admin", &CertSpec::node("admin"));
+    nodes.issue_certificate(&certs, "n1", &CertSpec::node("n1"));
+    nodes.issue_certificate(&certs, "admin", &CertSpec::node("admin"));
     let client_ca = certs.join("client-ca.pem");
     write_atomically(&client_ca, clients.pem());
-    let mut cluster = Cluster::blank_with(1, |node| {
+    let mut cluster = Cluster::start_blank_with(1, |node| {
         node.enable_tls(&certs);
         node.env.push(("KVD_TLS_CLIENT_CA", client_ca.display().to_string()));
     });
-    cluster.files = client_files(&certs, "admin");
+    cluster.files = client_tls_files(&certs, "admin");
     let cluster = cluster.init();
     let files = issue_client_files(
         &clients,
@@ -605,9 +659,9 @@ fn connection_is_closed_when_its_ca_is_no_longer_trusted() {
     write_atomically(&client_ca, Ca::new("another").pem());
     run_ok(cluster.kvctl(&["certs", "reload"]));
     eventually("the old connection to be closed", || get().is_err().then_some(()));
-    let why = get().unwrap_err();
+    let reason = get().unwrap_err();
     assert!(
-        format!("{why:?}").contains("rejected our certificate"),
-        "reconnecting must fail: {why:?}"
+        format!("{reason:?}").contains("rejected our certificate"),
+        "reconnecting must fail: {reason:?}"
     );
 }

@@ -7,7 +7,7 @@ use tests::process::{Cluster, run, run_ok};
 
 /// Starts a three-node cluster that runs anti-entropy every second, and creates a keyspace named
 /// `strict` with strict quorums.
-fn start() -> Cluster {
+fn start_cluster() -> Cluster {
     let cluster = Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "1s".into())]);
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     cluster
@@ -15,7 +15,7 @@ fn start() -> Cluster {
 
 /// Runs `kvctl repair status` and returns one entry per node and peer, each paired with the node's
 /// name.
-fn repair_status(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
+fn fetch_repair_status(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
     let status = run(cluster.kvctl_via(via, &["repair", "status", "-o", "json"]));
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     let nodes = status["data"].as_array().unwrap().clone();
@@ -27,22 +27,23 @@ fn repair_status(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
     nodes.into_iter().flat_map(of).collect()
 }
 
-fn counter(pair: &Value, name: &str) -> u64 {
+fn parse_count(pair: &Value, name: &str) -> u64 {
     pair[name].as_str().unwrap().parse().unwrap()
 }
 
 /// Waits until every pair of nodes has completed an anti-entropy round that started after this
 /// call. Returns the number of keys that were repaired during the wait.
 fn wait_for_full_round(cluster: &Cluster) -> u64 {
-    let before = repair_status(cluster, 0);
+    let before = fetch_repair_status(cluster, 0);
     eventually("every pair to complete two more rounds", || {
-        let now = repair_status(cluster, 0);
+        let now = fetch_repair_status(cluster, 0);
         let done = before.iter().zip(&now).all(|((_, before), (_, now))| {
             // The first of the two rounds may have started earlier.
-            counter(now, "rounds") >= counter(before, "rounds") + 2 && now["state"] != "failed"
+            parse_count(now, "rounds") >= parse_count(before, "rounds") + 2
+                && now["state"] != "failed"
         });
         let repaired = |pairs: &[(String, Value)]| -> u64 {
-            pairs.iter().map(|(_, pair)| counter(pair, "repaired")).sum()
+            pairs.iter().map(|(_, pair)| parse_count(pair, "repaired")).sum()
         };
         (done && now.len() == 6).then(|| repaired(&now) - repaired(&before))
     })
@@ -50,7 +51,7 @@ fn wait_for_full_round(cluster: &Cluster) -> u64 {
 
 /// Returns whether all three nodes store identical copies of a key. Returns false if a node is
 /// unreachable, for example because it has just started.
-fn is_identical_everywhere(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
+fn is_identical_on_all_nodes(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
     let client = cluster.client(0);
     let copy = |on: &str| {
         let (node, keyspace) = (on.into(), keyspace.into());
@@ -71,7 +72,7 @@ fn pause_handoff(cluster: &Cluster, via: usize, nodes: &[&str]) {
 
 #[test]
 fn anti_entropy_repairs_missed_writes_without_reads() {
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     let keyspaces = ["default", "strict"];
     // Write values before n3 goes down, so that it also misses overwrites and deletes.
     let lines = |range: std::ops::Range<usize>, text: &str| -> Vec<u8> {
@@ -82,7 +83,7 @@ fn anti_entropy_repairs_missed_writes_without_reads() {
         run_ok(cluster.kvctl(&["load", "-", "-k", keyspace]).stdin(&lines(0..60, "old")));
         for key in ["k0", "k59"] {
             eventually("the old values to reach all replicas", || {
-                is_identical_everywhere(&cluster, keyspace, key).then_some(())
+                is_identical_on_all_nodes(&cluster, keyspace, key).then_some(())
             });
         }
     }
@@ -98,7 +99,7 @@ fn anti_entropy_repairs_missed_writes_without_reads() {
         run_ok(cluster.kvctl_via(via, &["delete", "-k", keyspace]).with_args(&keys));
     }
     eventually("n1 to report a failed round with n3", || {
-        let down = repair_status(&cluster, 0);
+        let down = fetch_repair_status(&cluster, 0);
         let to_n3 = down.iter().find(|(node, pair)| node == "n1" && pair["peer"] == "n3")?;
         (to_n3.1["state"] == "failed").then_some(())
     });
@@ -109,7 +110,7 @@ fn anti_entropy_repairs_missed_writes_without_reads() {
         for i in 0..200 {
             let key = format!("k{i}");
             eventually(&format!("{keyspace}/{key} to be identical on all replicas"), || {
-                is_identical_everywhere(&cluster, keyspace, &key).then_some(())
+                is_identical_on_all_nodes(&cluster, keyspace, &key).then_some(())
             });
         }
         let gone = cluster.read_copy_in(keyspace, 0, "n3", b"k50");
@@ -117,13 +118,15 @@ fn anti_entropy_repairs_missed_writes_without_reads() {
         let new = cluster.read_copy_in(keyspace, 0, "n3", b"k150");
         assert_eq!(new.copies[0].value, "new 150");
     }
-    let repaired: u64 =
-        repair_status(&cluster, 0).iter().map(|(_, pair)| counter(pair, "repaired")).sum();
+    let repaired: u64 = fetch_repair_status(&cluster, 0)
+        .iter()
+        .map(|(_, pair)| parse_count(pair, "repaired"))
+        .sum();
     assert!(repaired > 0, "anti-entropy must report the repairs");
 
     wait_for_full_round(&cluster); // let in-progress rounds finish
     assert_eq!(wait_for_full_round(&cluster), 0, "replicas in sync need no repair");
-    for (node, pair) in repair_status(&cluster, 0) {
+    for (node, pair) in fetch_repair_status(&cluster, 0) {
         assert!(pair["matched_at"].is_string(), "{node} {pair}");
         assert_eq!(pair["error"], Value::Null, "{node} {pair}");
         assert_eq!(pair["leaves_set_right"], "0", "{node} {pair}");
@@ -131,8 +134,8 @@ fn anti_entropy_repairs_missed_writes_without_reads() {
 }
 
 #[test]
-fn value_on_a_single_replica_spreads_to_all() {
-    let mut cluster = start();
+fn value_on_a_single_replica_propagates_to_all_replicas() {
+    let mut cluster = start_cluster();
     run_ok(cluster.kvctl(&["keyspaces", "create", "loose", "--w", "1", "--r", "1"]));
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
@@ -143,12 +146,12 @@ fn value_on_a_single_replica_spreads_to_all() {
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     eventually("the value to reach all replicas", || {
-        is_identical_everywhere(&cluster, "loose", "lone").then_some(())
+        is_identical_on_all_nodes(&cluster, "loose", "lone").then_some(())
     });
 }
 
 #[test]
-fn repair_can_be_started_manually_when_disabled() {
+fn manual_repair_works_when_periodic_repair_is_disabled() {
     let mut cluster =
         Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
     cluster.nodes[2].kill();
@@ -157,22 +160,22 @@ fn repair_can_be_started_manually_when_disabled() {
     run_ok(cluster.kvctl_via(0, &["put", "k", "v", "--blind"]));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    for (node, pair) in repair_status(&cluster, 0) {
+    for (node, pair) in fetch_repair_status(&cluster, 0) {
         assert_eq!(pair["state"], "never", "{node} {pair}");
         assert_eq!(pair["matched_at"], Value::Null, "{node} {pair}");
     }
     assert!(!cluster.read_copy(0, "n3", b"k").present);
     run_ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
     eventually("n1 to synchronize n3", || {
-        let now = repair_status(&cluster, 0);
+        let now = fetch_repair_status(&cluster, 0);
         let to_n3 = now.iter().find(|(node, pair)| node == "n1" && pair["peer"] == "n3").unwrap();
         (to_n3.1["state"] == "matched").then(|| assert_eq!(to_n3.1["repaired"], "1"))
     });
-    assert!(is_identical_everywhere(&cluster, "default", "k"));
+    assert!(is_identical_on_all_nodes(&cluster, "default", "k"));
 }
 
 #[test(long, needs(STRACE))]
-fn round_waits_for_a_peer_whose_checkpoint_outlasts_the_call_timeout() {
+fn round_succeeds_when_peer_checkpoint_exceeds_the_rpc_timeout() {
     let cluster =
         Cluster::start_with(2, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
     cluster.wait_until_up(0, &["n1", "n2"]);
@@ -182,7 +185,9 @@ fn round_waits_for_a_peer_whose_checkpoint_outlasts_the_call_timeout() {
     run_ok(cluster.kvctl(&["put", "key", "value", "--w", "2"]));
     run_ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
     let (_, pair) = eventually("the round to finish", || {
-        repair_status(&cluster, 0).into_iter().find(|(_, pair)| counter(pair, "rounds") > 0)
+        fetch_repair_status(&cluster, 0)
+            .into_iter()
+            .find(|(_, pair)| parse_count(pair, "rounds") > 0)
     });
     assert_eq!(pair["state"], "matched", "{pair}");
 }

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 
 /// The number of hints that the test creates.
-const HINTS: usize = 40;
+const HINT_COUNT: usize = 40;
 const HINT_BYTES: usize = 512 * 1024;
 
 /// The timeout after which a node drops a stalled peer connection. A request that was queued behind
@@ -41,11 +41,12 @@ impl StallingProxy {
             for from in listener.incoming().map_while(Result::ok) {
                 let Ok(to) = TcpStream::connect(&node) else { continue };
                 let (back, forth) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-                thread::spawn(move || forward(&to, &back, usize::MAX));
-                let left = if narrow.load(Ordering::SeqCst) { HINT_BYTES / 2 } else { usize::MAX };
+                thread::spawn(move || forward_up_to_limit(&to, &back, usize::MAX));
+                let remaining_bytes =
+                    if narrow.load(Ordering::SeqCst) { HINT_BYTES / 2 } else { usize::MAX };
                 let stuck = Arc::clone(&stuck);
                 thread::spawn(move || {
-                    if forward(&from, &forth, left) {
+                    if forward_up_to_limit(&from, &forth, remaining_bytes) {
                         stuck.fetch_add(1, Ordering::SeqCst);
                         thread::sleep(Duration::from_secs(600)); // both ends stay open
                     }
@@ -58,22 +59,26 @@ impl StallingProxy {
 
 /// Copies bytes from `from` to `to` until either connection closes or `remaining_bytes` have been
 /// copied. Returns true if the byte limit was reached.
-fn forward(mut from: &TcpStream, mut to: &TcpStream, mut left: usize) -> bool {
+fn forward_up_to_limit(
+    mut from: &TcpStream,
+    mut to: &TcpStream,
+    mut remaining_bytes: usize,
+) -> bool {
     let mut buffer = [0; 16 * 1024];
-    while left > 0 {
+    while remaining_bytes > 0 {
         let read = from.read(&mut buffer).unwrap_or(0);
         if read == 0 || to.write_all(&buffer[..read]).is_err() {
             let _ = from.shutdown(std::net::Shutdown::Both);
             let _ = to.shutdown(std::net::Shutdown::Both);
             return false;
         }
-        left = left.saturating_sub(read);
+        remaining_bytes = remaining_bytes.saturating_sub(read);
     }
     true
 }
 
 /// Returns the number of hints that n1 stores for n3.
-fn pending_hints(cluster: &Cluster) -> usize {
+fn count_pending_hints(cluster: &Cluster) -> usize {
     let listed = run(cluster.kvctl_via(0, &["hints", "list", "--node", "n1", "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
     let of_n3 = listed["data"].as_array().unwrap().iter().filter(|hint| hint["target"] == "n3");
@@ -83,7 +88,7 @@ fn pending_hints(cluster: &Cluster) -> usize {
 #[test]
 fn stalled_bulk_transfer_does_not_delay_requests_to_the_same_node() {
     let off = [("KVD_REPAIR_EVERY", "off".to_owned()), ("KVD_GC_AFTER", "off".to_owned())];
-    let mut cluster = Cluster::blank_with(3, |node| node.env = off.to_vec());
+    let mut cluster = Cluster::start_blank_with(3, |node| node.env = off.to_vec());
     let proxy = StallingProxy::start(cluster.nodes[2].address.clone());
     let member = |at: usize| format!("n{}={}", at + 1, cluster.nodes[at].address);
     let members = [member(0), member(1), format!("n3={}", proxy.address)];
@@ -92,12 +97,14 @@ fn stalled_bulk_transfer_does_not_delay_requests_to_the_same_node() {
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
     let client = cluster.client(0);
-    for i in 0..HINTS {
+    for i in 0..HINT_COUNT {
         let value = vec![i as u8; HINT_BYTES].into();
         let put = PutRequest { key: format!("large{i}").into(), value, ..Default::default() };
         cluster.block_on(async { client.kv().put(put).await }).unwrap();
     }
-    eventually("a hint for every write", || (pending_hints(&cluster) == HINTS).then_some(()));
+    eventually("a hint for every write", || {
+        (count_pending_hints(&cluster) == HINT_COUNT).then_some(())
+    });
     run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
@@ -132,17 +139,17 @@ fn stalled_bulk_transfer_does_not_delay_requests_to_the_same_node() {
     }
     eprintln!("{done} puts and gets, the slowest pair {slowest:?}");
     assert!(slowest < LINK_TIMEOUT, "the slowest of {done} took {slowest:?}");
-    assert_eq!(pending_hints(&cluster), HINTS, "hint delivery must stay stalled");
+    assert_eq!(count_pending_hints(&cluster), HINT_COUNT, "hint delivery must stay stalled");
     let up = run_ok(cluster.kvctl_via(0, &["nodes", "list", "--state", "up", "-o", "name"]));
     assert_eq!(
-        text(&up).split_whitespace().count(),
+        to_string_lossy(&up).split_whitespace().count(),
         3,
         "a stalled bulk connection must not mark the node as down"
     );
 
     // The stalled connection is dropped and replaced.
     proxy.is_stalling.store(false, Ordering::SeqCst);
-    eventually("all hints to be delivered", || (pending_hints(&cluster) == 0).then_some(()));
+    eventually("all hints to be delivered", || (count_pending_hints(&cluster) == 0).then_some(()));
     let [one, three] = ["n1", "n3"].map(|on| cluster.read_copy(0, on, b"large0"));
     assert!(three.present && one.digest == three.digest);
     let log = cluster.nodes[0].log();

@@ -5,9 +5,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use std::path::Path;
 use tests::eventually;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 
-const KEYS: usize = 40;
+const KEY_COUNT: usize = 40;
 
 /// Starts a three-node cluster with a strict keyspace, and writes its latest values to n1 and n2
 /// only. On return, n1 and n3 are down.
@@ -15,20 +15,20 @@ fn start_with_values_on_two_nodes() -> Cluster {
     // Periodic anti-entropy is off, so only data-loss recovery makes n2 synchronize.
     let mut cluster = start_without_anti_entropy();
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
-    put_all(&cluster, "old");
+    put_all_keys(&cluster, "old");
     cluster.nodes[2].kill();
-    put_all(&cluster, "new");
+    put_all_keys(&cluster, "new");
     cluster.nodes[0].kill();
     cluster
 }
 
-fn put_all(cluster: &Cluster, value: &str) {
-    for i in 0..KEYS {
+fn put_all_keys(cluster: &Cluster, value: &str) {
+    for i in 0..KEY_COUNT {
         run_ok(cluster.kvctl_via(1, &["put", "-k", "strict", &format!("k{i}"), value]));
     }
 }
 
-fn get(cluster: &Cluster, via: usize, i: usize) -> (Option<i32>, Vec<u8>) {
+fn run_get(cluster: &Cluster, via: usize, i: usize) -> (Option<i32>, Vec<u8>) {
     let get = ["get", "-k", "strict", &format!("k{i}"), "--timeout", "2s"];
     let got = run(cluster.kvctl_via(via, &get));
     (got.status.code(), got.stdout)
@@ -44,17 +44,17 @@ fn assert_no_stale_reads_until_recovered(cluster: &mut Cluster) {
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n2", "n3"]);
     // Read through n2 itself and through a node that queries it.
-    for (i, via) in (0..KEYS).flat_map(|i| [(i, 1), (i, 2)]) {
-        let (code, shown) = get(cluster, via, i);
+    for (i, via) in (0..KEY_COUNT).flat_map(|i| [(i, 1), (i, 2)]) {
+        let (code, output) = run_get(cluster, via, i);
         // The get is rejected, or times out if the machine stalls.
-        let none = [Some(5), Some(7)].contains(&code) && shown.is_empty();
-        assert!(none || shown == b"new", "k{i}: {code:?} {}", text(&shown));
+        let none = [Some(5), Some(7)].contains(&code) && output.is_empty();
+        assert!(none || output == b"new", "k{i}: {code:?} {}", to_string_lossy(&output));
     }
     for via in [1, 2] {
         let dump = run(cluster.kvctl_via(via, &["dump", "-k", "strict", "--timeout", "5s"]));
         assert_ne!(dump.status.code(), Some(0), "an incomplete dump must fail");
     }
-    let status = text(&run_ok(cluster.kvctl_via(1, &["status"])));
+    let status = to_string_lossy(&run_ok(cluster.kvctl_via(1, &["status"])));
     assert!(
         status.contains("n2 lost data and is excluded from read quorums until it is in sync"),
         "{status}"
@@ -66,18 +66,18 @@ fn assert_no_stale_reads_until_recovered(cluster: &mut Cluster) {
 
     cluster.nodes[0].start();
     eventually("n2 to count toward read quorums again", || {
-        let shown = run(cluster.kvctl_via(2, &["nodes", "show", "n2", "-o", "json"]));
-        let shown: Value = serde_json::from_slice(&shown.stdout).ok()?;
-        (shown["data"]["lost_data"] == false).then_some(())
+        let output = run(cluster.kvctl_via(2, &["nodes", "show", "n2", "-o", "json"]));
+        let output: Value = serde_json::from_slice(&output.stdout).ok()?;
+        (output["data"]["lost_data"] == false).then_some(())
     });
     // n2 now has the data that it lost, so reads succeed without n1.
     cluster.nodes[0].kill();
-    for i in 0..KEYS {
-        let shown = eventually("a get through n2 and n3", || {
-            let (code, shown) = get(cluster, 1, i);
-            (code == Some(0)).then_some(shown)
+    for i in 0..KEY_COUNT {
+        let output = eventually("a get through n2 and n3", || {
+            let (code, output) = run_get(cluster, 1, i);
+            (code == Some(0)).then_some(output)
         });
-        assert_eq!(text(&shown), "new", "k{i}");
+        assert_eq!(to_string_lossy(&output), "new", "k{i}");
     }
     let log = cluster.nodes[1].log();
     assert!(log.contains("this node counts toward read quorums again"), "{log}");
@@ -95,7 +95,7 @@ fn wiped_node_is_excluded_from_reads_until_in_sync() {
 fn node_with_an_older_database_is_excluded_from_reads_until_in_sync() {
     let mut cluster = start_without_anti_entropy();
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
-    put_all(&cluster, "old");
+    put_all_keys(&cluster, "old");
     let store = cluster.nodes[1].data_dir.join("store");
     let backup = tempfile::tempdir().unwrap();
     assert!(cluster.nodes[1].stop().success());
@@ -103,7 +103,7 @@ fn node_with_an_older_database_is_excluded_from_reads_until_in_sync() {
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
     cluster.nodes[2].kill();
-    put_all(&cluster, "new");
+    put_all_keys(&cluster, "new");
     cluster.nodes[0].kill();
     // Restore only the store, so that peers cannot detect the rollback from the start count.
     cluster.nodes[1].kill();
@@ -116,23 +116,23 @@ fn node_with_an_older_database_is_excluded_from_reads_until_in_sync() {
 fn node_restored_from_a_live_copy_is_excluded_from_reads_until_in_sync() {
     let mut cluster = start_without_anti_entropy();
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
-    put_all(&cluster, "old");
+    put_all_keys(&cluster, "old");
     let (data, backup) = (cluster.nodes[1].data_dir.clone(), tempfile::tempdir().unwrap());
     copy_data_dir(&data, backup.path());
-    put_all(&cluster, "newer");
+    put_all_keys(&cluster, "newer");
     // n3 learns n2's write position, and persists it when its connection to n2 is lost.
     eventually("n3 to learn n2's write position", || {
-        let shown = run(cluster.kvctl_via(2, &["nodes", "show", "n2", "-o", "json"]));
-        let shown: Value = serde_json::from_slice(&shown.stdout).ok()?;
-        let puts: usize = shown["data"]["stats"]["puts"].as_str()?.parse().ok()?;
-        (puts == 2 * KEYS).then_some(())
+        let output = run(cluster.kvctl_via(2, &["nodes", "show", "n2", "-o", "json"]));
+        let output: Value = serde_json::from_slice(&output.stdout).ok()?;
+        let puts: usize = output["data"]["stats"]["puts"].as_str()?.parse().ok()?;
+        (puts == 2 * KEY_COUNT).then_some(())
     });
     cluster.nodes[1].signal(Signal::STOP);
     cluster.wait_until_up(2, &["n1", "n3"]);
     cluster.nodes[1].signal(Signal::CONT);
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     cluster.nodes[2].kill();
-    put_all(&cluster, "new");
+    put_all_keys(&cluster, "new");
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     std::fs::remove_dir_all(&data).unwrap();
@@ -169,7 +169,7 @@ fn node_with_a_corrupt_wal_is_excluded_from_reads_until_in_sync() {
         }
         std::fs::write(&path, bytes).unwrap();
     }
-    assert!(damaged > KEYS / 2, "too few values found in the WAL: {damaged}");
+    assert!(damaged > KEY_COUNT / 2, "too few values found in the WAL: {damaged}");
     assert_no_stale_reads_until_recovered(&mut cluster);
 }
 
@@ -216,7 +216,7 @@ fn start_without_anti_entropy() -> Cluster {
 /// Guards against the bug described in riak_kv#679. If a coordinator that lost its data reused a
 /// dot, every replica would treat the new write as already seen and discard it.
 #[test]
-fn a_wiped_coordinator_reuses_no_causal_history() {
+fn wiped_coordinator_does_not_reuse_dots() {
     let mut cluster = start_without_anti_entropy();
     let seen = cluster.dir().join("seen").display().to_string();
     run_ok(cluster.kvctl_via(1, &["put", "k", "first", "--w", "3"]));
@@ -238,7 +238,7 @@ fn a_wiped_coordinator_reuses_no_causal_history() {
 /// A coordinator loses a key's tombstone and then recreates the key. The copies of the tombstone on
 /// the other replicas must not delete the new value.
 #[test]
-fn tombstone_on_other_replicas_does_not_cover_a_recreated_key() {
+fn old_tombstone_does_not_delete_a_recreated_key() {
     let mut cluster = start_without_anti_entropy();
     run_ok(cluster.kvctl_via(1, &["put", "k", "first", "--w", "3"]));
     run_ok(cluster.kvctl_via(1, &["delete", "k", "--w", "3"]));
@@ -271,7 +271,7 @@ fn replica_that_lost_data_does_not_bypass_the_sibling_limit() {
     cluster.wait_until_up(1, &["n2", "n3"]);
     let put = ["put", "k", "one more", "--blind", "-o", "json"];
     let put = run(cluster.kvctl_via(1, &put));
-    assert!(text(&put.stderr).contains("TOO_MANY_SIBLINGS"), "{put:?}");
+    assert!(to_string_lossy(&put.stderr).contains("TOO_MANY_SIBLINGS"), "{put:?}");
 }
 
 fn copy_data_dir(from: &Path, to: &Path) {

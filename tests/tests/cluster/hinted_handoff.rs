@@ -6,9 +6,9 @@ use proto::v1::{GetClusterRequest, LocateRequest, PutRequest};
 use rustix::process::Signal;
 use std::time::Duration;
 use tests::eventually;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 
-fn hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
+fn list_hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
     // The command exits with 12 if a node is down, and lists that node as unreachable.
     let listed = run(cluster.kvctl_via(via, &["hints", "list", "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
@@ -17,26 +17,26 @@ fn hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
 
 /// Returns the number of hints that the node at index `position` stores for the node named
 /// `target`.
-fn pending_hints(cluster: &Cluster, position: usize, target: &str) -> u64 {
+fn count_pending_hints(cluster: &Cluster, position: usize, target: &str) -> u64 {
     let name = format!("n{}", position + 1);
-    let hints = hints(cluster, position);
+    let hints = list_hints(cluster, position);
     let of = hints.iter().filter(|hint| hint["node"] == name && hint["target"] == target);
     of.map(|hint| hint["keys"].as_str().unwrap().parse::<u64>().unwrap()).sum()
 }
 
 /// Returns n3's replication lag as reported by `kvctl nodes show`.
-fn lag(cluster: &Cluster) -> serde_json::Value {
-    let shown = run_ok(cluster.kvctl_via(0, &["nodes", "show", "n3", "-o", "json"]));
-    let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
-    shown["data"]["lag"].clone()
+fn fetch_n3_lag(cluster: &Cluster) -> serde_json::Value {
+    let output = run_ok(cluster.kvctl_via(0, &["nodes", "show", "n3", "-o", "json"]));
+    let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
+    output["data"]["lag"].clone()
 }
 
 /// Returns n3's replication lag according to `kvctl ring show`: the total number of keys that n3 is
 /// missing, and whether the lag is known for every partition.
-fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
-    let shown = run_ok(cluster.kvctl_via(0, &["ring", "show", "-o", "json"]));
-    let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
-    let partitions = shown["data"]["partitions"].as_array().unwrap();
+fn sum_n3_partition_lag(cluster: &Cluster) -> (u64, bool) {
+    let output = run_ok(cluster.kvctl_via(0, &["ring", "show", "-o", "json"]));
+    let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
+    let partitions = output["data"]["partitions"].as_array().unwrap();
     assert_eq!(partitions.len(), 256);
     let replicas = partitions.iter().flat_map(|it| it["replicas"].as_array().unwrap());
     let of: Vec<_> = replicas.filter(|replica| replica["node"] == "n3").collect();
@@ -45,7 +45,7 @@ fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
 }
 
 /// Returns a key whose primary replicas are exactly the nodes at the indexes in `primaries`.
-fn find_key_on(cluster: &Cluster, primaries: &[usize]) -> String {
+fn find_key_with_primaries(cluster: &Cluster, primaries: &[usize]) -> String {
     let client = cluster.client(primaries[0]);
     let mut expected_names: Vec<String> =
         primaries.iter().map(|primary| format!("n{}", primary + 1)).collect();
@@ -64,10 +64,10 @@ fn find_key_on(cluster: &Cluster, primaries: &[usize]) -> String {
         .unwrap()
 }
 
-fn wait_until_down(cluster: &Cluster, via: usize, count: usize) {
+fn wait_for_down_node_count(cluster: &Cluster, via: usize, count: usize) {
     eventually("the failed nodes to be detected", || {
         let down = run(cluster.kvctl_via(via, &["nodes", "list", "--state", "down", "-o", "name"]));
-        (text(&down.stdout).split_whitespace().count() == count).then_some(())
+        (to_string_lossy(&down.stdout).split_whitespace().count() == count).then_some(())
     });
 }
 
@@ -75,7 +75,7 @@ fn wait_until_down(cluster: &Cluster, via: usize, count: usize) {
 fn restarted_node_receives_missed_writes_without_reads() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
-    wait_until_down(&cluster, 0, 1);
+    wait_for_down_node_count(&cluster, 0, 1);
     for i in 0..40 {
         run_ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &format!("v{i}")]));
     }
@@ -83,33 +83,38 @@ fn restarted_node_receives_missed_writes_without_reads() {
     // Each write's coordinator stores its hint. Handoff is paused below, so that a hint holder can
     // be killed before delivery.
     eventually("a hint for every write", || {
-        (pending_hints(&cluster, 0, "n3") + pending_hints(&cluster, 1, "n3") == 40).then_some(())
+        (count_pending_hints(&cluster, 0, "n3") + count_pending_hints(&cluster, 1, "n3") == 40)
+            .then_some(())
     });
     eventually("n3's lag to be reported", || {
-        let lag = lag(&cluster);
+        let lag = fetch_n3_lag(&cluster);
         (lag["keys"] == "40" && lag["since"].is_string()).then_some(())
     });
-    assert_eq!(lag_by_partition(&cluster), (40, true));
+    assert_eq!(sum_n3_partition_lag(&cluster), (40, true));
     for holder in ["n1", "n2"] {
         run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", holder]));
     }
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    assert_eq!(pending_hints(&cluster, 0, "n3") + pending_hints(&cluster, 1, "n3"), 40);
+    assert_eq!(count_pending_hints(&cluster, 0, "n3") + count_pending_hints(&cluster, 1, "n3"), 40);
     // Hints survive a crash of their holder, which resumes delivery automatically.
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
-    eventually("n1 to deliver its hints", || (pending_hints(&cluster, 0, "n3") == 0).then_some(()));
-    assert!(pending_hints(&cluster, 1, "n3") > 0, "handoff on n2 is still paused");
+    eventually("n1 to deliver its hints", || {
+        (count_pending_hints(&cluster, 0, "n3") == 0).then_some(())
+    });
+    assert!(count_pending_hints(&cluster, 1, "n3") > 0, "handoff on n2 is still paused");
     run_ok(cluster.kvctl_via(0, &["hints", "resume"]));
-    eventually("all hints to be delivered", || hints(&cluster, 0).is_empty().then_some(()));
+    eventually("all hints to be delivered", || list_hints(&cluster, 0).is_empty().then_some(()));
     eventually("n3 to be reported as in sync", || {
-        let lag = lag(&cluster);
+        let lag = fetch_n3_lag(&cluster);
         let level = lag["since"].is_null() && lag["unheard"] == serde_json::json!([]);
         level.then_some(())
     });
-    eventually("no partition to lag", || (lag_by_partition(&cluster) == (0, true)).then_some(()));
+    eventually("no partition to lag", || {
+        (sum_n3_partition_lag(&cluster) == (0, true)).then_some(())
+    });
     for i in 0..40 {
         let key = format!("k{i}");
         let [one, three] = ["n1", "n3"].map(|on| cluster.read_copy(0, on, key.as_bytes()));
@@ -119,14 +124,14 @@ fn restarted_node_receives_missed_writes_without_reads() {
 }
 
 #[test]
-fn fallbacks_serve_requests_and_hand_off_when_two_primaries_are_down() {
+fn fallbacks_serve_requests_and_deliver_hints_after_two_primaries_fail() {
     let mut cluster = Cluster::start(5);
-    let key = find_key_on(&cluster, &[0, 1, 2]);
+    let key = find_key_with_primaries(&cluster, &[0, 1, 2]);
     run_ok(cluster.kvctl_via(0, &["put", &key, "before"]));
     for dead in [1, 2] {
         cluster.nodes[dead].kill();
     }
-    [0, 3, 4].into_iter().for_each(|via| wait_until_down(&cluster, via, 2));
+    [0, 3, 4].into_iter().for_each(|via| wait_for_down_node_count(&cluster, via, 2));
     // W = 2 is met by the remaining primary and a fallback, or by both fallbacks if they respond
     // before the primary has synced the write.
     let put = run_ok(cluster.kvctl_via(3, &["put", &key, "after", "-o", "json"]));
@@ -141,13 +146,13 @@ fn fallbacks_serve_requests_and_hand_off_when_two_primaries_are_down() {
     for dead in [1, 2] {
         cluster.nodes[dead].start();
     }
-    eventually("all hints to be delivered", || hints(&cluster, 0).is_empty().then_some(()));
+    eventually("all hints to be delivered", || list_hints(&cluster, 0).is_empty().then_some(()));
     let copies = ["n1", "n2", "n3"].map(|on| cluster.read_copy(0, on, key.as_bytes()).digest);
     assert!(copies.iter().all(|copy| *copy == copies[0] && !copy.is_empty()));
 }
 
 /// Returns the number of keys on each node, as reported by n1.
-fn key_counts(cluster: &Cluster) -> Vec<u64> {
+fn fetch_key_counts(cluster: &Cluster) -> Vec<u64> {
     let ask = GetClusterRequest::default();
     let client = cluster.client(0);
     let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).unwrap();
@@ -155,7 +160,7 @@ fn key_counts(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn started_write_reaches_every_replica_despite_a_timeout() {
+fn in_flight_write_reaches_every_replica_despite_a_timeout() {
     let mut cluster =
         Cluster::start_with(4, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
     run_ok(cluster.kvctl(&["keyspaces", "create", "everywhere", "--n", "4", "--w", "1"]));
@@ -176,7 +181,7 @@ fn started_write_reaches_every_replica_despite_a_timeout() {
         cluster.block_on(join_all(short)).iter().any(Result::is_err).then_some(())
     });
     eventually("all nodes to have the same number of keys", || {
-        let keys = key_counts(&cluster);
+        let keys = fetch_key_counts(&cluster);
         (keys.len() == 4 && keys[0] > 0 && keys.iter().all(|of| *of == keys[0])).then_some(())
     });
 
@@ -228,27 +233,27 @@ fn started_write_reaches_every_replica_despite_a_timeout() {
 }
 
 #[test]
-fn sloppy_accepts_and_strict_rejects_writes_when_all_primaries_are_down() {
+fn only_sloppy_quorums_accept_writes_when_all_primaries_are_down() {
     let mut cluster = Cluster::start(5);
     run_ok(cluster.kvctl(&["keyspaces", "create", "exact", "--mode", "strict"]));
-    let key = find_key_on(&cluster, &[0, 1, 2]);
+    let key = find_key_with_primaries(&cluster, &[0, 1, 2]);
     for dead in 0..3 {
         cluster.nodes[dead].kill();
     }
-    [3, 4].into_iter().for_each(|via| wait_until_down(&cluster, via, 3));
+    [3, 4].into_iter().for_each(|via| wait_for_down_node_count(&cluster, via, 3));
     run_ok(cluster.kvctl_via(3, &["put", &key, "sloppy", "--blind", "--w", "1"]));
     run_ok(cluster.kvctl_via(4, &["put", &key, "both", "--blind", "--w", "2"]));
     let read = run(cluster.kvctl_via(4, &["get", &key, "--sibling", "all", "-o", "json"]));
-    assert!(text(&read.stdout).contains("value"), "{}", text(&read.stderr));
+    assert!(to_string_lossy(&read.stdout).contains("value"), "{}", to_string_lossy(&read.stderr));
     let refused =
         run(cluster.kvctl_via(3, &["put", &key, "v", "--blind", "--w", "1", "-k", "exact"]));
-    assert_eq!(refused.status.code(), Some(5), "{}", text(&refused.stderr));
+    assert_eq!(refused.status.code(), Some(5), "{}", to_string_lossy(&refused.stderr));
     let missing = run(cluster.kvctl_via(3, &["get", "never-written", "--r", "1"]));
     assert!(!missing.status.success());
     for dead in 0..3 {
         cluster.nodes[dead].start();
     }
-    eventually("all hints to be delivered", || hints(&cluster, 3).is_empty().then_some(()));
+    eventually("all hints to be delivered", || list_hints(&cluster, 3).is_empty().then_some(()));
     // Each blind put becomes a sibling on every primary replica.
     let copies = ["n1", "n2", "n3"].map(|on| cluster.read_copy(3, on, key.as_bytes()));
     for copy in &copies {
@@ -257,39 +262,41 @@ fn sloppy_accepts_and_strict_rejects_writes_when_all_primaries_are_down() {
 }
 
 #[test]
-fn full_hint_store_rejects_no_write_and_anti_entropy_repairs_the_rest() {
+fn writes_succeed_when_hint_store_is_full_and_are_repaired_later() {
     const KEYS: usize = 60;
     let mut cluster = Cluster::start_with(3, |node| {
         node.env = vec![("KVD_HINT_MIB", "1".into()), ("KVD_REPAIR_EVERY", "off".into())];
     });
     cluster.nodes[2].kill();
-    wait_until_down(&cluster, 0, 1);
-    wait_until_down(&cluster, 1, 1);
+    wait_for_down_node_count(&cluster, 0, 1);
+    wait_for_down_node_count(&cluster, 1, 1);
     let value = "v".repeat(100_000);
     for i in 0..KEYS {
         run_ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &value]));
     }
     let overflowed = |hint: &serde_json::Value| hint["overflowed"] == true;
     eventually("both hint stores to be full", || {
-        (hints(&cluster, 0).iter().filter(|hint| overflowed(hint)).count() == 2).then_some(())
+        (list_hints(&cluster, 0).iter().filter(|hint| overflowed(hint)).count() == 2).then_some(())
     });
     assert!(
-        pending_hints(&cluster, 0, "n3") < KEYS as u64 / 2,
+        count_pending_hints(&cluster, 0, "n3") < KEYS as u64 / 2,
         "some hints must have been dropped"
     );
-    assert_eq!(lag(&cluster)["more"], true);
+    assert_eq!(fetch_n3_lag(&cluster)["more"], true);
 
     cluster.nodes[2].start();
     eventually("the stored hints to be delivered", || {
-        (pending_hints(&cluster, 0, "n3") + pending_hints(&cluster, 1, "n3") == 0).then_some(())
+        (count_pending_hints(&cluster, 0, "n3") + count_pending_hints(&cluster, 1, "n3") == 0)
+            .then_some(())
     });
     // The lag is reported as incomplete until anti-entropy has compared the replicas.
-    assert_eq!(lag(&cluster)["more"], true);
+    assert_eq!(fetch_n3_lag(&cluster)["more"], true);
     let missing = |key: usize| !cluster.read_copy(0, "n3", format!("k{key}").as_bytes()).present;
     assert!((0..KEYS).any(missing));
     run_ok(cluster.kvctl_via(0, &["repair", "start"]));
     eventually("the remaining keys to be repaired", || {
-        (hints(&cluster, 0).is_empty() && lag(&cluster)["more"] == false).then_some(())
+        (list_hints(&cluster, 0).is_empty() && fetch_n3_lag(&cluster)["more"] == false)
+            .then_some(())
     });
     assert!(!(0..KEYS).any(missing));
 }

@@ -5,18 +5,18 @@ use std::path::Path;
 use tests::eventually;
 use tests::process::{Cluster, run_ok};
 
-fn incarnation(cluster: &Cluster, node: &str) -> String {
+fn fetch_incarnation(cluster: &Cluster, node: &str) -> String {
     let via = usize::from(node == "n1"); // query a different node
-    let shown = run_ok(cluster.kvctl_via(via, &["nodes", "show", node, "-o", "json"]));
-    let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
-    shown["data"]["stats"]["incarnation"].as_str().unwrap_or_default().to_owned()
+    let reported = run_ok(cluster.kvctl_via(via, &["nodes", "show", node, "-o", "json"]));
+    let reported: serde_json::Value = serde_json::from_slice(&reported).unwrap();
+    reported["data"]["stats"]["incarnation"].as_str().unwrap_or_default().to_owned()
 }
 
 /// Stops the node at index `position` cleanly, calls `while_stopped` with its data directory, and
 /// starts the node again.
-fn restart(cluster: &mut Cluster, position: usize, meanwhile: impl FnOnce(&Path)) {
+fn restart_node(cluster: &mut Cluster, position: usize, while_stopped: impl FnOnce(&Path)) {
     assert!(cluster.nodes[position].stop().success());
-    meanwhile(&cluster.nodes[position].data_dir.clone());
+    while_stopped(&cluster.nodes[position].data_dir.clone());
     cluster.nodes[position].start();
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
@@ -39,17 +39,17 @@ fn copy_dir(from: &Path, to: &Path) {
 fn incarnation_survives_a_clean_stop_but_not_a_kill() {
     let mut cluster = Cluster::start(3);
     let first = eventually("n2's incarnation", || {
-        Some(incarnation(&cluster, "n2")).filter(|shown| !shown.is_empty())
+        Some(fetch_incarnation(&cluster, "n2")).filter(|reported| !reported.is_empty())
     });
-    restart(&mut cluster, 1, |_| {});
+    restart_node(&mut cluster, 1, |_| {});
     eventually("n2 to keep its incarnation", || {
-        (incarnation(&cluster, "n2") == first).then_some(())
+        (fetch_incarnation(&cluster, "n2") == first).then_some(())
     });
     cluster.nodes[1].kill();
     cluster.nodes[1].start();
     eventually("n2 to start a new incarnation", || {
-        let shown = incarnation(&cluster, "n2");
-        (!shown.is_empty() && shown != first).then_some(())
+        let reported = fetch_incarnation(&cluster, "n2");
+        (!reported.is_empty() && reported != first).then_some(())
     });
 }
 
@@ -59,9 +59,9 @@ fn restoring_an_older_data_directory_loses_no_writes() {
     let key = &["get", "k"];
     run_ok(cluster.kvctl_via(1, &["put", "k", "first"]));
     let backup = tempfile::tempdir().unwrap();
-    restart(&mut cluster, 1, |data| copy_dir(data, backup.path()));
+    restart_node(&mut cluster, 1, |data| copy_dir(data, backup.path()));
     let first = eventually("n2's incarnation", || {
-        Some(incarnation(&cluster, "n2")).filter(|shown| !shown.is_empty())
+        Some(fetch_incarnation(&cluster, "n2")).filter(|reported| !reported.is_empty())
     });
     // n2 replaces the value, using the actor that its copy already has.
     let seen = cluster.dir().join("seen").display().to_string();
@@ -71,7 +71,7 @@ fn restoring_an_older_data_directory_loses_no_writes() {
 
     // Both shutdowns were clean and the identity file matches the database, so n2 cannot detect the
     // rollback itself.
-    restart(&mut cluster, 1, |data| {
+    restart_node(&mut cluster, 1, |data| {
         std::fs::remove_dir_all(data).unwrap();
         copy_dir(backup.path(), data);
     });
@@ -82,12 +82,12 @@ fn restoring_an_older_data_directory_loses_no_writes() {
             .then_some(())
     });
     eventually("n2 to start a new incarnation", || {
-        let shown = incarnation(&cluster, "n2");
-        (!shown.is_empty() && shown != first).then_some(())
+        let reported = fetch_incarnation(&cluster, "n2");
+        (!reported.is_empty() && reported != first).then_some(())
     });
     // The first peer that n2 contacts detects the rollback. n2 then starts a new incarnation, so
     // the second peer may see only that one.
-    let has_logged = |node: usize, what: &str| cluster.nodes[node].log().contains(what);
+    let has_logged = |node: usize, message: &str| cluster.nodes[node].log().contains(message);
     eventually("a peer to log n2's rollback", || {
         [0, 2]
             .into_iter()

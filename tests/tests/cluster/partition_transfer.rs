@@ -4,7 +4,10 @@ use proto::client::Client;
 use proto::token::Token;
 use proto::v1::{LayoutView, PutRequest};
 use tests::process::{Cluster, run_ok};
-use tests::topology::{apply_changes, layout, op_status, set_quorum, throttle, wait_until_done};
+use tests::topology::{
+    apply_changes, fetch_layout_view, fetch_op_status, make_quorum_change, set_transfer_rate_limit,
+    wait_until_op_done,
+};
 use tests::{eventually, random_bytes};
 
 /// The size of a transfer page. A page ends once its values reach this many bytes.
@@ -12,7 +15,7 @@ const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The number of test keys. All of them belong to one partition, and together they fill six
 /// transfer pages.
-const KEYS: usize = 60;
+const KEY_COUNT: usize = 60;
 const VALUE_BYTES: usize = 200_000;
 
 /// A throttled transfer rate, in bytes per second, at which one page takes about 4 seconds.
@@ -20,14 +23,14 @@ const VALUE_BYTES: usize = 200_000;
 const SLOW_TRANSFER_RATE: u64 = PAGE_BYTES / 4;
 
 /// Returns `KEY_COUNT` keys that belong to `partition`.
-fn keys_in_partition(partition: u32, bits: u32) -> Vec<String> {
+fn generate_keys_in_partition(partition: u32, bits: u32) -> Vec<String> {
     let all = (0..).map(|i| format!("key-{i}"));
     let there = all.filter(|key| Token::of(key.as_bytes()).partition(bits) == partition);
-    there.take(KEYS).collect()
+    there.take(KEY_COUNT).collect()
 }
 
 /// Returns the index of the node that is a partition's only replica.
-fn owner(layout: &LayoutView, partition: u32) -> usize {
+fn find_sole_replica(layout: &LayoutView, partition: u32) -> usize {
     let table = layout.tables.iter().find(|table| table.n == 1).unwrap();
     let name = &layout.members[table.slots[partition as usize] as usize].name;
     usize::from(name == "n2")
@@ -35,8 +38,13 @@ fn owner(layout: &LayoutView, partition: u32) -> usize {
 
 /// Returns the number of bytes of `partition` that the new replica has fetched so far, or `None` if
 /// the partition is not being transferred.
-fn fetched_bytes(cluster: &Cluster, client: &Client, id: &str, partition: u32) -> Option<u64> {
-    let op = op_status(cluster, client, id)?;
+fn query_transferred_bytes(
+    cluster: &Cluster,
+    client: &Client,
+    id: &str,
+    partition: u32,
+) -> Option<u64> {
+    let op = fetch_op_status(cluster, client, id)?;
     let mut moving = op.pairs.iter().flat_map(|pair| &pair.moving);
     moving
         .find(|it| (it.keyspace.as_str(), it.partition) == ("big", partition))
@@ -50,11 +58,11 @@ fn transfer_resumes_at_the_last_page_after_either_side_is_killed() {
     let mut cluster = Cluster::start_with(2, |node| node.env = off());
     run_ok(cluster.kvctl(&["keyspaces", "create", "big", "--n", "1", "--r", "1", "--w", "1"]));
     let client = cluster.client(0);
-    let before = layout(&cluster, &client).unwrap();
+    let before = fetch_layout_view(&cluster, &client).unwrap();
     let (partition, bits) = (77, before.partition_bits);
-    let source = owner(&before, partition);
+    let source = find_sole_replica(&before, partition);
     let receiver = 1 - source;
-    let keys = keys_in_partition(partition, bits);
+    let keys = generate_keys_in_partition(partition, bits);
     for key in &keys {
         let put = PutRequest {
             keyspace: "big".into(),
@@ -65,23 +73,25 @@ fn transfer_resumes_at_the_last_page_after_either_side_is_killed() {
         };
         cluster.block_on(async { client.kv().put(put).await }).unwrap();
     }
-    throttle(&cluster, &client, SLOW_TRANSFER_RATE);
-    let op = apply_changes(&cluster, &client, vec![set_quorum("big", 2, 1, 2)]);
-    let come = |cluster: &Cluster, pages: u64| {
+    set_transfer_rate_limit(&cluster, &client, SLOW_TRANSFER_RATE);
+    let op = apply_changes(&cluster, &client, vec![make_quorum_change("big", 2, 1, 2)]);
+    let wait_for_pages = |cluster: &Cluster, pages: u64| {
         let client = cluster.client(receiver);
         eventually(&format!("{pages} pages"), || {
-            let bytes = fetched_bytes(cluster, &client, &op.id, partition)?;
+            let bytes = query_transferred_bytes(cluster, &client, &op.id, partition)?;
             (bytes >= pages * PAGE_BYTES).then_some(bytes)
         })
     };
     let now = |cluster: &Cluster| {
         let client = cluster.client(receiver);
-        eventually("the transfer to resume", || fetched_bytes(cluster, &client, &op.id, partition))
+        eventually("the transfer to resume", || {
+            query_transferred_bytes(cluster, &client, &op.id, partition)
+        })
     };
 
     // Kill the receiver. After its restart it reports at least two pages, before it could have
     // fetched them again.
-    let before = come(&cluster, 3);
+    let before = wait_for_pages(&cluster, 3);
     cluster.nodes[receiver].kill();
     cluster.nodes[receiver].start();
     let after = now(&cluster);
@@ -89,7 +99,7 @@ fn transfer_resumes_at_the_last_page_after_either_side_is_killed() {
     assert!(after >= 2 * PAGE_BYTES, "only {after} of {before} bytes of progress were persisted");
 
     // Kill the source. The receiver keeps its progress.
-    let before = come(&cluster, 4);
+    let before = wait_for_pages(&cluster, 4);
     cluster.nodes[source].kill();
     let meanwhile = now(&cluster);
     cluster.nodes[source].start();
@@ -98,10 +108,10 @@ fn transfer_resumes_at_the_last_page_after_either_side_is_killed() {
     assert!(before <= meanwhile && meanwhile <= after, "{before} {meanwhile} {after}");
 
     let client = cluster.client(receiver);
-    let (mut last, all) = (after, (KEYS * VALUE_BYTES) as u64);
-    throttle(&cluster, &client, 0);
+    let (mut last, all) = (after, (KEY_COUNT * VALUE_BYTES) as u64);
+    set_transfer_rate_limit(&cluster, &client, 0);
     eventually("the transfer to complete", || {
-        let Some(bytes) = fetched_bytes(&cluster, &client, &op.id, partition) else {
+        let Some(bytes) = query_transferred_bytes(&cluster, &client, &op.id, partition) else {
             return Some(());
         };
         assert!(bytes >= last, "the transfer restarted: {bytes} after {last}");
@@ -109,7 +119,7 @@ fn transfer_resumes_at_the_last_page_after_either_side_is_killed() {
         last = bytes;
         None
     });
-    wait_until_done(&cluster, &client, &op.id);
+    wait_until_op_done(&cluster, &client, &op.id);
     for key in &keys {
         let [one, other] =
             ["n1", "n2"].map(|on| cluster.read_copy_in("big", receiver, on, key.as_bytes()));

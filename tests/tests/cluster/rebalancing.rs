@@ -4,13 +4,14 @@ use proto::client::Client;
 use proto::v1::{GetClusterRequest, GetLayoutRequest, LayoutView, OpState, OpsAction};
 use tests::load::LoadOptions;
 use tests::net;
-use tests::process::{Cluster, free_address, run};
+use tests::process::{Cluster, reserve_address, run};
 use tests::scenario::{Scenario, ScenarioReport, configure_fast_repair};
 use tests::topology::{
-    add, apply_changes, cancel, control_transfers, op_status, plan, remove, replace, reweight,
-    set_quorum, throttle, try_apply, wait_until_done, wait_until_percent,
+    apply_changes, control_transfers, fetch_op_status, make_add_change, make_cancel_change,
+    make_quorum_change, make_remove_change, make_replace_change, make_weight_change, request_plan,
+    set_transfer_rate_limit, try_apply_plan, wait_until_op_done, wait_until_transfer_percent,
 };
-use tests::{eventually, size};
+use tests::{eventually, select_size};
 
 /// Asserts that every request succeeded, possibly after a retry.
 fn assert_no_failed_requests(report: &ScenarioReport) {
@@ -28,9 +29,9 @@ fn cluster_grows_from_three_to_five_nodes_in_one_plan() {
     let mut scenario = Scenario::start(3);
     let (a, b) = (scenario.cluster.start_spare_node(), scenario.cluster.start_spare_node());
     let client = scenario.cluster.client(0);
-    let changes = [a, b].map(|at| add(&scenario.cluster.nodes[at], "", 0));
+    let changes = [a, b].map(|at| make_add_change(&scenario.cluster.nodes[at], "", 0));
     let op = apply_changes(&scenario.cluster, &client, changes.to_vec());
-    let op = wait_until_done(&scenario.cluster, &client, &op.id);
+    let op = wait_until_op_done(&scenario.cluster, &client, &op.id);
     assert_eq!(op.copies_total, 0, "a finished operation reports no progress: {op:#?}");
     scenario.run_operations(200);
     assert_no_failed_requests(&scenario.finish());
@@ -42,9 +43,9 @@ fn cluster_shrinks_from_five_to_three_and_removed_nodes_exit() {
     let client = scenario.cluster.client(0);
     // Clients keep trying both nodes and then retry on the next one. The two must not be adjacent,
     // because a single retry has to succeed.
-    let changes = vec![remove("n3", false), remove("n5", false)];
+    let changes = vec![make_remove_change("n3", false), make_remove_change("n5", false)];
     let op = apply_changes(&scenario.cluster, &client, changes);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     for name in ["n3", "n5"] {
         let mut left = scenario.cluster.take_node(name);
         assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
@@ -61,9 +62,9 @@ fn dead_node_can_be_replaced_under_load() {
     scenario.cluster.wait_until_up(0, &["n1", "n2"]);
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let node_change = replace(&victim, &scenario.cluster.nodes[new], true);
+    let node_change = make_replace_change(&victim, &scenario.cluster.nodes[new], true);
     let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     // If the replaced node restarts with its old directory, it learns that it was removed and
     // exits.
     let mut returned = scenario.cluster.take_node("n3");
@@ -77,13 +78,13 @@ fn dead_node_can_be_replaced_under_load() {
 /// The node that is being replaced is drained. Clients keep sending requests to it, and succeed
 /// when they retry on the next node.
 #[test(long)]
-fn live_node_is_replaced_and_exits() {
+fn live_node_exits_after_being_replaced() {
     let mut scenario = Scenario::start(4);
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let node_change = replace("n3", &scenario.cluster.nodes[new], false);
+    let node_change = make_replace_change("n3", &scenario.cluster.nodes[new], false);
     let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     let mut left = scenario.cluster.take_node("n3");
     assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
     scenario.run_operations(200);
@@ -94,8 +95,8 @@ fn live_node_is_replaced_and_exits() {
 fn node_weight_is_changed_under_load() {
     let scenario = Scenario::start(4);
     let client = scenario.cluster.client(0);
-    let op = apply_changes(&scenario.cluster, &client, vec![reweight("n2", 4)]);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    let op = apply_changes(&scenario.cluster, &client, vec![make_weight_change("n2", 4)]);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     scenario.run_operations(200);
     assert_no_failed_requests(&scenario.finish());
 }
@@ -117,9 +118,10 @@ fn read_quorum_is_lowered_to_one_and_restored_under_load() {
 fn change_quorums_under_load(scenario: Scenario, quorums: &[(u32, u32)]) {
     let client = scenario.cluster.client(0);
     for &(r, w) in quorums {
-        let op = apply_changes(&scenario.cluster, &client, vec![set_quorum("strict", 3, r, w)]);
+        let op =
+            apply_changes(&scenario.cluster, &client, vec![make_quorum_change("strict", 3, r, w)]);
         scenario.run_operations(50);
-        wait_until_done(&scenario.cluster, &client, &op.id);
+        wait_until_op_done(&scenario.cluster, &client, &op.id);
         scenario.run_operations(100);
     }
     assert_no_failed_requests(&scenario.finish());
@@ -130,9 +132,10 @@ fn replication_factor_is_raised_and_lowered_under_load() {
     let scenario = Scenario::start(5);
     let client = scenario.cluster.client(0);
     for (n, r, w) in [(5, 3, 3), (3, 2, 2)] {
-        let op = apply_changes(&scenario.cluster, &client, vec![set_quorum("strict", n, r, w)]);
+        let op =
+            apply_changes(&scenario.cluster, &client, vec![make_quorum_change("strict", n, r, w)]);
         scenario.run_operations(50);
-        wait_until_done(&scenario.cluster, &client, &op.id);
+        wait_until_op_done(&scenario.cluster, &client, &op.id);
         scenario.run_operations(100);
     }
     assert_no_failed_requests(&scenario.finish());
@@ -142,20 +145,20 @@ fn replication_factor_is_raised_and_lowered_under_load() {
 /// throttling transfers.
 fn start_throttled_scenario(nodes: usize) -> Scenario {
     let scenario = Scenario::start_with(nodes, |options| LoadOptions {
-        keys: size(160, 400),
+        keys: select_size(160, 400),
         value_bytes: 2000,
         ..options
     });
-    scenario.run_operations_fast(size(600, 1500));
+    scenario.run_operations_fast(select_size(600, 1500));
     let client = scenario.cluster.client(0);
-    throttle(&scenario.cluster, &client, slow_rate());
+    set_transfer_rate_limit(&scenario.cluster, &client, throttled_transfer_rate());
     scenario
 }
 
 /// Returns a throttled per-node transfer rate, in bytes per second. At this rate, transferring a
 /// few hundred keys takes about ten seconds.
-fn slow_rate() -> u64 {
-    size(128, 256) * 1024
+fn throttled_transfer_rate() -> u64 {
+    select_size(128, 256) * 1024
 }
 
 /// Kills and restarts the node `victim` when the operation `op` reaches 0%, 25%, 50%, 75% and 100%
@@ -166,7 +169,7 @@ fn kill_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
     let via = usize::from(at == 0);
     for percent in [0, 25, 50, 75, 100] {
         let client = scenario.cluster.client(via);
-        wait_until_percent(&scenario.cluster, &client, op, percent);
+        wait_until_transfer_percent(&scenario.cluster, &client, op, percent);
         scenario.cluster.nodes[at].kill();
         scenario.run_operations(50);
         // A node that has already left learns so at startup and exits.
@@ -181,10 +184,10 @@ fn join_survives_killing_the_new_node_at_every_stage() {
     let mut scenario = start_throttled_scenario(3);
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
     kill_at_every_stage(&mut scenario, "n4", &op.id);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     scenario.run_operations(100);
     assert_no_failed_requests(&scenario.finish());
 }
@@ -196,13 +199,13 @@ fn join_completes_after_the_new_node_was_down() {
     let mut scenario = start_throttled_scenario(3);
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
     scenario.cluster.nodes[new].kill();
-    scenario.run_operations(size(600, 1500));
+    scenario.run_operations(select_size(600, 1500));
     scenario.cluster.nodes[new].start();
-    wait_until_percent(&scenario.cluster, &client, &op.id, 25);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    wait_until_transfer_percent(&scenario.cluster, &client, &op.id, 25);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     assert_no_failed_requests(&scenario.finish());
 }
 
@@ -211,10 +214,10 @@ fn join_survives_killing_a_source_replica_at_every_stage() {
     let mut scenario = start_throttled_scenario(3);
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(1);
-    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
     kill_at_every_stage(&mut scenario, "n1", &op.id);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     scenario.run_operations(100);
     assert_no_failed_requests(&scenario.finish());
 }
@@ -223,9 +226,9 @@ fn join_survives_killing_a_source_replica_at_every_stage() {
 fn removal_survives_killing_the_leaving_node_at_every_stage() {
     let mut scenario = start_throttled_scenario(4);
     let client = scenario.cluster.client(0);
-    let op = apply_changes(&scenario.cluster, &client, vec![remove("n4", false)]);
+    let op = apply_changes(&scenario.cluster, &client, vec![make_remove_change("n4", false)]);
     kill_at_every_stage(&mut scenario, "n4", &op.id);
-    wait_until_done(&scenario.cluster, &client, &op.id);
+    wait_until_op_done(&scenario.cluster, &client, &op.id);
     let mut left = scenario.cluster.take_node("n4");
     assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
     scenario.run_operations(100);
@@ -237,21 +240,21 @@ fn operation_can_be_paused_and_cancelled() {
     let mut scenario = start_throttled_scenario(3);
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    throttle(&scenario.cluster, &client, slow_rate() / 8);
-    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    set_transfer_rate_limit(&scenario.cluster, &client, throttled_transfer_rate() / 8);
+    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let added = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    wait_until_percent(&scenario.cluster, &client, &added.id, 1);
+    wait_until_transfer_percent(&scenario.cluster, &client, &added.id, 1);
     control_transfers(&scenario.cluster, &client, OpsAction::Pause);
-    let paused = op_status(&scenario.cluster, &client, &added.id).unwrap();
+    let paused = fetch_op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert_eq!(paused.state(), OpState::Paused);
     scenario.run_operations(200);
-    let later = op_status(&scenario.cluster, &client, &added.id).unwrap();
+    let later = fetch_op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert!(later.copies_done < later.copies_total, "{later:#?}");
     control_transfers(&scenario.cluster, &client, OpsAction::Resume);
-    let back = apply_changes(&scenario.cluster, &client, vec![cancel(&added)]);
-    throttle(&scenario.cluster, &client, 0);
-    wait_until_done(&scenario.cluster, &client, &back.id);
-    let cancelled = op_status(&scenario.cluster, &client, &added.id).unwrap();
+    let back = apply_changes(&scenario.cluster, &client, vec![make_cancel_change(&added)]);
+    set_transfer_rate_limit(&scenario.cluster, &client, 0);
+    wait_until_op_done(&scenario.cluster, &client, &back.id);
+    let cancelled = fetch_op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert_eq!(cancelled.state(), OpState::Cancelled);
     let mut gone = scenario.cluster.take_node("n4");
     assert_eq!(gone.wait_for_exit().code(), Some(0), "{}", gone.log());
@@ -262,7 +265,7 @@ fn operation_can_be_paused_and_cancelled() {
 /// The node needs no operator action. It connects to its peers, whose addresses have not changed,
 /// and the peers learn its new address from those connections.
 #[test(long)]
-fn node_restarted_at_a_new_address_announces_it() {
+fn peers_learn_the_new_address_of_a_restarted_node() {
     let mut cluster = Cluster::start(3);
     let address = |cluster: &Cluster, via: usize| {
         let client = cluster.client(via);
@@ -276,7 +279,7 @@ fn node_restarted_at_a_new_address_announces_it() {
         eventually("n2's address to be known", || (address(&cluster, 0)? == before).then_some(()));
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
         assert_eq!(cluster.nodes[1].stop().code(), Some(0));
-        cluster.nodes[1].address = free_address();
+        cluster.nodes[1].address = reserve_address();
         cluster.nodes[1].start();
         let moved = cluster.nodes[1].address.clone();
         for via in 0..3 {
@@ -294,14 +297,19 @@ fn node_restarted_at_a_new_address_announces_it() {
 fn rebalancing_survives_a_network_partition() {
     net::with_private_network(|net| {
         let scenario =
-            Scenario::from_cluster(net.cluster_with(5, configure_fast_repair), |options| options);
+            Scenario::from_cluster(net.start_cluster_with(5, configure_fast_repair), |options| {
+                options
+            });
         let client = scenario.cluster.client(0);
-        let op =
-            apply_changes(&scenario.cluster, &client, vec![reweight("n2", 4), reweight("n5", 3)]);
+        let op = apply_changes(
+            &scenario.cluster,
+            &client,
+            vec![make_weight_change("n2", 4), make_weight_change("n5", 3)],
+        );
         net.split(&[0, 1, 2], &[3, 4]);
         scenario.run_operations(600);
         net.heal();
-        wait_until_done(&scenario.cluster, &client, &op.id);
+        wait_until_op_done(&scenario.cluster, &client, &op.id);
         scenario.run_operations(200);
         scenario.finish();
     });
@@ -311,18 +319,24 @@ fn rebalancing_survives_a_network_partition() {
 fn plans_applied_on_both_sides_of_a_partition_both_take_effect() {
     net::with_private_network(|net| {
         let scenario =
-            Scenario::from_cluster(net.cluster_with(5, configure_fast_repair), |options| options);
+            Scenario::from_cluster(net.start_cluster_with(5, configure_fast_repair), |options| {
+                options
+            });
         let cluster = &scenario.cluster;
         let (here, there) = (cluster.client(0), cluster.client(4));
         net.split(&[0, 1, 2], &[3, 4]);
         cluster.wait_until_up(4, &["n4", "n5"]);
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-        let ours = plan(cluster, &here, vec![reweight("n1", 3)]);
-        let theirs = plan(cluster, &there, vec![reweight("n5", 2), set_quorum("strict", 3, 3, 1)]);
-        try_apply(cluster, &here, &ours, &[]).unwrap();
-        let refused = try_apply(cluster, &there, &theirs, &[]).unwrap_err();
+        let ours = request_plan(cluster, &here, vec![make_weight_change("n1", 3)]);
+        let theirs = request_plan(
+            cluster,
+            &there,
+            vec![make_weight_change("n5", 2), make_quorum_change("strict", 3, 3, 1)],
+        );
+        try_apply_plan(cluster, &here, &ours, &[]).unwrap();
+        let refused = try_apply_plan(cluster, &there, &theirs, &[]).unwrap_err();
         assert!(refused.message().contains("only 2 of 5 nodes are reachable"), "{refused}");
-        try_apply(cluster, &there, &theirs, &["minority"]).unwrap();
+        try_apply_plan(cluster, &there, &theirs, &["minority"]).unwrap();
         scenario.run_operations(200);
         net.heal();
         wait_for_agreed_layout(&scenario, &here, &there, |layout| {
@@ -343,8 +357,8 @@ fn concurrently_applied_plans_are_never_silently_dropped() {
     let cluster = &scenario.cluster;
     let (one, other) = (cluster.client(0), cluster.client(3));
     for round in 2..6 {
-        let first = plan(cluster, &one, vec![reweight("n1", round)]);
-        let second = plan(cluster, &other, vec![reweight("n4", round)]);
+        let first = request_plan(cluster, &one, vec![make_weight_change("n1", round)]);
+        let second = request_plan(cluster, &other, vec![make_weight_change("n4", round)]);
         let ask = |plan: &proto::v1::Plan| proto::v1::ApplyPlanRequest {
             changes: plan.changes.clone(),
             digest: plan.digest.clone(),

@@ -10,14 +10,14 @@ use std::fs;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tests::process::{Cluster, Node, free_address, run, run_ok, spawn_kvctl, text};
+use tests::process::{Cluster, Node, reserve_address, run, run_ok, spawn_kvctl, to_string_lossy};
 use tests::topology::assert_exit_code;
 use tests::{WAIT_TIMEOUT, eventually, random_bytes, try_three_times};
 use tonic::{Code, Status};
 
 /// Creates a directory tree of files with varied sizes and with names that contain spaces and
 /// non-ASCII characters. Returns the contents of each file, keyed by relative path.
-fn make_tree(dir: &Path, files: usize) -> BTreeMap<String, Vec<u8>> {
+fn create_sample_file_tree(dir: &Path, files: usize) -> BTreeMap<String, Vec<u8>> {
     let mut tree = BTreeMap::new();
     for i in 0..files {
         let len = match i {
@@ -40,7 +40,7 @@ fn make_tree(dir: &Path, files: usize) -> BTreeMap<String, Vec<u8>> {
     tree
 }
 
-fn hash(bytes: &[u8]) -> String {
+fn sha256_hex(bytes: &[u8]) -> String {
     proto::format::hex(&Sha256::digest(bytes))
 }
 
@@ -48,7 +48,7 @@ fn hash(bytes: &[u8]) -> String {
 fn loaded_file_tree_is_readable_while_one_node_is_down() {
     let mut cluster = Cluster::start(3);
     let source = tempfile::tempdir().unwrap();
-    let tree = make_tree(source.path(), 300);
+    let tree = create_sample_file_tree(source.path(), 300);
     let dir = source.path().to_str().unwrap();
     let load = ["load", "--tree", dir];
     let mut cut_off =
@@ -60,7 +60,7 @@ fn loaded_file_tree_is_readable_while_one_node_is_down() {
     cut_off.kill().unwrap();
     cut_off.wait().unwrap();
     let again = run(cluster.kvctl_via(0, &load));
-    assert!(again.status.success() && text(&again.stderr).contains(" unchanged"));
+    assert!(again.status.success() && to_string_lossy(&again.stderr).contains(" unchanged"));
     // Loading a dump into its own keyspace changes nothing, however often it is repeated.
     let dump = run_ok(cluster.kvctl_via(1, &["dump"]));
     for via in [0, 2] {
@@ -73,7 +73,7 @@ fn loaded_file_tree_is_readable_while_one_node_is_down() {
     run_ok(cluster.kvctl_via(2, &["dump", "--tree", back.path().to_str().unwrap()]));
     for (name, value) in &tree {
         let read = fs::read(back.path().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"));
-        assert_eq!(hash(&read), hash(value), "{name}");
+        assert_eq!(sha256_hex(&read), sha256_hex(value), "{name}");
     }
 
     // Overwrite some keys while n2 is down, so that it is stale when it returns.
@@ -121,7 +121,12 @@ fn two_puts_with_the_same_context_create_siblings_on_every_node() {
     run_ok(cluster.kvctl_via(1, &["put", "cart", "two", "--context", &context_arg]));
     live(2);
     let get = run(cluster.kvctl_via(2, &["get", "cart"]));
-    assert_eq!((get.status.code(), get.stdout.len()), (Some(4), 0), "{}", text(&get.stderr));
+    assert_eq!(
+        (get.status.code(), get.stdout.len()),
+        (Some(4), 0),
+        "{}",
+        to_string_lossy(&get.stderr)
+    );
 
     // The merged context resolves both siblings.
     let joined = run_ok(cluster.kvctl_via(
@@ -162,7 +167,7 @@ fn two_puts_with_the_same_context_create_siblings_on_every_node() {
 }
 
 #[test]
-fn put_context_covers_own_value_but_not_concurrent_values() {
+fn context_returned_by_put_does_not_cover_concurrent_values() {
     let cluster = Cluster::start(3);
     let mine = cluster.dir().join("mine");
     run_ok(cluster.kvctl_via(0, &["put", "k", "strangers", "--blind"]));
@@ -202,7 +207,7 @@ fn binary_values_round_trip_through_stdin_and_stdout() {
 }
 
 #[test]
-fn quorum_error_is_prompt_and_detailed_with_two_of_three_nodes_down() {
+fn requests_fail_fast_with_details_when_two_of_three_nodes_are_down() {
     let mut cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     run_ok(cluster.kvctl(&["put", "-k", "strict", "k", "v"]));
@@ -212,7 +217,7 @@ fn quorum_error_is_prompt_and_detailed_with_two_of_three_nodes_down() {
         try_three_times("an error before the timeout", || {
             let started = Instant::now();
             let failed = run(cluster.kvctl_via(0, &[args, &["--timeout", "5s"]].concat()));
-            let (error, took) = (text(&failed.stderr), started.elapsed());
+            let (error, took) = (to_string_lossy(&failed.stderr), started.elapsed());
             assert!(failed.stdout.is_empty());
             if failed.status.code() == Some(7) || took > Duration::from_secs(6) {
                 return Err(format!("after {took:?}: {error}"));
@@ -326,7 +331,7 @@ fn acknowledged_writes_survive_killing_all_nodes() {
 }
 
 #[test]
-fn sigterm_drains_and_exits_0() {
+fn sigterm_causes_a_graceful_shutdown() {
     let mut cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["put", "k", "v"]));
     for node in &mut cluster.nodes {
@@ -340,7 +345,7 @@ fn sigterm_drains_and_exits_0() {
 }
 
 #[test]
-fn a_node_that_is_not_a_replica_forwards_puts_and_coordinates_gets() {
+fn non_replica_node_forwards_puts_and_coordinates_gets() {
     let mut cluster = Cluster::start(5);
     let keys: Vec<String> = (0..25).map(|i| format!("key {i}")).collect();
     for (i, key) in keys.iter().enumerate() {
@@ -427,10 +432,10 @@ fn malformed_requests_get_a_typed_error_and_store_nothing() {
     assert!(cluster.nodes[0].exit_status().is_none(), "{}", cluster.nodes[0].log());
     let keys = run_ok(cluster.kvctl(&["dump", "--hash"]));
     assert_eq!(
-        text(&keys).lines().count(),
+        to_string_lossy(&keys).lines().count(),
         1,
         "only the valid put must be stored: {}",
-        text(&keys)
+        to_string_lossy(&keys)
     );
 }
 
@@ -444,7 +449,7 @@ fn foreign_node_at_a_member_address_is_rejected_with_a_reason() {
     theirs.nodes[0].start();
     eventually("n1 to report the foreign node at n2's address", || {
         let shown = run_ok(ours.kvctl_via(0, &["nodes", "show", "n2"]));
-        text(&shown).contains("another cluster").then_some(())
+        to_string_lossy(&shown).contains("another cluster").then_some(())
     });
     run_ok(ours.kvctl_via(0, &["put", "k", "v"]));
     theirs.nodes[0].kill();
@@ -467,31 +472,36 @@ fn concurrently_created_keyspaces_reach_every_node() {
     for position in 0..3 {
         eventually("both keyspaces on every node", || {
             let list = run_ok(cluster.kvctl_via(position, &["keyspaces", "list", "-o", "name"]));
-            (text(&list).split_whitespace().collect::<Vec<_>>() == ["default", "left", "right"])
-                .then_some(())
+            (to_string_lossy(&list).split_whitespace().collect::<Vec<_>>()
+                == ["default", "left", "right"])
+            .then_some(())
         });
     }
     eventually("all nodes to agree on the layout", || {
-        let status = text(&run_ok(cluster.kvctl(&["status"])));
+        let status = to_string_lossy(&run_ok(cluster.kvctl(&["status"])));
         status.contains("agreed by 3 of 3").then_some(())
     });
     let again = run(cluster.kvctl(&["keyspaces", "create", "left"]));
-    assert_eq!(again.status.code(), Some(4), "{}", text(&again.stderr));
+    assert_eq!(again.status.code(), Some(4), "{}", to_string_lossy(&again.stderr));
 }
 
 #[test]
-fn blank_node_rejects_requests_and_member_cannot_be_initialized_again() {
-    let cluster = Cluster::blank(1);
+fn uninitialized_node_rejects_requests_and_members_reject_reinit() {
+    let cluster = Cluster::start_blank(1);
     let get = run(cluster.kvctl(&["get", "k"]));
-    assert_eq!(get.status.code(), Some(8), "{}", text(&get.stderr));
-    assert!(text(&get.stderr).contains("kvctl cluster init"), "{}", text(&get.stderr));
+    assert_eq!(get.status.code(), Some(8), "{}", to_string_lossy(&get.stderr));
+    assert!(
+        to_string_lossy(&get.stderr).contains("kvctl cluster init"),
+        "{}",
+        to_string_lossy(&get.stderr)
+    );
 
     let other = Cluster::start(1);
     let members =
         [format!("a={}", cluster.nodes[0].address), format!("b={}", other.nodes[0].address)];
     let init = cluster.kvctl(&["cluster", "init", "--name", "x", "--yes"]).with_args(&members);
     let refused = run(init);
-    assert_eq!(refused.status.code(), Some(4), "{}", text(&refused.stderr));
+    assert_eq!(refused.status.code(), Some(4), "{}", to_string_lossy(&refused.stderr));
     // The failed command changed nothing, so the node is still blank.
     assert_eq!(run(cluster.kvctl(&["get", "k"])).status.code(), Some(8));
 }
@@ -501,7 +511,7 @@ fn grpc_health_reports_serving_status_and_streams_every_change() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, Serving};
     use tonic_health::pb::health_client::HealthClient;
-    let cluster = Cluster::blank(2);
+    let cluster = Cluster::start_blank(2);
     let uri = format!("http://{}", cluster.nodes[0].address);
     let connect = async { tonic::transport::Endpoint::from_shared(uri).unwrap().connect().await };
     let health = HealthClient::new(cluster.block_on(connect).unwrap());
@@ -561,7 +571,7 @@ macro_rules! services {
 
 #[test]
 fn grpc_reflection_is_served_in_v1_and_v1alpha() {
-    let cluster = Cluster::blank(1);
+    let cluster = Cluster::start_blank(1);
     let uri = format!("http://{}", cluster.nodes[0].address);
     cluster.block_on(async {
         let channel =
@@ -705,7 +715,7 @@ fn resumed_node_learns_of_a_keyspace_created_while_it_was_paused() {
     cluster.nodes[1].signal(Signal::CONT);
     eventually("n2 to know the keyspace", || {
         let list = run(cluster.kvctl_via(1, &["keyspaces", "list", "-o", "name"]));
-        text(&list.stdout).contains("billing").then_some(())
+        to_string_lossy(&list.stdout).contains("billing").then_some(())
     });
 }
 
@@ -715,7 +725,7 @@ fn cluster_recovers_after_all_nodes_change_address() {
     run_ok(cluster.kvctl(&["put", "kept", "here"]));
     cluster.nodes.iter_mut().for_each(Node::kill);
     for node in &mut cluster.nodes {
-        node.address = free_address();
+        node.address = reserve_address();
         node.start();
     }
     assert_exit_code(&run(cluster.kvctl_via(0, &["get", "kept"])), 5);
@@ -726,16 +736,16 @@ fn cluster_recovers_after_all_nodes_change_address() {
     }
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     eventually("all nodes to know n1's address", || {
-        let known = |via| text(&run_ok(cluster.kvctl_via(via, &["nodes", "list"])));
+        let known = |via| to_string_lossy(&run_ok(cluster.kvctl_via(via, &["nodes", "list"])));
         (0..3).all(|via| known(via).contains(&cluster.nodes[0].address)).then_some(())
     });
-    assert_eq!(text(&run_ok(cluster.kvctl_via(2, &["get", "kept"]))), "here");
+    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(2, &["get", "kept"]))), "here");
 }
 
 #[test]
 #[should_panic(expected = "n1: exited unexpectedly")]
-fn a_node_that_dies_after_the_last_assertion_fails_the_test() {
-    let mut cluster = Cluster::blank(1);
+fn harness_fails_the_test_if_a_node_exits_unexpectedly() {
+    let mut cluster = Cluster::start_blank(1);
     cluster.nodes[0].signal(Signal::KILL);
     eventually("the node to exit", || cluster.nodes[0].exit_status());
 }

@@ -6,7 +6,7 @@ use tests::process::{Cluster, run, run_ok};
 
 /// Starts a cluster that scans for tombstones every second and has a one-second grace period, so
 /// that tests finish quickly. `repair_every` is the anti-entropy interval.
-fn start(nodes: usize, repair_every: &str) -> Cluster {
+fn start_cluster(nodes: usize, repair_every: &str) -> Cluster {
     Cluster::start_with(nodes, |node| {
         node.env =
             vec![("KVD_GC_AFTER", "1s".into()), ("KVD_REPAIR_EVERY", repair_every.to_owned())];
@@ -14,14 +14,14 @@ fn start(nodes: usize, repair_every: &str) -> Cluster {
 }
 
 /// Returns the `kvctl gc status` entry of every node.
-fn gc_status(cluster: &Cluster) -> Vec<Value> {
+fn fetch_gc_status(cluster: &Cluster) -> Vec<Value> {
     let status = run(cluster.kvctl(&["gc", "status", "-o", "json"]));
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     status["data"].as_array().unwrap().clone()
 }
 
-fn counter(of: &Value, name: &str) -> u64 {
-    of[name].as_str().unwrap().parse().unwrap()
+fn parse_count(entry: &Value, name: &str) -> u64 {
+    entry[name].as_str().unwrap().parse().unwrap()
 }
 
 /// Runs two tombstone collection passes on every node, and returns each node's status after the
@@ -29,15 +29,15 @@ fn counter(of: &Value, name: &str) -> u64 {
 fn run_two_gc_passes(cluster: &Cluster) -> Vec<Value> {
     let ended =
         |status: &[Value]| status.iter().map(|it| it["ended_at"].clone()).collect::<Vec<_>>();
-    let mut last = ended(&gc_status(cluster));
+    let mut last = ended(&fetch_gc_status(cluster));
     for _ in 0..2 {
         run_ok(cluster.kvctl(&["gc", "run"]));
         last = eventually("every node to finish a collection pass", || {
-            let now = ended(&gc_status(cluster));
+            let now = ended(&fetch_gc_status(cluster));
             now.iter().zip(&last).all(|(now, last)| now != last).then_some(now)
         });
     }
-    gc_status(cluster)
+    fetch_gc_status(cluster)
 }
 
 /// Waits until no node stores a value or tombstone for any of `keys`.
@@ -50,23 +50,24 @@ fn wait_until_collected(cluster: &Cluster, keys: &[String]) {
         (!keys.iter().any(held)).then_some(())
     });
     let status = run_two_gc_passes(cluster);
-    assert!(status.iter().all(|node| counter(node, "tombstones") == 0), "{status:?}");
+    assert!(status.iter().all(|node| parse_count(node, "tombstones") == 0), "{status:?}");
 }
 
-fn keys(count: usize) -> Vec<String> {
+fn make_key_names(count: usize) -> Vec<String> {
     (0..count).map(|i| format!("k{i}")).collect()
 }
 
 #[test]
 fn collected_tombstones_are_not_restored_by_anti_entropy() {
-    let cluster = start(3, "1s");
-    let keys = keys(30);
+    let cluster = start_cluster(3, "1s");
+    let keys = make_key_names(30);
     for key in &keys {
         run_ok(cluster.kvctl(&["put", key, "v", "--w", "3"]));
         run_ok(cluster.kvctl(&["delete", key]));
     }
     wait_until_collected(&cluster, &keys);
-    let reaped: u64 = gc_status(&cluster).iter().map(|node| counter(node, "reaped")).sum();
+    let reaped: u64 =
+        fetch_gc_status(&cluster).iter().map(|node| parse_count(node, "reaped")).sum();
     assert_eq!(reaped, 30, "each key must be collected by exactly one node");
 
     let rounds = || {
@@ -75,8 +76,8 @@ fn collected_tombstones_are_not_restored_by_anti_entropy() {
         let nodes = status["data"].as_array().unwrap().clone();
         let pairs: Vec<Value> =
             nodes.iter().flat_map(|node| node["pairs"].as_array().unwrap().clone()).collect();
-        let sum = |name: &str| -> u64 { pairs.iter().map(|pair| counter(pair, name)).sum() };
-        (pairs.iter().map(|pair| counter(pair, "rounds")).min().unwrap(), sum("repaired"))
+        let sum = |name: &str| -> u64 { pairs.iter().map(|pair| parse_count(pair, name)).sum() };
+        (pairs.iter().map(|pair| parse_count(pair, "rounds")).min().unwrap(), sum("repaired"))
     };
     let (before, _) = rounds();
     let (before, repaired) = eventually("every pair to complete a round", || {
@@ -95,8 +96,8 @@ fn collected_tombstones_are_not_restored_by_anti_entropy() {
 
 #[test]
 fn stale_node_never_resurrects_a_deleted_key() {
-    let mut cluster = start(3, "off");
-    let keys = keys(20);
+    let mut cluster = start_cluster(3, "off");
+    let keys = make_key_names(20);
     for key in &keys {
         run_ok(cluster.kvctl(&["put", key, "v", "--w", "3"]));
     }
@@ -110,7 +111,7 @@ fn stale_node_never_resurrects_a_deleted_key() {
     for key in &keys {
         run_ok(cluster.kvctl(&["delete", key]));
     }
-    let away = blocked_gc_errors(&cluster);
+    let away = run_gc_and_collect_errors(&cluster);
     assert!(away.iter().all(|error| error.contains("waiting for n3")), "{away:?}");
 
     // n3 returns with the old values. Its hints are dropped, so only anti-entropy can deliver the
@@ -125,7 +126,7 @@ fn stale_node_never_resurrects_a_deleted_key() {
     let status = run_two_gc_passes(&cluster);
     let stays = status.iter().map(|node| node["stays"].to_string()).collect::<String>();
     assert!(stays.contains("n3 does not hold the same tombstone"), "{stays}");
-    assert_eq!(status.iter().map(|node| counter(node, "reaped")).sum::<u64>(), 0);
+    assert_eq!(status.iter().map(|node| parse_count(node, "reaped")).sum::<u64>(), 0);
 
     run_ok(cluster.kvctl(&["repair", "start"]));
     wait_until_collected(&cluster, &keys);
@@ -136,7 +137,7 @@ fn stale_node_never_resurrects_a_deleted_key() {
 
 /// Triggers a tombstone collection pass on n1 and n2, and returns the error that each node reports.
 /// n3 must be down.
-fn blocked_gc_errors(cluster: &Cluster) -> Vec<String> {
+fn run_gc_and_collect_errors(cluster: &Cluster) -> Vec<String> {
     ["n1", "n2"]
         .map(|name| {
             run(cluster.kvctl(&["gc", "run", "--node", name]));
@@ -151,7 +152,7 @@ fn blocked_gc_errors(cluster: &Cluster) -> Vec<String> {
 
 #[test]
 fn pending_hint_older_than_the_delete_blocks_tombstone_collection() {
-    let mut cluster = start(4, "off");
+    let mut cluster = start_cluster(4, "off");
     let located = run_ok(cluster.kvctl(&["locate", "k", "-o", "json"]));
     let located: Value = serde_json::from_slice(&located).unwrap();
     let preference = located["data"]["preference"].as_array().unwrap();
@@ -181,7 +182,7 @@ fn pending_hint_older_than_the_delete_blocks_tombstone_collection() {
     let status = run_two_gc_passes(&cluster);
     let stays = status.iter().map(|node| node["stays"].to_string()).collect::<String>();
     assert!(stays.contains("has pending hints for these keys"), "{stays}");
-    assert_eq!(status.iter().map(|node| counter(node, "reaped")).sum::<u64>(), 0);
+    assert_eq!(status.iter().map(|node| parse_count(node, "reaped")).sum::<u64>(), 0);
 
     run_ok(cluster.kvctl(&["hints", "resume"]));
     wait_until_collected(&cluster, &["k".to_owned()]);

@@ -15,9 +15,11 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tests::http::send_request;
 use tests::load::{Load, LoadOptions, Summary};
-use tests::process::{Cluster, Kvctl, Node, binary, reports_listening, run, run_ok, text};
-use tests::requirements::{Requirement, UnmetRequirement, old_release};
-use tests::topology::{assert_exit_code, json};
+use tests::process::{
+    Cluster, Kvctl, Node, binary_path, has_listening_message, run, run_ok, to_string_lossy,
+};
+use tests::requirements::{Requirement, UnmetRequirement, old_release_path};
+use tests::topology::{assert_exit_code, parse_json_output};
 use tests::{check, eventually};
 
 /// The requirement that the old release supports protocol level 2 or higher. Level 1 supports
@@ -25,14 +27,14 @@ use tests::{check, eventually};
 const LEVEL_2: Requirement = Requirement {
     name: "a release with counters",
     probe: || {
-        (released_level() >= 2)
+        (old_release_protocol_level() >= 2)
             .then_some(())
             .ok_or_else(|| UnmetRequirement::new("KVD_OLD_LEVEL is 1"))
     },
 };
 
 /// Returns the protocol level of the release that `KVD_OLD` points to.
-fn released_level() -> u64 {
+fn old_release_protocol_level() -> u64 {
     std::env::var("KVD_OLD_LEVEL").map_or(2, |level| level.parse().unwrap())
 }
 
@@ -64,7 +66,7 @@ impl MixedCluster {
         let dir = tempfile::tempdir().unwrap();
         let nodes: Vec<Node> =
             (1..=3).map(|number| Node::new(dir.path(), &format!("n{number}"))).collect();
-        let running = nodes.iter().zip(binaries).map(|(node, kvd)| spawn(kvd, node)).collect();
+        let running = nodes.iter().zip(binaries).map(|(node, kvd)| spawn_kvd(kvd, node)).collect();
         let mixed = Self { dir, nodes, running };
         mixed.nodes.iter().for_each(wait_until_listening);
         let members: Vec<String> =
@@ -96,12 +98,12 @@ impl MixedCluster {
         run_ok(self.kvctl(&["check", "--require", &safe, "--wait", "--timeout", "2m"]));
         run_ok(self.kvctl(&["nodes", "drain", &name, "--wait", "--yes"]));
         assert!(self.stop(at).success());
-        self.running[at] = spawn(kvd, &self.nodes[at]);
+        self.running[at] = spawn_kvd(kvd, &self.nodes[at]);
         run_ok(self.kvctl(&["nodes", "wait", &name, "--for", "in-sync", "--timeout", "2m"]));
     }
 }
 
-fn spawn(kvd: &Path, node: &Node) -> Child {
+fn spawn_kvd(kvd: &Path, node: &Node) -> Child {
     let log = node.data_dir.with_extension("log");
     let log = File::options().create(true).append(true).open(log).unwrap();
     let mut command = Command::new(kvd);
@@ -112,19 +114,20 @@ fn spawn(kvd: &Path, node: &Node) -> Child {
 
 /// Returns whether `log` reports an unsupported data directory format. Accepts the wording of both
 /// old and new releases.
-fn rejects_format(log: &str, format: u32) -> bool {
+fn log_reports_unsupported_format(log: &str, format: u32) -> bool {
     log.contains(&format!("has format version {format}"))
         || log.contains(&format!("has format {format}"))
 }
 
 fn wait_until_listening(node: &Node) {
-    let listens = || reports_listening(&node.log()) && TcpStream::connect(&node.address).is_ok();
+    let listens =
+        || has_listening_message(&node.log()) && TcpStream::connect(&node.address).is_ok();
     eventually("the node to listen", || listens().then_some(()));
 }
 
 #[test(needs(OLD_RELEASE))]
-fn rolling_upgrade_fails_no_request() {
-    let (old, new) = (old_release(), binary("kvd"));
+fn rolling_upgrade_does_not_fail_requests() {
+    let (old, new) = (old_release_path(), binary_path("kvd"));
     for order in [[0, 1, 2], [2, 0, 1]] {
         let mut mixed = MixedCluster::start([&old; 3], 0);
         let options = LoadOptions { per_second: Some(200), keys: 100, ..LoadOptions::default() };
@@ -152,7 +155,7 @@ fn rolling_upgrade_fails_no_request() {
         let activated = || mixed.nodes[2].log().contains("activated protocol level").then_some(());
         eventually("the new protocol level to be active", activated);
         assert!(mixed.stop(2).success());
-        mixed.running[2] = spawn(&old, &mixed.nodes[2]);
+        mixed.running[2] = spawn_kvd(&old, &mixed.nodes[2]);
         let refused =
             eventually("the old release to exit", || mixed.running[2].try_wait().unwrap());
         assert_eq!(refused.code(), Some(1));
@@ -162,14 +165,20 @@ fn rolling_upgrade_fails_no_request() {
 
 #[test(needs(OLD_RELEASE))]
 fn mixed_version_cluster_can_be_initialized_through_any_node() {
-    let (old, new) = (old_release(), binary("kvd"));
+    let (old, new) = (old_release_path(), binary_path("kvd"));
     for first in 0..3 {
         let mixed = MixedCluster::start([&old, &new, &new], first);
         run_ok(mixed.kvctl(&["put", "k", "v", "--w", "3"]));
         for node in &mixed.nodes {
             let get = ["get", "k", "--r", "3"];
             let got = run(Kvctl::new(mixed.dir.path(), &node.address, &get));
-            assert_eq!(text(&got.stdout), "v", "{}: {}", node.name, text(&got.stderr));
+            assert_eq!(
+                to_string_lossy(&got.stdout),
+                "v",
+                "{}: {}",
+                node.name,
+                to_string_lossy(&got.stderr)
+            );
         }
     }
 }
@@ -200,7 +209,7 @@ impl Build<'_> {
         match self {
             Self::Current => NEWEST_LEVEL,
             Self::Capped(level) => level,
-            Self::Released(_) => released_level(),
+            Self::Released(_) => old_release_protocol_level(),
         }
     }
 
@@ -222,37 +231,42 @@ impl Build<'_> {
     }
 }
 
-fn json_data(cluster: &Cluster, via: usize, args: &[&str]) -> Value {
-    json(&run_ok(cluster.kvctl_via(via, &[args, &["-o", "json"]].concat())))["data"].take()
+fn run_kvctl_json(cluster: &Cluster, via: usize, args: &[&str]) -> Value {
+    parse_json_output(&run_ok(cluster.kvctl_via(via, &[args, &["-o", "json"]].concat())))["data"]
+        .take()
 }
 
-fn cluster_level(cluster: &Cluster, via: usize) -> Option<u64> {
-    json_data(cluster, via, &["version"])["protocol_level"].as_u64()
+fn fetch_active_protocol_level(cluster: &Cluster, via: usize) -> Option<u64> {
+    run_kvctl_json(cluster, via, &["version"])["protocol_level"].as_u64()
 }
 
-fn wait_for_activation(cluster: &Cluster, via: usize) {
+fn wait_for_newest_protocol_level(cluster: &Cluster, via: usize) {
     eventually("the protocol level to be activated", || {
-        (cluster_level(cluster, via) == Some(NEWEST_LEVEL)).then_some(())
+        (fetch_active_protocol_level(cluster, via) == Some(NEWEST_LEVEL)).then_some(())
     });
 }
 
 fn wait_for_member_levels(cluster: &Cluster, via: usize, expected: &[u64]) {
     eventually(&format!("n{} to see levels {expected:?}", via + 1), || {
-        let nodes = json_data(cluster, via, &["nodes", "list"]);
+        let nodes = run_kvctl_json(cluster, via, &["nodes", "list"]);
         let levels = nodes.as_array()?.iter().map(|node| node["protocol_level"].as_u64());
         (levels.collect::<Option<Vec<_>>>()? == expected).then_some(())
     });
 }
 
-fn assert_refused(kvctl: Kvctl, reason: &str) {
+fn assert_kvctl_refused(kvctl: Kvctl, reason: &str) {
     let output = run(kvctl);
     assert_exit_code(&output, 8);
-    assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
+    assert!(
+        to_string_lossy(&output.stderr).contains(reason),
+        "{}",
+        to_string_lossy(&output.stderr)
+    );
 }
 
 /// Upgrades a cluster from `older` to the current build, and tests rolling back both before and
 /// after the new protocol level is activated. `older` must support level 2 or higher.
-fn upgrade_with_rollbacks(older: Build<'_>) {
+fn check_upgrade_with_rollbacks(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
     let (all, old) = (["n1", "n2", "n3"], older.level());
     Build::Current.restart(&mut cluster.nodes[0]);
@@ -269,41 +283,44 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     older.restart(&mut cluster.nodes[0]);
     wait_for_member_levels(&cluster, 2, &[old, old, NEWEST_LEVEL]);
     cluster.wait_until_up(0, &all);
-    assert_eq!(text(&run_ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
+    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
     assert!(cluster.nodes[0].stop().success());
     Build::Current.restart(&mut cluster.nodes[1]);
     for via in [1, 2] {
         wait_for_member_levels(&cluster, via, &[old, NEWEST_LEVEL, NEWEST_LEVEL]);
-        assert_eq!(cluster_level(&cluster, via), Some(old));
+        assert_eq!(fetch_active_protocol_level(&cluster, via), Some(old));
     }
 
     // A member that is down counts at its last reported level, which n3 has to relay to n1.
     cluster.nodes[1].kill();
     Build::Current.install(&mut cluster.nodes[0]);
     cluster.nodes[0].start();
-    [0, 2].into_iter().for_each(|via| wait_for_activation(&cluster, via));
+    [0, 2].into_iter().for_each(|via| wait_for_newest_protocol_level(&cluster, via));
     wait_for_member_levels(&cluster, 0, &[NEWEST_LEVEL; 3]);
 
     // That member's directory still opens with the older build, but its peers reject it.
     older.install(&mut cluster.nodes[1]);
     cluster.nodes[1].start();
     eventually("n1 to reject n2", || {
-        let n2 = json_data(&cluster, 0, &["nodes", "show", "n2"]);
+        let n2 = run_kvctl_json(&cluster, 0, &["nodes", "show", "n2"]);
         (n2["why"].as_str()?.contains("n2 must be upgraded") && n2["state"] != "up").then_some(())
     });
     assert_exit_code(&run(cluster.kvctl_via(1, &["get", "n", "-k", "counts"])), 5);
-    assert_eq!(cluster_level(&cluster, 0), Some(NEWEST_LEVEL));
+    assert_eq!(fetch_active_protocol_level(&cluster, 0), Some(NEWEST_LEVEL));
 
     // An older build can neither join nor replace a member.
     let n4 = older.start_blank(&mut cluster, "n4");
-    assert_refused(cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]), "n4 must be upgraded");
+    assert_kvctl_refused(
+        cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]),
+        "n4 must be upgraded",
+    );
     let replace = ["nodes", "replace", "n2", "--dead", "--with", &n4, "--yes"];
-    assert_refused(cluster.kvctl_via(0, &replace), "n4 must be upgraded");
+    assert_kvctl_refused(cluster.kvctl_via(0, &replace), "n4 must be upgraded");
 
     Build::Current.restart(&mut cluster.nodes[1]);
     cluster.wait_until_up(1, &all);
-    wait_for_activation(&cluster, 1);
-    assert_eq!(text(&run_ok(cluster.kvctl_via(1, &["get", "n", "-k", "counts"]))), "3");
+    wait_for_newest_protocol_level(&cluster, 1);
+    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(1, &["get", "n", "-k", "counts"]))), "3");
 
     // The older build refuses to open a directory with a newer active level, and leaves it intact.
     wait_for_member_levels(&cluster, 2, &[NEWEST_LEVEL; 3]);
@@ -312,7 +329,7 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     assert!(!cluster.nodes[2].try_start());
     let log = cluster.nodes[2].log();
     let has_reason = match older {
-        Build::Released(_) => rejects_format(&log, 6),
+        Build::Released(_) => log_reports_unsupported_format(&log, 6),
         Build::Current | Build::Capped(_) => log.contains("an active level cannot be lowered"),
     };
     assert!(has_reason, "{log}");
@@ -320,7 +337,7 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     Build::Current.install(&mut cluster.nodes[2]);
     cluster.nodes[2].start();
     assert_eq!(
-        cluster_level(&cluster, 2),
+        fetch_active_protocol_level(&cluster, 2),
         Some(NEWEST_LEVEL),
         "the level must be persisted locally"
     );
@@ -329,29 +346,29 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
 
 #[test]
 fn protocol_level_activates_once_every_member_supports_it() {
-    upgrade_with_rollbacks(Build::Capped(2));
+    check_upgrade_with_rollbacks(Build::Capped(2));
 }
 
 #[test]
-fn cluster_upgrades_from_an_activated_level_to_the_next() {
-    upgrade_with_rollbacks(Build::Capped(3));
+fn cluster_upgrades_from_protocol_level_3() {
+    check_upgrade_with_rollbacks(Build::Capped(3));
 }
 
 #[test(needs(OLD_RELEASE))]
-fn a_release_is_supported_until_the_next_level_is_active() {
-    let old = old_release();
-    if released_level() >= 2 {
-        return upgrade_with_rollbacks(Build::Released(&old));
+fn old_release_is_supported_until_the_next_protocol_level_is_active() {
+    let old = old_release_path();
+    if old_release_protocol_level() >= 2 {
+        return check_upgrade_with_rollbacks(Build::Released(&old));
     }
     // Level 1 cannot decode what level 2 added.
     let mut cluster = Cluster::start_with(3, |node| Build::Released(&old).install(node));
     Build::Capped(2).restart(&mut cluster.nodes[0]);
     wait_for_member_levels(&cluster, 0, &[2, 1, 1]);
-    eventually("level 1", || (cluster_level(&cluster, 0) == Some(1)).then_some(()));
+    eventually("level 1", || (fetch_active_protocol_level(&cluster, 0) == Some(1)).then_some(()));
     let create = ["keyspaces", "create", "newest", "--conflicts", "newest"];
     let gated = [&create[..], &["put", "session", "v", "--ttl", "1h"], &["incr", "n"]];
     for args in gated {
-        assert_refused(cluster.kvctl_via(0, args), "not supported by n2, n3");
+        assert_kvctl_refused(cluster.kvctl_via(0, args), "not supported by n2, n3");
     }
 
     // Rolling back to level 1 requires an empty data directory.
@@ -359,7 +376,7 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     let n1 = &mut cluster.nodes[0];
     assert!(n1.stop().success());
     Build::Released(&old).install(n1);
-    assert!(!n1.try_start() && rejects_format(&n1.log(), 4), "{}", n1.log());
+    assert!(!n1.try_start() && log_reports_unsupported_format(&n1.log(), 4), "{}", n1.log());
     fs::rename(&n1.data_dir, newer).unwrap();
     n1.start();
     let n1 = format!("n1={}", n1.address);
@@ -370,7 +387,7 @@ fn a_release_is_supported_until_the_next_level_is_active() {
 
     Build::Capped(2).restart(&mut cluster.nodes[0]);
     cluster.nodes[1..].iter_mut().for_each(|node| Build::Current.restart(node));
-    eventually("level 2", || (cluster_level(&cluster, 0) == Some(2)).then_some(()));
+    eventually("level 2", || (fetch_active_protocol_level(&cluster, 0) == Some(2)).then_some(()));
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     gated.into_iter().for_each(|args| drop(run_ok(cluster.kvctl_via(0, args))));
 }
@@ -378,10 +395,11 @@ fn a_release_is_supported_until_the_next_level_is_active() {
 #[test]
 fn new_clusters_and_joining_nodes_start_at_the_newest_level() {
     let mut cluster = Cluster::start(3);
-    (0..3).for_each(|via| assert_eq!(cluster_level(&cluster, via), Some(NEWEST_LEVEL)));
+    (0..3)
+        .for_each(|via| assert_eq!(fetch_active_protocol_level(&cluster, via), Some(NEWEST_LEVEL)));
     let n4 = Build::Current.start_blank(&mut cluster, "n4");
     run_ok(cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]));
-    assert_eq!(cluster_level(&cluster, 3), Some(NEWEST_LEVEL));
+    assert_eq!(fetch_active_protocol_level(&cluster, 3), Some(NEWEST_LEVEL));
     for node in &cluster.nodes {
         assert!(
             !node.log().contains("activated protocol level"),
@@ -390,47 +408,56 @@ fn new_clusters_and_joining_nodes_start_at_the_newest_level() {
         );
     }
     wait_for_member_levels(&cluster, 0, &[NEWEST_LEVEL; 4]);
-    let wide = text(&run_ok(cluster.kvctl(&["nodes", "list", "-o", "wide"])));
+    let wide = to_string_lossy(&run_ok(cluster.kvctl(&["nodes", "list", "-o", "wide"])));
     assert!(wide.contains("PROTOCOL") && wide.contains(proto::build::VERSION), "{wide}");
 }
 
 #[test]
-fn removing_the_last_older_member_activates_the_level() {
-    let mut cluster = Cluster::blank(3);
+fn removing_the_last_old_member_activates_the_new_protocol_level() {
+    let mut cluster = Cluster::start_blank(3);
     let n4 = Build::Capped(2).start_blank(&mut cluster, "n4");
     let mut cluster = cluster.init();
-    assert_eq!(cluster_level(&cluster, 0), Some(2), "{n4} is capped at level 2");
+    assert_eq!(fetch_active_protocol_level(&cluster, 0), Some(2), "{n4} is capped at level 2");
     cluster.nodes[3].kill();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     run_ok(cluster.kvctl(&["nodes", "remove", "n4", "--dead", "--force=data-loss", "--yes"]));
-    (0..3).for_each(|via| wait_for_activation(&cluster, via));
+    (0..3).for_each(|via| wait_for_newest_protocol_level(&cluster, via));
 }
 
 #[test]
 fn every_program_reports_its_protocol_level() {
     for program in ["kvd", "kvctl", "kvtop"] {
-        let output = Command::new(binary(program)).arg("--version").output().unwrap();
+        let output = Command::new(binary_path(program)).arg("--version").output().unwrap();
         let expected =
             format!("{program} {} (protocol level {NEWEST_LEVEL}", proto::build::VERSION);
-        assert!(text(&output.stdout).starts_with(&expected), "{}", text(&output.stdout));
+        assert!(
+            to_string_lossy(&output.stdout).starts_with(&expected),
+            "{}",
+            to_string_lossy(&output.stdout)
+        );
     }
 }
 
 /// Creates counters, touched values and causal contexts on the `older` build, and checks that they
 /// keep working at every stage of a rolling upgrade.
-fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
+fn check_data_types_survive_upgrade(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
     let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
         let path = format!("/v1/kv/{path}");
         let answer = send_request(&cluster.nodes[via].address, (method, &path), headers, body);
-        assert!(answer.status < 300, "{method} {path}: {} {}", answer.status, text(&answer.body));
+        assert!(
+            answer.status < 300,
+            "{method} {path}: {} {}",
+            answer.status,
+            to_string_lossy(&answer.body)
+        );
         answer
     };
     // Reading all replicas makes the sums exact, also for builds whose add does not read.
     let add = |cluster: &Cluster, via, key: &str, by: &str| {
         run(cluster.kvctl_via(via, &["get", key, "--r", "3"]));
-        text(&run_ok(cluster.kvctl_via(via, &["incr", key, "--by", by])))
+        to_string_lossy(&run_ok(cluster.kvctl_via(via, &["incr", key, "--by", by])))
             .trim()
             .parse::<u64>()
             .unwrap()
@@ -471,11 +498,11 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
         }
         let with_ttl = [("kvd-ttl", "1h")];
         if stage == 3 {
-            (0..3).for_each(|via| wait_for_activation(&cluster, via));
+            (0..3).for_each(|via| wait_for_newest_protocol_level(&cluster, via));
         } else if stage > 0 {
             for keyspace in ["default", "counts"] {
                 let incr = ["incr", "gated", "--ttl", "1h", "-k", keyspace];
-                assert_refused(cluster.kvctl_via(2, &incr), "requires protocol level 4");
+                assert_kvctl_refused(cluster.kvctl_via(2, &incr), "requires protocol level 4");
                 let path = format!("/v1/kv/{keyspace}/gated?add=1");
                 let refused =
                     send_request(&cluster.nodes[0].address, ("POST", &path), &with_ttl, b"");
@@ -485,7 +512,7 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
         for via in 0..3 {
             add(&cluster, via, "busy", "1");
             let sum = request(&cluster, via, "POST", "counts/n?add=1", &[]).body;
-            assert_eq!(text(&sum), (3 * stage + via + 1).to_string());
+            assert_eq!(to_string_lossy(&sum), (3 * stage + via + 1).to_string());
         }
         converges(&cluster, "busy", 33 + 3 * stage as u64);
         for path in sessions {
@@ -508,7 +535,7 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
     assert_exit_code(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
     converges(&cluster, "idle", 30);
     assert_eq!(
-        ["idle", "busy"].map(|key| text(&run_ok(cluster.kvctl(&["get", key])))),
+        ["idle", "busy"].map(|key| to_string_lossy(&run_ok(cluster.kvctl(&["get", key])))),
         ["30", "42"]
     );
     let expiry =
@@ -520,24 +547,24 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
 
 #[test]
 fn counters_touches_and_contexts_survive_the_activation_of_level_4() {
-    upgrade_counters_touches_and_contexts(Build::Capped(3));
+    check_data_types_survive_upgrade(Build::Capped(3));
 }
 
 #[test(needs(OLD_RELEASE, LEVEL_2))]
-fn counters_touches_and_contexts_of_a_release_survive_an_upgrade() {
-    upgrade_counters_touches_and_contexts(Build::Released(&old_release()));
+fn counters_touches_and_contexts_from_old_release_survive_an_upgrade() {
+    check_data_types_survive_upgrade(Build::Released(&old_release_path()));
 }
 
 // === stored data ===
 
 /// Decompresses a sample data directory.
-fn unpack(from: &Path, to: &Path) {
+fn unpack_sample_data_dir(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();
         let target = to.join(path.file_stem().unwrap());
         match path.is_dir() {
-            true => unpack(&path, &target),
+            true => unpack_sample_data_dir(&path, &target),
             false => {
                 fs::write(target, zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap()
             }
@@ -549,18 +576,19 @@ fn unpack(from: &Path, to: &Path) {
 /// database, and keys with the `logged` prefix are only in its WAL.
 #[test]
 fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
-    let sample = tests::sources::root().join("kvd/tests/released/keyspaces");
-    let cluster = Cluster::blank_with(1, |node| unpack(&sample, &node.data_dir));
-    wait_for_activation(&cluster, 0);
+    let sample = tests::sources::workspace_root().join("kvd/tests/released/keyspaces");
+    let cluster =
+        Cluster::start_blank_with(1, |node| unpack_sample_data_dir(&sample, &node.data_dir));
+    wait_for_newest_protocol_level(&cluster, 0);
     for part in ["flushed", "logged"] {
         let kvctl = |keyspace, verb, name: &str, rest: &[&str]| {
             let key = format!("{part}-{name}");
             cluster.kvctl(&[&[verb, "-k", keyspace, &key], rest].concat())
         };
         for keyspace in ["registers", "newest", "default"] {
-            let get = |name| text(&run_ok(kvctl(keyspace, "get", name, &[])));
+            let get = |name| to_string_lossy(&run_ok(kvctl(keyspace, "get", name, &[])));
             assert_eq!([get("value"), get("large"), get("ttl")], ["new", &"x".repeat(3000), "v"]);
-            let shown = json(&run_ok(kvctl(keyspace, "get", "ttl", &["-o", "json"])));
+            let shown = parse_json_output(&run_ok(kvctl(keyspace, "get", "ttl", &["-o", "json"])));
             assert!(shown["siblings"][0]["expires_at"].is_string(), "{shown}");
             assert_exit_code(&run(kvctl(keyspace, "get", "deleted", &[])), 3);
             for name in ["value", "ttl", "deleted"] {
@@ -572,11 +600,14 @@ fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
             assert_exit_code(&run(kvctl(keyspace, "get", "expired", &[])), 3);
         }
         for keyspace in ["registers", "default"] {
-            assert_eq!(text(&run_ok(kvctl(keyspace, "incr", "counter", &[]))).trim(), "4");
+            assert_eq!(
+                to_string_lossy(&run_ok(kvctl(keyspace, "incr", "counter", &[]))).trim(),
+                "4"
+            );
         }
         let group =
             run_ok(cluster.kvctl(&["ls", "-k", "groups", &format!("{part}/"), "-o", "name"]));
-        assert_eq!(text(&group), format!("{part}/a\n{part}/b\n"));
+        assert_eq!(to_string_lossy(&group), format!("{part}/a\n{part}/b\n"));
     }
 }
 
@@ -587,7 +618,9 @@ fn released_protobuf_definitions_are_preserved() {
     let set = FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
     let mut now = BTreeSet::new();
     for file in &set.file {
-        file.message_type.iter().for_each(|message| collect_fields(&mut now, "", message));
+        file.message_type
+            .iter()
+            .for_each(|message| collect_field_signatures(&mut now, "", message));
         file.enum_type.iter().for_each(|it| collect_enum_values(&mut now, "", it));
         for service in &file.service {
             for method in &service.method {
@@ -620,8 +653,12 @@ fn released_protobuf_definitions_are_preserved() {
 
 /// Collects the wire signature of each field of a message, such as `GetRequest 2 bytes`. Field
 /// names are omitted because they are not part of the wire format.
-fn collect_fields(found: &mut BTreeSet<String>, within: &str, message: &DescriptorProto) {
-    let name = format!("{within}{}", message.name());
+fn collect_field_signatures(
+    found: &mut BTreeSet<String>,
+    name_prefix: &str,
+    message: &DescriptorProto,
+) {
+    let name = format!("{name_prefix}{}", message.name());
     for field in &message.field {
         let kind = match field.r#type() {
             Type::Message | Type::Enum => {
@@ -637,11 +674,23 @@ fn collect_fields(found: &mut BTreeSet<String>, within: &str, message: &Descript
             .extend((range.start()..range.end()).map(|number| format!("{name} {number} reserved")));
     }
     message.enum_type.iter().for_each(|it| collect_enum_values(found, &format!("{name}."), it));
-    message.nested_type.iter().for_each(|it| collect_fields(found, &format!("{name}."), it));
+    message
+        .nested_type
+        .iter()
+        .for_each(|it| collect_field_signatures(found, &format!("{name}."), it));
 }
 
-fn collect_enum_values(found: &mut BTreeSet<String>, within: &str, of: &EnumDescriptorProto) {
-    for value in &of.value {
-        found.insert(format!("{within}{} {} {}", of.name(), value.number(), value.name()));
+fn collect_enum_values(
+    found: &mut BTreeSet<String>,
+    name_prefix: &str,
+    descriptor: &EnumDescriptorProto,
+) {
+    for value in &descriptor.value {
+        found.insert(format!(
+            "{name_prefix}{} {} {}",
+            descriptor.name(),
+            value.number(),
+            value.name()
+        ));
     }
 }

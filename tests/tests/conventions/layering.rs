@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use tests::sources::{production_lines, sources_under};
+use tests::sources::{extract_production_lines, read_sources_under};
 
 /// The maximum number of files in a dependency cycle. Short cycles between files are allowed,
 /// because a few small files may form one logical unit.
@@ -21,20 +21,20 @@ fn module_dependencies_are_acyclic() {
     let daemon = ["cluster", "coordinator", "core", "maintenance", "net", "runtime", "storage"]
         .map(|name| format!("kvd/crates/{name}"));
     for member in daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto"]) {
-        let needs = module_dependencies(
-            &sources_under(&format!("{member}/src")),
+        let dependencies = collect_module_dependencies(
+            &read_sources_under(&format!("{member}/src")),
             &format!("{member}/src/"),
         );
         assert!(
-            needs.len() > 4,
+            dependencies.len() > 4,
             "{member}: too few modules found; the source layout may have changed"
         );
-        for (folder, needs) in group_by_folder(&needs) {
-            for circle in find_cycles(&needs) {
-                let of_files = circle.iter().all(|it| !is_folder(member, &folder, it));
+        for (folder, dependencies) in group_by_folder(&dependencies) {
+            for cycle in find_cycles(&dependencies) {
+                let of_files = cycle.iter().all(|it| !is_folder(member, &folder, it));
                 assert!(
-                    of_files && circle.len() <= CYCLE_FILES_MAX,
-                    "{member}/src/{}: dependency cycle: {circle:?}",
+                    of_files && cycle.len() <= CYCLE_FILES_MAX,
+                    "{member}/src/{}: dependency cycle: {cycle:?}",
                     folder.join("/")
                 );
             }
@@ -45,7 +45,7 @@ fn module_dependencies_are_acyclic() {
 #[test]
 fn dependencies_are_found_in_every_path_syntax() {
     let file = |path: &str, text: &str| (format!("src/{path}.rs"), text.to_owned());
-    let needs = module_dependencies(
+    let dependencies = collect_module_dependencies(
         &[
             file("main", "mod a; mod b;"),
             file("a/mod", "mod one;\npub struct A;\nuse crate::{b::{self, B}, c::C as D};"),
@@ -55,7 +55,7 @@ fn dependencies_are_found_in_every_path_syntax() {
         ],
         "src/",
     );
-    let found: Vec<(String, Vec<String>)> = needs
+    let found: Vec<(String, Vec<String>)> = dependencies
         .into_iter()
         .map(|(from, to)| (from.join("/"), to.iter().map(|it| it.join("/")).collect()))
         .collect();
@@ -64,7 +64,7 @@ fn dependencies_are_found_in_every_path_syntax() {
         (from.to_owned(), to.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
     });
     assert_eq!(found, expected);
-    let top = &group_by_folder(&module_dependencies(
+    let top = &group_by_folder(&collect_module_dependencies(
         &[file("a/x", "crate::b::f()"), file("b", "crate::a::x")],
         "src/",
     ))[&Vec::new()];
@@ -72,19 +72,20 @@ fn dependencies_are_found_in_every_path_syntax() {
 }
 
 /// Returns the modules that each module refers to, excluding test code.
-fn module_dependencies(
+fn collect_module_dependencies(
     files: &[(String, String)],
     src: &str,
 ) -> BTreeMap<Module, BTreeSet<Module>> {
     let modules: BTreeMap<Module, &String> = files
         .iter()
-        .map(|(path, text)| (module_path(path.strip_prefix(src).unwrap()), text))
+        .map(|(path, text)| (file_path_to_module(path.strip_prefix(src).unwrap()), text))
         .filter(|(module, _)| !module.iter().any(|part| part == "tests"))
         .collect();
-    let mut needs = BTreeMap::new();
+    let mut dependencies = BTreeMap::new();
     for (module, text) in &modules {
-        let text: Vec<&str> = production_lines(text).into_iter().map(|(_, line)| line).collect();
-        let named = paths(&text.join("\n")).into_iter().map(|path| {
+        let text: Vec<&str> =
+            extract_production_lines(text).into_iter().map(|(_, line)| line).collect();
+        let named = extract_crate_paths(&text.join("\n")).into_iter().map(|path| {
             let mut at = if path[0] == "crate" { Vec::new() } else { module.clone() };
             for part in path {
                 match part.as_str() {
@@ -99,12 +100,12 @@ fn module_dependencies(
             at
         });
         let named = named.filter(|it| it != module).collect();
-        needs.insert(module.clone(), named);
+        dependencies.insert(module.clone(), named);
     }
-    needs
+    dependencies
 }
 
-fn module_path(path: &str) -> Module {
+fn file_path_to_module(path: &str) -> Module {
     let mut parts: Module = path.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
     if matches!(parts.last().unwrap().as_str(), "mod" | "lib" | "main") {
         parts.pop();
@@ -113,7 +114,7 @@ fn module_path(path: &str) -> Module {
 }
 
 /// Returns every path that starts with `crate::` or `super::`, with brace groups expanded.
-fn paths(text: &str) -> Vec<Vec<String>> {
+fn extract_crate_paths(text: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices("crate::").chain(text.match_indices("super::")) {
         let goes_on = text[..at].ends_with(|c: char| c.is_alphanumeric() || "_:$".contains(c));
@@ -157,10 +158,11 @@ fn expand_use_tree(text: &mut &str) -> Vec<Vec<String>> {
 /// Builds a dependency graph for each directory. The vertices are the directory's direct children,
 /// and the dependencies of nested modules are attributed to the child that contains them.
 fn group_by_folder(
-    needs: &BTreeMap<Module, BTreeSet<Module>>,
+    dependencies: &BTreeMap<Module, BTreeSet<Module>>,
 ) -> BTreeMap<Module, DependencyGraph> {
     let mut folders: BTreeMap<Module, DependencyGraph> = BTreeMap::new();
-    for (from, to) in needs.iter().flat_map(|(from, to)| to.iter().map(move |to| (from, to))) {
+    for (from, to) in dependencies.iter().flat_map(|(from, to)| to.iter().map(move |to| (from, to)))
+    {
         let shared = from.iter().zip(to).take_while(|(one, other)| one == other).count();
         let (Some(one), Some(other)) = (from.get(shared), to.get(shared)) else { continue };
         let folder = folders.entry(from[..shared].to_vec()).or_default();
@@ -170,11 +172,11 @@ fn group_by_folder(
 }
 
 /// Returns the dependency cycles, as strongly connected components with more than one member.
-fn find_cycles(needs: &DependencyGraph) -> Vec<Vec<String>> {
+fn find_cycles(dependencies: &DependencyGraph) -> Vec<Vec<String>> {
     let reached = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
         while let Some(it) = next.pop() {
-            for to in needs.get(it).into_iter().flatten() {
+            for to in dependencies.get(it).into_iter().flatten() {
                 if seen.insert(to) {
                     next.push(to);
                 }
@@ -183,16 +185,21 @@ fn find_cycles(needs: &DependencyGraph) -> Vec<Vec<String>> {
         seen
     };
     let reached: BTreeMap<&String, BTreeSet<&String>> =
-        needs.keys().map(|it| (it, reached(it))).collect();
+        dependencies.keys().map(|it| (it, reached(it))).collect();
     let circle_of = |it: &&String| {
         let back = |to: &&&String| reached.get(**to).is_some_and(|from| from.contains(it));
         reached[it].iter().filter(back).map(|to| (*to).clone()).collect::<Vec<_>>()
     };
     let circles: BTreeSet<Vec<String>> =
-        needs.keys().collect::<Vec<_>>().iter().map(circle_of).collect();
+        dependencies.keys().collect::<Vec<_>>().iter().map(circle_of).collect();
     circles.into_iter().filter(|it| it.len() > 1).collect()
 }
 
 fn is_folder(member: &str, folder: &[String], name: &str) -> bool {
-    tests::sources::root().join(member).join("src").join(folder.join("/")).join(name).is_dir()
+    tests::sources::workspace_root()
+        .join(member)
+        .join("src")
+        .join(folder.join("/"))
+        .join(name)
+        .is_dir()
 }

@@ -6,49 +6,55 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use tests::process::binary;
+use tests::process::binary_path;
 use tests::readme;
-use tests::sources::{files, production_lines, read, root, sources, sources_under};
+use tests::sources::{
+    extract_production_lines, list_workspace_files, read_all_sources, read_sources_under,
+    read_workspace_file, workspace_root,
+};
 
 /// The attribute that makes Clippy reject clocks, randomness and I/O in a file.
 const PURITY_LINE: &str = "#![deny(clippy::disallowed_methods, clippy::disallowed_types)]";
 
 #[test]
 fn every_source_file_has_a_module_comment() {
-    let silent = sources().into_iter().filter(|(_, text)| {
+    let silent = read_all_sources().into_iter().filter(|(_, text)| {
         let first = text.lines().find(|line| !line.trim().is_empty());
         !first.is_some_and(|line| line.starts_with("//!"))
     });
-    assert_none("does not begin with `//!`", silent.map(|(path, _)| path));
+    assert_no_offenders("does not begin with `//!`", silent.map(|(path, _)| path));
 }
 
 #[test]
 fn no_file_has_a_generic_name() {
     const GENERIC_NAMES: [&str; 8] =
         ["util", "utils", "common", "helper", "helpers", "types", "misc", "shared"];
-    let named = sources().into_iter().filter_map(|(path, _)| {
+    let named = read_all_sources().into_iter().filter_map(|(path, _)| {
         let without_ending = path.trim_end_matches(".rs");
         let nothing = without_ending.split('/').any(|part| GENERIC_NAMES.contains(&part));
         nothing.then_some(path)
     });
-    assert_none("files with a generic name", named);
+    assert_no_offenders("files with a generic name", named);
 }
 
 /// Checks only that the lint attribute is present, because Clippy enforces the lints. An async
 /// runtime needs no check, because the core crate does not depend on one.
 #[test]
-fn pure_code_denies_the_purity_lints() {
+fn pure_modules_enable_the_lints_against_side_effects() {
     for path in ["kvd/crates/core/src/lib.rs", "kvtop/src/state.rs"] {
-        assert!(read(path).lines().any(|line| line == PURITY_LINE), "{path} lacks {PURITY_LINE}");
+        assert!(
+            read_workspace_file(path).lines().any(|line| line == PURITY_LINE),
+            "{path} lacks {PURITY_LINE}"
+        );
     }
 }
 
 #[test]
 fn only_the_clock_module_reads_time_and_randomness() {
-    let mut daemon = sources_under("kvd");
+    let mut daemon = read_sources_under("kvd");
     daemon.retain(|(path, _)| path.contains("/src/") && path != "kvd/crates/runtime/src/clock.rs");
     let readings = ["Instant::now", "SystemTime::now", "getrandom"];
-    assert_none("direct uses of the clock or randomness", find_words(&daemon, &readings));
+    assert_no_offenders("direct uses of the clock or randomness", find_words(&daemon, &readings));
 }
 
 #[test]
@@ -60,100 +66,106 @@ fn no_unfinished_code_markers_remain() {
         concat!("db", "g!("),
         concat!("FIX", "ME"),
     ];
-    let found = sources().into_iter().flat_map(|(path, text)| {
+    let found = read_all_sources().into_iter().flat_map(|(path, text)| {
         let lines = text.lines().enumerate();
         let left = lines.filter(|(_, line)| unfinished.iter().any(|word| line.contains(word)));
         left.map(|(at, line)| format!("{path}:{}: {}", at + 1, line.trim())).collect::<Vec<_>>()
     });
-    assert_none("leftover markers of unfinished work", found);
+    assert_no_offenders("leftover markers of unfinished work", found);
 }
 
 #[test]
 fn every_invariant_names_a_test_that_exists() {
-    let text = read("docs/internals/invariants.md");
-    let invariants = items(&text);
+    let text = read_workspace_file("docs/internals/invariants.md");
+    let invariants = parse_list_items(&text);
     assert!(invariants.len() > 5, "too few invariants found; the page may have moved");
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for invariant in &invariants {
-        let spans = code_spans(invariant);
+        let spans = extract_code_spans(invariant);
         let guards: Vec<&str> = spans.into_iter().filter(|code| code.contains(".rs::")).collect();
         if guards.is_empty() {
-            wrong.push(format!("no guard: {invariant}"));
+            failures.push(format!("no guard: {invariant}"));
         }
         for guard in guards {
             let (file, test) = guard.split_once("::").unwrap();
-            let there = fs::read_to_string(root().join(file))
+            let there = fs::read_to_string(workspace_root().join(file))
                 .is_ok_and(|code| code.contains(&format!("fn {test}(")));
             if !there {
-                wrong.push(format!("no such test: {guard}"));
+                failures.push(format!("no such test: {guard}"));
             }
         }
     }
-    assert_none("invariants without a valid guard test", wrong);
+    assert_no_offenders("invariants without a valid guard test", failures);
 }
 
 #[test]
 fn documented_limits_match_the_code() {
-    let text = read("docs/reference/limits.md") + &read("docs/internals/tuning-constants.md");
+    let text = read_workspace_file("docs/reference/limits.md")
+        + &read_workspace_file("docs/internals/tuning-constants.md");
     let rows = text.lines().filter(|line| line.starts_with('|') && line.contains(".rs::"));
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     let mut compared = 0;
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        let [_, what, limit, _, places, _] = cells[..] else {
+        let [_, description, limit, _, places, _] = cells[..] else {
             panic!("expected four columns: {row}")
         };
-        let stated = numbers_with_units(limit);
+        let stated = parse_numbers_with_units(limit);
         let of_the_code: Vec<f64> =
-            code_spans(places).into_iter().flat_map(constant_values).collect();
+            extract_code_spans(places).into_iter().flat_map(find_constant_values).collect();
         compared += stated.len();
         if stated != of_the_code {
-            wrong.push(format!("{what}: documented as {limit}, but {places} is {of_the_code:?}"));
+            failures.push(format!(
+                "{description}: documented as {limit}, but {places} is {of_the_code:?}"
+            ));
         }
     }
     assert!(compared > 100, "too few limits found; the page may have moved");
     // The configuration table also lists the defaults of flags.
-    for row in
-        read("docs/reference/configuration.md").lines().filter(|line| line.starts_with("| `--"))
+    for row in read_workspace_file("docs/reference/configuration.md")
+        .lines()
+        .filter(|line| line.starts_with("| `--"))
     {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, flag, _, key, default, _] = cells[..] else { continue };
-        let of_the_code = constant_values(&format!("config.rs::{}", key.trim_matches('`')));
+        let of_the_code = find_constant_values(&format!("config.rs::{}", key.trim_matches('`')));
         let unit =
             if key.ends_with("_mib`") || key.contains("_mib_") { 1024.0 * 1024.0 } else { 1.0 };
-        let stated = numbers_with_units(default).first().map(|number| number * unit);
+        let stated = parse_numbers_with_units(default).first().map(|number| number * unit);
         if of_the_code.first().is_some_and(|value| Some(*value) != stated) {
-            wrong.push(format!(
+            failures.push(format!(
                 "{flag}: documented as {default}, but kvd/src/config.rs has {of_the_code:?}"
             ));
         }
     }
-    assert_none("limits that differ from the code (in ms or bytes)", wrong);
+    assert_no_offenders("limits that differ from the code (in ms or bytes)", failures);
 }
 
 #[test]
 fn every_alert_is_documented() {
-    let (rules, manual) =
-        (read("kvd/packaging/monitoring/alerts.yml"), read("docs/operations/monitoring.md"));
+    let (rules, manual) = (
+        read_workspace_file("kvd/packaging/monitoring/alerts.yml"),
+        read_workspace_file("docs/operations/monitoring.md"),
+    );
     let alarms = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let entries: Vec<&str> = manual.lines().filter(|line| line.starts_with("| `")).collect();
     let named = |alarm: &str| entries.iter().any(|entry| entry.contains(&format!("`{alarm}`")));
-    assert_none(
+    assert_no_offenders(
         "alerts missing from monitoring.md",
         alarms.filter(|it| !named(it)).map(str::to_owned),
     );
 }
 
 #[test]
-fn commands_in_the_docs_are_run_or_at_least_parsed() {
+fn every_documented_command_is_executed_or_syntax_checked() {
     // These pages give command synopses in `text` blocks. `documented_commands.rs` checks their
     // examples, which have a prompt.
     const SYNOPSIS_PAGES: [&str; 2] = ["docs/reference/kvctl", "docs/reference/kvtop"];
     const PROGRAMS: [&str; 5] = ["$ ", "cargo ", "kvctl ", "kvd ", "kvtop "];
-    let mut wrong = Vec::new();
-    for path in files("", "md") {
-        let text = read(&path);
-        for (language, lines) in readme::blocks(&text) {
+    let mut failures = Vec::new();
+    for path in list_workspace_files("", "md") {
+        let text = read_workspace_file(&path);
+        for (language, lines) in readme::parse_code_blocks(&text) {
             let is_command = |line: &&&str| PROGRAMS.iter().any(|word| line.starts_with(word));
             match language {
                 "console" => {} // run by docs/examples.rs
@@ -161,23 +173,27 @@ fn commands_in_the_docs_are_run_or_at_least_parsed() {
                     let script = lines.join("\n");
                     let parsed = Command::new("bash").args(["-n", "-c", &script]).output().unwrap();
                     let error = String::from_utf8_lossy(&parsed.stderr);
-                    wrong.extend((!parsed.status.success()).then(|| format!("{path}: {error}")));
-                    wrong.extend(lines.iter().flat_map(|line| missing_cargo_targets(&path, line)));
+                    failures.extend((!parsed.status.success()).then(|| format!("{path}: {error}")));
+                    failures.extend(
+                        lines.iter().flat_map(|line| find_missing_cargo_targets(&path, line)),
+                    );
                 }
                 _ if SYNOPSIS_PAGES.iter().any(|prefix| path.starts_with(prefix)) => {}
-                _ => wrong.extend(lines.iter().find(is_command).map(|it| format!("{path}: {it}"))),
+                _ => {
+                    failures.extend(lines.iter().find(is_command).map(|it| format!("{path}: {it}")))
+                }
             }
         }
     }
-    assert_none("commands that are not checked or do not parse", wrong);
+    assert_no_offenders("commands that are not checked or do not parse", failures);
 }
 
 #[test]
 fn docs_have_no_broken_links() {
     let mut broken = Vec::new();
-    for path in files("", "md") {
-        let here = root().join(&path);
-        for target in links(&read(&path)) {
+    for path in list_workspace_files("", "md") {
+        let here = workspace_root().join(&path);
+        for target in extract_link_targets(&read_workspace_file(&path)) {
             let (file, heading) = target.split_once('#').unwrap_or((&target, ""));
             let outside = target.contains("://") || target.starts_with("mailto:");
             let there = match file {
@@ -190,7 +206,7 @@ fn docs_have_no_broken_links() {
             }
         }
     }
-    assert_none("broken links", broken);
+    assert_no_offenders("broken links", broken);
 }
 
 #[test]
@@ -198,19 +214,25 @@ fn documented_kvd_flags_match_the_help() {
     let help: BTreeSet<String> = [&["--help"][..], &["dev", "--help"], &["certs", "dev", "--help"]]
         .into_iter()
         .flat_map(|args| {
-            let output = Command::new(binary("kvd")).args(args).output().unwrap();
+            let output = Command::new(binary_path("kvd")).args(args).output().unwrap();
             assert!(output.status.success(), "kvd {args:?} fails");
             let text = String::from_utf8(output.stdout).unwrap();
-            let words = text.split_whitespace().filter_map(flag).map(str::to_owned);
+            let words = text.split_whitespace().filter_map(extract_flag).map(str::to_owned);
             words.collect::<Vec<_>>()
         })
         .collect();
-    let text = read("docs/reference/configuration.md");
-    let named: BTreeSet<String> =
-        code_spans(&text).into_iter().flat_map(kvd_flags).map(str::to_owned).collect();
-    assert_none("documented flags that kvd does not have", named.difference(&help).cloned());
+    let text = read_workspace_file("docs/reference/configuration.md");
+    let named: BTreeSet<String> = extract_code_spans(&text)
+        .into_iter()
+        .flat_map(extract_kvd_flags)
+        .map(str::to_owned)
+        .collect();
+    assert_no_offenders(
+        "documented flags that kvd does not have",
+        named.difference(&help).cloned(),
+    );
     let own = ["--help", "--version"];
-    assert_none(
+    assert_no_offenders(
         "kvd flags missing from configuration.md",
         help.difference(&named).filter(|name| !own.contains(&name.as_str())).cloned(),
     );
@@ -222,7 +244,7 @@ fn documented_kvd_flags_match_the_help() {
 fn find_words(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for (path, text) in sources {
-        for (at, line) in production_lines(text) {
+        for (at, line) in extract_production_lines(text) {
             if let Some(word) = words.iter().find(|word| line.contains(*word)) {
                 found.push(format!("{path}:{at}: `{word}` in `{}`", line.trim()));
             }
@@ -234,7 +256,7 @@ fn find_words(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
 // === the docs ===
 
 /// Returns the items of a Markdown list. An item that spans several lines is joined into one.
-fn items(text: &str) -> Vec<String> {
+fn parse_list_items(text: &str) -> Vec<String> {
     let mut items: Vec<String> = Vec::new();
     for line in text.lines() {
         match (line.strip_prefix("- "), items.last_mut()) {
@@ -250,7 +272,7 @@ fn items(text: &str) -> Vec<String> {
 }
 
 /// Returns the inline code spans and the lines of fenced code blocks.
-fn code_spans(text: &str) -> Vec<&str> {
+fn extract_code_spans(text: &str) -> Vec<&str> {
     let mut spans = Vec::new();
     let mut fenced = false;
     for line in text.lines() {
@@ -266,7 +288,7 @@ fn code_spans(text: &str) -> Vec<&str> {
 }
 
 /// Returns the targets of `[text](target)` links outside code.
-fn links(text: &str) -> Vec<String> {
+fn extract_link_targets(text: &str) -> Vec<String> {
     let mut fenced = false;
     let mut targets = Vec::new();
     for line in text.lines() {
@@ -299,11 +321,11 @@ fn has_heading(file: &Path, name: &str) -> bool {
 
 /// Extracts the `kvd` flags from a code span. A flag belongs to `kvd` if it follows the word `kvd`
 /// or appears without any command.
-fn kvd_flags(code: &str) -> Vec<&str> {
+fn extract_kvd_flags(code: &str) -> Vec<&str> {
     let mut program = "kvd";
     let mut flags = Vec::new();
     for (at, word) in code.split_whitespace().enumerate() {
-        match flag(word) {
+        match extract_flag(word) {
             Some(flag) if program == "kvd" => flags.push(flag),
             Some(_) => {}
             None if at == 0 || word == "kvd" || word.starts_with("kvctl") => program = word,
@@ -315,7 +337,7 @@ fn kvd_flags(code: &str) -> Vec<&str> {
 
 /// Extracts the flag from a word by removing surrounding punctuation. For example, `--data-dir,`
 /// yields `--data-dir`.
-fn flag(word: &str) -> Option<&str> {
+fn extract_flag(word: &str) -> Option<&str> {
     let start = word.find("--")?;
     let name = &word[start + 2..];
     let end = name.find(|c: char| !c.is_ascii_lowercase() && !c.is_ascii_digit() && c != '-');
@@ -325,16 +347,18 @@ fn flag(word: &str) -> Option<&str> {
 
 /// Returns an error message for each package or target, such as `--test vote`, that a cargo command
 /// refers to but that does not exist in the workspace.
-fn missing_cargo_targets(path: &str, line: &str) -> Vec<String> {
+fn find_missing_cargo_targets(path: &str, line: &str) -> Vec<String> {
     let command = line.split('#').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
-    let mut manifests = files("", "toml");
+    let mut manifests = list_workspace_files("", "toml");
     manifests.retain(|path| path.ends_with("/Cargo.toml"));
     let is_missing = |pair: &&[&str]| {
         let folder = match pair[0] {
             "-p" => {
                 let name = format!("[package]\nname = \"{}\"", pair[1]);
-                return !manifests.iter().any(|manifest| read(manifest).contains(&name));
+                return !manifests
+                    .iter()
+                    .any(|manifest| read_workspace_file(manifest).contains(&name));
             }
             "--bin" => return !["kvctl", "kvd", "kvtop"].contains(&pair[1]),
             "--test" => "tests",
@@ -342,7 +366,7 @@ fn missing_cargo_targets(path: &str, line: &str) -> Vec<String> {
             _ => return false,
         };
         let is_there = |manifest: &String| {
-            let path = root().join(manifest).with_file_name(folder).join(pair[1]);
+            let path = workspace_root().join(manifest).with_file_name(folder).join(pair[1]);
             path.with_extension("rs").exists() || path.join("main.rs").exists()
         };
         !manifests.iter().any(is_there)
@@ -352,7 +376,7 @@ fn missing_cargo_targets(path: &str, line: &str) -> Vec<String> {
 }
 
 /// Parses the numbers in a text, converting times to milliseconds and sizes to bytes.
-fn numbers_with_units(text: &str) -> Vec<f64> {
+fn parse_numbers_with_units(text: &str) -> Vec<f64> {
     let mut words = text.split_whitespace().peekable();
     let mut numbers = Vec::new();
     while let Some(word) = words.next() {
@@ -360,12 +384,12 @@ fn numbers_with_units(text: &str) -> Vec<f64> {
         let Ok(number) = number.parse::<f64>() else { continue };
         let unit =
             words.peek().map_or("", |unit| unit.trim_end_matches(|c: char| !c.is_alphabetic()));
-        numbers.push(number * unit_factor(unit).unwrap_or(1.0));
+        numbers.push(number * lookup_unit_factor(unit).unwrap_or(1.0));
     }
     numbers
 }
 
-fn unit_factor(name: &str) -> Option<f64> {
+fn lookup_unit_factor(name: &str) -> Option<f64> {
     Some(match name {
         "ms" | "bytes" => 1.0,
         "s" => 1e3,
@@ -381,17 +405,20 @@ fn unit_factor(name: &str) -> Option<f64> {
 /// Returns the values assigned to `NAME` in `FILE.rs`, given a reference of the form
 /// `FILE.rs::NAME`. `NAME` may be a constant, a field or a flag with a default. `FILE` is resolved
 /// against `kvd/src`, `kvd/crates` and the workspace root.
-fn constant_values(place: &str) -> Vec<f64> {
-    let (file, name) =
-        place.split_once("::").unwrap_or_else(|| panic!("invalid constant reference {place}: expected FILE.rs::NAME"));
+fn find_constant_values(reference: &str) -> Vec<f64> {
+    let (file, name) = reference.split_once("::").unwrap_or_else(|| {
+        panic!("invalid constant reference {reference}: expected FILE.rs::NAME")
+    });
     let below = ["kvd/src", "kvd/crates"].map(|folder| format!("{folder}/{file}"));
-    let text = read(below.iter().find(|path| root().join(path).exists()).map_or(file, |it| it));
+    let text = read_workspace_file(
+        below.iter().find(|path| workspace_root().join(path).exists()).map_or(file, |it| it),
+    );
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let is_in_a_word = |c: char| c.is_alphanumeric() || c == '_';
     let found = code.match_indices(name).filter(|(at, _)| !code[..*at].ends_with(is_in_a_word));
     let values = found.filter_map(|(at, _)| {
         let rest = &code[at + name.len()..];
-        let written = match rest.strip_prefix(')') {
+        let expression = match rest.strip_prefix(')') {
             Some(rest) => rest.trim_start().strip_prefix(".unwrap_or(")?.split(')').next()?,
             None => {
                 let rest = rest.strip_prefix(": ")?;
@@ -407,16 +434,17 @@ fn constant_values(place: &str) -> Vec<f64> {
             name if name.contains("kib") => 1024.0,
             _ => 1.0,
         };
-        Some(evaluate(written)? * unit)
+        Some(evaluate_const_expr(expression)? * unit)
     });
     values.collect()
 }
 
 /// Evaluates a constant expression that is a product or a left shift, optionally wrapped in a
 /// `Duration` constructor. Durations are returned in milliseconds.
-fn evaluate(written: &str) -> Option<f64> {
-    let factor = if written.contains("from_secs(") { 1e3 } else { 1.0 };
-    let inner = written.rsplit('(').find(|part| part.starts_with(|c: char| c.is_ascii_digit()))?;
+fn evaluate_const_expr(expression: &str) -> Option<f64> {
+    let factor = if expression.contains("from_secs(") { 1e3 } else { 1.0 };
+    let inner =
+        expression.rsplit('(').find(|part| part.starts_with(|c: char| c.is_ascii_digit()))?;
     let inner = inner.split([')', ',']).next()?.replace('_', "");
     let number = |text: &str| text.trim().parse::<f64>().ok();
     let product = match inner.split_once("<<") {
@@ -427,7 +455,7 @@ fn evaluate(written: &str) -> Option<f64> {
 }
 
 /// Fails the test with a list of all offenders, if there are any.
-fn assert_none(what: &str, offenders: impl IntoIterator<Item = String>) {
+fn assert_no_offenders(description: &str, offenders: impl IntoIterator<Item = String>) {
     let offenders: Vec<String> = offenders.into_iter().collect();
-    assert!(offenders.is_empty(), "{what}:\n  {}", offenders.join("\n  "));
+    assert!(offenders.is_empty(), "{description}:\n  {}", offenders.join("\n  "));
 }

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use tests::process::{binary, text};
+use tests::process::{binary_path, to_string_lossy};
 use tests::requirements::{Requirement, UnmetRequirement, require_root, require_tools};
 
 /// The `unshare` options that isolate the test from the host. All processes in the namespaces are
@@ -78,7 +78,7 @@ const INSTALLATION: Requirement = Requirement {
         if output.status.success() {
             return Ok(());
         }
-        let error = text(&output.stderr);
+        let error = to_string_lossy(&output.stderr);
         let is_refused =
             ["ermission", "not permitted", "overlay"].iter().any(|it| error.contains(it));
         assert!(is_refused, "{error}");
@@ -101,14 +101,19 @@ fn data_survives_package_install_upgrade_and_removal() {
     let dir = tempfile::tempdir().unwrap();
     let packages = dir.path().join("packages");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvd/packaging/debian/build");
-    let binaries = binary("kvd");
+    let binaries = binary_path("kvd");
     let mut build = Command::new(script);
     build.arg(binaries.parent().unwrap()).arg(&packages);
     // Compressing the packages would take a minute.
     let built = build.env("DPKG_DEB_COMPRESSOR_TYPE", "none").output();
     let built = built.unwrap();
-    assert!(built.status.success(), "{}", text(&built.stderr));
+    assert!(built.status.success(), "{}", to_string_lossy(&built.stderr));
 
     let output = run_isolated(LIFECYCLE_SCRIPT, &packages);
-    assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}\n{}",
+        to_string_lossy(&output.stdout),
+        to_string_lossy(&output.stderr)
+    );
 }

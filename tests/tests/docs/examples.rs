@@ -4,8 +4,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use tests::process::{binary, free_ports};
-use tests::requirements::{CURL, Requirement, optional_tool, python};
+use tests::process::{binary_path, reserve_ports};
+use tests::requirements::{CURL, Requirement, python_interpreter, require_optional_tool};
 use tests::{eventually, readme};
 
 /// A running `kvd dev` process. Dropping it sends SIGINT, which also stops its nodes.
@@ -17,7 +17,7 @@ struct DevCluster {
 impl DevCluster {
     fn start(dir: &Path, args: &[&str]) -> Self {
         let log = dir.join("dev.log");
-        let child = Command::new(binary("kvd"))
+        let child = Command::new(binary_path("kvd"))
             .current_dir(dir)
             .arg("dev")
             .args(args)
@@ -58,9 +58,9 @@ impl Drop for DevCluster {
 
 /// A guard that, on drop, stops the nodes that documented commands started manually in this
 /// directory.
-struct ManualNodes(PathBuf);
+struct ManualNodesGuard(PathBuf);
 
-impl Drop for ManualNodes {
+impl Drop for ManualNodesGuard {
     fn drop(&mut self) {
         for name in ["n2", "n4"] {
             let pid = fs::read_to_string(self.0.join(name).join("LOCK")).ok();
@@ -71,14 +71,14 @@ impl Drop for ManualNodes {
     }
 }
 
-fn base_port() -> String {
-    free_ports(4).to_string()
+fn reserve_base_port() -> String {
+    reserve_ports(4).to_string()
 }
 
 /// Runs a shell command in `dir` with this build's binaries and the cluster at `port`, and returns
 /// its output.
-fn shell(dir: &Path, port: &str, command: &str) -> String {
-    let path = binary("kvctl").parent().unwrap().display().to_string();
+fn run_shell(dir: &Path, port: &str, command: &str) -> String {
+    let path = binary_path("kvctl").parent().unwrap().display().to_string();
     let output = Command::new("bash")
         .args(["-c", &format!("{{ {command}\n}} 2>&1")])
         .current_dir(dir)
@@ -94,76 +94,82 @@ fn shell(dir: &Path, port: &str, command: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn root() -> &'static Path {
+fn workspace_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-fn page(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap()
+fn read_page(path: &str) -> String {
+    fs::read_to_string(workspace_root().join(path)).unwrap()
 }
 
 #[test(needs(CURL))]
 fn readme_commands_print_the_documented_output() {
-    run_page("README.md");
+    check_page_commands("README.md");
 }
 
 #[test(needs(CURL), long)]
 fn guide_commands_print_the_documented_output() {
-    run_pages(|path| path.starts_with(GUIDES));
+    check_pages(|path| path.starts_with(GUIDES));
 }
 
 #[test(needs(CURL))]
-fn commands_on_all_other_pages_print_the_documented_output() {
-    run_pages(|path| !path.starts_with(GUIDES));
+fn commands_outside_the_guides_print_the_documented_output() {
+    check_pages(|path| !path.starts_with(GUIDES));
 }
 
 const GUIDES: &str = "docs/guides/";
 
 /// Runs the commands on each selected documentation page. Each page gets its own `kvd dev --nodes
 /// 3` cluster.
-fn run_pages(is_selected: impl Fn(&str) -> bool) {
-    let mut pages = tests::sources::files("docs", "md");
-    pages.retain(|path| is_selected(path) && !readme::steps(&page(path)).is_empty());
+fn check_pages(is_selected: impl Fn(&str) -> bool) {
+    let mut pages = tests::sources::list_workspace_files("docs", "md");
+    pages.retain(|path| is_selected(path) && !readme::parse_steps(&read_page(path)).is_empty());
     assert!(pages.len() > 1, "too few pages with commands: {pages:?}");
-    pages.iter().for_each(|path| run_page(path));
+    pages.iter().for_each(|path| check_page_commands(path));
 }
 
 /// Extracts a program's expected output from the comments that follow its print calls, as in
 /// `print(x)  # expected`.
-fn expected_output(program: &[&str], print: &str, comment: &str) -> Vec<String> {
+fn extract_expected_output(program: &[&str], print: &str, comment: &str) -> Vec<String> {
     let lines = program.iter().filter(|line| line.trim_start().starts_with(print));
     lines.map(|line| line.rsplit_once(comment).unwrap().1.to_owned()).collect()
 }
 
-const NODE_JS: Requirement = Requirement { name: "Node.js", probe: || optional_tool("node") };
-const GO: Requirement = Requirement { name: "Go", probe: || optional_tool("go") };
+const NODE_JS: Requirement =
+    Requirement { name: "Node.js", probe: || require_optional_tool("node") };
+const GO: Requirement = Requirement { name: "Go", probe: || require_optional_tool("go") };
 
 #[test(needs(PYTHON))]
 fn python_examples_print_the_documented_output() {
-    run_programs("python", "it.py", &[&python()], ("print(", "# "));
+    check_example_programs("python", "it.py", &[&python_interpreter()], ("print(", "# "));
 }
 
 #[test(needs(NODE_JS))]
 fn javascript_example_prints_the_documented_output() {
-    run_programs("javascript", "it.js", &["node"], ("console.log(", "// "));
+    check_example_programs("javascript", "it.js", &["node"], ("console.log(", "// "));
 }
 
 #[test(needs(GO))]
 fn go_example_prints_the_documented_output() {
-    run_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
+    check_example_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
 }
 
 /// Runs the guides' example HTTP clients that are written in `language`, and checks their output.
-fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&str, &str)) {
-    let text = page("docs/guides/retries.md") + &page("docs/guides/examples.md");
+fn check_example_programs(
+    language: &str,
+    file: &str,
+    run: &[&str],
+    (print, comment): (&str, &str),
+) {
+    let text = read_page("docs/guides/retries.md") + &read_page("docs/guides/examples.md");
     let dir = tempfile::tempdir().unwrap();
-    let port = base_port();
+    let port = reserve_base_port();
     let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
     for keyspace in text.lines().filter_map(|line| line.strip_prefix("$ kvctl keyspaces create ")) {
-        shell(dir.path(), &port, &format!("kvctl keyspaces create {keyspace}"));
+        run_shell(dir.path(), &port, &format!("kvctl keyspaces create {keyspace}"));
     }
     let mut ran = 0;
-    for (block_language, program) in readme::blocks(&text) {
+    for (block_language, program) in readme::parse_code_blocks(&text) {
         if block_language != language || program[0].contains("grpc") {
             continue;
         }
@@ -182,14 +188,18 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
             let output = output.unwrap();
             let printed = String::from_utf8_lossy(&output.stdout);
             let error = String::from_utf8_lossy(&output.stderr);
-            let expected = expected_output(&program, print, comment);
+            let expected = extract_expected_output(&program, print, comment);
             assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
             ran += 1;
             match node_to_die
                 .filter(|_| program.iter().any(|line| line.starts_with("from kvd import")))
             {
                 Some(node) => {
-                    _ = shell(dir.path(), &port, &format!("kill -9 $(cat .kvd-dev/{node}/LOCK)"))
+                    _ = run_shell(
+                        dir.path(),
+                        &port,
+                        &format!("kill -9 $(cat .kvd-dev/{node}/LOCK)"),
+                    )
                 }
                 None => break,
             }
@@ -199,8 +209,8 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
 }
 
 /// Runs the commands of a page in order, and checks their output.
-fn run_page(path: &str) {
-    let steps = readme::steps(&page(path));
+fn check_page_commands(path: &str) {
+    let steps = readme::parse_steps(&read_page(path));
     assert!(!steps.is_empty(), "{path} has no commands");
     if steps.iter().any(|step| step.command.contains("curl ")) {
         CURL.assert_declared();
@@ -208,9 +218,9 @@ fn run_page(path: &str) {
     let dir = tempfile::tempdir().unwrap();
     // Disable curl's progress meter, which a terminal would not show for such short transfers.
     fs::write(dir.path().join(".curlrc"), "silent\nshow-error\n").unwrap();
-    let port = base_port();
+    let port = reserve_base_port();
     let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
-    let _by_hand = ManualNodes(dir.path().join(".kvd-dev"));
+    let _by_hand = ManualNodesGuard(dir.path().join(".kvd-dev"));
     // Pages use the default ports, starting at 7400.
     let here: Vec<String> =
         (0..4).map(|i| (port.parse::<u16>().unwrap() + i).to_string()).collect();
@@ -225,17 +235,17 @@ fn run_page(path: &str) {
             if attempt > 0 {
                 std::thread::sleep(std::time::Duration::from_millis(250));
             }
-            printed = shell(dir.path(), &port, &command);
+            printed = run_shell(dir.path(), &port, &command);
             for (at, port) in here.iter().enumerate() {
                 printed = printed.replace(&format!(":{port}"), &format!(":740{at}"));
             }
             let lines: Vec<&str> = printed.lines().collect();
-            readme::matches(&step.expected, &lines)
+            readme::output_matches(&step.expected, &lines)
                 || !command.starts_with("kvctl status") && !command.starts_with("kvtop")
         });
         let lines: Vec<&str> = printed.lines().collect();
         assert!(
-            seen && readme::matches(&step.expected, &lines),
+            seen && readme::output_matches(&step.expected, &lines),
             "$ {}\n--- expected by {path}:\n{}\n--- actual:\n{printed}",
             step.command,
             step.expected.join("\n"),
@@ -245,9 +255,9 @@ fn run_page(path: &str) {
 
 #[test(needs(PYTHON_GRPC))]
 fn grpc_example_prints_the_documented_output() {
-    let python = python();
-    let text = page("docs/guides/grpc.md");
-    let blocks = readme::blocks(&text);
+    let python = python_interpreter();
+    let text = read_page("docs/guides/grpc.md");
+    let blocks = readme::parse_code_blocks(&text);
     let is_it = |(language, program): &&(&str, Vec<&str>)| {
         *language == "python" && program[0].contains("grpc")
     };
@@ -255,8 +265,8 @@ fn grpc_example_prints_the_documented_output() {
     let mut typed = blocks.iter().filter(|(language, _)| *language == "sh").flat_map(|it| &it.1);
     let generate = typed.find(|line| line.starts_with("python3 -m grpc_tools.protoc ")).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    std::os::unix::fs::symlink(root().join("proto"), dir.path().join("proto")).unwrap();
-    let port = base_port();
+    std::os::unix::fs::symlink(workspace_root().join("proto"), dir.path().join("proto")).unwrap();
+    let port = reserve_base_port();
     let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
     fs::write(dir.path().join("cart.py"), program.join("\n").replace("7400", &port)).unwrap();
     let script = format!("python3() {{ \"$PYTHON\" \"$@\"; }}; {generate} && python3 cart.py");
@@ -266,38 +276,38 @@ fn grpc_example_prints_the_documented_output() {
         .current_dir(dir.path())
         .output()
         .unwrap();
-    let expected = expected_output(program, "print(", "# ");
+    let expected = extract_expected_output(program, "print(", "# ");
     let printed = String::from_utf8_lossy(&output.stdout);
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
 }
 
 #[test]
-fn a_dev_cluster_stops_on_ctrl_c_and_starts_again_with_its_data() {
+fn dev_cluster_stops_on_ctrl_c_and_keeps_its_data_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
-    let port = base_port();
+    let port = reserve_base_port();
     let args = ["--nodes", "3", "--dir", "data", "--base-port", &port, "--zones", "3"];
     let mut dev = DevCluster::start(dir.path(), &args);
-    assert_eq!(shell(dir.path(), &port, "kvctl put k v"), "");
-    assert!(shell(dir.path(), &port, "kvctl nodes list").contains("z3"));
+    assert_eq!(run_shell(dir.path(), &port, "kvctl put k v"), "");
+    assert!(run_shell(dir.path(), &port, "kvctl nodes list").contains("z3"));
     assert_eq!(dev.interrupt(), Some(0), "{}", dev.log());
-    assert!(shell(dir.path(), &port, "kvctl get k").contains("error[UNREACHABLE]"));
+    assert!(run_shell(dir.path(), &port, "kvctl get k").contains("error[UNREACHABLE]"));
 
     let mut dev = DevCluster::start(dir.path(), &args);
-    assert_eq!(shell(dir.path(), &port, "kvctl get k"), "v");
+    assert_eq!(run_shell(dir.path(), &port, "kvctl get k"), "v");
 
     // `kvd dev` does not restart nodes automatically, but reports the exit and how to restart the
     // node.
-    shell(dir.path(), &port, "kill -9 $(cat data/n2/LOCK)");
+    run_shell(dir.path(), &port, "kill -9 $(cat data/n2/LOCK)");
     eventually("kvd dev to report that n2 was killed", || {
         dev.log()
             .contains("n2 was killed by signal 9. To start it again:  kvd --data-dir data/n2")
             .then_some(())
     });
-    assert_eq!(shell(dir.path(), &port, "kvctl get k"), "v");
+    assert_eq!(run_shell(dir.path(), &port, "kvctl get k"), "v");
 
     // A node exits on SIGTERM, although it is also waiting for its standard input to close.
-    shell(dir.path(), &port, "kill -TERM $(cat data/n3/LOCK)");
+    run_shell(dir.path(), &port, "kill -TERM $(cat data/n3/LOCK)");
     eventually("kvd dev to report that n3 exited", || {
         dev.log().contains("n3 ended with exit code 0").then_some(())
     });
@@ -307,16 +317,16 @@ fn a_dev_cluster_stops_on_ctrl_c_and_starts_again_with_its_data() {
 #[test]
 fn dev_cluster_does_not_restart_removed_nodes_or_accept_changed_flags() {
     let dir = tempfile::tempdir().unwrap();
-    let port = base_port();
+    let port = reserve_base_port();
     let mut dev = DevCluster::start(dir.path(), &["--nodes", "2", "--base-port", &port]);
-    shell(dir.path(), &port, "kvctl quorum set --n 1 --r 1 --w 1 --yes");
-    shell(dir.path(), &port, "kvctl nodes remove n2 --yes");
+    run_shell(dir.path(), &port, "kvctl quorum set --n 1 --r 1 --w 1 --yes");
+    run_shell(dir.path(), &port, "kvctl nodes remove n2 --yes");
     eventually("kvd dev to report that n2 was removed", || {
         dev.log().contains("n2 ended with exit code 0. It was removed").then_some(())
     });
     assert!(!dev.log().contains("To start it again"), "{}", dev.log());
     dev.interrupt();
-    let other = Command::new(binary("kvd"))
+    let other = Command::new(binary_path("kvd"))
         .current_dir(dir.path())
         .args(["dev", "--nodes", "3"])
         .output()

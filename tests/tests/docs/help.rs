@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use tests::WAIT_TIMEOUT;
-use tests::process::{Cluster, Node, binary, free_address, text};
-use tests::requirements::{Requirement, optional_tool};
+use tests::process::{Cluster, Node, binary_path, reserve_address, to_string_lossy};
+use tests::requirements::{Requirement, require_optional_tool};
 
 /// Stubs for programs that are interactive, optional, or would act on another machine.
 const STUBS: [(&str, &str); 4] =
@@ -95,19 +95,20 @@ const FAILURES: &[(&str, u8, &str)] = &[
     ("kvctl plan diff -f topology.toml --exit-code", 11, ""),
 ];
 
-const JQ: Requirement = Requirement { name: "a JSON processor", probe: || optional_tool("jq") };
+const JQ: Requirement =
+    Requirement { name: "a JSON processor", probe: || require_optional_tool("jq") };
 
 #[test(long)]
-fn every_example_in_help_has_the_expected_outcome() {
+fn help_examples_have_the_expected_outcome() {
     run_examples(|example| !example.contains("jq "), 150);
 }
 
 #[test(needs(JQ))]
-fn every_example_in_help_that_uses_jq_has_the_expected_outcome() {
+fn help_examples_using_jq_have_the_expected_outcome() {
     run_examples(|example| example.contains("jq "), 10);
 }
 
-fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
+fn run_examples(is_selected: fn(&str) -> bool, min_count: usize) {
     let mut all = Vec::new();
     collect_examples(&[], &mut all);
     // Strip trailing comments.
@@ -119,14 +120,14 @@ fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
         assert!(all.iter().any(|it| it == example), "there is no example {example}");
     }
     all.retain(|example| is_selected(example));
-    assert!(all.len() >= at_least, "{all:#?}");
+    assert!(all.len() >= min_count, "{all:#?}");
 
     let shell = Shell::start();
-    shell.prepare(FIXTURES);
-    let mut wrong = Vec::new();
+    shell.run_setup(FIXTURES);
+    let mut failures = Vec::new();
     for example in &all {
         let setup = SETUP.iter().filter(|(start, _)| example.starts_with(start));
-        setup.for_each(|(_, commands)| shell.prepare(commands));
+        setup.for_each(|(_, commands)| shell.run_setup(commands));
         let outcome = shell.run(example);
         let is_expected = match FAILURES.iter().find(|(failing, ..)| failing == example) {
             None => outcome.is_success(),
@@ -135,14 +136,14 @@ fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
             }
         };
         if !is_expected {
-            wrong.push(format!("{example}\n{outcome:?}"));
+            failures.push(format!("{example}\n{outcome:?}"));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
 #[derive(Debug)]
-struct Outcome {
+struct ShellOutcome {
     /// The exit code of the shell.
     status: Option<i32>,
     /// The exit code of each `kvctl` process that the shell ran.
@@ -150,7 +151,7 @@ struct Outcome {
     stderr: String,
 }
 
-impl Outcome {
+impl ShellOutcome {
     fn is_success(&self) -> bool {
         self.status == Some(0)
             && !self.codes.is_empty()
@@ -175,34 +176,38 @@ impl Shell {
         fs::create_dir(&programs).unwrap();
         fs::create_dir(cluster.dir().join("work")).unwrap();
         for (name, script) in STUBS.into_iter().chain([("kvctl", KVCTL_WRAPPER)]) {
-            write_program(&programs, name, script);
+            write_executable_script(&programs, name, script);
         }
         Self { blank_nodes, cluster }
     }
 
-    fn prepare(&self, commands: &str) {
+    fn run_setup(&self, commands: &str) {
         let outcome = self.run(commands);
         assert!(outcome.is_success(), "{commands}\n{outcome:?}");
     }
 
-    fn run(&self, commands: &str) -> Outcome {
+    fn run(&self, commands: &str) -> ShellOutcome {
         let home = self.cluster.dir();
         fs::write(home.join("codes"), "").unwrap();
         let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH").unwrap());
         let mut bash = Command::new("timeout");
         bash.arg(WAIT_TIMEOUT.as_secs().to_string()).args(["bash", "-o", "pipefail", "-c"]);
-        bash.arg(self.localize(commands)).current_dir(home.join("work")).env_clear();
-        bash.env("PATH", path).env("HOME", home).env("KVCTL", binary("kvctl"));
+        bash.arg(self.adapt_to_test_cluster(commands)).current_dir(home.join("work")).env_clear();
+        bash.env("PATH", path).env("HOME", home).env("KVCTL", binary_path("kvctl"));
         bash.env("KVCTL_ENDPOINTS", &self.cluster.nodes[0].address).stdin(Stdio::null());
         let output = bash.output().unwrap();
         let codes = fs::read_to_string(home.join("codes")).unwrap();
         let codes = codes.lines().map(str::to_owned).collect();
-        Outcome { status: output.status.code(), codes, stderr: text(&output.stderr) }
+        ShellOutcome {
+            status: output.status.code(),
+            codes,
+            stderr: to_string_lossy(&output.stderr),
+        }
     }
 
     /// Rewrites an example for the test environment by substituting its addresses, paths and IDs
     /// and shortening benchmark runs.
-    fn localize(&self, commands: &str) -> String {
+    fn adapt_to_test_cluster(&self, commands: &str) -> String {
         // n4 is not a member yet when it is checked, and has left when the plan is made.
         let mut commands = commands
             .replace("safe-to-stop:n4", "safe-to-stop:n3")
@@ -215,7 +220,7 @@ impl Shell {
         }
         let endpoint = &self.cluster.nodes[0].address;
         let replacements = [
-            ("10.0.2.4", free_address()),
+            ("10.0.2.4", reserve_address()),
             ("--endpoint other", format!("--endpoint {endpoint}")),
             ("n1=127.0.0.1 ", format!("n1={endpoint} ")),
             ("op-7f3a1b2c", "deploy-812".into()),
@@ -233,14 +238,14 @@ impl Shell {
     }
 }
 
-fn help(words: &[String]) -> String {
-    let output = Command::new(binary("kvctl")).args(words).arg("--help").output().unwrap();
-    text(&output.stdout)
+fn read_help_output(words: &[String]) -> String {
+    let output = Command::new(binary_path("kvctl")).args(words).arg("--help").output().unwrap();
+    to_string_lossy(&output.stdout)
 }
 
 /// Collects the help examples of a command and of all its subcommands.
 fn collect_examples(words: &[String], all: &mut Vec<String>) {
-    let help = help(words);
+    let help = read_help_output(words);
     let part = |head: &str| {
         let lines = help.lines().skip_while(move |line| *line != head).skip(1);
         lines.take_while(|line| line.starts_with("  ")).map(str::to_owned).collect::<Vec<_>>()
@@ -265,7 +270,7 @@ fn collect_examples(words: &[String], all: &mut Vec<String>) {
     }
 }
 
-fn write_program(folder: &Path, name: &str, script: &str) {
+fn write_executable_script(folder: &Path, name: &str, script: &str) {
     let path = folder.join(name);
     fs::write(&path, format!("#!/bin/bash\n{script}\n")).unwrap();
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();

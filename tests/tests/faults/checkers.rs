@@ -133,7 +133,7 @@ struct Model {
 }
 
 /// Runs the model and returns its history.
-fn run(seed: u64, fault: Fault) -> History {
+fn run_model(seed: u64, fault: Fault) -> History {
     let mut model = Model {
         rng: Rng::new(seed),
         fault,
@@ -153,8 +153,8 @@ fn run(seed: u64, fault: Fault) -> History {
 impl Model {
     fn step(&mut self) {
         self.now_ns += 1 + self.rng.below(5) as u64;
-        if !self.messages.is_empty() && self.rng.percent(40) {
-            return self.deliver_one();
+        if !self.messages.is_empty() && self.rng.percent_chance(40) {
+            return self.deliver_random_message();
         }
         let session = self.rng.below(SESSIONS);
         match self.sessions[session].pending.take() {
@@ -172,12 +172,12 @@ impl Model {
     fn finish_run(&mut self) {
         while !self.messages.is_empty() {
             self.now_ns += 1;
-            self.deliver_one();
+            self.deliver_random_message();
         }
         let op = self.invoke(SESSIONS, Action::Final);
-        let joined = merge_copies(&self.replicas);
-        let answer = OpResponse { versions: joined.live_versions(), ..Default::default() };
-        self.finish(op, Outcome::Ok(answer));
+        let merged = merge_copies(&self.replicas);
+        let answer = OpResponse { versions: merged.live_versions(), ..Default::default() };
+        self.complete_op(op, Outcome::Ok(answer));
     }
 
     fn invoke(&mut self, session: usize, action: Action) -> usize {
@@ -196,23 +196,23 @@ impl Model {
         id
     }
 
-    fn finish(&mut self, op: usize, outcome: Outcome) {
+    fn complete_op(&mut self, op: usize, outcome: Outcome) {
         self.now_ns += 1;
         (self.ops[op].ended_ns, self.ops[op].outcome) = (Some(self.now_ns), outcome);
     }
 
     fn should_inject(&mut self, fault: Fault, percent: u8) -> bool {
-        self.fault == fault && self.rng.percent(percent)
+        self.fault == fault && self.rng.percent_chance(percent)
     }
 
     fn begin_op(&mut self, session: usize) {
         let Session { context, covers, .. } = self.sessions[session].clone();
         let name = format!("w{}", self.ops.len());
-        let blind = self.rng.percent(25);
+        let blind = self.rng.percent_chance(25);
         let (action, context) = match self.rng.below(10) {
             0..5 => {
                 let op = self.invoke(session, Action::Get);
-                let order = self.shuffled();
+                let order = self.shuffle_replicas();
                 let (copies, holding) = (BTreeMap::new(), BTreeSet::new());
                 let read = Read { op, order, copies, holding };
                 self.sessions[session].pending = Some(PendingOp::Read(read));
@@ -231,7 +231,7 @@ impl Model {
         self.sessions[session].pending = Some(PendingOp::Write(write));
     }
 
-    fn shuffled(&mut self) -> Vec<usize> {
+    fn shuffle_replicas(&mut self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..REPLICAS).collect();
         (1..REPLICAS).for_each(|at| order.swap(at, self.rng.below(at + 1)));
         order
@@ -241,13 +241,13 @@ impl Model {
 
     fn advance_write(&mut self, session: usize, mut write: Write) {
         let to = self.rng.below(REPLICAS);
-        if write.stored.is_none() && self.rng.percent(5) {
+        if write.stored.is_none() && self.rng.percent_chance(5) {
             if self.should_inject(Fault::RejectedPutIsStored, 30) {
                 self.coordinate(session, to, write.op, &write.context);
             }
-            return self.finish(write.op, Outcome::DefiniteFail("refused".into()));
+            return self.complete_op(write.op, Outcome::DefiniteFail("refused".into()));
         }
-        if self.rng.percent(5) {
+        if self.rng.percent_chance(5) {
             if write.stored.is_none() {
                 self.messages.push(Message::Late { to, op: write.op, context: write.context });
             }
@@ -256,7 +256,7 @@ impl Model {
                 true => Outcome::DefiniteFail(why),
                 false => Outcome::Indeterminate(why),
             };
-            return self.finish(write.op, outcome);
+            return self.complete_op(write.op, outcome);
         }
         if let Some((dot, context)) = write.stored.clone().filter(|_| write.acks.len() >= QUORUM) {
             let known = &mut self.sessions[session];
@@ -266,9 +266,9 @@ impl Model {
                 None => self.ops[write.op].covers().to_vec(),
             };
             let answer = OpResponse { dot: Some(dot), ..Default::default() };
-            return self.finish(write.op, Outcome::Ok(answer));
+            return self.complete_op(write.op, Outcome::Ok(answer));
         }
-        if write.stored.is_none() || self.rng.percent(10) {
+        if write.stored.is_none() || self.rng.percent_chance(10) {
             write.acks = BTreeSet::from([to]);
             if self.should_inject(Fault::AcknowledgesWithoutStoring, 10) {
                 let dot = self.next_dot(to);
@@ -319,9 +319,9 @@ impl Model {
         (dot, reply)
     }
 
-    fn deliver_one(&mut self) {
+    fn deliver_random_message(&mut self) {
         let one = self.rng.below(self.messages.len());
-        let lost = self.rng.percent(15);
+        let lost = self.rng.percent_chance(15);
         match self.messages.swap_remove(one) {
             _ if lost => {}
             Message::Late { to, op, context } => {
@@ -356,8 +356,8 @@ impl Model {
     // === reads ===
 
     fn advance_read(&mut self, session: usize, mut read: Read) {
-        if self.rng.percent(2) {
-            return self.finish(read.op, Outcome::DefiniteFail("timeout".into()));
+        if self.rng.percent_chance(2) {
+            return self.complete_op(read.op, Outcome::DefiniteFail("timeout".into()));
         }
         let needed = if self.fault == Fault::ReadQueriesOneReplica { 1 } else { QUORUM };
         if read.copies.len() < needed {
@@ -365,34 +365,35 @@ impl Model {
             read.copies.insert(from, self.replicas[from].clone());
         }
         if read.copies.len() >= needed {
-            let joined = merge_copies(read.copies.values());
-            read.holding.extend(read.copies.iter().filter(|it| *it.1 == joined).map(|it| it.0));
-            let level = read.copies.len() == read.holding.len() || read.holding.len() >= QUORUM;
-            if level || self.fault == Fault::ReadSkipsRepair {
-                return self.complete_read(session, read.op, &joined);
+            let merged = merge_copies(read.copies.values());
+            read.holding.extend(read.copies.iter().filter(|it| *it.1 == merged).map(|it| it.0));
+            let is_in_sync =
+                read.copies.len() == read.holding.len() || read.holding.len() >= QUORUM;
+            if is_in_sync || self.fault == Fault::ReadSkipsRepair {
+                return self.complete_read(session, read.op, &merged);
             }
             let behind = read.order.iter().copied().find(|it| !read.holding.contains(it)).unwrap();
-            self.merge(behind, &joined);
+            self.merge(behind, &merged);
             read.holding.insert(behind);
         }
         self.sessions[session].pending = Some(PendingOp::Read(read));
     }
 
-    fn complete_read(&mut self, session: usize, op: usize, joined: &Object) {
-        let mut versions = joined.live_versions();
+    fn complete_read(&mut self, session: usize, op: usize, merged: &Object) {
+        let mut versions = merged.live_versions();
         let known = &mut self.sessions[session];
-        (known.context, known.covers) = (joined.clock.clone(), versions.clone());
+        (known.context, known.covers) = (merged.clock.clone(), versions.clone());
         if self.should_inject(Fault::ReadReturnsPhantom, 5) {
             versions.push(Version { value: "x".into(), dot: Dot { actor: 9, counter: 9 } });
         }
-        self.finish(op, Outcome::Ok(OpResponse { versions, ..Default::default() }));
+        self.complete_op(op, Outcome::Ok(OpResponse { versions, ..Default::default() }));
     }
 }
 
 fn merge_copies<'a>(copies: impl IntoIterator<Item = &'a Object>) -> Object {
-    let mut joined = Object::default();
-    copies.into_iter().for_each(|copy| joined.merge(copy));
-    joined
+    let mut merged = Object::default();
+    copies.into_iter().for_each(|copy| merged.merge(copy));
+    merged
 }
 
 // === checker results ===
@@ -401,7 +402,7 @@ fn merge_copies<'a>(copies: impl IntoIterator<Item = &'a Object>) -> Object {
 fn correct_store_has_no_violations() {
     let (mut acked, mut unknown, mut covering) = (0, 0, 0);
     for seed in 0..CORRECT_RUNS {
-        let history = run(seed, Fault::None);
+        let history = run_model(seed, Fault::None);
         let mut found = check::run_all(&history);
         found.extend(c4::check_monotonic_reads(&history, c4::ReadScope::Session));
         assert!(found.is_empty(), "seed {seed}\n{}", check::format_violations(&found));
@@ -413,15 +414,18 @@ fn correct_store_has_no_violations() {
         }
     }
     // Guard against a vacuous pass.
-    assert!(acked > 8_000 && unknown > 1_000 && covering > 4_000, "too few writes to test the checkers: {acked} acknowledged, {unknown} indeterminate, \
-         {covering} with a context");
+    assert!(
+        acked > 8_000 && unknown > 1_000 && covering > 4_000,
+        "too few writes to test the checkers: {acked} acknowledged, {unknown} indeterminate, \
+         {covering} with a context"
+    );
 }
 
 #[test]
 fn removing_an_acknowledged_value_from_a_final_read_is_detected() {
     let mut taken = 0;
     for seed in 0..200 {
-        let mut history = run(seed, Fault::None);
+        let mut history = run_model(seed, Fault::None);
         let covered: BTreeSet<String> = history
             .ops
             .iter()
@@ -448,26 +452,26 @@ fn removing_an_acknowledged_value_from_a_final_read_is_detected() {
 /// Runs the model with a fault, and asserts that each checker in `expected_rates` reports a
 /// violation in at least the given percentage of runs. No other checker may report a violation. The
 /// thresholds are half of the measured detection rates.
-fn assert_detected(fault: Fault, by: &[(&str, u64)]) {
+fn assert_detected(fault: Fault, expected_rates: &[(&str, u64)]) {
     let mut found_in: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 0..FAULTY_RUNS {
-        let history = run(seed, fault);
+        let history = run_model(seed, fault);
         let found = check::run_all(&history);
         let checks: BTreeSet<&str> = found.iter().map(|violation| violation.check).collect();
         checks.into_iter().for_each(|check| *found_in.entry(check).or_default() += 1);
     }
     found_in.values_mut().for_each(|runs| *runs = *runs * 100 / FAULTY_RUNS);
     eprintln!("{fault:?}: detection rates in percent: {found_in:?}");
-    for (check, at_least) in by {
+    for (check, at_least) in expected_rates {
         let percent = found_in.get(check).copied().unwrap_or(0);
         assert!(percent >= *at_least, "{check} detected {fault:?} in only {percent}% of the runs");
     }
-    let expected: BTreeSet<&str> = by.iter().map(|(check, _)| *check).collect();
+    let expected: BTreeSet<&str> = expected_rates.iter().map(|(check, _)| *check).collect();
     assert!(found_in.keys().all(|check| expected.contains(check)), "{fault:?}: {found_in:?}");
 }
 
 #[test]
-fn acknowledged_but_unstored_put_is_detected() {
+fn put_acknowledged_without_being_stored_is_detected() {
     assert_detected(Fault::AcknowledgesWithoutStoring, &[("C1", 30), ("C2", 35), ("C4", 0)]);
 }
 
@@ -477,12 +481,12 @@ fn sibling_dropped_in_a_merge_is_detected() {
 }
 
 #[test]
-fn context_covering_unseen_values_is_detected() {
+fn context_that_covers_unseen_values_is_detected() {
     assert_detected(Fault::ContextCoversUnseenValues, &[("C1", 35), ("C2", 40), ("C4", 35)]);
 }
 
 #[test]
-fn put_replacing_uncovered_values_is_detected() {
+fn put_that_replaces_uncovered_values_is_detected() {
     assert_detected(Fault::PutReplacesAll, &[("C1", 30), ("C2", 30), ("C4", 25)]);
 }
 
@@ -502,7 +506,7 @@ fn phantom_value_is_detected() {
 }
 
 #[test]
-fn rejected_but_stored_put_is_detected() {
+fn put_stored_despite_rejection_is_detected() {
     assert_detected(Fault::RejectedPutIsStored, &[("C9", 14), ("C1", 0), ("C2", 0), ("C4", 0)]);
 }
 

@@ -6,12 +6,12 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use tests::process::{Cluster, run, run_ok, text};
-use tests::topology::{apply_changes, remove, set_quorum, wait_until_done};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::topology::{apply_changes, make_quorum_change, make_remove_change, wait_until_op_done};
 use tests::{eventually, try_three_times};
 
 /// Returns a distinctive value that can be located in a data file.
-fn value(i: usize) -> String {
+fn make_marker_value(i: usize) -> String {
     format!("needle-{i:04}-{}", "hay".repeat(50))
 }
 
@@ -25,7 +25,7 @@ fn has_records(path: &Path) -> bool {
 /// Flips one bit of value `i` in every file in `dir` that contains it, and returns the number of
 /// files changed.
 fn corrupt_value(dir: &Path, i: usize) -> usize {
-    let needle = value(i).into_bytes();
+    let needle = make_marker_value(i).into_bytes();
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let damage_in = |path: &Path| {
         if !has_records(path) {
@@ -47,7 +47,7 @@ fn corrupt_value(dir: &Path, i: usize) -> usize {
 fn corrupt_value_is_never_served_and_scrub_repairs_it_from_a_replica() {
     let mut cluster = Cluster::start(3);
     for i in 0..40 {
-        run_ok(cluster.kvctl_via(i % 3, &["put", &format!("k{i}"), &value(i)]));
+        run_ok(cluster.kvctl_via(i % 3, &["put", &format!("k{i}"), &make_marker_value(i)]));
     }
     for i in 0..40 {
         eventually("each key to reach n2", || {
@@ -66,10 +66,18 @@ fn corrupt_value_is_never_served_and_scrub_repairs_it_from_a_replica() {
     // Read through the node with the corrupt copies, which queries itself first. Another replica's
     // copy is served, and the read alone repairs the key.
     for i in 0..5 {
-        assert_eq!(run_ok(cluster.kvctl_via(1, &["get", &format!("k{i}")])), value(i).as_bytes());
+        assert_eq!(
+            run_ok(cluster.kvctl_via(1, &["get", &format!("k{i}")])),
+            make_marker_value(i).as_bytes()
+        );
     }
     let started = run_ok(cluster.kvctl_via(0, &["scrub", "start"]));
-    assert_eq!(text(&started).matches("running").count(), 3, "{}", text(&started));
+    assert_eq!(
+        to_string_lossy(&started).matches("running").count(),
+        3,
+        "{}",
+        to_string_lossy(&started)
+    );
     let found = eventually("n2's scrub to finish", || {
         let status = run_ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
         let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
@@ -87,7 +95,7 @@ fn corrupt_value_is_never_served_and_scrub_repairs_it_from_a_replica() {
             (two.present && one.digest == two.digest).then_some(())
         });
     }
-    let shown = text(&run_ok(cluster.kvctl(&["nodes", "show", "n2"])));
+    let shown = to_string_lossy(&run_ok(cluster.kvctl(&["nodes", "show", "n2"])));
     assert!(shown.contains("bad records"), "{shown}");
 }
 
@@ -96,7 +104,10 @@ fn corrupt_value_is_never_served_and_scrub_repairs_it_from_a_replica() {
 fn restart_with_corrupt_copies(cluster: &mut Cluster, node: usize) -> usize {
     for i in 0..KEYS {
         let all = cluster.nodes.len().min(3).to_string();
-        run_ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &value(i), "--w", &all]));
+        run_ok(
+            cluster
+                .kvctl_via(i % 2, &["put", &format!("k{i}"), &make_marker_value(i), "--w", &all]),
+        );
     }
     assert!(cluster.nodes[node].stop().success());
     let store = cluster.nodes[node].data_dir.join("store");
@@ -118,15 +129,22 @@ fn corrupt_copy_is_repaired_by_a_full_read_or_by_the_leaving_replica() {
     for i in 0..4 {
         assert_eq!(
             run_ok(cluster.kvctl_via(i % 2, &["get", &format!("k{i}")])),
-            value(i).as_bytes()
+            make_marker_value(i).as_bytes()
         );
     }
     // The remaining corrupt copies are not read before n2 leaves.
     let client = cluster.client(0);
-    apply_changes(&cluster, &client, vec![set_quorum("default", 1, 1, 1), remove("n2", false)]);
+    apply_changes(
+        &cluster,
+        &client,
+        vec![make_quorum_change("default", 1, 1, 1), make_remove_change("n2", false)],
+    );
     assert!(cluster.nodes[1].wait_for_exit().success());
     for i in 0..KEYS {
-        assert_eq!(run_ok(cluster.kvctl_via(0, &["get", &format!("k{i}")])), value(i).as_bytes());
+        assert_eq!(
+            run_ok(cluster.kvctl_via(0, &["get", &format!("k{i}")])),
+            make_marker_value(i).as_bytes()
+        );
     }
 }
 
@@ -150,12 +168,12 @@ fn node_with_corrupt_copies_leaves_without_data_loss() {
     let mut cluster = Cluster::start(4);
     assert!(restart_with_corrupt_copies(&mut cluster, 1) > 0);
     let client = cluster.client(0);
-    let op = apply_changes(&cluster, &client, vec![remove("n2", false)]);
+    let op = apply_changes(&cluster, &client, vec![make_remove_change("n2", false)]);
     assert!(cluster.nodes[1].wait_for_exit().success());
-    wait_until_done(&cluster, &client, &op.id);
+    wait_until_op_done(&cluster, &client, &op.id);
     for i in 0..KEYS {
         let get = ["get", &format!("k{i}"), "--r", "3"];
-        assert_eq!(run_ok(cluster.kvctl_via(0, &get)), value(i).as_bytes());
+        assert_eq!(run_ok(cluster.kvctl_via(0, &get)), make_marker_value(i).as_bytes());
     }
 }
 
@@ -163,14 +181,17 @@ fn node_with_corrupt_copies_leaves_without_data_loss() {
 fn value_corrupted_on_a_running_node_is_never_served() {
     let cluster = Cluster::start(3);
     for i in 0..10 {
-        run_ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &value(i), "--w", "3"]));
+        run_ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &make_marker_value(i), "--w", "3"]));
     }
     // Corrupt the WAL of a running node. Another replica's copy is served, and the node keeps
     // running.
     let store = cluster.nodes[2].data_dir.join("store");
     for i in 0..10 {
         assert!(corrupt_value(&store, i) >= 1);
-        assert_eq!(run_ok(cluster.kvctl_via(2, &["get", &format!("k{i}")])), value(i).as_bytes());
+        assert_eq!(
+            run_ok(cluster.kvctl_via(2, &["get", &format!("k{i}")])),
+            make_marker_value(i).as_bytes()
+        );
     }
 }
 
@@ -181,7 +202,7 @@ fn wal_corruption_is_reported_at_startup_and_keys_are_recovered() {
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(3, |node| node.env = off());
     for i in 0..10 {
-        run_ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &value(i), "--w", "3"]));
+        run_ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &make_marker_value(i), "--w", "3"]));
     }
     cluster.nodes[2].kill();
     let store = cluster.nodes[2].data_dir.join("store");
@@ -194,7 +215,7 @@ fn wal_corruption_is_reported_at_startup_and_keys_are_recovered() {
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     for i in 0..10 {
         let key = format!("k{i}");
-        assert_eq!(run_ok(cluster.kvctl_via(2, &["get", &key])), value(i).as_bytes());
+        assert_eq!(run_ok(cluster.kvctl_via(2, &["get", &key])), make_marker_value(i).as_bytes());
         eventually("n3's copy to match n1's", || {
             let [one, three] = ["n1", "n3"].map(|on| cluster.read_copy(0, on, key.as_bytes()));
             (three.present && one.digest == three.digest).then_some(())
@@ -211,18 +232,18 @@ fn empty_or_foreign_database_file_prevents_startup() {
     let shard = store.join("shard-1.redb");
     let healthy = std::fs::read(&shard).unwrap();
     let other = std::fs::read(cluster.nodes[0].data_dir.join("store/shard-1.redb")).unwrap();
-    for (content, why) in
+    for (content, expected_error) in
         [(Vec::new(), "store/shard-1.redb is missing"), (other, "contains files from two nodes")]
     {
         std::fs::write(&shard, content).unwrap();
-        let kvd = std::process::Command::new(tests::process::binary("kvd"))
+        let kvd = std::process::Command::new(tests::process::binary_path("kvd"))
             .args(["--listen", &cluster.nodes[1].address, "--data-dir"])
             .arg(&cluster.nodes[1].data_dir)
             .output()
             .unwrap();
-        let error = text(&kvd.stderr);
+        let error = to_string_lossy(&kvd.stderr);
         assert_eq!(kvd.status.code(), Some(1), "{error}");
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(expected_error), "{error}");
         assert_eq!(run(cluster.kvctl_via(0, &["get", "k"])).stdout, b"v");
     }
     std::fs::write(&shard, healthy).unwrap();
@@ -247,8 +268,8 @@ fn full_disk_rejects_puts_but_allows_gets_and_deletes() {
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     eventually("n2 to reject puts", || {
         let put = run(cluster.kvctl_via(1, &["put", "k", "v", "--blind"]));
-        let refused = text(&put.stderr).contains("DISK_FULL");
-        assert!(!refused || put.status.code() == Some(5), "{}", text(&put.stderr));
+        let refused = to_string_lossy(&put.stderr).contains("DISK_FULL");
+        assert!(!refused || put.status.code() == Some(5), "{}", to_string_lossy(&put.stderr));
         refused.then_some(())
     });
     assert_eq!(run_ok(cluster.kvctl_via(1, &["get", "before"])), b"v");
@@ -258,18 +279,20 @@ fn full_disk_rejects_puts_but_allows_gets_and_deletes() {
     // The other nodes stop sending puts to n2, and do not count it toward the write quorum.
     eventually("n1 to learn that n2's disk is full", || {
         let all = run(cluster.kvctl_via(0, &["put", "all", "v", "--blind", "--w", "3"]));
-        text(&all.stderr).contains("has a full disk").then_some(())
+        to_string_lossy(&all.stderr).contains("has a full disk").then_some(())
     });
     run_ok(cluster.kvctl_via(0, &["put", "two", "v"]));
     assert!(!cluster.read_copy(0, "n2", b"two").present);
 
     // The status also shows it: with one more node stopped, no put could reach W.
-    let status = text(&run_ok(cluster.kvctl_via(0, &["status"])));
+    let status = to_string_lossy(&run_ok(cluster.kvctl_via(0, &["status"])));
     assert!(status.contains("DEGRADED  n2 rejects puts because its disk is full"), "{status}");
     assert!(status.contains("up, disk full"), "{status}");
-    let shown = text(&run_ok(cluster.kvctl_via(0, &["nodes", "show", "n1", "-o", "tsv"])));
+    let shown =
+        to_string_lossy(&run_ok(cluster.kvctl_via(0, &["nodes", "show", "n1", "-o", "tsv"])));
     let shown = shown.lines().find_map(|line| line.strip_prefix("disk\t")?.split_once('%'));
-    let (shown, df) = (shown.unwrap().0.parse::<i64>().unwrap(), df_usage_percent(cluster.dir()));
+    let (shown, df) =
+        (shown.unwrap().0.parse::<i64>().unwrap(), read_df_usage_percent(cluster.dir()));
     assert!((shown - df).abs() <= 1, "kvd reports {shown}% but df reports {df}%"); // other processes write concurrently
     let may_stop = |node: &str| {
         let rule = format!("safe-to-stop:{node}");
@@ -302,7 +325,7 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
         (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
         eventually("the full node to reject puts", || {
             let put = run(kvctl(cluster, node, &["put", "probe", "v"]));
-            text(&put.stderr).contains("DISK_FULL").then_some(())
+            to_string_lossy(&put.stderr).contains("DISK_FULL").then_some(())
         });
     };
 
@@ -316,7 +339,7 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
     fill(&mut cluster, 1);
     eventually("n1 to learn that it is the only replica with space", || {
         let put = run(kvctl(&cluster, 0, &["put", "probe", "v"]));
-        (text(&put.stderr).matches("has a full disk").count() >= 2).then_some(())
+        (to_string_lossy(&put.stderr).matches("has a full disk").count() >= 2).then_some(())
     });
     for via in 0..3 {
         for write in [&["put", "new", "v"][..], &["incr", "new"]] {
@@ -334,9 +357,9 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
 }
 
 /// Returns the usage of a directory's file system in percent, as reported by `df`.
-fn df_usage_percent(dir: &Path) -> i64 {
+fn read_df_usage_percent(dir: &Path) -> i64 {
     let df = std::process::Command::new("df").arg("-P").arg(dir).output().unwrap();
-    let df_output = text(&df.stdout);
+    let df_output = to_string_lossy(&df.stdout);
     let percent =
         df_output.split_whitespace().find_map(|word| word.strip_suffix('%')?.parse().ok());
     percent.unwrap_or_else(|| panic!("no percentage in the df output: {df_output}"))
@@ -357,21 +380,21 @@ fn start_single_node() -> (Cluster, Client) {
 }
 
 /// Returns a large value that is unique to this key and version.
-fn large_value(i: usize, version: usize, length: usize) -> Vec<u8> {
+fn make_large_value(i: usize, version: usize, length: usize) -> Vec<u8> {
     format!("<{i}:{version}>").bytes().cycle().take(length).collect()
 }
 
-fn get(cluster: &Cluster, client: &Client, i: usize) -> GetReply {
+fn get_by_index(cluster: &Cluster, client: &Client, i: usize) -> GetReply {
     let request =
         GetRequest { key: format!("k{i}").into(), timeout_ms: 20_000, ..Default::default() };
     cluster.block_on(async { client.kv().get(request).await }).unwrap().into_inner()
 }
 
-fn put(cluster: &Cluster, client: &Client, i: usize, value: Vec<u8>) {
+fn overwrite_by_index(cluster: &Cluster, client: &Client, i: usize, value: Vec<u8>) {
     let request = PutRequest {
         key: format!("k{i}").into(),
         value: value.into(),
-        context: get(cluster, client, i).context,
+        context: get_by_index(cluster, client, i).context,
         timeout_ms: 20_000,
         ..Default::default()
     };
@@ -379,7 +402,7 @@ fn put(cluster: &Cluster, client: &Client, i: usize, value: Vec<u8>) {
 }
 
 fn assert_value(cluster: &Cluster, client: &Client, i: usize, expected: Option<&[u8]>) {
-    let found = get(cluster, client, i);
+    let found = get_by_index(cluster, client, i);
     let values: Vec<&[u8]> = found.siblings.iter().map(|sibling| &sibling.value[..]).collect();
     assert!(
         values.iter().copied().eq(expected),
@@ -389,14 +412,14 @@ fn assert_value(cluster: &Cluster, client: &Client, i: usize, expected: Option<&
 }
 
 /// Returns n1's entry in `kvctl compact status`.
-fn compaction_status(cluster: &Cluster) -> serde_json::Value {
+fn fetch_compaction_status(cluster: &Cluster) -> serde_json::Value {
     let status = run(cluster.kvctl(&["compact", "status", "-o", "json"]));
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
     status["data"][0].clone()
 }
 
 /// Lists the temporary files that a compaction has created in the store directory.
-fn compaction_temp_files(store: &Path) -> Vec<String> {
+fn list_compaction_temp_files(store: &Path) -> Vec<String> {
     let names = std::fs::read_dir(store).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.ends_with(".new")).collect()
@@ -407,11 +430,11 @@ fn compaction_reclaims_space_while_the_node_serves_requests() {
     const KEYS: usize = 200;
     let (mut cluster, client) = start_single_node();
     for i in 0..KEYS {
-        put(&cluster, &client, i, large_value(i, 1, 150_000));
+        overwrite_by_index(&cluster, &client, i, make_large_value(i, 1, 150_000));
     }
     // Shrink a quarter of the values, keep a quarter, and delete half.
     for i in 0..KEYS / 4 {
-        put(&cluster, &client, i, large_value(i, 2, 100));
+        overwrite_by_index(&cluster, &client, i, make_large_value(i, 2, 100));
     }
     for i in KEYS / 2..KEYS {
         let request = DeleteRequest { key: format!("k{i}").into(), ..Default::default() };
@@ -420,29 +443,29 @@ fn compaction_reclaims_space_while_the_node_serves_requests() {
     let assert_contents = |cluster: &Cluster, client: &Client| {
         for i in 0..KEYS {
             let expected = match i {
-                _ if i < KEYS / 4 => Some(large_value(i, 2, 100)),
-                _ if i < KEYS / 2 => Some(large_value(i, 1, 150_000)),
+                _ if i < KEYS / 4 => Some(make_large_value(i, 2, 100)),
+                _ if i < KEYS / 2 => Some(make_large_value(i, 1, 150_000)),
                 _ => None,
             };
             assert_value(cluster, client, i, expected.as_deref());
         }
     };
-    assert_eq!(compaction_status(&cluster)["state"], "never");
+    assert_eq!(fetch_compaction_status(&cluster)["state"], "never");
     run_ok(cluster.kvctl(&["compact", "start"]));
     let mut round = 0;
     let done = eventually("the compaction to finish", || {
         // The node serves all of its data and accepts writes during the compaction.
         assert_contents(&cluster, &client);
         round += 1;
-        put(&cluster, &client, KEYS, large_value(KEYS, round, 50_000));
-        assert_value(&cluster, &client, KEYS, Some(&large_value(KEYS, round, 50_000)));
-        let now = compaction_status(&cluster);
+        overwrite_by_index(&cluster, &client, KEYS, make_large_value(KEYS, round, 50_000));
+        assert_value(&cluster, &client, KEYS, Some(&make_large_value(KEYS, round, 50_000)));
+        let now = fetch_compaction_status(&cluster);
         (now["state"] != "running").then_some(now)
     });
     assert_eq!((&done["state"], &done["files_done"]), (&"done".into(), &4.into()), "{done}");
     let bytes = |name: &str| done[name].as_str().unwrap().parse::<u64>().unwrap();
     assert!(bytes("bytes_after") < bytes("bytes_before"), "{done}");
-    let shown = text(&run_ok(cluster.kvctl(&["compact", "status"])));
+    let shown = to_string_lossy(&run_ok(cluster.kvctl(&["compact", "status"])));
     assert!(shown.contains("4/4"), "{shown}");
 
     assert_contents(&cluster, &client);
@@ -455,7 +478,7 @@ fn compaction_reclaims_space_while_the_node_serves_requests() {
     );
     let client = cluster.client(0);
     assert_contents(&cluster, &client);
-    assert_value(&cluster, &client, KEYS, Some(&large_value(KEYS, round, 50_000)));
+    assert_value(&cluster, &client, KEYS, Some(&make_large_value(KEYS, round, 50_000)));
 }
 
 #[test]
@@ -463,17 +486,17 @@ fn crash_during_compaction_loses_no_data_and_leaves_no_temp_files() {
     const KEYS: usize = 300;
     let (mut cluster, client) = start_single_node();
     for i in 0..KEYS {
-        put(&cluster, &client, i, large_value(i, 1, 150_000));
+        overwrite_by_index(&cluster, &client, i, make_large_value(i, 1, 150_000));
     }
     let store = cluster.nodes[0].data_dir.join("store");
     // Retry until the kill interrupts a file, because one may have just been finished.
     try_three_times("killing the node during a compaction", || {
         run_ok(cluster.kvctl(&["compact", "start"]));
         eventually("the compaction to create a temporary file", || {
-            (!compaction_temp_files(&store).is_empty()).then_some(())
+            (!list_compaction_temp_files(&store).is_empty()).then_some(())
         });
         cluster.nodes[0].kill();
-        if compaction_temp_files(&store).is_empty() {
+        if list_compaction_temp_files(&store).is_empty() {
             cluster.nodes[0].start();
             return Err("the file had just been finished".into());
         }
@@ -481,18 +504,22 @@ fn crash_during_compaction_loses_no_data_and_leaves_no_temp_files() {
     });
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1"]);
-    assert!(compaction_temp_files(&store).is_empty());
-    assert_eq!(compaction_status(&cluster)["state"], "never", "the compaction must not resume");
+    assert!(list_compaction_temp_files(&store).is_empty());
+    assert_eq!(
+        fetch_compaction_status(&cluster)["state"],
+        "never",
+        "the compaction must not resume"
+    );
     let client = cluster.client(0);
     for i in 0..KEYS {
-        assert_value(&cluster, &client, i, Some(&large_value(i, 1, 150_000)));
+        assert_value(&cluster, &client, i, Some(&make_large_value(i, 1, 150_000)));
     }
 }
 
 // === scheduled scrubs ===
 
 /// Returns n1's entry in `kvctl scrub status`.
-fn scrub_status(cluster: &Cluster) -> serde_json::Value {
+fn fetch_scrub_status(cluster: &Cluster) -> serde_json::Value {
     let status = run_ok(cluster.kvctl(&["scrub", "status", "-o", "json"]));
     let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
     status["data"][0].clone()
@@ -502,7 +529,7 @@ fn scrub_status(cluster: &Cluster) -> serde_json::Value {
 fn scrub_runs_on_schedule_and_restart_does_not_reset_the_interval() {
     let mut cluster = Cluster::start(1);
     run_ok(cluster.kvctl(&["put", "k", "v"]));
-    let new = scrub_status(&cluster);
+    let new = fetch_scrub_status(&cluster);
     assert_eq!((&new["state"], &new["full_at"]), (&"never".into(), &().into()), "{new}");
     assert!(new["due_at"].is_string(), "{new}");
 
@@ -514,17 +541,17 @@ fn scrub_runs_on_schedule_and_restart_does_not_reset_the_interval() {
     };
     restart(&mut cluster, "1s");
     eventually("a scheduled scrub to complete", || {
-        let now = scrub_status(&cluster);
+        let now = fetch_scrub_status(&cluster);
         (now["full_at"].is_string() && now["records"] == "1").then_some(())
     });
     restart(&mut cluster, "off");
-    let last = scrub_status(&cluster);
+    let last = fetch_scrub_status(&cluster);
     assert_eq!((&last["state"], &last["due_at"]), (&"idle".into(), &().into()), "{last}");
     assert!(last["full_at"].is_string(), "{last}");
     // The next scrub is due one interval after the last, however often the node restarts.
     for _ in 0..2 {
         restart(&mut cluster, "365d");
-        let again = scrub_status(&cluster);
+        let again = fetch_scrub_status(&cluster);
         assert_eq!((&again["state"], &again["full_at"]), (&"idle".into(), &last["full_at"]));
         let year = |at: &serde_json::Value| at.as_str().unwrap()[..4].parse::<u32>().unwrap();
         assert!(year(&again["due_at"]) <= year(&last["full_at"]) + 1, "{again}");

@@ -6,7 +6,7 @@ use tests::eventually;
 use tests::history::History;
 use tests::load::{Load, LoadOptions, Summary};
 use tests::process::{Cluster, run_ok};
-use tests::rng::test_seed;
+use tests::rng::choose_test_seed;
 
 /// Waits until `more` additional operations have been invoked.
 fn run_operations(load: &Load, more: usize) {
@@ -16,7 +16,7 @@ fn run_operations(load: &Load, more: usize) {
 
 /// Stops the load and asserts that its history is consistent, that enough operations succeeded, and
 /// that no operation exceeded its deadline.
-fn stop_and_check(cluster: &Cluster, load: Load) -> Summary {
+fn stop_load_and_check_history(cluster: &Cluster, load: Load) -> Summary {
     let history = load.stop_and_read_all(3);
     check::assert_consistent(&history, cluster.dir());
     let summary = Summary::from_history(&history);
@@ -35,7 +35,7 @@ fn stop_and_check(cluster: &Cluster, load: Load) -> Summary {
 
 #[test]
 fn histories_stay_consistent_across_two_node_crashes() {
-    let seed = test_seed();
+    let seed = choose_test_seed();
     let mut cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     let sloppy = LoadOptions { seed, ..LoadOptions::default() };
@@ -59,13 +59,13 @@ fn histories_stay_consistent_across_two_node_crashes() {
     run_operations(first, 400);
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     for load in loads {
-        stop_and_check(&cluster, load);
+        stop_load_and_check_history(&cluster, load);
     }
 }
 
 #[test]
 fn weak_quorum_allows_stale_reads_but_loses_no_writes() {
-    let seed = test_seed();
+    let seed = choose_test_seed();
     // Only read repair can deliver the writes that n2 missed.
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(3, |node| node.env = off());
@@ -95,7 +95,7 @@ fn weak_quorum_allows_stale_reads_but_loses_no_writes() {
 /// --nocapture kept_history`
 #[test]
 #[ignore = "requires the path of a saved history in KVD_HISTORY"]
-fn kept_history_passes_the_checkers() {
+fn kept_history_passes_consistency_checks() {
     let path = std::env::var("KVD_HISTORY").expect("KVD_HISTORY must be set to a file path");
     let history = History::load(Path::new(&path)).unwrap();
     eprintln!("{:?}\n{}", history.run, Summary::from_history(&history));

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use tests::eventually;
 use tests::faults::{DiskFiller, Mount, Shim, SyscallFault};
 use tests::ledger::Ledger;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tonic::{Code, Status};
 
 /// Asserts that reads through the node at index `position` return every acknowledged write, and
@@ -25,13 +25,13 @@ fn assert_nothing_lost(cluster: &Cluster, position: usize, r: Option<u32>, ledge
 
 /// Asserts that each failed write reports an unknown outcome and names the disk error that caused
 /// it.
-fn assert_unknown_outcome(failed: &[Status], why: &str) {
+fn assert_unknown_outcome(failed: &[Status], cause: &str) {
     for status in failed {
         // An error without a detail means that the connection closed when the node exited.
         let Some(error) = detail(status) else { continue };
         let of_storage = matches!(error.code(), ErrorCode::StorageFailed | ErrorCode::QuorumUnmet);
         let in_doubt = of_storage && error.outcome() == Outcome::Unknown;
-        assert!(in_doubt && error.why.contains(why), "{error:?}");
+        assert!(in_doubt && error.why.contains(cause), "{error:?}");
     }
 }
 
@@ -68,9 +68,9 @@ fn externally_filled_disk_gives_clear_errors_and_loses_no_acknowledged_write() {
         if node.try_start() {
             node.kill();
         } else {
-            let why = node.log().split_off(log_offset);
-            assert!(why.contains("No space left on device"), "{why}");
-            assert!(!why.contains("backup") && !why.contains("remove"), "{why}");
+            let cause = node.log().split_off(log_offset);
+            assert!(cause.contains("No space left on device"), "{cause}");
+            assert!(!cause.contains("backup") && !cause.contains("remove"), "{cause}");
         }
         drop(neighbour);
         node.start();
@@ -96,7 +96,7 @@ fn puts_are_rejected_above_the_disk_threshold_and_resume_below_it() {
         let put = run(cluster.kvctl(&["put", "k", "v", "--blind"]));
         (!put.status.success()).then_some(put)
     });
-    let error = text(&refused.stderr);
+    let error = to_string_lossy(&refused.stderr);
     assert_eq!(refused.status.code(), Some(5), "{error}");
     assert!(error.contains("DISK_FULL") && error.contains("no data was written"), "{error}");
     let client = cluster.client(0);
@@ -117,7 +117,7 @@ fn puts_are_rejected_above_the_disk_threshold_and_resume_below_it() {
 }
 
 #[test(long, needs(STRACE))]
-fn node_stops_on_write_or_sync_errors_while_the_others_serve() {
+fn node_stops_on_write_or_sync_error_and_cluster_stays_available() {
     // Either the WAL or a checkpoint fails first.
     for (call, part) in
         [("fdatasync", None), ("pwrite64", None), ("pwrite64", Some("shard-2.redb"))]
@@ -228,8 +228,8 @@ fn acknowledged_writes_survive_a_torn_write_at_any_point() {
     let normal_env = cluster.nodes[0].env.clone();
     for (part, nth) in cuts {
         cluster.nodes[0].kill();
-        remove_spares(&cluster.nodes[0].data_dir.join("store"));
-        cluster.nodes[0].env.extend(shim.torn_write(part, nth));
+        remove_spare_wal_segments(&cluster.nodes[0].data_dir.join("store"));
+        cluster.nodes[0].env.extend(shim.torn_write_env(part, nth));
         if cluster.nodes[0].try_start() {
             // The node may exit before the client connects.
             if let Some(client) = cluster.try_client(0) {
@@ -245,7 +245,7 @@ fn acknowledged_writes_survive_a_torn_write_at_any_point() {
 }
 
 /// Removes the recycled WAL segments, so that the next segment has to be created.
-fn remove_spares(store: &Path) {
+fn remove_spare_wal_segments(store: &Path) {
     for entry in fs::read_dir(store).unwrap() {
         let path = entry.unwrap().path();
         if path.file_name().unwrap().to_str().unwrap().starts_with("spare-") {
@@ -255,7 +255,7 @@ fn remove_spares(store: &Path) {
 }
 
 /// Starts a single-node cluster on a disk whose power can be cut.
-fn start_on_disk(disk: &Mount) -> Cluster {
+fn start_cluster_on_disk(disk: &Mount) -> Cluster {
     Cluster::start_with(1, |node| {
         disk.path().clone_into(&mut node.data_dir); // the directory already contains lost+found
         node.env = vec![("KVD_WRITE_BUFFER_MIB", "1".into())];
@@ -286,7 +286,7 @@ fn cut_power_after(writes: usize, cluster: &mut Cluster, disk: &Mount, ledger: &
 #[test(needs(LOOP_DEVICE))]
 fn acknowledged_writes_survive_a_power_loss() {
     let disk = Mount::disk(256);
-    let mut cluster = start_on_disk(&disk);
+    let mut cluster = start_cluster_on_disk(&disk);
     let mut ledger = Ledger::new(4, 8 * 1024);
     for writes in [20, 150, 700] {
         cut_power_after(writes, &mut cluster, &disk, &mut ledger);
@@ -299,11 +299,11 @@ fn acknowledged_writes_survive_a_power_loss() {
 #[test(needs(LOOP_DEVICE, PRELOAD))]
 fn power_loss_with_ignored_syncs_is_detected_as_data_loss() {
     let disk = Mount::disk(256);
-    let mut cluster = start_on_disk(&disk);
+    let mut cluster = start_cluster_on_disk(&disk);
     let shim = Shim::build(cluster.dir());
     assert!(cluster.nodes[0].stop().success());
     let normal_env = cluster.nodes[0].env.clone();
-    cluster.nodes[0].env.extend(shim.ignored_sync());
+    cluster.nodes[0].env.extend(shim.ignored_sync_env());
     cluster.nodes[0].start();
     let mut ledger = Ledger::new(4, 8 * 1024);
     cut_power_after(200, &mut cluster, &disk, &mut ledger);
@@ -326,7 +326,7 @@ fn puts_supersede_observed_values_despite_clock_skew() {
     let days = [[0, 0, 0], [-10, 0, 0], [10, 0, 0], [0, 0, 0], [-10, 0, 10], [10, -10, 0]];
     for days_ahead in days {
         for (position, days_ahead) in days_ahead.into_iter().enumerate() {
-            set_clock(&mut cluster, position, &shim, days_ahead);
+            restart_with_clock_offset(&mut cluster, position, &shim, days_ahead);
         }
         for position in 0..3 {
             cluster.wait_until_up(position, &["n1", "n2", "n3"]);
@@ -350,8 +350,8 @@ fn puts_supersede_observed_values_despite_clock_skew() {
 }
 
 /// Restarts a node with its wall clock shifted by `days_ahead`, unless it already has that offset.
-fn set_clock(cluster: &mut Cluster, position: usize, shim: &Shim, days_ahead: i64) {
-    let (node, clock) = (&mut cluster.nodes[position], shim.clock_ahead(days_ahead));
+fn restart_with_clock_offset(cluster: &mut Cluster, position: usize, shim: &Shim, days_ahead: i64) {
+    let (node, clock) = (&mut cluster.nodes[position], shim.clock_offset_days_env(days_ahead));
     if node.env == clock {
         return;
     }

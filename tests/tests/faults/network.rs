@@ -3,12 +3,12 @@
 use std::fs;
 use std::net::UdpSocket;
 use std::time::Duration;
-use tests::net::{host, with_private_network};
+use tests::net::{node_ip, with_private_network};
 
 /// Sends `count` UDP packets from one node's address to another's, and returns how many arrive.
-fn count_delivered(from: usize, to: usize, count: usize) -> usize {
-    let sender = UdpSocket::bind((host(from), 0)).expect("failed to bind the sender");
-    let receiver = UdpSocket::bind((host(to), 0)).expect("failed to bind the receiver");
+fn count_delivered_packets(from: usize, to: usize, count: usize) -> usize {
+    let sender = UdpSocket::bind((node_ip(from), 0)).expect("failed to bind the sender");
+    let receiver = UdpSocket::bind((node_ip(to), 0)).expect("failed to bind the receiver");
     let address = receiver.local_addr().expect("failed to get the receiver's address");
     receiver
         .set_read_timeout(Some(Duration::from_millis(50)))
@@ -24,27 +24,43 @@ fn count_delivered(from: usize, to: usize, count: usize) -> usize {
 }
 
 #[test(needs(NETWORK))]
-fn cuts_affect_only_the_given_links_and_can_be_healed() {
+fn cutting_a_link_affects_only_that_link_until_healed() {
     with_private_network(|net| {
-        assert_eq!(count_delivered(0, 1, 5), 5);
+        assert_eq!(count_delivered_packets(0, 1, 5), 5);
         net.cut_one_way(0, 1);
         assert_eq!(
-            [count_delivered(0, 1, 5), count_delivered(1, 0, 5), count_delivered(0, 2, 5)],
+            [
+                count_delivered_packets(0, 1, 5),
+                count_delivered_packets(1, 0, 5),
+                count_delivered_packets(0, 2, 5)
+            ],
             [0, 5, 5]
         );
         net.cut(1, 2);
         assert_eq!(
-            [count_delivered(0, 1, 5), count_delivered(1, 2, 5), count_delivered(2, 1, 5)],
+            [
+                count_delivered_packets(0, 1, 5),
+                count_delivered_packets(1, 2, 5),
+                count_delivered_packets(2, 1, 5)
+            ],
             [0, 0, 0]
         );
         net.heal();
         assert_eq!(
-            [count_delivered(0, 1, 5), count_delivered(1, 2, 5), count_delivered(2, 1, 5)],
+            [
+                count_delivered_packets(0, 1, 5),
+                count_delivered_packets(1, 2, 5),
+                count_delivered_packets(2, 1, 5)
+            ],
             [5, 5, 5]
         );
         net.split(&[0, 1], &[2]);
         assert_eq!(
-            [count_delivered(0, 1, 5), count_delivered(0, 2, 5), count_delivered(2, 1, 5)],
+            [
+                count_delivered_packets(0, 1, 5),
+                count_delivered_packets(0, 2, 5),
+                count_delivered_packets(2, 1, 5)
+            ],
             [5, 0, 0]
         );
     });
@@ -54,7 +70,7 @@ fn cuts_affect_only_the_given_links_and_can_be_healed() {
 fn packet_loss_matches_the_configured_rate() {
     with_private_network(|net| {
         net.set_packet_loss(20);
-        let lost = 400 - count_delivered(0, 1, 400);
+        let lost = 400 - count_delivered_packets(0, 1, 400);
         assert!((40..=120).contains(&lost), "{lost} of 400 were lost"); // 5 standard deviations
     });
 }

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::load::LoadOptions;
 use tests::net::{self, Net};
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::scenario::Scenario;
 
-fn assert_no_failed_requests(ended: &tests::scenario::ScenarioReport) {
-    for summary in [&ended.sloppy, &ended.strict] {
+fn assert_no_failed_requests(report: &tests::scenario::ScenarioReport) {
+    for summary in [&report.sloppy, &report.strict] {
         for kind in ["get", "put", "delete"] {
             let counts = summary.stats_for(kind);
             assert!(counts.ok > 20, "too few successful operations\n{summary}");
@@ -43,7 +43,7 @@ fn five_nodes_converge_after_one_crash() {
 }
 
 #[test(long)]
-fn sloppy_accepts_and_strict_rejects_writes_with_two_of_three_nodes_down() {
+fn only_sloppy_keyspace_accepts_writes_with_two_of_three_nodes_down() {
     let mut scenario = Scenario::start(3);
     scenario.cluster.nodes[1].kill();
     scenario.cluster.nodes[2].kill();
@@ -51,7 +51,7 @@ fn sloppy_accepts_and_strict_rejects_writes_with_two_of_three_nodes_down() {
     eventually("a strict put to be rejected immediately", || {
         let put = ["put", "-k", "strict", "refused", "v", "--blind"];
         let put = run(cluster.kvctl_via(0, &put));
-        let stderr = text(&put.stderr);
+        let stderr = to_string_lossy(&put.stderr);
         assert_eq!(put.status.code(), Some(5), "{stderr}");
         stderr.contains("no data was written or sent to any replica").then_some(())
     });
@@ -66,7 +66,7 @@ fn sloppy_accepts_and_strict_rejects_writes_with_two_of_three_nodes_down() {
     let cluster = &scenario.cluster;
     cluster.wait_until_up(0, &["n1"]);
     let check = run(cluster.kvctl_via(0, &["check", "--require", "safe-to-stop:n1"]));
-    assert_eq!(check.status.code(), Some(11), "{}", text(&check.stdout));
+    assert_eq!(check.status.code(), Some(11), "{}", to_string_lossy(&check.stdout));
     scenario.cluster.nodes[1].start();
     scenario.cluster.nodes[2].start();
     scenario.run_operations(300);
@@ -103,16 +103,16 @@ fn cluster_converges_after_a_crash_during_hinted_handoff() {
     scenario.run_operations(800);
     let cluster = &scenario.cluster;
     eventually("n1 to store hints for n3", || {
-        (pending_hints(cluster, "n1", "n3") > 0).then_some(())
+        (count_pending_hints(cluster, "n1", "n3") > 0).then_some(())
     });
     run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
     scenario.cluster.nodes[2].start();
     let cluster = &scenario.cluster;
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    let before = pending_hints(cluster, "n1", "n3");
+    let before = count_pending_hints(cluster, "n1", "n3");
     run_ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
     let left = eventually("a hint to be delivered", || {
-        let left = pending_hints(cluster, "n1", "n3");
+        let left = count_pending_hints(cluster, "n1", "n3");
         (left < before).then_some(left)
     });
     eprintln!("killed with {left} of {before} hints left");
@@ -124,7 +124,7 @@ fn cluster_converges_after_a_crash_during_hinted_handoff() {
 }
 
 /// Returns the number of hints that `node` stores for `target`.
-fn pending_hints(cluster: &Cluster, node: &str, target: &str) -> u64 {
+fn count_pending_hints(cluster: &Cluster, node: &str, target: &str) -> u64 {
     let listed = run(cluster.kvctl_via(0, &["hints", "list", "--node", node, "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
     let hints = listed["data"].as_array().unwrap().iter();
@@ -191,9 +191,9 @@ fn copy_dir(from: &Path, to: &Path) {
 // === network faults ===
 
 /// Starts a scenario in a private network.
-fn start_in(net: &Net, nodes: usize) -> Scenario {
+fn start_scenario_in_network(net: &Net, nodes: usize) -> Scenario {
     Scenario::from_cluster(
-        net.cluster_with(nodes, tests::scenario::configure_fast_repair),
+        net.start_cluster_with(nodes, tests::scenario::configure_fast_repair),
         |options| options,
     )
 }
@@ -201,7 +201,7 @@ fn start_in(net: &Net, nodes: usize) -> Scenario {
 #[test(long, needs(NETWORK))]
 fn both_sides_of_a_partition_accept_writes_and_converge() {
     net::with_private_network(|net| {
-        let mut scenario = start_in(net, 4);
+        let mut scenario = start_scenario_in_network(net, 4);
         scenario.add_extra_key("both");
         net.split(&[0, 1], &[2, 3]);
         for (via, value) in [(0, "one side"), (2, "the other")] {
@@ -220,16 +220,16 @@ fn both_sides_of_a_partition_accept_writes_and_converge() {
             let got: serde_json::Value = serde_json::from_slice(&got.stdout).ok()?;
             (got["siblings"].as_array()?.len() >= 2).then_some(())
         });
-        let ended = scenario.finish();
-        let kept = ended.sloppy.stats_for("put");
-        assert!(kept.ok > 50 * (kept.failed + kept.indeterminate), "{}", ended.sloppy);
+        let report = scenario.finish();
+        let kept = report.sloppy.stats_for("put");
+        assert!(kept.ok > 50 * (kept.failed + kept.indeterminate), "{}", report.sloppy);
     });
 }
 
 #[test(long, needs(NETWORK))]
 fn no_request_fails_during_one_way_packet_loss() {
     net::with_private_network(|net| {
-        let scenario = start_in(net, 3);
+        let scenario = start_scenario_in_network(net, 3);
         net.cut_one_way(0, 1);
         scenario.run_operations(1200);
         net.heal();
@@ -241,7 +241,7 @@ fn no_request_fails_during_one_way_packet_loss() {
 #[test(long, needs(NETWORK))]
 fn cluster_converges_after_a_partition_bridged_by_one_node() {
     net::with_private_network(|net| {
-        let scenario = start_in(net, 5);
+        let scenario = start_scenario_in_network(net, 5);
         net.split(&[0, 1], &[3, 4]);
         scenario.run_operations(800);
         net.heal();
@@ -253,7 +253,7 @@ fn cluster_converges_after_a_partition_bridged_by_one_node() {
 #[test(long, needs(NETWORK))]
 fn cluster_converges_after_20_percent_packet_loss() {
     net::with_private_network(|net| {
-        let scenario = start_in(net, 3);
+        let scenario = start_scenario_in_network(net, 3);
         net.set_packet_loss(20);
         scenario.run_operations(400);
         net.heal();

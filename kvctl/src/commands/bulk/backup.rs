@@ -9,14 +9,14 @@ mod throttle;
 mod verify;
 
 use super::load::LoadOptions;
-use crate::args::Backup;
+use crate::args::BackupCommand;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{ClusterName, CommandResult, Envelope};
-use crate::time::rfc3339;
+use crate::time::format_rfc3339;
 use folder::StoredBackup;
 use manifest::Manifest;
 use proto::format::size;
@@ -54,12 +54,12 @@ impl BackupJson {
     fn from_backup(StoredBackup { id, manifest, .. }: &StoredBackup) -> Self {
         let keyspace = |keyspace_backup: &manifest::KeyspaceBackup| KeyspaceJson {
             keyspace: keyspace_backup.policy.name.clone(),
-            keys: keyspace_backup.keys().to_string(),
+            keys: keyspace_backup.key_count().to_string(),
             value_bytes: keyspace_backup.value_bytes().to_string(),
         };
         Self {
             backup: id.clone(),
-            made_at: rfc3339(manifest.made_at_ms),
+            made_at: format_rfc3339(manifest.made_at_ms),
             cluster: ClusterName {
                 name: manifest.cluster.clone(),
                 id: manifest.cluster_id.clone(),
@@ -75,61 +75,77 @@ impl BackupJson {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    command: Backup,
+    command: BackupCommand,
 ) -> Result<Exit, Failure> {
     match command {
-        Backup::Create { dir, full } => create::run(settings, connection, &dir, full).await,
-        Backup::List { dir } => list(settings, &dir),
-        Backup::Verify(which) => verify::run(settings, which).await,
-        Backup::Restore { which, into, on_conflict, cap_ttl, integers, quorum } => {
+        BackupCommand::Create { dir, full } => create::run(settings, connection, &dir, full).await,
+        BackupCommand::List { dir } => list_backups(settings, &dir),
+        BackupCommand::Verify(selector) => verify::run(settings, selector).await,
+        BackupCommand::Restore {
+            which: selector,
+            into,
+            on_conflict,
+            cap_ttl,
+            integers,
+            quorum,
+        } => {
             let options =
                 LoadOptions { parallel: restore::PARALLEL, on_conflict, cap_ttl, integers, quorum };
-            restore::run(settings, connection, which, into, options).await
+            restore::run(settings, connection, selector, into, options).await
         }
     }
 }
 
-fn list(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
+fn list_backups(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
     let (mut listed, mut unreadable) = (Vec::new(), Vec::new());
-    for found in folder::read_all(dir)? {
-        match found {
-            Ok(found) => {
-                found.warn_if_manifest_corrupt(settings);
-                listed.extend(found.select(settings).ok());
+    for stored in folder::read_all_backups(dir)? {
+        match stored {
+            Ok(stored) => {
+                stored.warn_if_manifest_corrupt(settings);
+                listed.extend(stored.filter_by_keyspace(settings).ok());
             }
             Err(failure) => unreadable.push(failure.report(settings.error_format())),
         }
     }
-    show(settings, "kvctl.backup.list/v1", &listed)?;
+    print_backups(settings, "kvctl.backup.list/v1", &listed)?;
     Ok(Exit::from_outcomes(listed.len() as u64, &unreadable))
 }
 
-fn show(settings: &Settings, schema: &'static str, found: &[StoredBackup]) -> Result<(), Failure> {
+fn print_backups(
+    settings: &Settings,
+    schema: &'static str,
+    stored: &[StoredBackup],
+) -> Result<(), Failure> {
     let answer = CommandResult {
         envelope: &Envelope::without_cluster(
             schema,
-            found.iter().map(BackupJson::from_backup).collect::<Vec<_>>(),
+            stored.iter().map(BackupJson::from_backup).collect::<Vec<_>>(),
         ),
         heading: String::new(),
-        table: table(found),
-        names: found.iter().map(|found| found.id.clone()).collect(),
+        table: build_backup_table(stored),
+        names: stored.iter().map(|stored| stored.id.clone()).collect(),
     };
     answer.print(settings)
 }
 
-fn table(found: &[StoredBackup]) -> Table {
+fn build_backup_table(stored: &[StoredBackup]) -> Table {
     let mut table =
         Table::new(&["BACKUP", "CLUSTER", "KEYSPACES", "KEYS", "VALUES", "FILES", "STATE"])
             .with_optional_columns(&["CLUSTER", "FILES"]);
-    for StoredBackup { id, manifest, .. } in found {
+    for StoredBackup { id, manifest, .. } in stored {
         let Manifest { keyspaces, complete, .. } = manifest;
         let names: Vec<&str> =
             keyspaces.iter().map(|keyspace_backup| keyspace_backup.policy.name.as_str()).collect();
-        table.row(vec![
+        table.add_row(vec![
             id.clone().into(),
             manifest.cluster.clone().into(),
             names.join(", ").into(),
-            keyspaces.iter().map(manifest::KeyspaceBackup::keys).sum::<u64>().to_string().into(),
+            keyspaces
+                .iter()
+                .map(manifest::KeyspaceBackup::key_count)
+                .sum::<u64>()
+                .to_string()
+                .into(),
             size(keyspaces.iter().map(manifest::KeyspaceBackup::value_bytes).sum()).into(),
             size(manifest.file_bytes()).into(),
             match complete {

@@ -23,18 +23,18 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
-use crate::output::note;
+use crate::output::print_note;
 use clients::{BenchRun, Client, KeyTask, run_concurrently};
 use ledger::{ADDED_MAX, Ledger};
 use live::LiveProgress;
 use proto::VALUE_BYTES_MAX;
 use proto::dial::Dial;
 use proto::v1::{ClusterView, Keyspace, NodeState, NodeView};
-use records::{NUMBER_BYTES, PREFIX, Records};
+use records::{NUMBER_BYTES, PREFIX, RecordGenerator};
 use report::{BenchResults, VerificationResult};
 use schedule::Schedule;
 use servers::CpuSample;
-use stats::{Counts, Stats};
+use stats::{RequestStats, ShardedStats};
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -58,24 +58,24 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: args::Bench,
+    args: args::BenchArgs,
 ) -> Result<Exit, Failure> {
     if args.clean {
         return clean::run(settings, connection).await;
     }
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let keyspace = find_keyspace(&view, &settings.keyspace)?;
     check_limits(&args, &view, &keyspace)?;
-    let nodes = target_nodes(&view, &args.via)?;
+    let nodes = select_target_nodes(&view, &args.via)?;
     confirm_if_protected(settings, "running a benchmark").await?;
-    let run = Arc::new(prepare(settings, &args, &nodes)?);
+    let run = Arc::new(prepare_run(settings, &args, &nodes)?);
     let prefix = run.options.records.prefix();
-    note(
+    print_note(
         settings,
         &format!(
             "writing {} of {} under {prefix} in keyspace {}{}",
             counted(args.keys.into(), "key"),
-            format_sizes(args.size),
+            format_size_range(args.size),
             settings.keyspace,
             if args.keep { "" } else { "; they are deleted at the end" },
         ),
@@ -83,23 +83,23 @@ pub(crate) async fn run(
     let clean = format!("keys under {PREFIX} remain; to delete them: kvctl bench --clean");
     settings.interrupt_notice.set(clean.clone());
     let clients = run.connect(args.clients.into()).await?;
-    let outcome = measure(settings, &args, &run, &view, clients).await;
+    let outcome = run_benchmark(settings, &args, &run, &view, clients).await;
     if args.keep {
-        note(settings, &clean);
-    } else if let Err(failure) = delete(settings, &run, args.clients.into()).await {
+        print_note(settings, &clean);
+    } else if let Err(failure) = delete_all_keys(settings, &run, args.clients.into()).await {
         // A failed cleanup does not invalidate the measurements.
-        note(settings, &format!("warning: {failure}"));
-        note(settings, &clean);
+        print_note(settings, &format!("warning: {failure}"));
+        print_note(settings, &clean);
     }
     let measured = outcome?;
     measured.print(settings, &args, &run, &view, &keyspace)?;
-    Ok(measured.exit(&keyspace, &run.options))
+    Ok(measured.exit_code(&keyspace, &run.options))
 }
 
 /// Loads the keys, runs the workload and, if requested, verifies all keys.
-async fn measure(
+async fn run_benchmark(
     settings: &Settings,
-    args: &args::Bench,
+    args: &args::BenchArgs,
     run: &Arc<BenchRun>,
     view: &ClusterView,
     mut clients: Vec<Client>,
@@ -109,7 +109,7 @@ async fn measure(
     }
     let schedule = Arc::new(Schedule::start(args.rate, args.warm_up, args.length));
     let counted_from = schedule.measurement_start();
-    let dial = http::Dial::new(settings).map_err(Failure::usage)?;
+    let dial = http::HttpDialer::new(settings).map_err(Failure::usage)?;
     // Include nodes that receive no client requests, because they still work as replicas.
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let (names, addresses): (Vec<String>, Vec<String>) =
@@ -117,22 +117,23 @@ async fn measure(
     // Sample CPU time at the start and the end of the measurement.
     let used = async {
         tokio::time::sleep_until(counted_from.into()).await;
-        let before = CpuSample::now(&dial, &addresses).await;
+        let before = CpuSample::collect(&dial, &addresses).await;
         tokio::time::sleep_until((counted_from + args.length).into()).await;
-        CpuSample::now(&dial, &addresses).await.since(&before)
+        CpuSample::collect(&dial, &addresses).await.usage_since(&before)
     };
-    let requests =
-        run_concurrently(clients, |client| client.measure(Arc::clone(&schedule), counted_from));
-    let mut counts = Counts::new();
+    let requests = run_concurrently(clients, |client| {
+        client.run_workload(Arc::clone(&schedule), counted_from)
+    });
+    let mut counts = RequestStats::new();
     let both = async { tokio::join!(requests, used) };
-    let shown = with_progress(settings, "measuring", both, |live, since| {
+    let shown = await_with_progress(settings, "measuring", both, |live, since| {
         let recent = run.stats.drain(&mut counts);
         // The result is `None` during the warm-up.
         match Instant::now().checked_duration_since(counted_from) {
             None => live.show("warming up", 0, ""),
             Some(counted) => {
                 let percent = (counted.as_secs_f64() / args.length.as_secs_f64() * 100.0) as u64;
-                let summary = live::interval_summary(&recent, since.min(counted));
+                let summary = live::format_interval_summary(&recent, since.min(counted));
                 live.show("measuring", percent.min(100), &summary);
             }
         }
@@ -140,59 +141,69 @@ async fn measure(
     let (clients, (by_nodes, here)) = shown.await;
     run.stats.drain(&mut counts);
     let verified = match run.verify {
-        true => Some(verify(settings, run, clients).await?),
+        true => Some(verify_all_keys(settings, run, clients).await?),
         false => None,
     };
     let servers = names.into_iter().zip(by_nodes).collect();
-    Ok(BenchResults { counts, unsent: schedule.unsent(), servers, client_cpu: here, verified })
+    Ok(BenchResults {
+        counts,
+        unsent: schedule.unsent_requests(),
+        servers,
+        client_cpu: here,
+        verified,
+    })
 }
 
 /// Verifies all keys by reading each one after the run. A key with an unexpected value is read
 /// again, because a write may still be propagating.
-async fn verify(
+async fn verify_all_keys(
     settings: &Settings,
     run: &Arc<BenchRun>,
     clients: Vec<Client>,
 ) -> Result<VerificationResult, Failure> {
-    let keys = run.ledger.allocated();
+    let keys = run.ledger.allocated_keys();
     let doubtful =
         || std::mem::take(&mut *run.suspect_keys.lock().unwrap_or_else(PoisonError::into_inner));
     let mut clients = run_on_all_keys(settings, clients, KeyTask::Check, keys).await?;
     let until = Instant::now() + PROPAGATION_TIMEOUT;
-    let mut wrong = doubtful();
-    while !wrong.is_empty() && Instant::now() < until {
+    let mut mismatches = doubtful();
+    while !mismatches.is_empty() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let Some(mut client) = clients.pop() else { break };
-        for (key, _) in &wrong {
+        for (key, _) in &mismatches {
             client.recheck(*key).await?;
         }
         clients.push(client);
-        wrong = doubtful();
+        mismatches = doubtful();
     }
-    Ok(VerificationResult::new(keys, &wrong))
+    Ok(VerificationResult::new(keys, &mismatches))
 }
 
-async fn delete(settings: &Settings, run: &Arc<BenchRun>, clients: usize) -> Result<(), Failure> {
+async fn delete_all_keys(
+    settings: &Settings,
+    run: &Arc<BenchRun>,
+    clients: usize,
+) -> Result<(), Failure> {
     let clients = run.connect(clients).await?;
-    run_on_all_keys(settings, clients, KeyTask::Delete, run.ledger.allocated()).await.map(drop)
+    run_on_all_keys(settings, clients, KeyTask::Delete, run.ledger.allocated_keys()).await.map(drop)
 }
 
 /// Runs `task` on every key, dividing the keys among the clients.
 async fn run_on_all_keys(
     settings: &Settings,
     clients: Vec<Client>,
-    chore: KeyTask,
+    task: KeyTask,
     keys: u64,
 ) -> Result<Vec<Client>, Failure> {
-    let phase = match chore {
+    let phase = match task {
         KeyTask::Load => "loading",
         KeyTask::Check => "checking",
         KeyTask::Delete => "deleting",
     };
     let next = Arc::new(AtomicU64::new(0));
     let working =
-        run_concurrently(clients, |client| client.process_keys(chore, Arc::clone(&next), keys));
-    let done = with_progress(settings, phase, working, |live, _| {
+        run_concurrently(clients, |client| client.process_keys(task, Arc::clone(&next), keys));
+    let done = await_with_progress(settings, phase, working, |live, _| {
         let done = next.load(Relaxed).min(keys);
         live.show(phase, done * 100 / keys.max(1), &counted(done, "key"));
     });
@@ -204,7 +215,7 @@ async fn run_on_all_keys(
 }
 
 /// Awaits `work`, calling `show` periodically to update the progress display.
-async fn with_progress<T>(
+async fn await_with_progress<T>(
     settings: &Settings,
     phase: &'static str,
     work: impl Future<Output = T>,
@@ -223,29 +234,29 @@ async fn with_progress<T>(
     }
 }
 
-fn prepare(
+fn prepare_run(
     settings: &Settings,
-    args: &args::Bench,
+    args: &args::BenchArgs,
     nodes: &[NodeView],
 ) -> Result<BenchRun, Failure> {
     let mut id = [0; 4];
     getrandom::fill(&mut id).map_err(|error| Failure::internal(error.to_string()))?;
     let workload = Workload::new(args.mix, args.distribution);
     let added = if workload.has_inserts() { ADDED_MAX } else { 0 };
-    let http = args.http.then(|| http::Dial::new(settings)).transpose();
+    let http = args.http.then(|| http::HttpDialer::new(settings)).transpose();
     let usual = RequestOptions {
         keyspace: settings.keyspace.clone(),
         r: None,
         w: None,
         timeout: settings.timeout,
-        records: Records { run: u32::from_be_bytes(id), sizes: args.size },
+        records: RecordGenerator { run: u32::from_be_bytes(id), sizes: args.size },
     };
     Ok(BenchRun {
         options: RequestOptions { r: args.r, w: args.w, ..usual.clone() },
         default_options: usual,
         workload,
         ledger: Ledger::new(args.keys.into(), added),
-        stats: Stats::new(),
+        stats: ShardedStats::new(),
         verify: args.verify,
         suspect_keys: Mutex::default(),
         nodes: nodes.iter().map(|node| node.name.clone()).collect(),
@@ -266,8 +277,9 @@ fn find_keyspace(view: &ClusterView, name: &str) -> Result<Keyspace, Failure> {
 
 /// Returns the nodes to send requests to: the named nodes, or all nodes that are up and not
 /// draining.
-fn target_nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure> {
-    let named = named.iter().map(|name| crate::commands::cluster::nodes::find(view, name).cloned());
+fn select_target_nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure> {
+    let named =
+        named.iter().map(|name| crate::commands::cluster::nodes::find_node(view, name).cloned());
     let named = named.collect::<Result<Vec<NodeView>, Failure>>()?;
     if !named.is_empty() {
         return Ok(named);
@@ -285,7 +297,7 @@ fn target_nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, F
 
 /// Rejects options that exceed the limits of the cluster or of this machine.
 fn check_limits(
-    args: &args::Bench,
+    args: &args::BenchArgs,
     view: &ClusterView,
     keyspace: &Keyspace,
 ) -> Result<(), Failure> {
@@ -295,11 +307,10 @@ fn check_limits(
         limit => limit,
     };
     if most > limit {
-        let what =
+        let message =
             format!("keyspace {} does not accept values of {}", keyspace.name, size(most.into()));
-        return Err(
-            Failure::usage(what).why(format!("the maximum value size is {}", size(limit.into())))
-        );
+        return Err(Failure::usage(message)
+            .why(format!("the maximum value size is {}", size(limit.into()))));
     }
     if args.verify && least < NUMBER_BYTES {
         return Err(Failure::usage(format!(
@@ -311,8 +322,9 @@ fn check_limits(
     }
     if u64::from(args.clients) * u64::from(most) > IN_FLIGHT_BYTES_MAX {
         let bound = size(IN_FLIGHT_BYTES_MAX);
-        let what = format!("--clients and --size together would need more than {bound} of memory");
-        return Err(Failure::usage(what).advice("reduce --clients or --size"));
+        let message =
+            format!("--clients and --size together would need more than {bound} of memory");
+        return Err(Failure::usage(message).advice("reduce --clients or --size"));
     }
     let average = f64::from(least).midpoint(f64::from(most));
     let written = f64::from(args.keys) * average * f64::from(keyspace.n);
@@ -322,12 +334,12 @@ fn check_limits(
         .filter(|(_, stats)| stats.disk_total_bytes > 0)
         .find(|(_, stats)| share > stats.disk_free_bytes as f64 * DISK_RESERVE_RATIO);
     full.map_or(Ok(()), |(node, stats)| {
-        let what = format!(
+        let message = format!(
             "the benchmark keys would use more than half of the free disk space on {}",
             node.name
         );
         let (share, free) = (size(share as u64), size(stats.disk_free_bytes));
-        Err(Failure::new(Exit::Refused, "DISK_FULL", what)
+        Err(Failure::new(Exit::Refused, "DISK_FULL", message)
             .why(format!("about {share} is needed on each node, and that node has {free} free"))
             .state("nothing was written")
             .advice("reduce --keys or --size"))
@@ -335,7 +347,7 @@ fn check_limits(
 }
 
 /// Formats a size range, such as `1.0 KiB` or `100 B to 4.0 KiB`.
-fn format_sizes(SizeRange { min: least, max: most }: SizeRange) -> String {
+fn format_size_range(SizeRange { min: least, max: most }: SizeRange) -> String {
     match least == most {
         true => size(most.into()),
         false => format!("{} to {}", size(least.into()), size(most.into())),

@@ -1,6 +1,6 @@
 //! `dump`: exports a keyspace as JSON, files, hashes or key names.
 
-use crate::args::Dump;
+use crate::args::DumpArgs;
 use crate::args::format::Format;
 use crate::commands::bulk::tree;
 use crate::commands::data::scan::{FullScan, ScanFilter};
@@ -8,7 +8,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::progress::{Progress, Tally};
+use crate::output::progress::{Progress, ProgressTotals};
 use crate::{context, key, output, value};
 use bytes::Bytes;
 use proto::v1::ScanItem;
@@ -29,9 +29,9 @@ pub(crate) struct Line {
 
 struct Dumper<'a> {
     settings: &'a Settings,
-    args: &'a Dump,
+    args: &'a DumpArgs,
     prefix: Bytes,
-    tally: Tally,
+    tally: ProgressTotals,
     /// Number of values with a TTL that were written as files. Their expiry is lost, because a file
     /// cannot record it.
     expiring_files: u64,
@@ -40,18 +40,18 @@ struct Dumper<'a> {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Dump,
+    args: DumpArgs,
 ) -> Result<Exit, Failure> {
     let mut progress = Progress::new(settings, "dump", None);
     let mut dumper = Dumper {
         settings,
         args: &args,
-        prefix: key::prefix(args.prefix.clone()),
-        tally: Tally::default(),
+        prefix: key::parse_prefix(args.prefix.clone()),
+        tally: ProgressTotals::default(),
         expiring_files: 0,
     };
     let pages = FullScan::new(connection);
-    let filter = dumper.scan_filter();
+    let filter = dumper.build_scan_filter();
     let mut cursor = Bytes::new();
     loop {
         let page = pages.fetch_page(settings, &filter, &cursor).await.map_err(|failure| {
@@ -66,7 +66,7 @@ pub(crate) async fn run(
                 return Err(failure);
             }
         };
-        progress.suspend(|| dumper.emit(&page.items))?;
+        progress.suspend(|| dumper.emit_page(&page.items))?;
         progress.show(&dumper.tally);
         if page.next.is_empty() {
             break;
@@ -77,7 +77,7 @@ pub(crate) async fn run(
 }
 
 impl Dumper<'_> {
-    fn scan_filter(&self) -> ScanFilter {
+    fn build_scan_filter(&self) -> ScanFilter {
         ScanFilter {
             prefix: self.prefix.clone(),
             partition: self.args.partition,
@@ -89,7 +89,7 @@ impl Dumper<'_> {
 
     /// Writes one page of keys to the output. If a key fails, the error is printed and the dump
     /// continues, because a partial dump is better than none.
-    fn emit(&mut self, items: &[ScanItem]) -> Result<(), Failure> {
+    fn emit_page(&mut self, items: &[ScanItem]) -> Result<(), Failure> {
         let mut text = String::new();
         for item in items.iter().filter(|item| !item.siblings.is_empty()) {
             match self.emit_key(item, &mut text) {
@@ -106,11 +106,11 @@ impl Dumper<'_> {
     fn emit_key(&mut self, item: &ScanItem, text: &mut String) -> Result<(), Failure> {
         if self.explicit_format() == Some(Format::Name) {
             self.tally.bytes += item.siblings.iter().map(|sibling| sibling.size).sum::<u64>();
-            *text += &format!("{}\n", key::show(&item.key));
+            *text += &format!("{}\n", key::to_display_string(&item.key));
             return Ok(());
         }
         for sibling in &item.siblings {
-            value::verify(&item.key, sibling)?;
+            value::verify_checksum(&item.key, sibling)?;
         }
         if let Some(folder) = &self.args.tree {
             let [only] = item.siblings.as_slice() else {
@@ -119,13 +119,13 @@ impl Dumper<'_> {
                     &item.siblings,
                     &format!(
                         "kvctl get {} --sibling all --out-dir DIR",
-                        key::shell_argument(&item.key)
+                        key::to_shell_argument(&item.key)
                     ),
                 )
                 .state("no file was written for this key"));
             };
-            let below = item.key.strip_prefix(self.prefix.as_ref()).unwrap_or(&item.key);
-            tree::write(folder, below, &only.value)?;
+            let relative_path = item.key.strip_prefix(self.prefix.as_ref()).unwrap_or(&item.key);
+            tree::write_file(folder, relative_path, &only.value)?;
             self.expiring_files += u64::from(only.expires_at_ms > 0);
         }
         for sibling in &item.siblings {
@@ -133,13 +133,13 @@ impl Dumper<'_> {
             self.tally.bytes += bytes;
             self.tally.source_bytes += bytes;
             if self.args.hash {
-                *text += &hash_line(&item.key, &sibling.value);
+                *text += &format_hash_line(&item.key, &sibling.value);
             } else if self.args.tree.is_none() {
                 // Print one line per value even with -o json, because scripts read dumps line by
                 // line.
-                *text += &output::json_line(&Line {
-                    key_b64: value::base64(&item.key),
-                    value_b64: value::base64(&sibling.value),
+                *text += &output::to_json_line(&Line {
+                    key_b64: value::to_base64(&item.key),
+                    value_b64: value::to_base64(&sibling.value),
                     context: context::to_text(&item.context),
                     expires_at_ms: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0),
                 })?;
@@ -155,16 +155,16 @@ impl Dumper<'_> {
 
     fn finish(&self, progress: &Progress, incomplete: Option<Failure>) -> Exit {
         let seconds = progress.finish().as_secs_f64();
-        let Tally { keys, bytes, failed, .. } = self.tally;
+        let ProgressTotals { keys, bytes, failed, .. } = self.tally;
         let text = format!(
             "dumped {keys} keys, {} in {seconds:.1} s, {failed} failed",
             proto::format::size(bytes)
         );
-        output::note(self.settings, &text);
+        output::print_note(self.settings, &text);
         if self.expiring_files > 0 {
             let count = self.expiring_files;
             let warning = format!("warning: --tree does not record the expiry of {count} values");
-            output::note(self.settings, &warning);
+            output::print_note(self.settings, &warning);
         }
         let is_complete = incomplete.is_none();
         if let Some(failure) = incomplete {
@@ -179,8 +179,8 @@ impl Dumper<'_> {
 
 /// Formats a value's hash and key in the output format of `sha256sum`, so that two dumps can be
 /// compared with `diff`.
-fn hash_line(key: &[u8], bytes: &[u8]) -> String {
-    format!("{}  {}\n", value::sha256(bytes), key::show(key))
+fn format_hash_line(key: &[u8], bytes: &[u8]) -> String {
+    format!("{}  {}\n", value::sha256_hex(bytes), key::to_display_string(key))
 }
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn hash_line_matches_sha256sum_format() {
         assert_eq!(
-            hash_line(b"a\n", b""),
+            format_hash_line(b"a\n", b""),
             "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855  a\\x0a\n"
         );
     }

@@ -1,4 +1,4 @@
-//! `load`: imports values from JSON, a table or a directory tree.
+//! `load_item`: imports values from JSON, a table or a directory tree.
 
 mod batcher;
 mod expiry;
@@ -10,15 +10,15 @@ mod table;
 mod target;
 
 use super::tree::TreeFile;
-use crate::args::{IntegerOptions, Load, OnConflict, WriteQuorum};
-use crate::commands::data::get::fetch;
-use crate::commands::data::put::{PutParams, read_current, send, strict_override};
+use crate::args::{IntegerOptions, LoadArgs, OnConflict, WriteQuorum};
+use crate::commands::data::get::fetch_key;
+use crate::commands::data::put::{PutParams, read_current_values, send_put, strict_override};
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
 use crate::error::{Failure, FailureDetails};
 use crate::exit::Exit;
-use crate::output::progress::{Progress, Tally};
+use crate::output::progress::{Progress, ProgressTotals};
 use crate::value::check_size;
 use crate::{counter, key, output, value};
 use batcher::{BatchOutcome, Batcher};
@@ -27,16 +27,19 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, get_outcome, put_outcome};
-use puts::{DesiredState, KeyAction, Put, merge_empty, merge_identical, plan_key, sum_integers};
+use puts::{
+    DesiredState, KeyAction, PlannedPut, merge_empty_values, merge_identical_values, plan_key,
+    sum_integers,
+};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use target::Target;
+use target::TargetKeyspace;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 pub(crate) use expiry::Expiry;
-pub(crate) use item::{Item, SourcePosition, Value, Values};
+pub(crate) use item::{ItemValues, LoadItem, LoadValue, SourcePosition};
 pub(crate) use source::{Items, Source};
 
 /// Memory budget for values that have been read but not yet stored, in KiB. Reading pauses while
@@ -60,7 +63,7 @@ const ATTEMPTS_MAX: usize = 4;
 const UNKNOWN_FIELDS_MAX: usize = 16;
 
 /// An item and its permit from the memory budget.
-type BudgetedItem = (Item, OwnedSemaphorePermit);
+type BudgetedItem = (LoadItem, OwnedSemaphorePermit);
 
 /// A key that failed to load, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -107,7 +110,7 @@ struct Loader<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
     options: &'a LoadOptions,
-    target: &'a Target,
+    target: &'a TargetKeyspace,
     skip_quorum: SkipQuorum,
     batcher: Batcher,
     unbatched_permits: Semaphore,
@@ -124,12 +127,12 @@ struct SkipQuorum {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Load,
+    args: LoadArgs,
 ) -> Result<Exit, Failure> {
     confirm_if_protected(settings, "loading values").await?;
     let args = Arc::new(args);
     let asked = Arc::clone(&args);
-    let opened = tokio::task::spawn_blocking(move || source::open(&asked)).await;
+    let opened = tokio::task::spawn_blocking(move || source::open_source(&asked)).await;
     let source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
     let options = LoadOptions {
         parallel: args.parallel.into(),
@@ -138,7 +141,7 @@ pub(crate) async fn run(
         integers: args.integers,
         quorum: args.quorum.clone(),
     };
-    store(settings, connection, &options, source).await
+    load_source(settings, connection, &options, source).await
 }
 
 /// Options that control how values are stored.
@@ -156,7 +159,7 @@ impl LoadOptions {
     /// Rejects quorum options that are invalid for the keyspace. This is checked up front because
     /// the cluster validates the options only when a key is written, and a restore must fail before
     /// it modifies any keyspace.
-    pub(crate) fn check(&self, keyspace: &Keyspace) -> Result<(), Failure> {
+    pub(crate) fn validate_quorum(&self, keyspace: &Keyspace) -> Result<(), Failure> {
         let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
         let w_max = keyspace.n;
         let failure = match self.quorum.w {
@@ -177,14 +180,14 @@ impl LoadOptions {
 }
 
 /// Writes all items from a source to the cluster and returns the exit code.
-pub(crate) async fn store(
+pub(crate) async fn load_source(
     settings: &Settings,
     connection: &Connection,
     options: &LoadOptions,
     Source { items, total }: Source,
 ) -> Result<Exit, Failure> {
-    let target = &Target::fetch(connection, &settings.keyspace).await?;
-    options.check(&target.keyspace)?;
+    let target = &TargetKeyspace::fetch(connection, &settings.keyspace).await?;
+    options.validate_quorum(&target.keyspace)?;
     let w = options.quorum.w.unwrap_or(target.keyspace.w);
     let r = w.max(target.keyspace.r).min(target.keyspace.n);
     let (batcher, asked) = Batcher::new();
@@ -200,27 +203,29 @@ pub(crate) async fn store(
     };
     let progress = Progress::new(settings, "load", total);
     tokio::select! {
-        exit = loader.drain(read_ahead(items), progress) => exit,
-        () = asked.send(settings, connection, target, r) => unreachable!("the batcher runs for as long as the loader exists"),
+        exit = loader.load_all(spawn_reader(items), progress) => exit,
+        () = asked.run(settings, connection, target, r) => unreachable!("the batcher runs for as long as the loader exists"),
     }
 }
 
 /// Spawns a thread that reads the source ahead of the loader, limited by the memory budget. Returns
 /// the channel on which the items arrive.
-fn read_ahead(items: Items) -> mpsc::Receiver<Result<BudgetedItem, Failure>> {
+fn spawn_reader(items: Items) -> mpsc::Receiver<Result<BudgetedItem, Failure>> {
     let (to, from) = mpsc::channel(READ_AHEAD_MAX);
     let runtime = tokio::runtime::Handle::current();
     let budget = Arc::new(Semaphore::new(BUDGET_KIB as usize));
     let error_sender = to.clone();
     let reader = tokio::task::spawn_blocking(move || {
         for item in items {
-            let room = item.as_ref().map_or(0, |item| item.source_bytes / 1024 + 1);
-            let room = u32::try_from(room).map_or(BUDGET_KIB, |room| room.min(BUDGET_KIB));
-            let Ok(room) = runtime.block_on(Arc::clone(&budget).acquire_many_owned(room)) else {
+            let permits = item.as_ref().map_or(0, |item| item.source_bytes / 1024 + 1);
+            let permits =
+                u32::try_from(permits).map_or(BUDGET_KIB, |permits| permits.min(BUDGET_KIB));
+            let Ok(permits) = runtime.block_on(Arc::clone(&budget).acquire_many_owned(permits))
+            else {
                 return;
             };
             let failed = item.is_err();
-            if to.blocking_send(item.map(|item| (item, room))).is_err() || failed {
+            if to.blocking_send(item.map(|item| (item, permits))).is_err() || failed {
                 return;
             }
         }
@@ -236,7 +241,7 @@ fn read_ahead(items: Items) -> mpsc::Receiver<Result<BudgetedItem, Failure>> {
 }
 
 impl Loader<'_> {
-    async fn drain(
+    async fn load_all(
         &self,
         mut items: mpsc::Receiver<Result<BudgetedItem, Failure>>,
         mut progress: Progress,
@@ -251,8 +256,8 @@ impl Loader<'_> {
                 item = items.recv(), if has_capacity => match item {
                     Some(Ok(item)) => {
                         self.warn_about_unknown_fields(&item.0, &mut reported_fields, &progress);
-                        let first = queues.enter(item.0.key.clone(), item);
-                        loading.extend(first.map(|item| self.load(item)));
+                        let first = queues.start_or_enqueue(item.0.key.clone(), item);
+                        loading.extend(first.map(|item| self.load_item(item)));
                     }
                     end => {
                         stopped = end.and_then(Result::err);
@@ -260,9 +265,9 @@ impl Loader<'_> {
                     }
                 },
                 Some(loaded) = loading.next() => {
-                    loading.extend(queues.leave(&loaded.key).map(|item| self.load(item)));
-                    if let Some(failed) = totals.count(&loaded) {
-                        let line = output::json_line(&failed)?;
+                    loading.extend(queues.finish_and_dequeue(&loaded.key).map(|item| self.load_item(item)));
+                    if let Some(failed) = totals.record(&loaded) {
+                        let line = output::to_json_line(&failed)?;
                         progress.suspend(|| output::write(line.as_bytes()))?;
                     }
                     progress.show(&totals.tally);
@@ -285,14 +290,14 @@ impl Loader<'_> {
     /// but the user needs to notice a misspelling of a field such as `ttl`.
     fn warn_about_unknown_fields(
         &self,
-        item: &Item,
+        item: &LoadItem,
         reported: &mut BTreeSet<String>,
         progress: &Progress,
     ) {
         for name in &item.unknown_fields {
             if reported.len() < UNKNOWN_FIELDS_MAX && reported.insert(name.clone()) {
                 let warning = format!("warning: ignoring unknown field {name:?}");
-                progress.suspend(|| output::note(self.settings, &warning));
+                progress.suspend(|| output::print_note(self.settings, &warning));
             }
         }
     }
@@ -304,7 +309,7 @@ impl Loader<'_> {
         progress: &Progress,
     ) -> Result<Exit, Failure> {
         let seconds = progress.finish().as_secs_f64();
-        let Tally { keys, unchanged, skipped, failed, bytes, .. } = totals.tally;
+        let ProgressTotals { keys, unchanged, skipped, failed, bytes, .. } = totals.tally;
         let size = proto::format::size(bytes);
         let mut text = format!("loaded {keys} keys, {size} in {seconds:.1} s, {failed} failed");
         if unchanged > 0 {
@@ -319,14 +324,14 @@ impl Loader<'_> {
         if totals.capped > 0 {
             text += &format!(", {} capped to the maximum TTL", totals.capped);
         }
-        output::note(self.settings, &text);
+        output::print_note(self.settings, &text);
         if totals.blind > 0 && self.target.keeps_siblings() {
             let warning = format!(
                 "warning: {} keys were written while none of their replicas could be read; \
                  their earlier values, if any, will return as siblings",
                 totals.blind
             );
-            output::note(self.settings, &warning);
+            output::print_note(self.settings, &warning);
         }
         let done = keys + skipped;
         match stopped {
@@ -339,18 +344,24 @@ impl Loader<'_> {
         }
     }
 
-    async fn load(&self, (item, _permit): BudgetedItem) -> KeyResult {
-        let Item {
-            key, values, is_complete: is_all, context, position: place, source_bytes, ..
+    async fn load_item(&self, (item, _permit): BudgetedItem) -> KeyResult {
+        let LoadItem {
+            key,
+            values,
+            is_complete: is_all,
+            context,
+            position: place,
+            source_bytes,
+            ..
         } = item;
         let mut is_capped = false;
         let outcome = async {
             let mut values = match values {
-                Values::InMemory(values) => values,
-                Values::File(file) => vec![read_file(&file).await?.into()],
-                Values::Invalid(failure) => return Err(failure),
+                ItemValues::InMemory(values) => values,
+                ItemValues::File(file) => vec![read_file(&file).await?.into()],
+                ItemValues::Invalid(failure) => return Err(failure),
             };
-            is_capped = self.target.admit(&mut values, self.options.cap_ttl)?;
+            is_capped = self.target.apply_ttl_policy(&mut values, self.options.cap_ttl)?;
             if values.is_empty() {
                 return Ok(KeyOutcome::Expired);
             }
@@ -358,11 +369,11 @@ impl Loader<'_> {
                 sum_integers(&mut values)?;
             }
             values.sort();
-            merge_empty(&mut values);
+            merge_empty_values(&mut values);
             if !self.target.keeps_siblings() {
-                merge_identical(&mut values);
+                merge_identical_values(&mut values);
             }
-            self.store(&key, &values, is_all, context.as_ref()).await
+            self.store_values(&key, &values, is_all, context.as_ref()).await
         };
         let outcome = outcome.await;
         KeyResult { key, place, source_bytes, is_capped, outcome }
@@ -370,10 +381,10 @@ impl Loader<'_> {
 
     /// Stores `values` under `key`. If `is_complete` is set, `values` is the key's complete set of
     /// values in the source.
-    async fn store(
+    async fn store_values(
         &self,
         key: &Bytes,
-        values: &[Value],
+        values: &[LoadValue],
         is_all: bool,
         context: Option<&Bytes>,
     ) -> Result<KeyOutcome, Failure> {
@@ -393,7 +404,7 @@ impl Loader<'_> {
         let may_be_counter = protects_counters
             && keeps_siblings
             && context.is_some()
-            && values.iter().any(|value| counter::integer(&value.bytes).is_some());
+            && values.iter().any(|value| counter::parse_integer(&value.bytes).is_some());
         let may_write_blind = self.may_write_blind() && !may_be_counter;
         let replaces = self.options.on_conflict == OnConflict::Replace;
         'rounds: for round in 0..ATTEMPTS_MAX {
@@ -408,7 +419,7 @@ impl Loader<'_> {
             let puts = match plan_key(self.options.on_conflict, &found, proven, &desired) {
                 KeyAction::Skip => return Ok(KeyOutcome::Skipped),
                 KeyAction::NeedsSiblings => {
-                    return Err(self.target.siblings_unsupported(key, values.len()));
+                    return Err(self.target.siblings_unsupported_error(key, values.len()));
                 }
                 KeyAction::InflatesCounter => return Err(counter_inflation_error(key)),
                 KeyAction::UpToDate if replaces && found.siblings.len() > values.len() => {
@@ -446,8 +457,10 @@ impl Loader<'_> {
                 });
             }
         }
-        let what =
-            format!("{} has siblings because other clients keep writing to it", key::show(key));
+        let what = format!(
+            "{} has siblings because other clients keep writing to it",
+            key::to_display_string(key)
+        );
         Err(Failure::new(Exit::Conflict, "SIBLINGS", what)
             .state("the loaded value is one of the siblings; repeating the load replaces them all"))
     }
@@ -468,18 +481,18 @@ impl Loader<'_> {
     /// Reads a key's current values. Also returns whether the values are stored on at least W
     /// replicas.
     async fn read_current(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
-        let (reply, proven) = self.read(key).await?;
+        let (reply, proven) = self.read_batched(key).await?;
         // A linearizable read only returns what a majority holds, but does not list the replicas.
         let is_majority =
             self.target.is_linearizable() && self.skip_quorum.w <= self.target.keyspace.w;
         Ok((reply, proven || is_majority))
     }
 
-    async fn read(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
+    async fn read_batched(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         if let Some(outcome) = self.batcher.get(key).await
             && let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
         {
-            reply.siblings.iter().try_for_each(|sibling| value::verify(key, sibling))?;
+            reply.siblings.iter().try_for_each(|sibling| value::verify_checksum(key, sibling))?;
             return Ok((reply, outcome.held_by >= self.skip_quorum.w));
         }
         // Boxed, like the put below, because few keys take this path and it would enlarge every
@@ -490,7 +503,7 @@ impl Loader<'_> {
     async fn read_unbatched(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         let _permit = self.unbatched_permits.acquire().await;
         let SkipQuorum { r, w } = self.skip_quorum;
-        match fetch(self.settings, self.connection, key, Some(r), true).await {
+        match fetch_key(self.settings, self.connection, key, Some(r), true).await {
             Ok(reply) => {
                 // A response from a fallback does not prove that a value is stored.
                 let answers = reply.replicas.iter().map(|replica| replica.verdict());
@@ -500,22 +513,25 @@ impl Loader<'_> {
             Err(failure) if failure.code() == "QUORUM_UNMET" && !self.target.is_linearizable() => {}
             Err(failure) => return Err(failure),
         }
-        Ok((read_current(self.settings, self.connection, key).await?.reply, false))
+        Ok((read_current_values(self.settings, self.connection, key).await?.reply, false))
     }
 
     /// Sends a put and returns the key's resulting number of siblings.
-    async fn put(&self, key: &Bytes, put: Put, only_if: OnlyIf) -> Result<usize, Failure> {
-        let Put { value, expiry, context, fallback_context: instead, request_id } = put;
+    async fn put(&self, key: &Bytes, put: PlannedPut, only_if: OnlyIf) -> Result<usize, Failure> {
+        let PlannedPut { value, expiry, context, fallback_context: instead, request_id } = put;
         let put = |context: Bytes| async {
             let (settings, quorum) = (self.settings, &self.options.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
-            let batcher = batcher::put_request(settings, key, what, only_if, quorum);
+            let batcher = batcher::build_put_request(settings, key, what, only_if, quorum);
             let retry = match self.batcher.put(batcher, expiry).await {
                 BatchOutcome::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
                 BatchOutcome::Done(put_outcome::Outcome::Failed(detail)) => {
                     let status = proto::error::status(&detail);
-                    return Err(Failure::from_status(&status, &format!("put {}", key::show(key))));
+                    return Err(Failure::from_status(
+                        &status,
+                        &format!("put {}", key::to_display_string(key)),
+                    ));
                 }
                 BatchOutcome::NotSent => false,
                 BatchOutcome::Unknown => true,
@@ -523,10 +539,10 @@ impl Loader<'_> {
             let _permit = self.unbatched_permits.acquire().await;
             let write = PutParams::new(key, (value, context), self.target.ttl_ms(expiry))?;
             let write = PutParams { request_id, only_if, retry, ..write };
-            Box::pin(send(settings, self.connection, write, quorum)).await
+            Box::pin(send_put(settings, self.connection, write, quorum)).await
         };
         let reply = match (put(context).await, instead) {
-            (Err(failure), Some(seen)) if is_full(&failure) => put(seen).await?,
+            (Err(failure), Some(seen)) if is_sibling_limit_error(&failure) => put(seen).await?,
             (reply, _) => reply?,
         };
         Ok(reply.siblings as usize)
@@ -535,12 +551,15 @@ impl Loader<'_> {
 
 /// Returns whether the error means that the key has reached its limit on sibling count or total
 /// size.
-fn is_full(failure: &Failure) -> bool {
+fn is_sibling_limit_error(failure: &Failure) -> bool {
     matches!(failure.code(), "OBJECT_TOO_LARGE" | "TOO_MANY_SIBLINGS")
 }
 
 fn counter_inflation_error(key: &[u8]) -> Failure {
-    let what = format!("cannot load {}: the key may be a counter, and loading would change its total", key::show(key));
+    let what = format!(
+        "cannot load {}: the key may be a counter, and loading would change its total",
+        key::to_display_string(key)
+    );
     Failure::new(Exit::Conflict, "SIBLINGS", what)
         .why("the load has to keep the current integer, and the next increment would sum both")
         .state("the key was not changed")
@@ -551,7 +570,7 @@ fn counter_inflation_error(key: &[u8]) -> Failure {
 }
 
 fn not_replaced_error(key: &[u8]) -> Failure {
-    let what = format!("failed to replace all existing values of {}", key::show(key));
+    let what = format!("failed to replace all existing values of {}", key::to_display_string(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
         .why("an adjacent line is unreadable and may contain one of those values")
         .state("the loaded value is one of the key's siblings")
@@ -560,7 +579,7 @@ fn not_replaced_error(key: &[u8]) -> Failure {
 /// Totals for all keys of a load.
 #[derive(Default)]
 struct LoadTotals {
-    tally: Tally,
+    tally: ProgressTotals,
     /// Number of keys skipped because all their values had expired.
     expired: u64,
     /// Number of keys written with a shortened expiry.
@@ -574,7 +593,7 @@ struct LoadTotals {
 
 impl LoadTotals {
     /// Records a key's outcome. Returns a failure report if the key failed.
-    fn count(&mut self, loaded: &KeyResult) -> Option<FailedKey> {
+    fn record(&mut self, loaded: &KeyResult) -> Option<FailedKey> {
         self.tally.source_bytes += loaded.source_bytes;
         match &loaded.outcome {
             Ok(KeyOutcome::Skipped) => self.tally.skipped += 1,
@@ -599,7 +618,7 @@ impl LoadTotals {
                 self.tally.failed += 1;
                 self.exits.push(failure.exit);
                 self.unreachable += usize::from(failure.exit == Exit::Unreachable);
-                return Some(failure_report(loaded, failure));
+                return Some(build_failure_report(loaded, failure));
             }
         }
         None
@@ -623,7 +642,7 @@ impl<T> Default for KeyQueues<T> {
 impl<T> KeyQueues<T> {
     /// Returns the item if no other item with the same key is in flight. Otherwise queues the item
     /// and returns `None`.
-    fn enter(&mut self, key: Bytes, item: T) -> Option<T> {
+    fn start_or_enqueue(&mut self, key: Bytes, item: T) -> Option<T> {
         if let Some(after) = self.queues.get_mut(&key) {
             after.push_back(item);
             self.waiting += 1;
@@ -634,7 +653,7 @@ impl<T> KeyQueues<T> {
     }
 
     /// Marks the key's current item as finished and returns the next one, if any.
-    fn leave(&mut self, key: &Bytes) -> Option<T> {
+    fn finish_and_dequeue(&mut self, key: &Bytes) -> Option<T> {
         let next = self.queues.get_mut(key)?.pop_front();
         match next {
             Some(_) => self.waiting -= 1,
@@ -650,15 +669,15 @@ async fn read_file(file: &TreeFile) -> Result<Bytes, Failure> {
     read.map(Bytes::from).map_err(|error| Failure::file(&file.path, &error))
 }
 
-fn failure_report(loaded: &KeyResult, failure: &Failure) -> FailedKey {
+fn build_failure_report(loaded: &KeyResult, failure: &Failure) -> FailedKey {
     let (line, file) = match &loaded.place {
         SourcePosition::Line(number) => (Some(*number), None),
         SourcePosition::File(path) => (None, Some(path.display().to_string())),
     };
     FailedKey {
         error: failure.code(),
-        key: key::show(&loaded.key),
-        key_b64: value::base64(&loaded.key),
+        key: key::to_display_string(&loaded.key),
+        key_b64: value::to_base64(&loaded.key),
         line,
         file,
         words: failure.details(),
@@ -674,7 +693,7 @@ mod tests {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let next = runtime.block_on(async {
             let faulty = std::iter::once_with(|| panic!("simulated reader panic"));
-            read_ahead(Box::new(faulty)).recv().await
+            spawn_reader(Box::new(faulty)).recv().await
         });
         assert_eq!(next.unwrap().err().unwrap().exit, Exit::Internal);
     }
@@ -683,12 +702,18 @@ mod tests {
     fn items_of_one_key_run_in_order_without_blocking_other_keys() {
         let [a, b] = ["a", "b"].map(Bytes::from);
         let mut queues = KeyQueues::default();
-        assert_eq!(queues.enter(a.clone(), 1), Some(1));
-        assert_eq!((queues.enter(a.clone(), 2), queues.enter(a.clone(), 3)), (None, None));
-        assert_eq!((queues.enter(b.clone(), 4), queues.waiting), (Some(4), 2));
-        assert_eq!((queues.leave(&a), queues.leave(&b)), (Some(2), None));
-        assert_eq!((queues.leave(&a), queues.leave(&a), queues.waiting), (Some(3), None, 0));
-        assert_eq!(queues.enter(a, 5), Some(5));
+        assert_eq!(queues.start_or_enqueue(a.clone(), 1), Some(1));
+        assert_eq!(
+            (queues.start_or_enqueue(a.clone(), 2), queues.start_or_enqueue(a.clone(), 3)),
+            (None, None)
+        );
+        assert_eq!((queues.start_or_enqueue(b.clone(), 4), queues.waiting), (Some(4), 2));
+        assert_eq!((queues.finish_and_dequeue(&a), queues.finish_and_dequeue(&b)), (Some(2), None));
+        assert_eq!(
+            (queues.finish_and_dequeue(&a), queues.finish_and_dequeue(&a), queues.waiting),
+            (Some(3), None, 0)
+        );
+        assert_eq!(queues.start_or_enqueue(a, 5), Some(5));
         assert_eq!(queues.queues.len(), 1, "finished keys must be removed");
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct TreeFile {
 
 /// Returns every regular file under `folder`, sorted by path. Symbolic links are not followed,
 /// because they could escape the tree or form cycles.
-pub(crate) fn walk(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
+pub(crate) fn list_files(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(inside) = folders.pop() {
@@ -44,8 +44,8 @@ pub(crate) fn walk(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
 }
 
 /// Writes a file at the given relative path under `folder`, creating parent directories as needed.
-pub(crate) fn write(folder: &Path, below: &[u8], bytes: &[u8]) -> Result<(), Failure> {
-    let relative = safe_relative_path(below)?;
+pub(crate) fn write_file(folder: &Path, relative_path: &[u8], bytes: &[u8]) -> Result<(), Failure> {
+    let relative = to_safe_relative_path(relative_path)?;
     let path = folder.join(relative);
     create_parent_dirs(folder, relative)?;
     if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_file()) {
@@ -55,28 +55,28 @@ pub(crate) fn write(folder: &Path, below: &[u8], bytes: &[u8]) -> Result<(), Fai
 }
 
 /// Converts a key to a relative path. Fails if the path would escape the directory.
-fn safe_relative_path(below: &[u8]) -> Result<&Path, Failure> {
-    let refused = |why: &str| {
+fn to_safe_relative_path(relative_path: &[u8]) -> Result<&Path, Failure> {
+    let refused = |reason: &str| {
         Err(Failure::new(
             crate::exit::Exit::Refused,
             "KEY_NOT_A_PATH",
             format!(
-                "key {} is not a valid path inside the directory: {why}",
-                crate::key::show(below)
+                "key {} is not a valid path inside the directory: {reason}",
+                crate::key::to_display_string(relative_path)
             ),
         ))
     };
-    if below.contains(&0) {
+    if relative_path.contains(&0) {
         return refused("it contains a NUL byte");
     }
-    for segment in below.split(|byte| *byte == b'/') {
+    for segment in relative_path.split(|byte| *byte == b'/') {
         match segment {
             b"" => return refused("it has an empty segment"),
             b"." | b".." => return refused("it has a . or .. segment"),
             _ => {}
         }
     }
-    let path = Path::new(OsStr::from_bytes(below));
+    let path = Path::new(OsStr::from_bytes(relative_path));
     debug_assert!(path.components().all(|c| matches!(c, Component::Normal(_))));
     Ok(path)
 }
@@ -105,13 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn written_files_are_found_by_walk() {
+    fn written_files_are_listed() {
         let folder = tempfile::tempdir().unwrap();
-        write(folder.path(), b"b/c", b"1").unwrap();
-        write(folder.path(), b"a", b"").unwrap();
-        write(folder.path(), b"b/\xff", b"22").unwrap();
+        write_file(folder.path(), b"b/c", b"1").unwrap();
+        write_file(folder.path(), b"a", b"").unwrap();
+        write_file(folder.path(), b"b/\xff", b"22").unwrap();
         std::os::unix::fs::symlink("/etc", folder.path().join("link")).unwrap();
-        let found: Vec<_> = walk(folder.path())
+        let found: Vec<_> = list_files(folder.path())
             .unwrap()
             .into_iter()
             .map(|file| (file.relative_path, file.length))
@@ -124,7 +124,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let outside = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(outside.path(), folder.path().join("link")).unwrap();
-        write(folder.path(), b"file", b"").unwrap();
+        write_file(folder.path(), b"file", b"").unwrap();
         let bad: [&[u8]; 12] = [
             b"",
             b"/etc/x",
@@ -140,7 +140,11 @@ mod tests {
             b"file/x",
         ];
         for key in bad {
-            assert!(write(folder.path(), key, b"x").is_err(), "{}", crate::key::show(key));
+            assert!(
+                write_file(folder.path(), key, b"x").is_err(),
+                "{}",
+                crate::key::to_display_string(key)
+            );
         }
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
     }

@@ -2,7 +2,7 @@
 
 use super::ring;
 use super::safety;
-use crate::args::Check;
+use crate::args::CheckArgs;
 use crate::args::rule::Rule;
 use crate::commands::cluster::{fresh_view, lag, nodes};
 use crate::config::Settings;
@@ -52,23 +52,23 @@ struct Margin {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Check,
+    args: CheckArgs,
 ) -> Result<Exit, Failure> {
     let mut poller = Poller::awaiting_startup(settings.wait_timeout);
     loop {
-        let facts = fetch_inputs(connection, &args.require).await;
-        let facts = match args.wait {
-            true => poller.tolerate(connection, facts).await?,
-            false => Some(facts?),
+        let inputs = fetch_inputs(connection, &args.require).await;
+        let inputs = match args.wait {
+            true => poller.handle_poll_result(connection, inputs).await?,
+            false => Some(inputs?),
         };
         let findings =
-            facts.as_ref().map(|facts| evaluate_all(facts, &args.require)).transpose()?;
+            inputs.as_ref().map(|inputs| evaluate_rules(inputs, &args.require)).transpose()?;
         let ok = findings.iter().flatten().all(|finding| finding.ok) && findings.is_some();
-        if !ok && args.wait && poller.pause().await {
+        if !ok && args.wait && poller.sleep_until_next_poll().await {
             continue;
         }
-        return match (facts, findings) {
-            (Some(facts), Some(findings)) => print(settings, &facts.view, findings),
+        return match (inputs, findings) {
+            (Some(inputs), Some(findings)) => print_results(settings, &inputs.view, findings),
             _ => Err(Failure::new(
                 Exit::TimedOut,
                 "WAIT_TIMED_OUT",
@@ -80,14 +80,14 @@ pub(crate) async fn run(
 }
 
 async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckInputs, Failure> {
-    let view = fresh_view::view(connection).await?;
+    let view = fresh_view::fetch(connection).await?;
     let needs = |required: fn(&Rule) -> bool| rules.iter().any(required);
     let safety = match needs(|rule| matches!(rule, Rule::SafeToStop(_))) {
         true => safety::fetch_node_safety(connection).await?.nodes,
         false => Vec::new(),
     };
     let margins = match needs(|rule| matches!(rule, Rule::Margin(_))) {
-        true => margins(connection, &view).await?,
+        true => fetch_margins(connection, &view).await?,
         false => Vec::new(),
     };
     Ok(CheckInputs { view, safety, margins })
@@ -96,7 +96,10 @@ async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckIn
 /// Returns the availability margin of each keyspace. Older kvd versions do not report margins, and
 /// they report live replica counts only for the `default` keyspace. With those versions, the
 /// margins of other keyspaces require querying every member.
-async fn margins(connection: &Connection, view: &ClusterView) -> Result<Vec<Margin>, Failure> {
+async fn fetch_margins(
+    connection: &Connection,
+    view: &ClusterView,
+) -> Result<Vec<Margin>, Failure> {
     let mut margins = Vec::new();
     for seen in &view.keyspaces {
         let Some(keyspace) = &seen.keyspace else { continue };
@@ -112,12 +115,12 @@ async fn margins(connection: &Connection, view: &ClusterView) -> Result<Vec<Marg
                 reply.partitions.iter().map(|partition| partition.live).collect()
             }
         };
-        margins.extend(margin(keyspace, &live));
+        margins.extend(compute_margin(keyspace, &live));
     }
     Ok(margins)
 }
 
-fn margin(keyspace: &Keyspace, live: &[u32]) -> Option<Margin> {
+fn compute_margin(keyspace: &Keyspace, live: &[u32]) -> Option<Margin> {
     let needed = i64::from(keyspace.r.max(keyspace.w));
     let worst = live.iter().enumerate().min_by_key(|(_, live)| **live);
     worst.map(|(partition, live)| Margin {
@@ -127,45 +130,45 @@ fn margin(keyspace: &Keyspace, live: &[u32]) -> Option<Margin> {
     })
 }
 
-fn evaluate_all(facts: &CheckInputs, rules: &[Rule]) -> Result<Vec<RuleResult>, Failure> {
+fn evaluate_rules(inputs: &CheckInputs, rules: &[Rule]) -> Result<Vec<RuleResult>, Failure> {
     let finding = |rule: &Rule| {
-        let (ok, reason) = evaluate(facts, rule)?;
+        let (ok, reason) = evaluate(inputs, rule)?;
         Ok(RuleResult { rule: rule.to_string(), ok, reason })
     };
     rules.iter().map(finding).collect()
 }
 
-fn evaluate(facts: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure> {
-    let view = &facts.view;
+fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure> {
+    let view = &inputs.view;
     if let Rule::SafeToStop(node) = rule {
-        nodes::find(view, node)?;
+        nodes::find_node(view, node)?;
     }
     // All other rules depend on an accurate list of the nodes that are up.
     if !matches!(rule, Rule::RingAgreed | Rule::NoOps)
-        && let Some(doubt) = fresh_view::unreliable_nodes(view)
+        && let Some(doubt) = fresh_view::describe_unreliable_nodes(view)
     {
         return Ok((false, doubt));
     }
     Ok(match rule {
         Rule::Healthy => check_health(view),
         Rule::RingAgreed => {
-            let (agreed, up) = (count_agreeing(view), count_up(view));
+            let (agreed, up) = (count_agreeing_nodes(view), count_live_nodes(view));
             (agreed >= up, format!("agreed by {agreed} of {up} live nodes"))
         }
-        Rule::Margin(required) => check_margin(&facts.margins, *required),
+        Rule::Margin(required) => check_margin(&inputs.margins, *required),
         Rule::Lag(limit) => check_each_node(
             view,
-            |node| lag_violation(view, node, *limit),
+            |node| find_lag_violation(view, node, *limit),
             "every node's lag is within the limit",
         ),
         Rule::Checked(limit) => check_each_node(
             view,
-            |node| sync_check_violation(view, node, *limit),
+            |node| find_sync_age_violation(view, node, *limit),
             "every node was verified in sync within the limit",
         ),
         Rule::NoOps => match view.ops.as_slice() {
             // Other nodes may know of an operation that the connected node has not seen yet.
-            [] if count_agreeing(view) < count_up(view) => {
+            [] if count_agreeing_nodes(view) < count_live_nodes(view) => {
                 (false, "nodes disagree about the ring".to_owned())
             }
             [] => (true, "no operation is in progress".to_owned()),
@@ -174,16 +177,16 @@ fn evaluate(facts: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure>
                 (false, format!("in progress: {}", ids.join(", ")))
             }
         },
-        Rule::SafeToStop(node) => check_safe_to_stop(facts, node)?,
+        Rule::SafeToStop(node) => check_safe_to_stop(inputs, node)?,
     })
 }
 
-fn count_up(view: &ClusterView) -> usize {
+fn count_live_nodes(view: &ClusterView) -> usize {
     view.nodes.iter().filter(|node| node.state() == NodeState::Up).count()
 }
 
 /// Returns the number of live nodes that report the same ring as the connected node.
-fn count_agreeing(view: &ClusterView) -> usize {
+fn count_agreeing_nodes(view: &ClusterView) -> usize {
     view.layout_agreed as usize
 }
 
@@ -217,33 +220,33 @@ fn check_margin(margins: &[Margin], required: u32) -> (bool, String) {
 /// reason lists each violating node and its problem.
 fn check_each_node(
     view: &ClusterView,
-    lacking: impl Fn(&NodeView) -> Option<String>,
+    violations: impl Fn(&NodeView) -> Option<String>,
     pass_reason: &str,
 ) -> (bool, String) {
-    let lacking: Vec<String> = view
+    let violations: Vec<String> = view
         .nodes
         .iter()
-        .filter_map(|node| lacking(node).map(|what| format!("{} {what}", node.name)))
+        .filter_map(|node| violations(node).map(|problem| format!("{} {problem}", node.name)))
         .collect();
-    match lacking.is_empty() {
+    match violations.is_empty() {
         true => (true, pass_reason.to_owned()),
-        false => (false, lacking.join(", ")),
+        false => (false, violations.join(", ")),
     }
 }
 
 /// Returns a description of the violation if the node's replication lag is at least `limit`.
 /// Unknown lag is also a violation, because the node could be missing any write.
-fn lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
+fn find_lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     let known = node.lag.as_ref().is_some_and(lag::is_known);
     let since_ms = node.lag.as_ref().map_or(0, |lag| lag.since_ms);
-    match lag::millis(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
+    match lag::compute_lag_ms(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
         Some(age) if age >= limit => Some(format!("lags by {}", duration::format(age))),
         Some(_) if known => None,
         _ => Some("may be missing writes".to_owned()),
     }
 }
 
-fn sync_check_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
+fn find_sync_age_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     // A single node has no peers to compare with.
     if view.nodes.len() == 1 {
         return None;
@@ -258,9 +261,9 @@ fn sync_check_violation(view: &ClusterView, node: &NodeView, limit: Duration) ->
     }
 }
 
-fn check_safe_to_stop(facts: &CheckInputs, name: &str) -> Result<(bool, String), Failure> {
-    nodes::find(&facts.view, name)?;
-    let Some(safety) = facts.safety.iter().find(|safety| safety.node == name) else {
+fn check_safe_to_stop(inputs: &CheckInputs, name: &str) -> Result<(bool, String), Failure> {
+    nodes::find_node(&inputs.view, name)?;
+    let Some(safety) = inputs.safety.iter().find(|safety| safety.node == name) else {
         return Ok((false, format!("no safety information is available for {name}")));
     };
     Ok(match safety {
@@ -276,11 +279,15 @@ fn check_safe_to_stop(facts: &CheckInputs, name: &str) -> Result<(bool, String),
     })
 }
 
-fn print(settings: &Settings, view: &ClusterView, rules: Vec<RuleResult>) -> Result<Exit, Failure> {
+fn print_results(
+    settings: &Settings,
+    view: &ClusterView,
+    rules: Vec<RuleResult>,
+) -> Result<Exit, Failure> {
     let mut table = Table::new(&["RULE", "OK", "REASON"]);
     for finding in &rules {
         let ok = if finding.ok { "yes".into() } else { Cell::with_tone("no", Tone::Alarm) };
-        table.row(vec![finding.rule.as_str().into(), ok, finding.reason.as_str().into()]);
+        table.add_row(vec![finding.rule.as_str().into(), ok, finding.reason.as_str().into()]);
     }
     let ok = rules.iter().all(|finding| finding.ok);
     let failed = rules.iter().filter(|finding| !finding.ok);
@@ -303,7 +310,7 @@ mod tests {
     use crate::args::rule::parse_rule;
     use proto::v1::{Lag, OpSummary, Verdict};
 
-    fn facts(node: NodeView) -> CheckInputs {
+    fn make_inputs(node: NodeView) -> CheckInputs {
         let node = NodeView { name: "n1".into(), state: NodeState::Up as i32, ..node };
         let other = NodeView { name: "n2".into(), state: NodeState::Down as i32, ..node.clone() };
         let view = ClusterView {
@@ -321,39 +328,42 @@ mod tests {
         CheckInputs { view, safety: Vec::new(), margins: Vec::new() }
     }
 
-    fn evaluate_rule(facts: &CheckInputs, rule: &str) -> (bool, String) {
-        evaluate(facts, &parse_rule(rule).unwrap()).unwrap()
+    fn parse_and_evaluate(inputs: &CheckInputs, rule: &str) -> (bool, String) {
+        evaluate(inputs, &parse_rule(rule).unwrap()).unwrap()
     }
 
     #[test]
-    fn health_ring_and_ops_rules_follow_the_view() {
-        let mut facts = facts(NodeView::default());
-        assert_eq!(evaluate_rule(&facts, "healthy"), (false, "n2 down 12s: reads ok".into()));
+    fn health_ring_and_ops_rules_reflect_the_cluster_view() {
+        let mut inputs = make_inputs(NodeView::default());
+        assert_eq!(parse_and_evaluate(&inputs, "healthy"), (false, "n2 down 12s: reads ok".into()));
         assert_eq!(
-            evaluate_rule(&facts, "ring-agreed"),
+            parse_and_evaluate(&inputs, "ring-agreed"),
             (true, "agreed by 1 of 1 live nodes".into())
         );
-        assert!(evaluate_rule(&facts, "no-ops").0);
-        facts.view.layout_agreed = 0;
-        assert!(!evaluate_rule(&facts, "ring-agreed").0);
-        facts.view.ops = vec![OpSummary { id: "op-1".into(), ..Default::default() }];
-        assert_eq!(evaluate_rule(&facts, "no-ops"), (false, "in progress: op-1".into()));
+        assert!(parse_and_evaluate(&inputs, "no-ops").0);
+        inputs.view.layout_agreed = 0;
+        assert!(!parse_and_evaluate(&inputs, "ring-agreed").0);
+        inputs.view.ops = vec![OpSummary { id: "op-1".into(), ..Default::default() }];
+        assert_eq!(parse_and_evaluate(&inputs, "no-ops"), (false, "in progress: op-1".into()));
     }
 
     #[test]
     fn unknown_lag_fails_the_rule() {
         let lag = |since_ms, more| {
             let lag = Some(Lag { since_ms, more, checked_at_ms: 40_000, ..Default::default() });
-            facts(NodeView { lag, ..Default::default() })
+            make_inputs(NodeView { lag, ..Default::default() })
         };
-        assert!(evaluate_rule(&lag(0, false), "lag<10s").0);
-        assert!(evaluate_rule(&lag(95_000, false), "lag<10s").0);
-        assert!(!evaluate_rule(&lag(90_000, false), "lag<10s").0);
-        assert!(!evaluate_rule(&lag(95_000, true), "lag<10s").0, "the actual lag may be higher");
-        assert!(!evaluate_rule(&lag(0, true), "lag<10s").0);
-        assert!(!evaluate_rule(&facts(NodeView::default()), "lag<10s").0);
-        assert!(evaluate_rule(&lag(0, false), "checked<61s").0);
-        let (ok, reason) = evaluate_rule(&lag(0, false), "checked<1m");
+        assert!(parse_and_evaluate(&lag(0, false), "lag<10s").0);
+        assert!(parse_and_evaluate(&lag(95_000, false), "lag<10s").0);
+        assert!(!parse_and_evaluate(&lag(90_000, false), "lag<10s").0);
+        assert!(
+            !parse_and_evaluate(&lag(95_000, true), "lag<10s").0,
+            "the actual lag may be higher"
+        );
+        assert!(!parse_and_evaluate(&lag(0, true), "lag<10s").0);
+        assert!(!parse_and_evaluate(&make_inputs(NodeView::default()), "lag<10s").0);
+        assert!(parse_and_evaluate(&lag(0, false), "checked<61s").0);
+        let (ok, reason) = parse_and_evaluate(&lag(0, false), "checked<1m");
         assert!(!ok && reason.contains("n1 was last verified in sync 1m00s ago"), "{reason}");
     }
 
@@ -361,24 +371,24 @@ mod tests {
     fn margin_is_the_minimum_over_all_keyspaces_and_partitions() {
         let keyspace =
             |name: &str, w| Keyspace { name: name.into(), n: 3, r: 2, w, ..Default::default() };
-        let mut facts = facts(NodeView::default());
-        assert!(!evaluate_rule(&facts, "margin>=0").0, "an unknown margin must fail");
-        facts.margins.extend(margin(&keyspace("default", 2), &[3, 2, 3]));
+        let mut inputs = make_inputs(NodeView::default());
+        assert!(!parse_and_evaluate(&inputs, "margin>=0").0, "an unknown margin must fail");
+        inputs.margins.extend(compute_margin(&keyspace("default", 2), &[3, 2, 3]));
         assert_eq!(
-            evaluate_rule(&facts, "margin>=0"),
+            parse_and_evaluate(&inputs, "margin>=0"),
             (true, "default #1 has a margin of 0".into())
         );
-        assert!(!evaluate_rule(&facts, "margin>=1").0);
-        facts.margins.extend(margin(&keyspace("billing", 3), &[2, 3, 3]));
+        assert!(!parse_and_evaluate(&inputs, "margin>=1").0);
+        inputs.margins.extend(compute_margin(&keyspace("billing", 3), &[2, 3, 3]));
         assert_eq!(
-            evaluate_rule(&facts, "margin>=0"),
+            parse_and_evaluate(&inputs, "margin>=0"),
             (false, "billing #0 has 1 too few live replicas for R and W".into())
         );
     }
 
     #[test]
     fn node_is_safe_to_stop_if_all_quorums_remain() {
-        let mut facts = facts(NodeView::default());
+        let mut inputs = make_inputs(NodeView::default());
         let safety = |down, safe, partitions| NodeSafety {
             node: "n1".into(),
             down,
@@ -386,15 +396,15 @@ mod tests {
             partitions,
             keyspaces: vec!["default".into()],
         };
-        assert!(!evaluate_rule(&facts, "safe-to-stop:n1").0, "unknown safety must fail");
-        facts.safety = vec![safety(false, false, 7)];
+        assert!(!parse_and_evaluate(&inputs, "safe-to-stop:n1").0, "unknown safety must fail");
+        inputs.safety = vec![safety(false, false, 7)];
         let expected = (false, "7 partitions would be below R or W in default".to_owned());
-        assert_eq!(evaluate_rule(&facts, "safe-to-stop:n1"), expected);
-        facts.safety = vec![safety(false, true, 0)];
-        assert!(evaluate_rule(&facts, "safe-to-stop:n1").0);
-        facts.safety = vec![safety(true, false, 0)];
-        assert!(evaluate_rule(&facts, "safe-to-stop:n1").0);
-        let unknown = evaluate(&facts, &parse_rule("safe-to-stop:n9").unwrap());
+        assert_eq!(parse_and_evaluate(&inputs, "safe-to-stop:n1"), expected);
+        inputs.safety = vec![safety(false, true, 0)];
+        assert!(parse_and_evaluate(&inputs, "safe-to-stop:n1").0);
+        inputs.safety = vec![safety(true, false, 0)];
+        assert!(parse_and_evaluate(&inputs, "safe-to-stop:n1").0);
+        let unknown = evaluate(&inputs, &parse_rule("safe-to-stop:n9").unwrap());
         assert_eq!(unknown.unwrap_err().exit, Exit::NotFound);
     }
 }

@@ -5,7 +5,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::http::Dial;
+use crate::http::HttpDialer;
 use crate::output::{self, Envelope};
 use bytes::Bytes;
 use clap::Parser;
@@ -71,8 +71,11 @@ struct Metrics {
     error: String,
 }
 
-pub(crate) async fn bundle(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
+pub(crate) async fn collect_bundle(
+    settings: &Settings,
+    connection: &Connection,
+) -> Result<Exit, Failure> {
+    let view = connection.fetch_view().await?;
     let (mut answers, mut metrics) = (Vec::new(), Vec::new());
     for command in CLUSTER_COMMANDS {
         answers.push(run_command(settings, command, None).await);
@@ -89,7 +92,7 @@ pub(crate) async fn bundle(settings: &Settings, connection: &Connection) -> Resu
     }
     let bundle = Bundle { answers, metrics };
     let envelope = Envelope::from_view("kvctl.debug.bundle/v1", &view, bundle);
-    output::write(output::json_pretty(&envelope)?.as_bytes())?;
+    output::write(output::to_pretty_json(&envelope)?.as_bytes())?;
     Ok(Exit::Ok)
 }
 
@@ -144,7 +147,7 @@ async fn run_command(
 }
 
 async fn fetch_metrics(settings: &Settings, address: &str) -> Result<String, String> {
-    let dial = Dial::new(settings)?;
+    let dial = HttpDialer::new(settings)?;
     let ask = async {
         let mut node = dial.connect(address).await?;
         node.send(Method::GET, "/metrics", &[], Bytes::new()).await

@@ -19,13 +19,18 @@ pub(crate) fn describe_changes(
     }
     let named = pair_by_name(&before.nodes, &now.nodes, |node| &node.name);
     lines.extend(named.into_iter().filter_map(|pair| match pair {
-        (Some(was), Some(is)) if describe_node(was) == describe_node(is) => None,
-        (Some(was), Some(is)) => {
-            let why = if is.why.is_empty() { String::new() } else { format!(": {}", is.why) };
-            Some(format!("{} {} {arrow} {}{why}", is.name, describe_node(was), describe_node(is)))
+        (Some(old), Some(new)) if describe_node(old) == describe_node(new) => None,
+        (Some(old), Some(new)) => {
+            let reason = if new.why.is_empty() { String::new() } else { format!(": {}", new.why) };
+            Some(format!(
+                "{} {} {arrow} {}{reason}",
+                new.name,
+                describe_node(old),
+                describe_node(new)
+            ))
         }
-        (None, Some(is)) => Some(format!("{} was added: {}", is.name, describe_node(is))),
-        (Some(was), None) => Some(format!("{} has left", was.name)),
+        (None, Some(new)) => Some(format!("{} was added: {}", new.name, describe_node(new))),
+        (Some(old), None) => Some(format!("{} has left", old.name)),
         (None, None) => None,
     }));
     let keyspaces = |view: &ClusterView| -> Vec<Keyspace> {
@@ -34,33 +39,33 @@ pub(crate) fn describe_changes(
     let (had, has) = (keyspaces(before), keyspaces(now));
     lines.extend(pair_by_name(&had, &has, |it| &it.name).into_iter().filter_map(
         |pair| match pair {
-            (Some(was), Some(is)) if describe_policy(was) == describe_policy(is) => None,
-            (Some(was), Some(is)) => Some(format!(
+            (Some(old), Some(new)) if describe_policy(old) == describe_policy(new) => None,
+            (Some(old), Some(new)) => Some(format!(
                 "keyspace {} {} {arrow} {}",
-                is.name,
-                describe_policy(was),
-                describe_policy(is)
+                new.name,
+                describe_policy(old),
+                describe_policy(new)
             )),
-            (None, Some(is)) => {
-                Some(format!("keyspace {} was created: {}", is.name, describe_policy(is)))
+            (None, Some(new)) => {
+                Some(format!("keyspace {} was created: {}", new.name, describe_policy(new)))
             }
-            (Some(was), None) => Some(format!("keyspace {} was deleted", was.name)),
+            (Some(old), None) => Some(format!("keyspace {} was deleted", old.name)),
             (None, None) => None,
         },
     ));
     lines.extend(pair_by_name(&before.ops, &now.ops, |op| &op.id).into_iter().filter_map(|pair| {
         match pair {
-            (Some(was), Some(is)) if describe_op(was) == describe_op(is) => None,
-            (Some(_), Some(is)) => Some(format!("{} {}", is.id, describe_op(is))),
-            (None, Some(is)) => Some(format!("{} {}: {}", is.id, describe_op(is), is.line)),
-            (Some(was), None) => Some(format!("{} has ended", was.id)),
+            (Some(old), Some(new)) if describe_op(old) == describe_op(new) => None,
+            (Some(_), Some(new)) => Some(format!("{} {}", new.id, describe_op(new))),
+            (None, Some(new)) => Some(format!("{} {}: {}", new.id, describe_op(new), new.line)),
+            (Some(old), None) => Some(format!("{} has ended", old.id)),
             (None, None) => None,
         }
     }));
-    let is_same = |was: &Verdict, is: &Verdict| was.level == is.level && was.impact == is.impact;
-    let (was, is) = (before.verdict.clone(), now.verdict.clone().unwrap_or_default());
-    if !is_same(&was.unwrap_or_default(), &is) {
-        lines.push(format_verdict(&is));
+    let is_same = |old: &Verdict, new: &Verdict| old.level == new.level && old.impact == new.impact;
+    let (old, new) = (before.verdict.clone(), now.verdict.clone().unwrap_or_default());
+    if !is_same(&old.unwrap_or_default(), &new) {
+        lines.push(format_verdict(&new));
     }
     lines
 }
@@ -85,9 +90,9 @@ fn pair_by_name<'a, T>(
     name: impl Fn(&T) -> &String,
 ) -> Vec<(Option<&'a T>, Option<&'a T>)> {
     let find = |all: &'a [T], one: &T| all.iter().find(|other| name(other) == name(one));
-    let is = now.iter().map(|one| (find(before, one), Some(one)));
-    let was = before.iter().filter(|one| find(now, one).is_none()).map(|one| (Some(one), None));
-    is.chain(was).collect()
+    let new = now.iter().map(|one| (find(before, one), Some(one)));
+    let old = before.iter().filter(|one| find(now, one).is_none()).map(|one| (Some(one), None));
+    new.chain(old).collect()
 }
 
 fn describe_node(node: &NodeView) -> String {
@@ -121,7 +126,7 @@ mod tests {
     use super::*;
     use proto::v1::{KeyspaceView, LayoutRef, NodeStats};
 
-    fn view(nodes: &[(&str, NodeState)]) -> ClusterView {
+    fn make_view(nodes: &[(&str, NodeState)]) -> ClusterView {
         let node = |(name, state): &(&str, NodeState)| NodeView {
             name: (*name).into(),
             state: *state as i32,
@@ -132,9 +137,10 @@ mod tests {
 
     #[test]
     fn node_changes_are_reported_with_reasons() {
-        let before = view(&[("n1", NodeState::Up), ("n2", NodeState::Up), ("n3", NodeState::Up)]);
+        let before =
+            make_view(&[("n1", NodeState::Up), ("n2", NodeState::Up), ("n3", NodeState::Up)]);
         let mut now =
-            view(&[("n1", NodeState::Up), ("n2", NodeState::Down), ("n4", NodeState::Up)]);
+            make_view(&[("n1", NodeState::Up), ("n2", NodeState::Down), ("n4", NodeState::Up)]);
         now.nodes[1].why = "connection refused".into();
         now.nodes[2].membership = proto::v1::Membership::Joining as i32;
         now.layout = Some(LayoutRef { depth: 2, ..Default::default() });
@@ -149,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn health_change_is_reported_but_age_change_is_not() {
+    fn health_change_is_reported_but_elapsed_time_is_not() {
         let verdict = |level: Level, headline: &str, impact: &str| ClusterView {
             verdict: Some(Verdict {
                 level: level as i32,
@@ -159,16 +165,16 @@ mod tests {
             }),
             ..Default::default()
         };
-        let was = verdict(Level::Degraded, "n2 down 12s", "reads ok");
+        let old = verdict(Level::Degraded, "n2 down 12s", "reads ok");
         let older = verdict(Level::Degraded, "n2 down 14s", "reads ok");
         let worse = verdict(Level::Critical, "n2 n3 down", "reads fail");
-        assert_eq!(describe_changes(&was, &older, true), [""; 0]);
-        assert_eq!(describe_changes(&was, &worse, true), ["CRITICAL  n2 n3 down: reads fail"]);
+        assert_eq!(describe_changes(&old, &older, true), [""; 0]);
+        assert_eq!(describe_changes(&old, &worse, true), ["CRITICAL  n2 n3 down: reads fail"]);
     }
 
     #[test]
     fn keyspace_and_operation_changes_are_reported() {
-        let mut now = view(&[("n1", NodeState::Up)]);
+        let mut now = make_view(&[("n1", NodeState::Up)]);
         let mut before = now.clone();
         let keyspace = |w| {
             let keyspace =

@@ -1,16 +1,16 @@
 //! `events`: lists the recent events that the nodes recorded.
 
-use crate::args::Events;
+use crate::args::EventsArgs;
 use crate::args::format::Format;
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope, json_line, note};
+use crate::output::{self, CommandResult, Envelope, print_note, to_json_line};
 use crate::poller::Poller;
-use crate::printable::printable;
-use crate::time::{now_ms, rfc3339};
+use crate::printable::escape_control_chars;
+use crate::time::{format_rfc3339, now_ms};
 use proto::natural;
 use proto::v1::{Event, EventsReply, EventsRequest, Level};
 use schemars::JsonSchema;
@@ -40,30 +40,30 @@ pub(crate) struct ObservedEvent {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    Events { follow, since, node }: Events,
+    EventsArgs { follow, since, node }: EventsArgs,
 ) -> Result<Exit, Failure> {
     let node = node.unwrap_or_default();
     let since = since.map(|ago| now_ms().saturating_sub(ago.as_millis() as u64));
     let mut last = EventCursor { from_ms: since.unwrap_or(0), ..EventCursor::default() };
     let reply = fetch_events(connection, &node, last.from_ms).await?;
-    let errors: Vec<String> = node_errors(&reply);
-    let seen = merge_events(last.take_new(reply));
+    let errors: Vec<String> = collect_node_errors(&reply);
+    let seen = merge_events(last.take_new_events(reply));
     if !follow {
-        print(settings, seen)?;
+        print_table(settings, seen)?;
         if errors.is_empty() {
             return Ok(Exit::Ok);
         }
         return Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes could not be queried")
             .why(errors.join("; ")));
     }
-    errors.iter().for_each(|why| note(settings, &format!("no response: {why}")));
+    errors.iter().for_each(|reason| print_note(settings, &format!("no response: {reason}")));
     print_lines(settings, &seen)?;
     let mut poller = Poller::new(None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let answer = fetch_events(connection, &node, last.since_ms()).await;
-        if let Some(reply) = poller.tolerate(connection, answer).await? {
-            print_lines(settings, &merge_events(last.take_new(reply)))?;
+        if let Some(reply) = poller.handle_poll_result(connection, answer).await? {
+            print_lines(settings, &merge_events(last.take_new_events(reply)))?;
         }
     }
 }
@@ -81,7 +81,7 @@ async fn fetch_events(
         .await
 }
 
-fn node_errors(reply: &EventsReply) -> Vec<String> {
+fn collect_node_errors(reply: &EventsReply) -> Vec<String> {
     let silent = reply.nodes.iter().filter(|node| !node.error.is_empty());
     let mut silent: Vec<String> = silent.map(|it| format!("{} {}", it.node, it.error)).collect();
     natural::sort(&mut silent);
@@ -100,7 +100,7 @@ impl EventCursor {
     /// Returns the events that have not been printed yet, each with the name of its node, and
     /// advances the cursor. Events are compared by timestamp first, because sequence numbers
     /// restart at 1 when a node restarts.
-    fn take_new(&mut self, reply: EventsReply) -> Vec<(String, Event)> {
+    fn take_new_events(&mut self, reply: EventsReply) -> Vec<(String, Event)> {
         let mut new_events = Vec::new();
         for node in reply.nodes {
             let last = self.by_node.entry(node.node.clone()).or_default();
@@ -135,7 +135,7 @@ fn merge_events(mut events: Vec<(String, Event)>) -> Vec<ObservedEvent> {
         match all[recent..].iter().position(same) {
             Some(at) => all[recent + at].nodes.push(node),
             None => all.push(ObservedEvent {
-                at: rfc3339(event.at_ms),
+                at: format_rfc3339(event.at_ms),
                 at_ms: event.at_ms,
                 level,
                 nodes: vec![node],
@@ -147,11 +147,11 @@ fn merge_events(mut events: Vec<(String, Event)>) -> Vec<ObservedEvent> {
     all
 }
 
-fn print(settings: &Settings, seen: Vec<ObservedEvent>) -> Result<(), Failure> {
+fn print_table(settings: &Settings, seen: Vec<ObservedEvent>) -> Result<(), Failure> {
     let mut table = Table::new(&["AT", "LEVEL", "EVENT", "SEEN BY"]);
     for event in &seen {
-        let tone = tone(event.level);
-        table.row(vec![
+        let tone = tone_for_level(event.level);
+        table.add_row(vec![
             event.at.as_str().into(),
             Cell::with_tone(event.level, tone),
             event.text.as_str().into(),
@@ -170,13 +170,14 @@ fn print(settings: &Settings, seen: Vec<ObservedEvent>) -> Result<(), Failure> {
 /// Prints events as unaligned lines, because the width of future events is unknown.
 fn print_lines(settings: &Settings, seen: &[ObservedEvent]) -> Result<(), Failure> {
     let line = |event: &ObservedEvent| match settings.format {
-        Format::Json | Format::Jsonl => json_line(event),
+        Format::Json | Format::Jsonl => to_json_line(event),
         _ => {
-            let (on, off) = match tone(event.level).sequence() {
+            let (on, off) = match tone_for_level(event.level).escape_sequence() {
                 on if settings.stdout.color && !on.is_empty() => (on, "\x1b[0m"),
                 _ => ("", ""),
             };
-            let (text, nodes) = (printable(&event.text), printable(&event.nodes.join(" ")));
+            let (text, nodes) =
+                (escape_control_chars(&event.text), escape_control_chars(&event.nodes.join(" ")));
             Ok(format!("{}  {on}{:<8}{off}  {text}  ({nodes})\n", event.at, event.level))
         }
     };
@@ -184,7 +185,7 @@ fn print_lines(settings: &Settings, seen: &[ObservedEvent]) -> Result<(), Failur
     output::write(lines.as_bytes())
 }
 
-fn tone(level: &str) -> Tone {
+fn tone_for_level(level: &str) -> Tone {
     match level {
         "degraded" => Tone::Warning,
         "critical" => Tone::Alarm,
@@ -205,13 +206,13 @@ mod tests {
     use super::*;
     use proto::v1::NodeEvents;
 
-    fn event(seq: u64, at_ms: u64, text: &str) -> Event {
+    fn make_event(seq: u64, at_ms: u64, text: &str) -> Event {
         Event { seq, at_ms, text: text.into(), level: Level::Degraded as i32 }
     }
 
     #[test]
     fn same_event_from_several_nodes_is_merged() {
-        let seen = |node: &str, at_ms, text: &str| (node.to_owned(), event(1, at_ms, text));
+        let seen = |node: &str, at_ms, text: &str| (node.to_owned(), make_event(1, at_ms, text));
         let all = merge_events(vec![
             seen("n10", 2_000, "n3 down"),
             seen("n2", 1_000, "n3 down"),
@@ -240,11 +241,11 @@ mod tests {
             }],
         };
         let mut last = EventCursor::default();
-        let (first, second) = (event(8, 10, "a"), event(9, 10, "b"));
-        assert_eq!(last.take_new(reply(std::slice::from_ref(&first))).len(), 1);
+        let (first, second) = (make_event(8, 10, "a"), make_event(9, 10, "b"));
+        assert_eq!(last.take_new_events(reply(std::slice::from_ref(&first))).len(), 1);
         assert_eq!(last.since_ms(), 10);
-        assert_eq!(last.take_new(reply(&[first, second.clone()])).len(), 1);
-        assert_eq!(last.take_new(reply(&[second, event(1, 500, "started")])).len(), 1);
+        assert_eq!(last.take_new_events(reply(&[first, second.clone()])).len(), 1);
+        assert_eq!(last.take_new_events(reply(&[second, make_event(1, 500, "started")])).len(), 1);
         assert_eq!(last.since_ms(), 500);
     }
 }

@@ -24,14 +24,14 @@ pub(crate) struct Layout {
     partition_bits: u32,
     /// Number of zones that the replicas of a partition must span.
     spread: u32,
-    nodes: Vec<Node>,
+    nodes: Vec<MemberJson>,
     keyspaces: Vec<KeyspaceJson>,
     /// The assignment tables. Keyspaces with the same N share a table.
-    tables: Vec<Table>,
+    tables: Vec<AssignmentTableJson>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-struct Node {
+struct MemberJson {
     node: String,
     uid: String,
     address: String,
@@ -41,43 +41,44 @@ struct Node {
 
 /// The partition assignments shared by all keyspaces that have the same replication factor N.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Table {
+struct AssignmentTableJson {
     n: u32,
     /// The replicas of each partition in order of preference. Partitions are in ring order.
     partitions: Vec<Vec<String>>,
 }
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let layout = ring::fetch_layout(connection).await?;
     if settings.format == Format::Svg {
         let keyspace = ring::find_keyspace(&layout, &settings.keyspace)?;
         let drawn =
-            ring_svg::render(&layout, keyspace, ring::assignment_table(&layout, keyspace.n)?)?;
+            ring_svg::render(&layout, keyspace, ring::find_assignment_table(&layout, keyspace.n)?)?;
         return output::write(drawn.as_bytes()).map(|()| Exit::Ok);
     }
-    let mut envelope = Envelope::from_view("kvctl.ring.export/v1", &view, layout_json(&layout)?);
+    let mut envelope =
+        Envelope::from_view("kvctl.ring.export/v1", &view, build_layout_json(&layout)?);
     // The ring may have changed between the two requests.
     envelope.ring = layout.layout.as_ref().map(|layout| layout.depth.to_string());
     print_json(settings, &envelope)?;
     Ok(Exit::Ok)
 }
 
-fn layout_json(layout: &LayoutView) -> Result<Layout, Failure> {
-    let node = |member: &Member| Node {
+fn build_layout_json(layout: &LayoutView) -> Result<Layout, Failure> {
+    let node = |member: &Member| MemberJson {
         node: member.name.clone(),
         uid: hex(&member.uid),
         address: member.address.clone(),
         zone: member.zone.clone(),
         weight: member.weight,
     };
-    let mut nodes: Vec<Node> = layout.members.iter().map(node).collect();
+    let mut nodes: Vec<MemberJson> = layout.members.iter().map(node).collect();
     natural::sort_by_name(&mut nodes, |node| &node.node);
     let name = |slot: &u32| layout.members[*slot as usize].name.clone();
     let table = |n: u32| {
-        let slots = &ring::assignment_table(layout, n)?.slots;
+        let slots = &ring::find_assignment_table(layout, n)?.slots;
         let partitions = slots.chunks(n as usize).map(|row| row.iter().map(name).collect());
-        Ok(Table { n, partitions: partitions.collect() })
+        Ok(AssignmentTableJson { n, partitions: partitions.collect() })
     };
     Ok(Layout {
         layout: layout.layout.as_ref().map(|layout| hex(&layout.id)).unwrap_or_default(),

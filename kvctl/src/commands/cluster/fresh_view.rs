@@ -14,18 +14,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Fetches a cluster view after probing every node. The `silent` field is set for each node that
 /// did not respond.
-pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure> {
-    let mut view = connection.probed_view().await?;
+pub(crate) async fn fetch(connection: &Connection) -> Result<ClusterView, Failure> {
+    let mut view = connection.fetch_probed_view().await?;
     if view.asked {
         return Ok(view);
     }
     // Older kvd versions do not probe their peers, so wait for status newer than this request.
     let (since_ms, until) = (view.observed_at_ms, Instant::now() + STATUS_TIMEOUT);
-    while view.nodes.iter().any(|node| is_late(&view, node, since_ms)) && Instant::now() < until {
+    while view.nodes.iter().any(|node| has_stale_status(&view, node, since_ms))
+        && Instant::now() < until
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
-        view = connection.probed_view().await?;
+        view = connection.fetch_probed_view().await?;
     }
-    let late: Vec<bool> = view.nodes.iter().map(|node| is_late(&view, node, since_ms)).collect();
+    let late: Vec<bool> =
+        view.nodes.iter().map(|node| has_stale_status(&view, node, since_ms)).collect();
     for (node, _) in view.nodes.iter_mut().zip(late).filter(|(_, late)| *late) {
         node.silent = "no recent status received".to_owned();
     }
@@ -34,29 +37,29 @@ pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure
 
 /// Returns whether a node is considered up but has not reported its status since `since_ms`. This
 /// is never true of the connected node, which has just responded.
-fn is_late(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
+fn has_stale_status(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
     node.state() == NodeState::Up && node.name != view.viewpoint && node.stats_at_ms <= since_ms
 }
 
 /// Describes the nodes that are marked as up but are unresponsive or shutting down, or returns
 /// `None` if there are none. A safety decision that counted such a node as up would be wrong.
-pub(crate) fn unreliable_nodes(view: &ClusterView) -> Option<String> {
+pub(crate) fn describe_unreliable_nodes(view: &ClusterView) -> Option<String> {
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let reasons =
-        up.filter_map(|node| Some(format!("{} {}", node.name, unreliability_reason(node)?)));
+        up.filter_map(|node| Some(format!("{} {}", node.name, describe_unreliability(node)?)));
     let reasons: Vec<String> = reasons.collect();
     (!reasons.is_empty()).then(|| reasons.join(", "))
 }
 
 /// Returns a description of why the node is unreliable, either `is not responding: <reason>` or `is
 /// stopping`. Returns `None` if neither applies.
-pub(crate) fn unreliability_reason(node: &NodeView) -> Option<String> {
+pub(crate) fn describe_unreliability(node: &NodeView) -> Option<String> {
     match node.silent.as_str() {
         "" => {
             let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
             is_stopping.then(|| "is stopping".to_owned())
         }
-        why => Some(format!("is not responding: {why}")),
+        reason => Some(format!("is not responding: {reason}")),
     }
 }
 
@@ -66,7 +69,7 @@ mod tests {
     use proto::v1::NodeStats;
 
     #[test]
-    fn node_without_newer_status_is_late() {
+    fn node_without_a_newer_status_report_is_stale() {
         let node = |name: &str, state: NodeState, stats_at_ms| NodeView {
             name: name.into(),
             state: state.into(),
@@ -80,12 +83,13 @@ mod tests {
             node("n4", NodeState::Down, 5),
         ];
         let view = ClusterView { nodes, viewpoint: "n1".into(), ..Default::default() };
-        let late: Vec<bool> = view.nodes.iter().map(|node| is_late(&view, node, 100)).collect();
+        let late: Vec<bool> =
+            view.nodes.iter().map(|node| has_stale_status(&view, node, 100)).collect();
         assert_eq!(late, [false, false, true, false]);
     }
 
     #[test]
-    fn only_up_nodes_that_are_silent_or_stopping_are_unreliable() {
+    fn only_live_nodes_that_are_unresponsive_or_stopping_are_unreliable() {
         let node = |state: NodeState, silent: &str| NodeView {
             name: "n2".into(),
             state: state.into(),
@@ -93,12 +97,15 @@ mod tests {
             ..Default::default()
         };
         let view = |node| ClusterView { nodes: vec![node], ..Default::default() };
-        assert_eq!(unreliable_nodes(&view(node(NodeState::Up, ""))), None);
-        assert_eq!(unreliable_nodes(&view(node(NodeState::Down, "connection refused"))), None);
-        let silent = unreliable_nodes(&view(node(NodeState::Up, "connection refused")));
+        assert_eq!(describe_unreliable_nodes(&view(node(NodeState::Up, ""))), None);
+        assert_eq!(
+            describe_unreliable_nodes(&view(node(NodeState::Down, "connection refused"))),
+            None
+        );
+        let silent = describe_unreliable_nodes(&view(node(NodeState::Up, "connection refused")));
         assert_eq!(silent.unwrap(), "n2 is not responding: connection refused");
         let stats = Some(NodeStats { stopping: true, ..Default::default() });
         let stopping = NodeView { stats, ..node(NodeState::Up, "") };
-        assert_eq!(unreliable_nodes(&view(stopping)).unwrap(), "n2 is stopping");
+        assert_eq!(describe_unreliable_nodes(&view(stopping)).unwrap(), "n2 is stopping");
     }
 }

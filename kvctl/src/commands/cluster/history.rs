@@ -2,14 +2,14 @@
 
 use super::op_calls;
 use super::op_view::{state_name, user_given_name};
-use super::status::cluster_line;
+use super::status::format_cluster_header;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope};
-use crate::time::rfc3339;
+use crate::time::format_rfc3339;
 use proto::format::hex;
 use proto::v1::{ClusterView, Op, OpsAction};
 use schemars::JsonSchema;
@@ -35,14 +35,14 @@ pub(crate) struct RingVersion {
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let ops = op_calls::send_action(connection, OpsAction::List, "", None).await?.ops;
-    let view = connection.view().await?;
-    let rings = rings(&view, &ops);
+    let view = connection.fetch_view().await?;
+    let rings = build_ring_history(&view, &ops);
     let mut table = Table::new(&["RING", "LAYOUT", "SINCE", "OP", "STATE", "BY", "CHANGES"])
         .with_tsv_name("CHANGES", "what")
         .with_optional_columns(&["LAYOUT", "BY", "STATE", "OP"]);
     for it in &rings {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-        table.row(vec![
+        table.add_row(vec![
             it.ring.as_str().into(),
             it.layout.get(..8).unwrap_or(&it.layout).into(),
             or_dash(&it.at).into(),
@@ -53,7 +53,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
         ]);
     }
     let answer = CommandResult {
-        heading: cluster_line(&view),
+        heading: format_cluster_header(&view),
         table,
         names: rings.iter().map(|it| it.ring.clone()).collect(),
         envelope: &Envelope::from_view("kvctl.ring.history/v1", &view, rings),
@@ -64,7 +64,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
 
 /// Returns the ring versions, newest first. The current ring is included even if no operation
 /// created it.
-fn rings(view: &ClusterView, ops: &[Op]) -> Vec<RingVersion> {
+fn build_ring_history(view: &ClusterView, ops: &[Op]) -> Vec<RingVersion> {
     let head = view.layout.clone().unwrap_or_default();
     let created = ops.iter().filter_map(|op| {
         let layout = op.layout.as_ref()?;
@@ -74,7 +74,7 @@ fn rings(view: &ClusterView, ops: &[Op]) -> Vec<RingVersion> {
                 ring: layout.depth.to_string(),
                 layout: hex(&layout.id),
                 current: layout.id == head.id,
-                at: Some(rfc3339(op.at_ms)),
+                at: Some(format_rfc3339(op.at_ms)),
                 op: Some(op.id.clone()),
                 op_id: user_given_name(op).map(str::to_owned),
                 state: Some(state_name(op.state())),
@@ -117,7 +117,7 @@ mod tests {
         let listed = |now, ops: &[Op]| {
             let view = ClusterView { layout: Some(layout(now)), ..Default::default() };
             let line = |it: &RingVersion| format!("{} {} {}", it.ring, it.op.is_some(), it.current);
-            rings(&view, ops).iter().map(line).collect::<Vec<_>>()
+            build_ring_history(&view, ops).iter().map(line).collect::<Vec<_>>()
         };
         assert_eq!(listed(1, &[]), ["1 false true"]);
         assert_eq!(listed(3, &[op(2), op(3)]), ["3 true true", "2 true false"]);

@@ -37,24 +37,24 @@ pub(crate) struct HotEntry {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: args::Hot,
+    args: args::HotArgs,
 ) -> Result<Exit, Failure> {
-    let mut view = fresh_view::view(connection).await?;
+    let mut view = fresh_view::fetch(connection).await?;
     if let Some(name) = &args.node {
         if !view.nodes.iter().any(|node| node.name == *name) {
             return Err(unknown_node_error(&view, name));
         }
         view.nodes.retain(|node| node.name == *name);
     }
-    let hottest: Vec<HotEntry> = view.nodes.iter().flat_map(hot_entries).collect();
+    let hottest: Vec<HotEntry> = view.nodes.iter().flat_map(collect_hot_entries).collect();
     let answer = CommandResult {
         heading: String::new(),
-        table: table(&hottest),
-        names: names(&hottest),
+        table: build_hot_key_table(&hottest),
+        names: collect_distinct_names(&hottest),
         envelope: &Envelope::from_view("kvctl.hot/v1", &view, hottest),
     };
     answer.print(settings)?;
-    let silent: Vec<String> = view.nodes.iter().filter_map(missing_report_reason).collect();
+    let silent: Vec<String> = view.nodes.iter().filter_map(explain_missing_report).collect();
     match silent.is_empty() {
         true => Ok(Exit::Ok),
         false => {
@@ -65,13 +65,13 @@ pub(crate) async fn run(
     }
 }
 
-fn hot_entries(node: &NodeView) -> Vec<HotEntry> {
+fn collect_hot_entries(node: &NodeView) -> Vec<HotEntry> {
     let hot = match &node.stats {
         Some(stats) if node.silent.is_empty() => stats.hot.clone().unwrap_or_default(),
         _ => return Vec::new(), // the node's last report is stale
     };
     let of = |(at, group): (usize, &HotGroup)| {
-        let name = key::show(&group.name);
+        let name = key::to_display_string(&group.name);
         let (group_name, key) =
             if group.is_group { (Some(name), None) } else { (None, Some(name)) };
         HotEntry {
@@ -79,7 +79,7 @@ fn hot_entries(node: &NodeView) -> Vec<HotEntry> {
             keyspace: group.keyspace.clone(),
             group: group_name,
             key,
-            name_b64: value::base64(&group.name),
+            name_b64: value::to_base64(&group.name),
             share_ratio: round_ratio(group.share_ratio),
             requests_per_second: (group.share_ratio * hot.requests_per_second).round(),
             limits: hot.limits && at == 0,
@@ -95,8 +95,8 @@ fn round_ratio(ratio: f64) -> f64 {
 
 /// Returns the reason that a node's hot key report is unavailable, or `None` if the report is
 /// available.
-fn missing_report_reason(node: &NodeView) -> Option<String> {
-    let why = match (&node.stats, node.state()) {
+fn explain_missing_report(node: &NodeView) -> Option<String> {
+    let reason = match (&node.stats, node.state()) {
         _ if !node.silent.is_empty() => node.silent.as_str(),
         (_, state) if state != NodeState::Up => "is not up",
         (Some(NodeStats { hot: None, .. }), _) => {
@@ -105,15 +105,15 @@ fn missing_report_reason(node: &NodeView) -> Option<String> {
         (None, _) => "has not reported any statistics",
         _ => return None,
     };
-    Some(format!("{}: {why}", node.name))
+    Some(format!("{}: {reason}", node.name))
 }
 
-fn table(hottest: &[HotEntry]) -> Table {
+fn build_hot_key_table(hottest: &[HotEntry]) -> Table {
     let mut table = Table::new(&["NODE", "KEYSPACE", "GROUP OR KEY", "SHARE", "REQUESTS/S"])
         .with_optional_columns(&["REQUESTS/S"]);
     for hot in hottest {
         let tone = if hot.limits { Tone::Warning } else { Tone::Plain };
-        table.row(vec![
+        table.add_row(vec![
             hot.node.as_str().into(),
             hot.keyspace.as_str().into(),
             Cell::with_tone(hot.name(), tone),
@@ -125,7 +125,7 @@ fn table(hottest: &[HotEntry]) -> Table {
 }
 
 /// Returns the distinct names of the hot keys and key groups across all nodes.
-fn names(hottest: &[HotEntry]) -> Vec<String> {
+fn collect_distinct_names(hottest: &[HotEntry]) -> Vec<String> {
     let names: BTreeSet<String> = hottest.iter().map(|hot| hot.name().to_owned()).collect();
     names.into_iter().collect()
 }
@@ -142,7 +142,7 @@ mod tests {
     use proto::v1::Hot;
 
     #[test]
-    fn stale_reports_are_ignored_and_silent_nodes_are_named() {
+    fn stale_reports_are_ignored_and_unresponsive_nodes_are_listed() {
         let group = HotGroup {
             keyspace: "events".into(),
             name: "ann/".into(),
@@ -162,18 +162,18 @@ mod tests {
             stats: Some(NodeStats { hot, ..NodeStats::default() }),
             ..NodeView::default()
         };
-        let entries = hot_entries(&node("", Some(hot.clone())));
+        let entries = collect_hot_entries(&node("", Some(hot.clone())));
         assert_eq!(
             (entries[0].name(), entries[0].share_ratio, entries[0].limits),
             ("ann/", 0.71, true)
         );
         assert_eq!(entries[0].requests_per_second, 714.0);
-        assert_eq!(missing_report_reason(&node("", Some(hot.clone()))), None);
-        assert!(hot_entries(&node("did not respond", Some(hot.clone()))).is_empty());
+        assert_eq!(explain_missing_report(&node("", Some(hot.clone()))), None);
+        assert!(collect_hot_entries(&node("did not respond", Some(hot.clone()))).is_empty());
         assert_eq!(
-            missing_report_reason(&node("did not respond", Some(hot))).unwrap(),
+            explain_missing_report(&node("did not respond", Some(hot))).unwrap(),
             "n2: did not respond"
         );
-        assert!(missing_report_reason(&node("", None)).unwrap().contains("earlier release"));
+        assert!(explain_missing_report(&node("", None)).unwrap().contains("earlier release"));
     }
 }

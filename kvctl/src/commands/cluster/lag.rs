@@ -16,14 +16,14 @@ pub(crate) fn is_known(lag: &Lag) -> bool {
 }
 
 /// Formats a node's lag as a table cell: `0`, `3m12s`, `3m12s or more` or `?`.
-pub(crate) fn node_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
-    lag.map_or_else(|| "?".into(), |lag| cell(lag.since_ms, is_known(lag), now_ms))
+pub(crate) fn format_node_lag_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
+    lag.map_or_else(|| "?".into(), |lag| format_lag_cell(lag.since_ms, is_known(lag), now_ms))
 }
 
 /// Formats the lag of a node or replica as a table cell. `since_ms` is the timestamp of the oldest
 /// missing write, or 0 if no write is known to be missing.
-pub(crate) fn cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
-    let Some(age_ms) = millis(since_ms, known, now_ms) else { return "?".into() };
+pub(crate) fn format_lag_cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
+    let Some(age_ms) = compute_lag_ms(since_ms, known, now_ms) else { return "?".into() };
     let tone = match age_ms {
         ALARM_MS.. => Tone::Alarm,
         WARNING_MS.. => Tone::Warning,
@@ -37,7 +37,7 @@ pub(crate) fn cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
 }
 
 /// Returns the known lag in milliseconds, or `None` if it is unknown.
-pub(crate) fn millis(since_ms: u64, known: bool, now_ms: u64) -> Option<u64> {
+pub(crate) fn compute_lag_ms(since_ms: u64, known: bool, now_ms: u64) -> Option<u64> {
     match since_ms {
         0 => known.then_some(0),
         since => Some(now_ms.saturating_sub(since)),
@@ -45,7 +45,7 @@ pub(crate) fn millis(since_ms: u64, known: bool, now_ms: u64) -> Option<u64> {
 }
 
 /// Formats the age of a timestamp, or `?` if the timestamp is 0.
-pub(crate) fn age_cell(at_ms: u64, now_ms: u64) -> Cell {
+pub(crate) fn format_age_cell(at_ms: u64, now_ms: u64) -> Cell {
     match at_ms {
         0 => "?".into(),
         at => duration::format(Duration::from_millis(now_ms.saturating_sub(at))).into(),
@@ -60,17 +60,20 @@ mod tests {
     fn lag_is_zero_only_if_all_nodes_responded() {
         let lag = |since_ms, unheard: &[&str], more| {
             let unheard = unheard.iter().map(|name| (*name).to_owned()).collect();
-            node_cell(Some(&Lag { since_ms, unheard, more, ..Default::default() }), 200_000)
+            format_node_lag_cell(
+                Some(&Lag { since_ms, unheard, more, ..Default::default() }),
+                200_000,
+            )
         };
         assert_eq!(lag(0, &[], false), "0".into());
         assert_eq!(lag(0, &["n2"], false), "?".into());
         assert_eq!(lag(0, &[], true), "?".into());
-        assert_eq!(node_cell(None, 5), "?".into());
+        assert_eq!(format_node_lag_cell(None, 5), "?".into());
         assert_eq!(lag(8_000, &[], false), Cell::with_tone("3m12s", Tone::Alarm));
         assert_eq!(lag(8_000, &["n2"], false), Cell::with_tone("3m12s or more", Tone::Alarm));
         assert_eq!(lag(185_000, &[], false), Cell::with_tone("15s", Tone::Warning));
         assert_eq!(
-            (millis(0, true, 9), millis(0, false, 9), millis(4, false, 9)),
+            (compute_lag_ms(0, true, 9), compute_lag_ms(0, false, 9), compute_lag_ms(4, false, 9)),
             (Some(0), None, Some(5))
         );
     }

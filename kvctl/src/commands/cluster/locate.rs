@@ -1,7 +1,7 @@
 //! `locate`: the token, partition and preference list of a key.
 
-use super::nodes::{state_cell, state_name};
-use crate::args::Locate;
+use super::nodes::{format_state_cell, state_name};
+use crate::args::LocateArgs;
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
@@ -9,7 +9,7 @@ use crate::exit::Exit;
 use crate::key;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope};
-use crate::value::base64;
+use crate::value::to_base64;
 use proto::format::hex;
 use proto::v1::{LocateReply, LocateRequest};
 use schemars::JsonSchema;
@@ -39,10 +39,10 @@ struct PreferenceEntry {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Locate,
+    args: LocateArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key)?;
-    let action = format!("locate {}", key::show(&key));
+    let action = format!("locate {}", key::to_display_string(&key));
     let reply = connection
         .call(&action, RetryPolicy::Read, |_| LocateRequest {
             keyspace: settings.keyspace.clone(),
@@ -51,21 +51,21 @@ pub(crate) async fn run(
         .await?;
     let heading = format!(
         "key        {}  keyspace {}\ntoken      {}\npartition  #{}  tokens {} to {}\n",
-        key::show(&key),
+        key::to_display_string(&key),
         settings.keyspace,
         hex(&reply.token),
         reply.partition,
-        abbreviate(&reply.range_start),
-        abbreviate(&reply.range_end),
+        abbreviate_token(&reply.range_start),
+        abbreviate_token(&reply.range_end),
     );
     let mut envelope =
-        Envelope::without_cluster("kvctl.locate/v1", key_location(settings, &key, &reply));
+        Envelope::without_cluster("kvctl.locate/v1", build_key_location(settings, &key, &reply));
     envelope.viewpoint = Some(reply.viewpoint.clone());
     envelope.ring = reply.layout.as_ref().map(|layout| layout.depth.to_string());
     let answer = CommandResult {
         envelope: &envelope,
         heading,
-        table: table(settings, &reply),
+        table: build_preference_table(settings, &reply),
         names: reply.preference.into_iter().map(|node| node.node).collect(),
     };
     answer.print(settings)?;
@@ -73,28 +73,28 @@ pub(crate) async fn run(
 }
 
 /// Abbreviates a token to the digits that distinguish adjacent partitions.
-fn abbreviate(token: &[u8]) -> String {
+fn abbreviate_token(token: &[u8]) -> String {
     let digits = hex(token);
     digits.get(..8).map_or(digits.clone(), |first| format!("{first}…"))
 }
 
-fn table(settings: &Settings, reply: &LocateReply) -> Table {
+fn build_preference_table(settings: &Settings, reply: &LocateReply) -> Table {
     let mut table = Table::new(&["RANK", "ROLE", "NODE", "ZONE", "STATE", "ADDRESS"])
         .with_optional_columns(&["ADDRESS", "ZONE"]);
     for (position, node) in reply.preference.iter().enumerate() {
-        table.row(vec![
+        table.add_row(vec![
             (position + 1).to_string().into(),
             if node.fallback { "fallback" } else { "replica" }.into(),
             node.node.clone().into(),
             node.zone.clone().into(),
-            state_cell(settings, node.state()),
+            format_state_cell(settings, node.state()),
             node.address.clone().into(),
         ]);
     }
     table
 }
 
-fn key_location(settings: &Settings, key: &[u8], reply: &LocateReply) -> KeyLocation {
+fn build_key_location(settings: &Settings, key: &[u8], reply: &LocateReply) -> KeyLocation {
     let preference = reply.preference.iter().map(|node| PreferenceEntry {
         node: node.node.clone(),
         zone: node.zone.clone(),
@@ -103,8 +103,8 @@ fn key_location(settings: &Settings, key: &[u8], reply: &LocateReply) -> KeyLoca
         fallback: node.fallback,
     });
     KeyLocation {
-        key: key::show(key),
-        key_b64: base64(key),
+        key: key::to_display_string(key),
+        key_b64: to_base64(key),
         keyspace: settings.keyspace.clone(),
         token: hex(&reply.token),
         partition: reply.partition,

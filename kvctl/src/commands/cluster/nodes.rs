@@ -9,8 +9,8 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
-use crate::printable::printable;
-use crate::time::rfc3339;
+use crate::printable::escape_control_chars;
+use crate::time::format_rfc3339;
 use proto::duration;
 use proto::format::{hex, percent, size};
 use proto::histogram::{dense, quantile};
@@ -53,13 +53,13 @@ pub(crate) struct Node {
     lag_ms: Option<u64>,
     lag_known: bool,
     checked_ms: Option<u64>,
-    lag: Option<Lag>,
-    hints: Option<Hints>,
+    lag: Option<LagJson>,
+    hints: Option<HintTotalsJson>,
     /// Whether the node has lost data and is therefore excluded from read quorums until it is back
     /// in sync. Null if the node has never reported its status.
     lost_data: Option<bool>,
-    views: Views,
-    stats: Option<Stats>,
+    views: PeerViewsJson,
+    stats: Option<NodeStatsJson>,
     stats_at: Option<String>,
     /// Whether the node can be stopped safely. This field is present only in the output of commands
     /// that compute it.
@@ -69,7 +69,7 @@ pub(crate) struct Node {
 
 /// The writes that a node is known to be missing.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Lag {
+struct LagJson {
     /// The timestamp of the oldest missing write. If this field is null and `unheard` is empty, no
     /// write is missing.
     since: Option<String>,
@@ -85,7 +85,7 @@ struct Lag {
 
 /// The hints that a node stores for other nodes.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Hints {
+struct HintTotalsJson {
     count: String,
     bytes: String,
 }
@@ -93,7 +93,7 @@ struct Hints {
 /// The names of the other members, grouped by the liveness state that each reports for this node. A
 /// suspect node is still considered up.
 #[derive(Debug, Default, PartialEq, Eq, JsonSchema, Serialize)]
-struct Views {
+struct PeerViewsJson {
     up: Vec<String>,
     suspect: Vec<String>,
     down: Vec<String>,
@@ -104,15 +104,15 @@ struct Views {
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-struct Stats {
+struct NodeStatsJson {
     gets: String,
     puts: String,
     deletes: String,
     failures: String,
     read_repairs: String,
     siblings_seen: String,
-    get_latency: Latency,
-    put_latency: Latency,
+    get_latency: LatencyJson,
+    put_latency: LatencyJson,
     keys: String,
     data_bytes: String,
     disk_total_bytes: String,
@@ -124,7 +124,7 @@ struct Stats {
 
 /// Latency percentiles since the node started. Null if there were no requests.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Latency {
+struct LatencyJson {
     p50_us: Option<u64>,
     p99_us: Option<u64>,
 }
@@ -136,19 +136,19 @@ pub(crate) async fn list(
     zone: Option<String>,
     order: NodeOrder,
 ) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let matches_filter = |node: &&NodeView| {
-        state.is_none_or(|state| filter_state(state) == node.state())
+        state.is_none_or(|state| filter_to_node_state(state) == node.state())
             && zone.as_ref().is_none_or(|zone| *zone == node.zone)
     };
     let mut nodes: Vec<NodeView> = view.nodes.iter().filter(matches_filter).cloned().collect();
-    sort(&mut nodes, order);
+    sort_nodes(&mut nodes, order);
     let data: Vec<Node> =
         nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
     let answer = CommandResult {
         envelope: &Envelope::from_view("kvctl.nodes.list/v1", &view, data),
         heading: String::new(),
-        table: table(settings, view.observed_at_ms, &nodes),
+        table: build_node_table(settings, view.observed_at_ms, &nodes),
         names: nodes.iter().map(|node| node.name.clone()).collect(),
     };
     answer.print(settings)?;
@@ -160,8 +160,8 @@ pub(crate) async fn show(
     connection: &Connection,
     name: &str,
 ) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
-    let node = find(&view, name)?;
+    let view = connection.fetch_view().await?;
+    let node = find_node(&view, name)?;
     let answer = CommandResult {
         envelope: &Envelope::from_view(
             "kvctl.nodes.show/v1",
@@ -169,7 +169,7 @@ pub(crate) async fn show(
             Node::from_view(node, view.observed_at_ms),
         ),
         heading: String::new(),
-        table: details(settings, view.observed_at_ms, node),
+        table: build_details_table(settings, view.observed_at_ms, node),
         names: vec![node.name.clone()],
     };
     answer.print(settings)?;
@@ -177,12 +177,12 @@ pub(crate) async fn show(
 }
 
 /// Returns the node with the given name.
-pub(crate) fn find<'a>(view: &'a ClusterView, name: &str) -> Result<&'a NodeView, Failure> {
+pub(crate) fn find_node<'a>(view: &'a ClusterView, name: &str) -> Result<&'a NodeView, Failure> {
     view.nodes.iter().find(|node| node.name == name).ok_or_else(|| unknown_node_error(view, name))
 }
 
 /// Builds the node table, which `status` also shows.
-pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Table {
+pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Table {
     let mut table = Table::new(&[
         "NODE",
         "ZONE",
@@ -212,30 +212,32 @@ pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Tab
         let stats = node.stats.as_ref();
         let known = |text: Option<String>| Cell::from(text.unwrap_or_else(|| "?".to_owned()));
         let p99 = |of: fn(&NodeStats) -> &Option<Histogram>| {
-            known(stats.map(|stats| millis(latency(of(stats).as_ref()).p99_us)))
+            known(stats.map(|stats| {
+                format_as_millis(compute_latency_percentiles(of(stats).as_ref()).p99_us)
+            }))
         };
-        table.row(vec![
+        table.add_row(vec![
             node.name.clone().into(),
             node.zone.clone().into(),
-            node_state_cell(settings, node),
+            format_node_state_cell(settings, node),
             percent(node.share_ratio).into(),
             percent(node.fair_ratio).into(),
-            deviation_cell(settings, node.share_ratio, node.fair_ratio),
-            lag::node_cell(node.lag.as_ref(), now_ms),
-            lag::age_cell(checked_at(node), now_ms),
+            format_deviation_cell(settings, node.share_ratio, node.fair_ratio),
+            lag::format_node_lag_cell(node.lag.as_ref(), now_ms),
+            lag::format_age_cell(last_verified_at_ms(node), now_ms),
             known(stats.map(|stats| stats.keys.to_string())),
-            known(stats.and_then(disk_percent).map(|used| format!("{used}%"))),
+            known(stats.and_then(disk_used_percent).map(|used| format!("{used}%"))),
             node.address.clone().into(),
             known(format_elapsed(now_ms, node.since_ms)),
             known(stats.map(|stats| stats.gets.to_string())),
             known(stats.map(|stats| (stats.puts + stats.deletes).to_string())),
             p99(|stats| &stats.get_latency),
             p99(|stats| &stats.put_latency),
-            known(stats.map(|stats| hint_totals(stats).0.to_string())),
+            known(stats.map(|stats| sum_hints(stats).0.to_string())),
             known(stats.map(|stats| size(stats.data_bytes))),
-            known(build_version(node)),
-            known(protocol_level(node).map(|level| level.to_string())),
-            or_dash(&node.why).into(),
+            known(format_version(node)),
+            known(reported_protocol_level(node).map(|level| level.to_string())),
+            dash_if_empty(&node.why).into(),
         ]);
     }
     table
@@ -266,12 +268,12 @@ pub(crate) fn membership_name(membership: Membership) -> &'static str {
 
 /// Formats a node's state as a table cell. The cell also notes whether the node is syncing,
 /// joining, leaving, draining or out of disk space.
-pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
-    let mut cell = match lost_data(node) {
+pub(crate) fn format_node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
+    let mut cell = match has_lost_data(node) {
         Some(true) if node.state() == NodeState::Up => {
             Cell::with_tone("up, syncing", Tone::Warning).with_tsv_text("up, no vote")
         }
-        _ => state_cell(settings, node.state()),
+        _ => format_state_cell(settings, node.state()),
     };
     if membership_name(node.membership()) != MEMBER {
         cell = cell.append(membership_name(node.membership()));
@@ -286,7 +288,7 @@ pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
 }
 
 /// Formats a node state with its symbol.
-pub(crate) fn state_cell(settings: &Settings, state: NodeState) -> Cell {
+pub(crate) fn format_state_cell(settings: &Settings, state: NodeState) -> Cell {
     let name = state_name(state);
     match state {
         NodeState::Up => name.into(),
@@ -305,8 +307,8 @@ pub(crate) fn state_cell(settings: &Settings, state: NodeState) -> Cell {
 }
 
 /// Formats a share's relative deviation from the fair share, with a warning symbol if it is large.
-pub(crate) fn deviation_cell(settings: &Settings, share: f64, fair: f64) -> Cell {
-    let Some(deviation) = deviation(share, fair) else {
+pub(crate) fn format_deviation_cell(settings: &Settings, share: f64, fair: f64) -> Cell {
+    let Some(deviation) = compute_deviation(share, fair) else {
         return "-".into();
     };
     // Round first, so that -0.2% is shown as 0% rather than -0%.
@@ -321,7 +323,7 @@ pub(crate) fn deviation_cell(settings: &Settings, share: f64, fair: f64) -> Cell
     Cell::with_tone(format!("{text} {sign}"), Tone::Warning)
 }
 
-fn deviation(share: f64, fair: f64) -> Option<f64> {
+fn compute_deviation(share: f64, fair: f64) -> Option<f64> {
     (fair > 0.0).then(|| share / fair - 1.0)
 }
 
@@ -331,7 +333,7 @@ pub(crate) fn unknown_node_error(view: &ClusterView, name: &str) -> Failure {
         .why(format!("cluster {} has these nodes: {}", view.name, names.join(", ")))
 }
 
-fn filter_state(filter: NodeStateFilter) -> NodeState {
+fn filter_to_node_state(filter: NodeStateFilter) -> NodeState {
     match filter {
         NodeStateFilter::Up => NodeState::Up,
         NodeStateFilter::Down => NodeState::Down,
@@ -341,10 +343,12 @@ fn filter_state(filter: NodeStateFilter) -> NodeState {
 
 /// Sorts nodes by the given column. The sort is stable, so nodes that compare equal remain ordered
 /// by name.
-fn sort(nodes: &mut [NodeView], order: NodeOrder) {
+fn sort_nodes(nodes: &mut [NodeView], order: NodeOrder) {
     let keys = |node: &NodeView| node.stats.as_ref().map(|stats| stats.keys);
-    let disk = |node: &NodeView| node.stats.as_ref().and_then(disk_percent);
-    let far = |node: &NodeView| deviation(node.share_ratio, node.fair_ratio).map_or(-1.0, f64::abs);
+    let disk = |node: &NodeView| node.stats.as_ref().and_then(disk_used_percent);
+    let far = |node: &NodeView| {
+        compute_deviation(node.share_ratio, node.fair_ratio).map_or(-1.0, f64::abs)
+    };
     match order {
         NodeOrder::Name => natural::sort_by_name(nodes, |node| &node.name),
         NodeOrder::Zone => natural::sort_by_name(nodes, |node| &node.zone),
@@ -363,37 +367,43 @@ fn sort(nodes: &mut [NodeView], order: NodeOrder) {
     }
 }
 
-fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
+fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     let mut table = Table::new(&["FIELD", "VALUE"]);
-    let mut field = |name: &str, value: Cell| table.row(vec![label_cell(name), value]);
+    let mut field = |name: &str, value: Cell| table.add_row(vec![format_label_cell(name), value]);
     field("name", node.name.clone().into());
     field("uid", hex(&node.uid).into());
     field("address", node.address.clone().into());
     field("zone", node.zone.clone().into());
     field("weight", node.weight.to_string().into());
-    field("state", node_state_cell(settings, node));
+    field("state", format_node_state_cell(settings, node));
     let lasting = format_elapsed(now_ms, node.since_ms);
     field("state age", lasting.unwrap_or_else(|| "?".into()).into());
-    field("why", or_dash(&node.why).into());
-    field("seen by", seen_by(settings, &node.seen_by).into());
+    field("why", dash_if_empty(&node.why).into());
+    field("seen by", format_peer_views(settings, &node.seen_by).into());
     field("share", percent(node.share_ratio).into());
     field("fair", percent(node.fair_ratio).into());
-    field("dev", deviation_cell(settings, node.share_ratio, node.fair_ratio));
+    field("dev", format_deviation_cell(settings, node.share_ratio, node.fair_ratio));
     field("copies", node.copies.to_string().into());
     let ring = node.layout.as_ref().map(|layout| format!("{} ({})", layout.depth, hex(&layout.id)));
     field("ring", ring.unwrap_or_else(|| "?".into()).into());
     field("lag", describe_lag(now_ms, node.lag.as_ref()));
     field("checked", describe_last_check(now_ms, node).into());
     let round_trip = (node.latency_us > 0).then_some(node.latency_us);
-    field("round trip", millis(round_trip).into());
-    field("version", build_version(node).unwrap_or_else(|| "?".into()).into());
-    field("protocol", protocol_level(node).map_or("?".into(), |level| level.to_string()).into());
+    field("round trip", format_as_millis(round_trip).into());
+    field("version", format_version(node).unwrap_or_else(|| "?".into()).into());
+    field(
+        "protocol",
+        reported_protocol_level(node).map_or("?".into(), |level| level.to_string()).into(),
+    );
     let Some(stats) = &node.stats else {
         field("stats", Cell::from("? (never reported)").with_tsv_text("? (never heard)"));
         return table;
     };
-    let (get, put) = (latency(stats.get_latency.as_ref()), latency(stats.put_latency.as_ref()));
-    let disk = disk_percent(stats).map_or_else(
+    let (get, put) = (
+        compute_latency_percentiles(stats.get_latency.as_ref()),
+        compute_latency_percentiles(stats.put_latency.as_ref()),
+    );
+    let disk = disk_used_percent(stats).map_or_else(
         || Cell::from("?"),
         |used| {
             let (free, total) = (size(stats.disk_free_bytes), size(stats.disk_total_bytes));
@@ -405,9 +415,9 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
             }
         },
     );
-    let (hints, hint_bytes) = hint_totals(stats);
+    let (hints, hint_bytes) = sum_hints(stats);
     let up = self::format_elapsed(now_ms, stats.started_at_ms).map(|for_| format!(" ({for_} ago)"));
-    let started = optional_time(stats.started_at_ms).unwrap_or_else(|| "?".into());
+    let started = format_optional_time(stats.started_at_ms).unwrap_or_else(|| "?".into());
     for (name, value) in [
         ("incarnation", hex(&stats.incarnation)),
         ("started", started + &up.unwrap_or_default()),
@@ -415,8 +425,14 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
         ("puts", stats.puts.to_string()),
         ("deletes", stats.deletes.to_string()),
         ("failures", stats.failures.to_string()),
-        ("get p50, p99", format!("{}, {}", millis(get.p50_us), millis(get.p99_us))),
-        ("put p50, p99", format!("{}, {}", millis(put.p50_us), millis(put.p99_us))),
+        (
+            "get p50, p99",
+            format!("{}, {}", format_as_millis(get.p50_us), format_as_millis(get.p99_us)),
+        ),
+        (
+            "put p50, p99",
+            format!("{}, {}", format_as_millis(put.p50_us), format_as_millis(put.p99_us)),
+        ),
         ("read repairs", stats.read_repairs.to_string()),
         ("siblings seen", stats.siblings_seen.to_string()),
         ("keys", stats.keys.to_string()),
@@ -427,12 +443,15 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     }
     field("disk", disk);
     field("bad records", stats.bad_records.to_string().into());
-    field("reported at", optional_time(node.stats_at_ms).unwrap_or_else(|| "?".into()).into());
+    field(
+        "reported at",
+        format_optional_time(node.stats_at_ms).unwrap_or_else(|| "?".into()).into(),
+    );
     table
 }
 
 /// Formats a field label of `nodes show`. Two fields have a different label in TSV output.
-fn label_cell(name: &str) -> Cell {
+fn format_label_cell(name: &str) -> Cell {
     match name {
         "state age" => Cell::from(name).with_tsv_text("for"),
         "reported at" => Cell::from(name).with_tsv_text("heard at"),
@@ -441,31 +460,31 @@ fn label_cell(name: &str) -> Cell {
 }
 
 /// Returns whether a member has reported that it cannot send requests to the node.
-fn has_no_link(report: &SeenBy) -> bool {
+fn is_link_down(report: &SeenBy) -> bool {
     !report.linked && !matches!(report.state(), NodeState::Unknown | NodeState::Unspecified)
 }
 
 /// Formats the liveness states that the other members report for a node, such as `up n1 n3 · down
 /// n2 (no link)`.
-fn seen_by(settings: &Settings, report: &[SeenBy]) -> String {
+fn format_peer_views(settings: &Settings, report: &[SeenBy]) -> String {
     let separator = if settings.ascii { " | " } else { " · " };
     let order = [NodeState::Up, NodeState::Suspect, NodeState::Down, NodeState::Unknown];
     let groups = order.into_iter().filter_map(|state| {
         let same = report.iter().filter(|report| state_name(report.state()) == state_name(state));
         let names: Vec<String> = same
-            .map(|report| match has_no_link(report) {
+            .map(|report| match is_link_down(report) {
                 true => format!("{} (no link)", report.node),
                 false => report.node.clone(),
             })
             .collect();
         (!names.is_empty()).then(|| format!("{} {}", state_name(state), names.join(" ")))
     });
-    or_dash(&groups.collect::<Vec<_>>().join(separator))
+    dash_if_empty(&groups.collect::<Vec<_>>().join(separator))
 }
 
 /// Returns one line for each node whose liveness is disputed among the live nodes. Returns an empty
 /// string if all live nodes agree.
-pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
+pub(crate) fn describe_disagreements(settings: &Settings, view: &ClusterView) -> String {
     let is_up = |name: &str| {
         view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Up)
     };
@@ -476,10 +495,10 @@ pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
         let any_reports = |state: NodeState| live.iter().any(|report| report.state() == state);
         let up = any_reports(NodeState::Up) || any_reports(NodeState::Suspect);
         let disagree = up && any_reports(NodeState::Down);
-        if disagree || (up && live.iter().any(has_no_link)) {
+        if disagree || (up && live.iter().any(is_link_down)) {
             let what = if disagree { "nodes disagree about" } else { "some nodes cannot reach" };
-            let report = printable(&seen_by(settings, &live));
-            lines += &format!("  views  {what} {}: {report}\n", printable(&node.name));
+            let report = escape_control_chars(&format_peer_views(settings, &live));
+            lines += &format!("  views  {what} {}: {report}\n", escape_control_chars(&node.name));
         }
     }
     lines
@@ -510,21 +529,21 @@ fn describe_last_check(now_ms: u64, node: &NodeView) -> String {
     let differing = node.lag.as_ref().map_or(0, |lag| lag.differing);
     let divergent =
         if differing > 0 { format!(", {differing} keys differ") } else { String::new() };
-    let age = format_elapsed(now_ms, checked_at(node)).map(|age| format!("{age} ago"));
+    let age = format_elapsed(now_ms, last_verified_at_ms(node)).map(|age| format!("{age} ago"));
     age.unwrap_or_else(|| "?".into()) + &divergent
 }
 
-fn checked_at(node: &NodeView) -> u64 {
+fn last_verified_at_ms(node: &NodeView) -> u64 {
     node.lag.as_ref().map_or(0, |lag| lag.checked_at_ms)
 }
 
 /// Returns the number of keys and bytes in the hints that a node stores.
-fn hint_totals(stats: &NodeStats) -> (u64, u64) {
+fn sum_hints(stats: &NodeStats) -> (u64, u64) {
     let sum = |of: fn(&proto::v1::HintTotal) -> u64| stats.hints.iter().map(of).sum();
     (sum(|hints| hints.keys), sum(|hints| hints.bytes))
 }
 
-fn lost_data(node: &NodeView) -> Option<bool> {
+fn has_lost_data(node: &NodeView) -> Option<bool> {
     node.stats.as_ref().map(|stats| stats.lost_data)
 }
 
@@ -532,41 +551,41 @@ fn format_elapsed(now_ms: u64, since_ms: u64) -> Option<String> {
     (since_ms > 0).then(|| duration::format(Duration::from_millis(now_ms.saturating_sub(since_ms))))
 }
 
-fn optional_time(unix_ms: u64) -> Option<String> {
-    (unix_ms > 0).then(|| rfc3339(unix_ms))
+fn format_optional_time(unix_ms: u64) -> Option<String> {
+    (unix_ms > 0).then(|| format_rfc3339(unix_ms))
 }
 
 /// Returns the node's kvd version, followed by the commit hash if it is known.
-fn build_version(node: &NodeView) -> Option<String> {
+fn format_version(node: &NodeView) -> Option<String> {
     match node.commit.as_str() {
-        "" => non_empty(&node.version),
+        "" => none_if_empty(&node.version),
         commit => Some(format!("{}+{commit}", node.version)),
     }
 }
 
-fn protocol_level(node: &NodeView) -> Option<u32> {
+fn reported_protocol_level(node: &NodeView) -> Option<u32> {
     (node.protocol_level > 0).then_some(node.protocol_level)
 }
 
-fn non_empty(text: &str) -> Option<String> {
+fn none_if_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn or_dash(text: &str) -> String {
-    non_empty(text).unwrap_or_else(|| "-".to_owned())
+fn dash_if_empty(text: &str) -> String {
+    none_if_empty(text).unwrap_or_else(|| "-".to_owned())
 }
 
-fn disk_percent(stats: &NodeStats) -> Option<u64> {
+fn disk_used_percent(stats: &NodeStats) -> Option<u64> {
     proto::disk_used_percent(stats.disk_total_bytes, stats.disk_free_bytes)
 }
 
-fn latency(histogram: Option<&Histogram>) -> Latency {
+fn compute_latency_percentiles(histogram: Option<&Histogram>) -> LatencyJson {
     let counts = histogram.map(dense);
     let at = |q| counts.as_ref().and_then(|counts| quantile(counts, q));
-    Latency { p50_us: at(0.50), p99_us: at(0.99) }
+    LatencyJson { p50_us: at(0.50), p99_us: at(0.99) }
 }
 
-fn millis(us: Option<u64>) -> String {
+fn format_as_millis(us: Option<u64>) -> String {
     us.map_or_else(|| "-".to_owned(), |us| format!("{:.1}ms", us as f64 / 1e3))
 }
 
@@ -575,7 +594,7 @@ impl Node {
     pub(crate) fn from_view(node: &NodeView, now_ms: u64) -> Self {
         let lag = node.lag.clone().unwrap_or_default();
         let lag_known = node.lag.as_ref().is_some_and(lag::is_known);
-        let hints = node.stats.as_ref().map(hint_totals);
+        let hints = node.stats.as_ref().map(sum_hints);
         Self {
             name: node.name.clone(),
             uid: hex(&node.uid),
@@ -585,35 +604,37 @@ impl Node {
             state: state_name(node.state()),
             membership: membership_name(node.membership()),
             draining: node.draining,
-            since: optional_time(node.since_ms),
+            since: format_optional_time(node.since_ms),
             why: node.why.clone(),
             share_ratio: node.share_ratio,
             fair_ratio: node.fair_ratio,
             copies: node.copies,
             version: node.version.clone(),
-            commit: non_empty(&node.commit),
-            protocol_level: protocol_level(node),
+            commit: none_if_empty(&node.commit),
+            protocol_level: reported_protocol_level(node),
             ring: node.layout.as_ref().map(|layout| layout.depth.to_string()),
             layout: node.layout.as_ref().map(|layout| hex(&layout.id)),
             round_trip_us: (node.latency_us > 0).then_some(node.latency_us),
-            lag_ms: lag::millis(lag.since_ms, lag_known, now_ms),
+            lag_ms: lag::compute_lag_ms(lag.since_ms, lag_known, now_ms),
             lag_known,
             checked_ms: (lag.checked_at_ms > 0).then(|| now_ms.saturating_sub(lag.checked_at_ms)),
-            hints: hints
-                .map(|(count, bytes)| Hints { count: count.to_string(), bytes: bytes.to_string() }),
+            hints: hints.map(|(count, bytes)| HintTotalsJson {
+                count: count.to_string(),
+                bytes: bytes.to_string(),
+            }),
             lost_data: node.stats.as_ref().map(|stats| stats.lost_data),
-            lag: node.lag.as_ref().map(|lag| Lag {
-                since: optional_time(lag.since_ms),
+            lag: node.lag.as_ref().map(|lag| LagJson {
+                since: format_optional_time(lag.since_ms),
                 keys: lag.keys.to_string(),
                 bytes: lag.bytes.to_string(),
                 more: lag.more,
                 unheard: lag.unheard.clone(),
-                checked_at: optional_time(lag.checked_at_ms),
+                checked_at: format_optional_time(lag.checked_at_ms),
                 differing: lag.differing.to_string(),
             }),
-            views: Views::from_view(node),
-            stats: node.stats.as_ref().map(Stats::from_proto),
-            stats_at: optional_time(node.stats_at_ms),
+            views: PeerViewsJson::from_view(node),
+            stats: node.stats.as_ref().map(NodeStatsJson::from_proto),
+            stats_at: format_optional_time(node.stats_at_ms),
             safe_to_stop: None,
         }
     }
@@ -626,7 +647,7 @@ impl Node {
     }
 }
 
-impl Views {
+impl PeerViewsJson {
     fn from_view(node: &NodeView) -> Self {
         let mut views = Self::default();
         for report in &node.seen_by {
@@ -637,7 +658,7 @@ impl Views {
                 NodeState::Unknown | NodeState::Unspecified => &mut views.unknown,
             };
             same.push(report.node.clone());
-            if has_no_link(report) {
+            if is_link_down(report) {
                 views.unlinked.push(report.node.clone());
             }
         }
@@ -645,7 +666,7 @@ impl Views {
     }
 }
 
-impl Stats {
+impl NodeStatsJson {
     fn from_proto(stats: &NodeStats) -> Self {
         Self {
             gets: stats.gets.to_string(),
@@ -654,14 +675,14 @@ impl Stats {
             failures: stats.failures.to_string(),
             read_repairs: stats.read_repairs.to_string(),
             siblings_seen: stats.siblings_seen.to_string(),
-            get_latency: latency(stats.get_latency.as_ref()),
-            put_latency: latency(stats.put_latency.as_ref()),
+            get_latency: compute_latency_percentiles(stats.get_latency.as_ref()),
+            put_latency: compute_latency_percentiles(stats.put_latency.as_ref()),
             keys: stats.keys.to_string(),
             data_bytes: stats.data_bytes.to_string(),
             disk_total_bytes: stats.disk_total_bytes.to_string(),
             disk_free_bytes: stats.disk_free_bytes.to_string(),
             bad_records: stats.bad_records.to_string(),
-            started_at: rfc3339(stats.started_at_ms),
+            started_at: format_rfc3339(stats.started_at_ms),
             incarnation: hex(&stats.incarnation),
         }
     }
@@ -672,12 +693,12 @@ mod tests {
     use super::*;
     use crate::args::GlobalArgs;
 
-    fn settings() -> Settings {
+    fn make_settings() -> Settings {
         let flags = GlobalArgs { ascii: true, ..GlobalArgs::default() };
         Settings::resolve(&flags, &|_| None).unwrap()
     }
 
-    fn node(name: &str, share: f64, state: NodeState) -> NodeView {
+    fn make_node(name: &str, share: f64, state: NodeState) -> NodeView {
         NodeView {
             name: name.into(),
             zone: "a".into(),
@@ -688,22 +709,22 @@ mod tests {
         }
     }
 
-    fn peer_view(node: &str, state: NodeState, linked: bool) -> SeenBy {
+    fn make_peer_view(node: &str, state: NodeState, linked: bool) -> SeenBy {
         SeenBy { node: node.into(), state: state as i32, linked, ..Default::default() }
     }
 
     #[test]
-    fn peer_views_are_grouped_by_state_and_unknown_stays_separate() {
-        let mut n4 = node("n4", 0.2, NodeState::Up);
+    fn peer_views_are_grouped_by_reported_state() {
+        let mut n4 = make_node("n4", 0.2, NodeState::Up);
         n4.seen_by = vec![
-            peer_view("n1", NodeState::Up, true),
-            peer_view("n2", NodeState::Down, false),
-            peer_view("n3", NodeState::Up, false),
-            peer_view("n5", NodeState::Unknown, false),
+            make_peer_view("n1", NodeState::Up, true),
+            make_peer_view("n2", NodeState::Down, false),
+            make_peer_view("n3", NodeState::Up, false),
+            make_peer_view("n5", NodeState::Unknown, false),
         ];
         let words = "up n1 n3 (no link) | down n2 (no link) | unknown n5";
-        assert_eq!(seen_by(&settings(), &n4.seen_by), words);
-        let views = serde_json::to_value(Views::from_view(&n4)).unwrap();
+        assert_eq!(format_peer_views(&make_settings(), &n4.seen_by), words);
+        let views = serde_json::to_value(PeerViewsJson::from_view(&n4)).unwrap();
         assert_eq!(views["up"], serde_json::json!(["n1", "n3"]));
         assert_eq!(views["down"], serde_json::json!(["n2"]));
         assert_eq!(views["suspect"], serde_json::json!([]));
@@ -712,36 +733,39 @@ mod tests {
     }
 
     #[test]
-    fn only_live_nodes_can_disagree() {
-        let mut n1 = node("n1", 0.5, NodeState::Up);
-        let (n2, mut n3) = (node("n2", 0.5, NodeState::Up), node("n3", 0.5, NodeState::Down));
-        n1.seen_by =
-            vec![peer_view("n2", NodeState::Up, true), peer_view("n3", NodeState::Down, false)];
+    fn disagreements_ignore_the_views_of_down_nodes() {
+        let mut n1 = make_node("n1", 0.5, NodeState::Up);
+        let (n2, mut n3) =
+            (make_node("n2", 0.5, NodeState::Up), make_node("n3", 0.5, NodeState::Down));
+        n1.seen_by = vec![
+            make_peer_view("n2", NodeState::Up, true),
+            make_peer_view("n3", NodeState::Down, false),
+        ];
         let view = |nodes: &[&NodeView]| ClusterView {
             nodes: nodes.iter().map(|node| (*node).clone()).collect(),
             ..Default::default()
         };
         assert_eq!(
-            disagreements(&settings(), &view(&[&n1, &n2, &n3])),
+            describe_disagreements(&make_settings(), &view(&[&n1, &n2, &n3])),
             "",
             "the view of a down node must be ignored"
         );
         n3.state = NodeState::Up as i32;
         assert_eq!(
-            disagreements(&settings(), &view(&[&n1, &n2, &n3])),
+            describe_disagreements(&make_settings(), &view(&[&n1, &n2, &n3])),
             "  views  nodes disagree about n1: up n2 | down n3 (no link)\n"
         );
         n1.seen_by[1].state = NodeState::Up as i32;
         assert_eq!(
-            disagreements(&settings(), &view(&[&n1, &n2, &n3])),
+            describe_disagreements(&make_settings(), &view(&[&n1, &n2, &n3])),
             "  views  some nodes cannot reach n1: up n2 n3 (no link)\n"
         );
     }
 
     #[test]
-    fn unreported_figures_are_question_marks_and_null() {
-        let silent = node("n1", 0.5, NodeState::Unknown);
-        let row = table(&settings(), 0, std::slice::from_ref(&silent)).tsv();
+    fn unreported_figures_are_shown_as_question_marks_or_null() {
+        let silent = make_node("n1", 0.5, NodeState::Unknown);
+        let row = build_node_table(&make_settings(), 0, std::slice::from_ref(&silent)).render_tsv();
         assert!(row.contains("n1\ta\tunknown ?\t50.0%\t50.0%\t0%\t?\t?\t?\t?\t"), "{row}");
         let json = serde_json::to_value(Node::from_view(&silent, 5)).unwrap();
         assert!(json["stats"].is_null() && json["round_trip_us"].is_null());
@@ -754,12 +778,13 @@ mod tests {
 
     #[test]
     fn node_row_shows_lag_and_read_quorum_exclusion() {
-        let mut seen = node("n1", 0.5, NodeState::Up);
+        let mut seen = make_node("n1", 0.5, NodeState::Up);
         let checked_at_ms = 40_000;
         seen.lag = Some(proto::v1::Lag { since_ms: 8_000, checked_at_ms, ..Default::default() });
         let hints = vec![proto::v1::HintTotal { keys: 3, bytes: 500, ..Default::default() }];
         seen.stats = Some(NodeStats { hints, lost_data: true, ..Default::default() });
-        let row = table(&settings(), 200_000, std::slice::from_ref(&seen)).tsv();
+        let row =
+            build_node_table(&make_settings(), 200_000, std::slice::from_ref(&seen)).render_tsv();
         assert!(row.contains("n1\ta\tup, no vote\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
         let json = serde_json::to_value(Node::from_view(&seen, 200_000)).unwrap();
         assert_eq!((&json["lag_ms"], &json["lag_known"]), (&192_000.into(), &true.into()));
@@ -770,12 +795,12 @@ mod tests {
     #[test]
     fn nodes_are_sorted_by_the_requested_column() {
         let mut nodes = vec![
-            node("n1", 0.5, NodeState::Up),
-            node("n2", 0.3, NodeState::Down),
-            node("n3", 0.6, NodeState::Up),
+            make_node("n1", 0.5, NodeState::Up),
+            make_node("n2", 0.3, NodeState::Down),
+            make_node("n3", 0.6, NodeState::Up),
         ];
         let mut sorted = |order| {
-            sort(&mut nodes, order);
+            sort_nodes(&mut nodes, order);
             nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>()
         };
         assert_eq!(sorted(NodeOrder::Share), ["n3", "n1", "n2"]);
@@ -785,13 +810,13 @@ mod tests {
         let lag = |since_ms| Some(proto::v1::Lag { since_ms, ..Default::default() });
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         (nodes[0].lag, nodes[1].lag, nodes[2].lag) = (lag(0), None, lag(5));
-        sort(&mut nodes, NodeOrder::Lag);
+        sort_nodes(&mut nodes, NodeOrder::Lag);
         assert_eq!(nodes.iter().map(|node| &node.name).collect::<Vec<_>>(), ["n3", "n2", "n1"]);
     }
 
     #[test]
-    fn a_deviation_is_relative_and_marked_when_it_is_large() {
-        let cell = |share, fair| deviation_cell(&settings(), share, fair);
+    fn deviation_is_relative_to_fair_share_and_highlighted_when_large() {
+        let cell = |share, fair| format_deviation_cell(&make_settings(), share, fair);
         assert_eq!(cell(0.44, 0.5), Cell::with_tone("-12% !", Tone::Warning));
         assert_eq!(cell(0.499, 0.5), "0%".into());
         assert_eq!(cell(0.5, 0.0), "-".into());
@@ -800,17 +825,21 @@ mod tests {
     #[test]
     fn tsv_names_and_labels_are_stable() {
         assert_eq!(
-            table(&settings(), 0, &[]).tsv(),
+            build_node_table(&make_settings(), 0, &[]).render_tsv(),
             "node\tzone\tstate\tshare\tfair\tdev\tlag\tchecked\tkeys\tdisk\taddress\tfor\tgets\t\
              puts\tget_p99\tput_p99\thints\tdata\tversion\tprotocol\twhy\n"
         );
-        let mut seen = node("n1", 0.5, NodeState::Up);
-        assert!(details(&settings(), 0, &seen).tsv().ends_with("\nstats\t? (never heard)\n"));
+        let mut seen = make_node("n1", 0.5, NodeState::Up);
+        assert!(
+            build_details_table(&make_settings(), 0, &seen)
+                .render_tsv()
+                .ends_with("\nstats\t? (never heard)\n")
+        );
         seen.draining = true;
         seen.stats = Some(NodeStats { lost_data: true, ..Default::default() });
         seen.lag = Some(proto::v1::Lag { unheard: vec!["n2".into()], ..Default::default() });
-        let fields = details(&settings(), 0, &seen);
-        let (tsv, shown) = (fields.tsv(), fields.render_aligned(false, false));
+        let fields = build_details_table(&make_settings(), 0, &seen);
+        let (tsv, shown) = (fields.render_tsv(), fields.render_aligned(false, false));
         for line in [
             "\nstate\tup, no vote, draining\n",
             "\nfor\t",

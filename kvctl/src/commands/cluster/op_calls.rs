@@ -28,13 +28,13 @@ pub(crate) async fn send_action(
 }
 
 /// Returns the operation with the given ID or name.
-pub(crate) async fn get(connection: &Connection, op: &str) -> Result<Op, Failure> {
+pub(crate) async fn fetch_op(connection: &Connection, op: &str) -> Result<Op, Failure> {
     extract_op(send_action(connection, OpsAction::List, op, None).await?, op)
 }
 
 /// Returns the operation with the given ID or name, or `None` if it does not exist.
-pub(crate) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>, Failure> {
-    match get(connection, op).await {
+pub(crate) async fn find_op(connection: &Connection, op: &str) -> Result<Option<Op>, Failure> {
+    match fetch_op(connection, op).await {
         Ok(op) => Ok(Some(op)),
         Err(failure) if failure.code() == "OP_UNKNOWN" => Ok(None),
         Err(failure) => Err(failure),
@@ -44,7 +44,7 @@ pub(crate) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>
 /// Extracts the single operation from a reply.
 pub(crate) fn extract_op(reply: OpsReply, op: &str) -> Result<Op, Failure> {
     reply.ops.into_iter().next().ok_or_else(|| {
-        let what = format!("operation {op} does not exist");
-        Failure::new(Exit::NotFound, "OP_UNKNOWN", what).advice("kvctl ops list")
+        let message = format!("operation {op} does not exist");
+        Failure::new(Exit::NotFound, "OP_UNKNOWN", message).advice("kvctl ops list")
     })
 }

@@ -2,8 +2,8 @@
 
 use crate::config::Settings;
 use crate::output::table::{Cell, Table, Tone};
-use crate::printable::printable;
-use crate::time::rfc3339;
+use crate::printable::escape_control_chars;
+use crate::time::format_rfc3339;
 use proto::duration;
 use proto::format::{counted, percent, size, size_progress};
 use proto::op::{is_over, progress, stuck_count};
@@ -37,7 +37,7 @@ pub(crate) struct OpJson {
     throttle_bytes_per_second: Option<String>,
     /// Estimated time remaining in milliseconds. Null if it is unknown or the operation is done.
     eta_ms: Option<u64>,
-    transitions: Transitions,
+    transitions: TransitionCountsJson,
     needs_attention: bool,
     stuck: Vec<StallJson>,
     pairs: Vec<PairJson>,
@@ -47,7 +47,7 @@ pub(crate) struct OpJson {
 
 /// Counts of the partitions that are changing their replica set or quorum.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Transitions {
+struct TransitionCountsJson {
     total: String,
     flipped: String,
     closed: String,
@@ -106,8 +106,8 @@ impl OpJson {
             by: op.by.clone(),
             state: state_name(op.state()),
             lines: op.lines.clone(),
-            at: rfc3339(op.at_ms),
-            ended_at: (op.ended_at_ms > 0).then(|| rfc3339(op.ended_at_ms)),
+            at: format_rfc3339(op.at_ms),
+            ended_at: (op.ended_at_ms > 0).then(|| format_rfc3339(op.ended_at_ms)),
             ring: op.layout.as_ref().map(|layout| layout.depth.to_string()),
             progress_ratio: progress(op),
             copies_total: op.copies_total.to_string(),
@@ -117,7 +117,7 @@ impl OpJson {
             bytes_per_second: op.bytes_per_second.to_string(),
             throttle_bytes_per_second: (op.throttle > 0).then(|| op.throttle.to_string()),
             eta_ms: (op.eta_ms > 0).then_some(op.eta_ms),
-            transitions: Transitions {
+            transitions: TransitionCountsJson {
                 total: op.transitions_total.to_string(),
                 flipped: op.transitions_flipped.to_string(),
                 closed: op.transitions_closed.to_string(),
@@ -140,7 +140,7 @@ impl StallJson {
             from: stuck.from.clone(),
             step: stuck.step.clone(),
             why: stuck.why.clone(),
-            since: (stuck.since_ms > 0).then(|| rfc3339(stuck.since_ms)),
+            since: (stuck.since_ms > 0).then(|| format_rfc3339(stuck.since_ms)),
             more: stuck.more,
         }
     }
@@ -205,7 +205,7 @@ pub(crate) fn progress_percent(op: &Op) -> u64 {
 
 /// Formats the replica count, bytes, rate and ETA shown next to a progress bar, such as `48/77
 /// copies  57.1/91.6 GiB  58.0 MiB/s`.
-pub(crate) fn progress_details(op: &Op) -> String {
+pub(crate) fn format_progress_details(op: &Op) -> String {
     let mut parts = Vec::new();
     if op.copies_total > 0 {
         parts.push(format!("{}/{} copies", op.copies_done, op.copies_total));
@@ -228,7 +228,7 @@ pub(crate) fn progress_details(op: &Op) -> String {
 
 /// Formats a one-line progress report, such as `op-7f3a 62% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s
 /// stuck=1`.
-pub(crate) fn progress_line(op: &Op) -> String {
+pub(crate) fn format_progress_line(op: &Op) -> String {
     let mut text = format!("{} {}%", op.id, progress_percent(op));
     if op.copies_total > 0 {
         let bytes = size_progress(op.bytes_done, op.bytes_total);
@@ -275,7 +275,7 @@ pub(crate) fn describe_stall(settings: &Settings, stuck: &Stuck, now_ms: u64) ->
 
 /// Returns one line for each reason that an operation is not progressing, or a placeholder line if
 /// none is known.
-pub(crate) fn stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
+pub(crate) fn list_stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
     let arrow = if settings.ascii { "->" } else { "→" };
     let mut lines: Vec<String> =
         op.stuck.iter().map(|stuck| describe_stall(settings, stuck, now_ms)).collect();
@@ -288,7 +288,7 @@ pub(crate) fn stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> Vec<St
         lines.push(format!("no response from {}", op.unheard.join(", ")));
     }
     if op.state() == OpState::Paused {
-        lines.push(paused_message(op));
+        lines.push(format_paused_message(op));
     }
     if lines.is_empty() {
         lines.push("no node reports a reason".to_owned());
@@ -297,15 +297,15 @@ pub(crate) fn stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> Vec<St
 }
 
 /// Returns the message that explains how to resume a paused operation.
-pub(crate) fn paused_message(op: &Op) -> String {
+pub(crate) fn format_paused_message(op: &Op) -> String {
     format!("the operation is paused; to resume it: kvctl ops resume {}", op.id)
 }
 
 /// Formats the summary of an operation that appears above its transfer table.
-pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
+pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let until = if op.ended_at_ms > 0 { op.ended_at_ms } else { now_ms };
     let age = duration::format(Duration::from_millis(until.saturating_sub(op.at_ms)));
-    let mut head = format!("{}  {} {age}", op.id, state_phrase(op));
+    let mut head = format!("{}  {} {age}", op.id, describe_state(op));
     if !op.by.is_empty() {
         head += &format!("  by {}", op.by);
     }
@@ -318,7 +318,7 @@ pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let mut lines = vec![head];
     lines.extend(op.lines.iter().map(|line| format!("  {line}")));
     if op.state() != OpState::Cancelled {
-        let done = format!("  {}%  {}", progress_percent(op), progress_details(op));
+        let done = format!("  {}%  {}", progress_percent(op), format_progress_details(op));
         lines.push(done.trim_end().to_owned());
     }
     let (warning, arrow) = if settings.ascii { ("!", "->") } else { ("▲", "→") };
@@ -333,7 +333,7 @@ pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     if !op.unheard.is_empty() {
         lines.push(format!("  {warning} no response  {}", op.unheard.join(", ")));
     }
-    lines.iter().map(|line| printable(line) + "\n").collect()
+    lines.iter().map(|line| escape_control_chars(line) + "\n").collect()
 }
 
 /// Returns the name that the user gave the operation. Generated names are omitted because they
@@ -343,7 +343,7 @@ pub(crate) fn user_given_name(op: &Op) -> Option<&str> {
     (!is_generated).then_some(op.op_id.as_str())
 }
 
-fn state_phrase(op: &Op) -> &'static str {
+fn describe_state(op: &Op) -> &'static str {
     match op.state() {
         OpState::Done => "done in",
         OpState::Cancelled => "cancelled after",
@@ -353,26 +353,26 @@ fn state_phrase(op: &Op) -> &'static str {
 }
 
 /// Builds the table of transfers by source and destination node.
-pub(crate) fn transfer_table(settings: &Settings, op: &Op) -> Table {
+pub(crate) fn build_transfer_table(settings: &Settings, op: &Op) -> Table {
     let mut table = Table::new(&["FROM", "TO", "COPIES", "DATA", "RATE", "ETA", "STATE"])
         .with_optional_columns(&["RATE", "DATA", "ETA"]);
     for pair in &op.pairs {
         let done = pair.copies_done >= pair.copies_total;
         let eta = (pair.eta_ms > 0).then(|| duration::format(Duration::from_millis(pair.eta_ms)));
-        table.row(vec![
+        table.add_row(vec![
             pair.from.as_str().into(),
             pair.to.as_str().into(),
             format!("{}/{}", pair.copies_done, pair.copies_total).into(),
             size_progress(pair.bytes_done, pair.bytes_total).into(),
             if done { "-".to_owned() } else { format!("{}/s", size(pair.bytes_per_second)) }.into(),
             eta.unwrap_or_else(|| if done { "-" } else { "?" }.to_owned()).into(),
-            pair_state(settings, pair),
+            format_transfer_state_cell(settings, pair),
         ]);
     }
     table
 }
 
-fn pair_state(settings: &Settings, pair: &MovePair) -> Cell {
+fn format_transfer_state_cell(settings: &Settings, pair: &MovePair) -> Cell {
     if pair.copies_done >= pair.copies_total {
         return "done".into();
     }
@@ -399,7 +399,7 @@ pub(crate) mod tests {
     use proto::v1::LayoutRef;
 
     /// Returns a sample operation that is about half complete and has one stalled transfer.
-    pub(crate) fn sample() -> Op {
+    pub(crate) fn sample_op() -> Op {
         let moving = Moving {
             partition: 77,
             progress_ratio: 0.68,
@@ -457,7 +457,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn settings(ascii: bool) -> Settings {
+    fn make_settings(ascii: bool) -> Settings {
         let flags = GlobalArgs { ascii, ..GlobalArgs::default() };
         Settings::resolve(&flags, &|_| None).unwrap()
     }
@@ -465,7 +465,7 @@ pub(crate) mod tests {
     #[test]
     fn progress_line_shows_progress_rate_and_stalls() {
         assert_eq!(
-            progress_line(&sample()),
+            format_progress_line(&sample_op()),
             "op-7f3a1b2c 63% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s stuck=3"
         );
         let quorum = Op {
@@ -475,7 +475,7 @@ pub(crate) mod tests {
             state: OpState::Paused as i32,
             ..Default::default()
         };
-        assert_eq!(progress_line(&quorum), "op-1 25% closed=1/4 paused stuck=0");
+        assert_eq!(format_progress_line(&quorum), "op-1 25% closed=1/4 paused stuck=0");
     }
 
     #[test]
@@ -500,26 +500,26 @@ n10   n13  7/10    7.0/11.0 GiB   9.0 MiB/s  ?    #77 copying 68%
 n7    n13  10/10   10.0/11.0 GiB  -          -    done
 n12   n13  3/10    3.0/11.0 GiB   9.0 MiB/s  ?    ▲ disk queue full
 ";
-        let (settings, op) = (settings(false), sample());
-        let text = heading(&settings, &op, 2_000_000)
-            + &transfer_table(&settings, &op).render_aligned(false, false);
+        let (settings, op) = (make_settings(false), sample_op());
+        let text = format_heading(&settings, &op, 2_000_000)
+            + &build_transfer_table(&settings, &op).render_aligned(false, false);
         assert_eq!(text, expected);
     }
 
     #[test]
     fn stalled_operation_always_has_a_reason_line() {
-        let settings = settings(true);
+        let settings = make_settings(true);
         assert_eq!(
-            stall_reasons(&settings, &sample(), 2_000_000),
+            list_stall_reasons(&settings, &sample_op(), 2_000_000),
             [
                 "default #30 n12->n13 sync: disk queue full, for 1m40s, and 2 more partitions",
                 "n12->n13: 7 copies waiting: disk queue full",
             ]
         );
-        assert_eq!(stall_reasons(&settings, &Op::default(), 0), ["no node reports a reason"]);
+        assert_eq!(list_stall_reasons(&settings, &Op::default(), 0), ["no node reports a reason"]);
         let paused = Op { id: "op-1".into(), state: OpState::Paused as i32, ..Default::default() };
         assert_eq!(
-            stall_reasons(&settings, &paused, 0),
+            list_stall_reasons(&settings, &paused, 0),
             ["the operation is paused; to resume it: kvctl ops resume op-1"]
         );
     }

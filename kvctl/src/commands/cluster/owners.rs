@@ -1,6 +1,6 @@
 //! `ring show --by node|zone`: ring ownership per node or zone.
 
-use super::nodes::{deviation_cell, node_state_cell, state_cell};
+use super::nodes::{format_deviation_cell, format_node_state_cell, format_state_cell};
 use crate::config::Settings;
 use crate::output::table::Table;
 use proto::format::percent;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// One node's share of the ring.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Owner {
+pub(crate) struct NodeShare {
     pub node: String,
     zone: String,
     weight: u32,
@@ -26,7 +26,7 @@ pub(crate) struct Owner {
 
 /// The combined share of the nodes in a zone.
 #[derive(Debug, JsonSchema, PartialEq, Serialize)]
-pub(crate) struct Zone {
+pub(crate) struct ZoneShare {
     pub zone: String,
     nodes: Vec<String>,
     weight: u32,
@@ -37,15 +37,15 @@ pub(crate) struct Zone {
 }
 
 /// Computes each node's share of a keyspace's partitions.
-pub(crate) fn owners(
+pub(crate) fn compute_node_shares(
     view: &ClusterView,
     layout: &LayoutView,
     table: &v1::Table,
     keyspace: &Keyspace,
-) -> Vec<Owner> {
+) -> Vec<NodeShare> {
     // The cluster reports fair shares only for keyspace "default". They also apply to keyspaces
     // with the same N.
-    let served = keyspace.n == default_n(view) || keyspace.name == "default";
+    let served = keyspace.n == default_keyspace_n(view) || keyspace.name == "default";
     let (mut copies, mut first) = (vec![0; layout.members.len()], vec![0; layout.members.len()]);
     for (position, slot) in table.slots.iter().enumerate() {
         copies[*slot as usize] += 1;
@@ -56,7 +56,7 @@ pub(crate) fn owners(
         node.filter(|_| served).map(|node| node.fair_ratio)
     };
     let all = table.slots.len() as f64;
-    let owner = |(slot, member): (usize, &v1::Member)| Owner {
+    let owner = |(slot, member): (usize, &v1::Member)| NodeShare {
         node: member.name.clone(),
         zone: member.zone.clone(),
         weight: member.weight,
@@ -65,22 +65,22 @@ pub(crate) fn owners(
         share_ratio: f64::from(copies[slot]) / all,
         fair_ratio: fair(&member.name),
     };
-    let mut owners: Vec<Owner> = layout.members.iter().enumerate().map(owner).collect();
+    let mut owners: Vec<NodeShare> = layout.members.iter().enumerate().map(owner).collect();
     natural::sort_by_name(&mut owners, |owner| &owner.node);
     owners
 }
 
-fn default_n(view: &ClusterView) -> u32 {
+fn default_keyspace_n(view: &ClusterView) -> u32 {
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let mut default = keyspaces.filter(|keyspace| keyspace.name == "default");
     default.next().map_or(0, |keyspace| keyspace.n)
 }
 
 /// Aggregates the nodes' shares by zone.
-pub(crate) fn zones(owners: &[Owner]) -> Vec<Zone> {
-    let mut zones: BTreeMap<&str, Zone> = BTreeMap::new();
+pub(crate) fn compute_zone_shares(owners: &[NodeShare]) -> Vec<ZoneShare> {
+    let mut zones: BTreeMap<&str, ZoneShare> = BTreeMap::new();
     for owner in owners {
-        let zone = zones.entry(&owner.zone).or_insert_with(|| Zone {
+        let zone = zones.entry(&owner.zone).or_insert_with(|| ZoneShare {
             zone: owner.zone.clone(),
             nodes: Vec::new(),
             weight: 0,
@@ -96,49 +96,57 @@ pub(crate) fn zones(owners: &[Owner]) -> Vec<Zone> {
         zone.share_ratio += owner.share_ratio;
         zone.fair_ratio = zone.fair_ratio.zip(owner.fair_ratio).map(|(sum, fair)| sum + fair);
     }
-    let mut zones: Vec<Zone> = zones.into_values().collect();
+    let mut zones: Vec<ZoneShare> = zones.into_values().collect();
     natural::sort_by_name(&mut zones, |zone| &zone.zone);
     zones
 }
 
-pub(crate) fn node_table(settings: &Settings, view: &ClusterView, owners: &[Owner]) -> Table {
+pub(crate) fn build_node_table(
+    settings: &Settings,
+    view: &ClusterView,
+    owners: &[NodeShare],
+) -> Table {
     let mut table =
         Table::new(&["NODE", "ZONE", "WEIGHT", "STATE", "COPIES", "FIRST", "SHARE", "FAIR", "DEV"])
             .with_optional_columns(&["FIRST", "FAIR", "WEIGHT", "ZONE", "COPIES"]);
     for owner in owners {
         let seen = view.nodes.iter().find(|node| node.name == owner.node);
         let dash = || "-".to_owned();
-        table.row(vec![
+        table.add_row(vec![
             owner.node.clone().into(),
             owner.zone.clone().into(),
             owner.weight.to_string().into(),
             seen.map_or_else(
-                || state_cell(settings, NodeState::Unknown),
-                |seen| node_state_cell(settings, seen),
+                || format_state_cell(settings, NodeState::Unknown),
+                |seen| format_node_state_cell(settings, seen),
             ),
             owner.copies.to_string().into(),
             owner.first.to_string().into(),
             percent(owner.share_ratio).into(),
             owner.fair_ratio.map_or_else(dash, percent).into(),
-            deviation_cell(settings, owner.share_ratio, owner.fair_ratio.unwrap_or_default()),
+            format_deviation_cell(
+                settings,
+                owner.share_ratio,
+                owner.fair_ratio.unwrap_or_default(),
+            ),
         ]);
     }
     table
 }
 
-pub(crate) fn zone_table(settings: &Settings, zones: &[Zone]) -> Table {
+pub(crate) fn build_zone_table(settings: &Settings, zones: &[ZoneShare]) -> Table {
     let mut table =
         Table::new(&["ZONE", "WEIGHT", "COPIES", "FIRST", "SHARE", "FAIR", "DEV", "NODES"])
             .with_optional_columns(&["FIRST", "NODES", "FAIR", "WEIGHT"]);
     for zone in zones {
-        table.row(vec![
+        table.add_row(vec![
             zone.zone.clone().into(),
             zone.weight.to_string().into(),
             zone.copies.to_string().into(),
             zone.first.to_string().into(),
             percent(zone.share_ratio).into(),
             zone.fair_ratio.map_or_else(|| "-".to_owned(), percent).into(),
-            deviation_cell(settings, zone.share_ratio, zone.fair_ratio.unwrap_or_default()),
+            format_deviation_cell(settings, zone.share_ratio, zone.fair_ratio.unwrap_or_default()),
             zone.nodes.join(" ").into(),
         ]);
     }
@@ -151,7 +159,7 @@ mod tests {
 
     #[test]
     fn zone_share_is_the_sum_of_its_nodes() {
-        let owner = |node: &str, zone: &str, fair_ratio| Owner {
+        let owner = |node: &str, zone: &str, fair_ratio| NodeShare {
             node: node.into(),
             zone: zone.into(),
             weight: 2,
@@ -161,8 +169,11 @@ mod tests {
             fair_ratio,
         };
         let half = Some(0.5);
-        let found =
-            zones(&[owner("n1", "z10", half), owner("n2", "z2", half), owner("n3", "z2", None)]);
+        let found = compute_zone_shares(&[
+            owner("n1", "z10", half),
+            owner("n2", "z2", half),
+            owner("n3", "z2", None),
+        ]);
         let [two, ten] = &found[..] else { panic!("{found:?}") };
         assert_eq!(
             (two.zone.as_str(), two.nodes.len(), two.copies, two.fair_ratio),

@@ -1,9 +1,9 @@
 //! `ring show`: the replicas of each partition, with their liveness and lag.
 
 use super::nodes::state_name;
-use super::owners::{Owner, Zone};
-use super::status::cluster_line;
-use crate::args::RingRows;
+use super::owners::{NodeShare, ZoneShare};
+use super::status::format_cluster_header;
+use crate::args::RingRowUnit;
 use crate::commands::cluster::{lag, owners};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
@@ -35,25 +35,25 @@ pub(crate) struct Ring {
     n: u32,
     /// Nodes whose hints could not be queried.
     unheard: Vec<String>,
-    nodes: Vec<Owner>,
-    zones: Vec<Zone>,
-    partitions: Vec<Partition>,
+    nodes: Vec<NodeShare>,
+    zones: Vec<ZoneShare>,
+    partitions: Vec<PartitionJson>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-struct Partition {
+struct PartitionJson {
     partition: u32,
     range_start: String,
     range_end: String,
     /// The replica nodes in order of preference.
     nodes: Vec<String>,
     live: u32,
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaJson>,
 }
 
 /// One replica of a partition and its lag. Unknown figures are null.
 #[derive(Debug, JsonSchema, Serialize)]
-struct Replica {
+struct ReplicaJson {
     node: String,
     state: &'static str,
     /// Replication lag in milliseconds. Null if the lag is unknown, which is when `lag_known` is
@@ -77,10 +77,10 @@ pub(crate) struct PartitionFilter {
 pub(crate) async fn show(
     settings: &Settings,
     connection: &Connection,
-    by: RingRows,
+    by: RingRowUnit,
     filter: PartitionFilter,
 ) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let layout = fetch_layout(connection).await?;
     let keyspace = &find_keyspace(&layout, &settings.keyspace)?.name;
     let reply = fetch_partitions(connection, keyspace, filter.node.as_deref()).await?;
@@ -88,20 +88,20 @@ pub(crate) async fn show(
     let listed = |p: &&PartitionView| !filter.lagging || p.replicas.iter().any(behind);
     let listed: Vec<PartitionView> = reply.partitions.iter().filter(listed).cloned().collect();
     let reply = PartitionsReply { partitions: listed, ..reply };
-    let ring = ring(&view, &layout, &reply)?;
+    let ring = build_ring_report(&view, &layout, &reply)?;
     let answer = CommandResult {
-        heading: heading(settings, &view, &ring),
+        heading: format_heading(settings, &view, &ring),
         table: match by {
-            RingRows::Partition => partition_table(settings, &reply),
-            RingRows::Node => owners::node_table(settings, &view, &ring.nodes),
-            RingRows::Zone => owners::zone_table(settings, &ring.zones),
+            RingRowUnit::Partition => build_partition_table(settings, &reply),
+            RingRowUnit::Node => owners::build_node_table(settings, &view, &ring.nodes),
+            RingRowUnit::Zone => owners::build_zone_table(settings, &ring.zones),
         },
         names: match by {
-            RingRows::Partition => {
+            RingRowUnit::Partition => {
                 ring.partitions.iter().map(|p| p.partition.to_string()).collect()
             }
-            RingRows::Node => ring.nodes.iter().map(|owner| owner.node.clone()).collect(),
-            RingRows::Zone => ring.zones.iter().map(|zone| zone.zone.clone()).collect(),
+            RingRowUnit::Node => ring.nodes.iter().map(|owner| owner.node.clone()).collect(),
+            RingRowUnit::Zone => ring.zones.iter().map(|zone| zone.zone.clone()).collect(),
         },
         envelope: &Envelope::from_view("kvctl.ring.show/v1", &view, ring),
     };
@@ -130,7 +130,7 @@ pub(crate) async fn fetch_partitions(
 }
 
 /// Returns the validated assignment table for keyspaces with `n` replicas.
-pub(crate) fn assignment_table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
+pub(crate) fn find_assignment_table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
     let bits = layout.partition_bits;
     let rows = 1_usize.checked_shl(bits).filter(|_| (1..=20).contains(&bits));
     let is_valid = |table: &&v1::Table| {
@@ -142,10 +142,19 @@ pub(crate) fn assignment_table(layout: &LayoutView, n: u32) -> Result<&v1::Table
     found.ok_or_else(|| Failure::internal("the node returned an inconsistent layout"))
 }
 
-fn ring(view: &ClusterView, layout: &LayoutView, reply: &PartitionsReply) -> Result<Ring, Failure> {
+fn build_ring_report(
+    view: &ClusterView,
+    layout: &LayoutView,
+    reply: &PartitionsReply,
+) -> Result<Ring, Failure> {
     let keyspace = find_keyspace(layout, &reply.keyspace)?;
-    let owners = owners::owners(view, layout, assignment_table(layout, keyspace.n)?, keyspace);
-    let partition = |seen: &PartitionView| Partition {
+    let owners = owners::compute_node_shares(
+        view,
+        layout,
+        find_assignment_table(layout, keyspace.n)?,
+        keyspace,
+    );
+    let partition = |seen: &PartitionView| PartitionJson {
         partition: seen.partition,
         range_start: hex(&seen.range_start),
         range_end: hex(&seen.range_end),
@@ -154,7 +163,7 @@ fn ring(view: &ClusterView, layout: &LayoutView, reply: &PartitionsReply) -> Res
         replicas: seen
             .replicas
             .iter()
-            .map(|it| Replica::from_view(it, reply.observed_at_ms))
+            .map(|it| ReplicaJson::from_view(it, reply.observed_at_ms))
             .collect(),
     };
     Ok(Ring {
@@ -165,24 +174,24 @@ fn ring(view: &ClusterView, layout: &LayoutView, reply: &PartitionsReply) -> Res
         keyspace: keyspace.name.clone(),
         n: keyspace.n,
         unheard: reply.unheard.clone(),
-        zones: owners::zones(&owners),
+        zones: owners::compute_zone_shares(&owners),
         nodes: owners,
         partitions: reply.partitions.iter().map(partition).collect(),
     })
 }
 
-impl Replica {
-    fn from_view(seen: &ReplicaView, now_ms: u64) -> Self {
+impl ReplicaJson {
+    fn from_view(view: &ReplicaView, now_ms: u64) -> Self {
         let age = |at: u64| (at > 0).then(|| now_ms.saturating_sub(at));
         Self {
-            node: seen.node.clone(),
-            state: state_name(seen.state()),
-            lag_ms: lag::millis(seen.since_ms, seen.known, now_ms),
-            lag_known: seen.known,
-            keys: seen.keys.to_string(),
-            bytes: seen.bytes.to_string(),
-            checked_ms: age(seen.checked_at_ms),
-            differing: seen.differing.to_string(),
+            node: view.node.clone(),
+            state: state_name(view.state()),
+            lag_ms: lag::compute_lag_ms(view.since_ms, view.known, now_ms),
+            lag_known: view.known,
+            keys: view.keys.to_string(),
+            bytes: view.bytes.to_string(),
+            checked_ms: age(view.checked_at_ms),
+            differing: view.differing.to_string(),
         }
     }
 }
@@ -194,14 +203,14 @@ pub(crate) fn find_keyspace<'a>(
     let found = layout.keyspaces.iter().find(|keyspace| keyspace.name == name);
     found.ok_or_else(|| {
         let known: Vec<&str> = layout.keyspaces.iter().map(|k| k.name.as_str()).collect();
-        let what = format!("keyspace {name} does not exist");
-        Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what)
+        let message = format!("keyspace {name} does not exist");
+        Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message)
             .why(format!("existing keyspaces: {}", known.join(", ")))
     })
 }
 
-fn heading(settings: &Settings, view: &ClusterView, ring: &Ring) -> String {
-    let mut text = cluster_line(view);
+fn format_heading(settings: &Settings, view: &ClusterView, ring: &Ring) -> String {
+    let mut text = format_cluster_header(view);
     text += &format!(
         "layout {}  {} partitions  keyspace {} N={}\n",
         ring.layout.get(..8).unwrap_or(&ring.layout),
@@ -226,13 +235,13 @@ fn heading(settings: &Settings, view: &ClusterView, ring: &Ring) -> String {
     }
     let live: Vec<u8> =
         ring.partitions.iter().map(|p| u8::try_from(p.live).unwrap_or(u8::MAX)).collect();
-    let cells = availability_strip(&live, ring.n, symbols(settings.ascii));
+    let cells = build_availability_strip(&live, ring.n, availability_symbols(settings.ascii));
     let per_cell = live.len().div_ceil(STRIP_CELLS);
     for (row, cells) in cells.chunks(STRIP_ROW).enumerate() {
         let first = row * STRIP_ROW * per_cell;
         text += &format!("  #{first:<6} {}\n", cells.iter().collect::<String>());
     }
-    let [all, one, more, none] = symbols(settings.ascii);
+    let [all, one, more, none] = availability_symbols(settings.ascii);
     text += &format!(
         "  {all} {n}/{n} live  {one} one missing  {more} more missing  {none} none live",
         n = ring.n
@@ -243,43 +252,46 @@ fn heading(settings: &Settings, view: &ClusterView, ring: &Ring) -> String {
     text + "\n"
 }
 
-fn symbols(ascii: bool) -> [char; 4] {
+fn availability_symbols(ascii: bool) -> [char; 4] {
     if ascii { ['.', 'o', '!', 'X'] } else { ['·', 'o', '!', '✖'] }
 }
 
 /// Builds the availability strip. Each cell shows the worst state among its partitions: all
 /// replicas live, one replica down, several down, or all down.
-fn availability_strip(live: &[u8], n: u32, signs: [char; 4]) -> Vec<char> {
+fn build_availability_strip(live: &[u8], n: u32, glyphs: [char; 4]) -> Vec<char> {
     let per_cell = live.len().div_ceil(STRIP_CELLS).max(1);
     let worst = |cell: &[u8]| cell.iter().copied().min().unwrap_or_default();
     let sign = |live: u8| match (n.saturating_sub(u32::from(live)), live) {
-        (0, _) => signs[0],
-        (_, 0) => signs[3],
-        (1, _) => signs[1],
-        _ => signs[2],
+        (0, _) => glyphs[0],
+        (_, 0) => glyphs[3],
+        (1, _) => glyphs[1],
+        _ => glyphs[2],
     };
     live.chunks(per_cell).map(|cell| sign(worst(cell))).collect()
 }
 
-fn partition_table(settings: &Settings, reply: &PartitionsReply) -> Table {
+fn build_partition_table(settings: &Settings, reply: &PartitionsReply) -> Table {
     let mut table = Table::new(&["PART", "TOKENS", "REPLICAS", "LIVE", "LAG", "CHECKED"])
         .with_optional_columns(&["TOKENS", "CHECKED"]);
-    for seen in &reply.partitions {
-        let expected = reply.n.max(seen.live);
-        let live = format!("{}/{expected}", seen.live);
-        let tone = match expected - seen.live {
+    for view in &reply.partitions {
+        let expected = reply.n.max(view.live);
+        let live = format!("{}/{expected}", view.live);
+        let tone = match expected - view.live {
             0 => Tone::Plain,
             1 => Tone::Warning,
             _ => Tone::Alarm,
         };
-        let down = seen.live < expected;
-        table.row(vec![
-            format!("#{}", seen.partition).into(),
-            tokens(settings, seen, reply.partition_bits).into(),
-            Cell::with_tone(replicas(settings, seen), if down { tone } else { Tone::Plain }),
+        let down = view.live < expected;
+        table.add_row(vec![
+            format!("#{}", view.partition).into(),
+            format_token_range(settings, view, reply.partition_bits).into(),
+            Cell::with_tone(
+                format_replica_names(settings, view),
+                if down { tone } else { Tone::Plain },
+            ),
             Cell::with_tone(live, tone),
-            worst_lag(seen, reply.observed_at_ms),
-            lag::age_cell(oldest_check(seen), reply.observed_at_ms),
+            format_worst_lag_cell(view, reply.observed_at_ms),
+            lag::format_age_cell(oldest_verification_ms(view), reply.observed_at_ms),
         ]);
     }
     table
@@ -287,17 +299,17 @@ fn partition_table(settings: &Settings, reply: &PartitionsReply) -> Table {
 
 /// Formats a partition's token range, such as `2900…–29ff…`. Each token shows two more hex digits
 /// than are needed to distinguish partitions.
-fn tokens(settings: &Settings, seen: &PartitionView, bits: u32) -> String {
+fn format_token_range(settings: &Settings, view: &PartitionView, bits: u32) -> String {
     let digits = bits.div_ceil(4) as usize + 2;
     let head = |token: &[u8]| hex(token).chars().take(digits).collect::<String>();
-    let (first, last) = (head(&seen.range_start), head(&seen.range_end));
+    let (first, last) = (head(&view.range_start), head(&view.range_end));
     if settings.ascii { format!("{first}..-{last}..") } else { format!("{first}…–{last}…") }
 }
 
 /// Lists the replica names in order, with a symbol after each node that is not up.
-fn replicas(settings: &Settings, seen: &PartitionView) -> String {
+fn format_replica_names(settings: &Settings, view: &PartitionView) -> String {
     let [down, suspect] = if settings.ascii { ["X", "!"] } else { ["✖", "▲"] };
-    let names = seen.replicas.iter().map(|replica| match replica.state() {
+    let names = view.replicas.iter().map(|replica| match replica.state() {
         NodeState::Up => replica.node.clone(),
         NodeState::Down => format!("{}{down}", replica.node),
         NodeState::Suspect => format!("{}{suspect}", replica.node),
@@ -308,19 +320,19 @@ fn replicas(settings: &Settings, seen: &PartitionView) -> String {
 
 /// Formats the name and lag of the most lagging replica, such as `n2 3m12s`. A replica with unknown
 /// lag is considered worse than a replica with no lag.
-fn worst_lag(seen: &PartitionView, now_ms: u64) -> Cell {
+fn format_worst_lag_cell(view: &PartitionView, now_ms: u64) -> Cell {
     let age = |replica: &&ReplicaView| match replica.since_ms {
         0 => u64::from(!replica.known),
         since => now_ms.saturating_sub(since).saturating_add(2),
     };
-    let Some(worst) = seen.replicas.iter().max_by_key(age) else { return "?".into() };
-    let cell = lag::cell(worst.since_ms, worst.known, now_ms);
+    let Some(worst) = view.replicas.iter().max_by_key(age) else { return "?".into() };
+    let cell = lag::format_lag_cell(worst.since_ms, worst.known, now_ms);
     if age(&worst) == 0 { cell } else { cell.prefixed_with(&worst.node) }
 }
 
-fn oldest_check(seen: &PartitionView) -> u64 {
+fn oldest_verification_ms(view: &PartitionView) -> u64 {
     // An unknown time is 0, so any unknown replica makes the result unknown.
-    seen.replicas.iter().map(|replica| replica.checked_at_ms).min().unwrap_or(0)
+    view.replicas.iter().map(|replica| replica.checked_at_ms).min().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -331,17 +343,17 @@ mod tests {
     use proto::v1::{LayoutRef, Member};
 
     #[test]
-    fn a_cell_shows_the_worst_of_its_partitions() {
-        let signs = symbols(true);
-        assert_eq!(availability_strip(&[3, 2, 1, 0], 3, signs), ['.', 'o', '!', 'X']);
-        assert_eq!(availability_strip(&[1, 0], 1, signs), ['.', 'X']);
+    fn strip_cell_shows_the_worst_state_of_its_partitions() {
+        let glyphs = availability_symbols(true);
+        assert_eq!(build_availability_strip(&[3, 2, 1, 0], 3, glyphs), ['.', 'o', '!', 'X']);
+        assert_eq!(build_availability_strip(&[1, 0], 1, glyphs), ['.', 'X']);
         let mut live = vec![3; 256];
         live[3] = 1;
-        let cells = availability_strip(&live, 3, signs);
+        let cells = build_availability_strip(&live, 3, glyphs);
         assert_eq!((cells.len(), cells[0], cells[1]), (128, '.', '!'));
     }
 
-    fn layout() -> LayoutView {
+    fn sample_layout() -> LayoutView {
         let member = |name: &str| Member { name: name.into(), ..Default::default() };
         LayoutView {
             layout: Some(LayoutRef::default()),
@@ -353,7 +365,7 @@ mod tests {
         }
     }
 
-    fn reply(partitions: Vec<PartitionView>) -> PartitionsReply {
+    fn make_reply(partitions: Vec<PartitionView>) -> PartitionsReply {
         PartitionsReply {
             keyspace: "default".into(),
             n: 2,
@@ -365,7 +377,7 @@ mod tests {
         }
     }
 
-    fn partition(partition: u32, replicas: [ReplicaView; 2]) -> PartitionView {
+    fn make_partition(partition: u32, replicas: [ReplicaView; 2]) -> PartitionView {
         let (first, last) = Token::range(partition, 1);
         let up = replicas.iter().filter(|replica| replica.state() == NodeState::Up);
         PartitionView {
@@ -377,17 +389,19 @@ mod tests {
         }
     }
 
-    fn replica(node: &str, state: NodeState, since_ms: u64, known: bool) -> ReplicaView {
+    fn make_replica(node: &str, state: NodeState, since_ms: u64, known: bool) -> ReplicaView {
         let (node, state) = (node.into(), state.into());
         ReplicaView { node, state, since_ms, known, checked_at_ms: 140_000, ..Default::default() }
     }
 
     #[test]
     fn replicas_are_counted_and_listed_per_partition() {
-        let up = |node| replica(node, NodeState::Up, 0, true);
-        let reply =
-            reply(vec![partition(0, [up("n1"), up("n2")]), partition(1, [up("n3"), up("n1")])]);
-        let ring = ring(&ClusterView::default(), &layout(), &reply).unwrap();
+        let up = |node| make_replica(node, NodeState::Up, 0, true);
+        let reply = make_reply(vec![
+            make_partition(0, [up("n1"), up("n2")]),
+            make_partition(1, [up("n3"), up("n1")]),
+        ]);
+        let ring = build_ring_report(&ClusterView::default(), &sample_layout(), &reply).unwrap();
         let counted: Vec<_> = ring.nodes.iter().map(|o| (o.copies, o.first)).collect();
         assert_eq!(counted, [(2, 1), (1, 0), (1, 1)]);
         assert_eq!(ring.partitions[1].nodes, ["n3", "n1"]);
@@ -395,17 +409,23 @@ mod tests {
     }
 
     #[test]
-    fn worst_replica_is_named_and_unknown_lag_is_never_zero() {
+    fn most_lagging_replica_is_shown_and_unknown_lag_is_not_shown_as_zero() {
         let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         let (up, down) = (NodeState::Up, NodeState::Down);
         let mut rows = vec![
-            partition(0, [replica("n1", up, 0, true), replica("n2", down, 8_000, true)]),
-            partition(0, [replica("n1", up, 0, false), replica("n2", down, 8_000, false)]),
-            partition(1, [replica("n1", up, 0, true), replica("n3", up, 0, false)]),
-            partition(1, [replica("n1", up, 0, true), replica("n3", up, 0, true)]),
+            make_partition(
+                0,
+                [make_replica("n1", up, 0, true), make_replica("n2", down, 8_000, true)],
+            ),
+            make_partition(
+                0,
+                [make_replica("n1", up, 0, false), make_replica("n2", down, 8_000, false)],
+            ),
+            make_partition(1, [make_replica("n1", up, 0, true), make_replica("n3", up, 0, false)]),
+            make_partition(1, [make_replica("n1", up, 0, true), make_replica("n3", up, 0, true)]),
         ];
         rows[3].replicas[0].checked_at_ms = 0;
-        let table = partition_table(&settings, &reply(rows)).tsv();
+        let table = build_partition_table(&settings, &make_reply(rows)).render_tsv();
         let lines: Vec<&str> = table.lines().skip(1).collect();
         assert_eq!(lines[0], "#0\t000…–7ff…\tn1 n2✖\t1/2\tn2 3m12s\t1m00s");
         assert!(lines[1].contains("\tn2 3m12s or more\t"), "{}", lines[1]);
@@ -415,9 +435,10 @@ mod tests {
 
     #[test]
     fn inconsistent_layout_is_rejected() {
-        let mut layout = layout();
+        let mut layout = sample_layout();
         layout.tables[0].slots[3] = 9;
-        let failure = ring(&ClusterView::default(), &layout, &reply(Vec::new())).unwrap_err();
+        let failure = build_ring_report(&ClusterView::default(), &layout, &make_reply(Vec::new()))
+            .unwrap_err();
         assert_eq!(failure.exit, Exit::Internal);
     }
 }

@@ -28,12 +28,13 @@ pub(crate) fn render(
     table: &Table,
 ) -> Result<String, Failure> {
     if layout.partition_bits > PARTITION_BITS_MAX {
-        let what = format!("cannot draw a ring with {} partitions", 1_u64 << layout.partition_bits);
-        return Err(Failure::new(Exit::Refused, "RING_TOO_LARGE", what)
+        let message =
+            format!("cannot draw a ring with {} partitions", 1_u64 << layout.partition_bits);
+        return Err(Failure::new(Exit::Refused, "RING_TOO_LARGE", message)
             .why(format!("at most {} partitions can be drawn legibly", 1 << PARTITION_BITS_MAX))
             .advice("kvctl ring export -o json"));
     }
-    let colors = colors(layout);
+    let colors = assign_colors(layout);
     let listed = layout.members.len() as f64 * LEGEND_LINE_HEIGHT + 60.0;
     let height = listed.max(2.0 * CENTRE);
     let mut svg = format!(
@@ -59,20 +60,20 @@ pub(crate) fn render(
                 svg,
                 "<path fill=\"{}\" d=\"{}\"><title>{span}: {}, replica {}</title></path>",
                 colors[slot],
-                arc(first, run.len(), partitions, outer, band - 1.0),
+                build_arc_path(first, run.len(), partitions, outer, band - 1.0),
                 escape_xml(&layout.members[slot].name),
                 rank + 1,
             );
             first = last + 1;
         }
     }
-    svg += &caption(layout, keyspace, partitions);
-    svg += &legend(layout, table, &colors);
+    svg += &render_caption(layout, keyspace, partitions);
+    svg += &render_legend(layout, table, &colors);
     Ok(svg + "</svg>\n")
 }
 
 /// Renders the caption in the centre of the ring.
-fn caption(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String {
+fn render_caption(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String {
     let depth = layout.layout.as_ref().map(|layout| layout.depth).unwrap_or_default();
     let lines = [
         format!("{}, ring {depth}", layout.cluster_name),
@@ -90,7 +91,7 @@ fn caption(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> Strin
 }
 
 /// Renders the legend, which shows each node's colour and share.
-fn legend(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
+fn render_legend(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
     let mut members: Vec<usize> = (0..layout.members.len()).collect();
     proto::sort::by(&mut members, |a, b| {
         natural::order(&layout.members[*a].name, &layout.members[*b].name)
@@ -117,17 +118,18 @@ fn legend(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
 
 /// Returns the path of a band segment, clockwise from the top. A full circle is drawn as two
 /// halves, because SVG omits an arc whose endpoints coincide.
-fn arc(first: usize, count: usize, of: usize, outer: f64, width: f64) -> String {
-    if count == of && of > 1 {
-        let half = of / 2;
-        return arc(0, half, of, outer, width) + &arc(half, of - half, of, outer, width);
+fn build_arc_path(first: usize, count: usize, total: usize, outer: f64, width: f64) -> String {
+    if count == total && total > 1 {
+        let half = total / 2;
+        return build_arc_path(0, half, total, outer, width)
+            + &build_arc_path(half, total - half, total, outer, width);
     }
     let at = |partition: usize, radius: f64| {
-        let (sin, cos) = (TAU * partition as f64 / of as f64).sin_cos();
+        let (sin, cos) = (TAU * partition as f64 / total as f64).sin_cos();
         format!("{:.2} {:.2}", CENTRE + radius * sin, CENTRE - radius * cos)
     };
     let (inner, end) = (outer - width, first + count);
-    let large = u8::from(2 * count > of);
+    let large = u8::from(2 * count > total);
     format!(
         "M{}A{outer} {outer} 0 {large} 1 {}L{}A{inner} {inner} 0 {large} 0 {}Z",
         at(first, outer),
@@ -139,7 +141,7 @@ fn arc(first: usize, count: usize, of: usize, outer: f64, width: f64) -> String 
 
 /// Returns a colour for each member. Hues advance by the golden angle so that consecutive members
 /// look different.
-fn colors(layout: &LayoutView) -> Vec<String> {
+fn assign_colors(layout: &LayoutView) -> Vec<String> {
     let color = |slot: usize| {
         let hue = (slot as f64 * 137.508) % 360.0;
         let lightness: f64 = [0.55, 0.42, 0.68][slot / 8 % 3];
@@ -163,7 +165,7 @@ mod tests {
     use super::*;
     use proto::v1::Member;
 
-    fn layout(names: &[&str], bits: u32) -> LayoutView {
+    fn make_layout(names: &[&str], bits: u32) -> LayoutView {
         let member = |name: &&str| Member { name: (*name).into(), ..Default::default() };
         let members = names.iter().map(member).collect();
         LayoutView { members, partition_bits: bits, ..Default::default() }
@@ -173,7 +175,7 @@ mod tests {
     fn adjacent_partitions_on_one_node_form_one_segment() {
         let keyspace = Keyspace { name: "a<b".into(), n: 2, ..Default::default() };
         let table = Table { n: 2, slots: vec![0, 1, 0, 2, 1, 2, 2, 2] };
-        let drawn = render(&layout(&["n1", "n2", "n3"], 2), &keyspace, &table).unwrap();
+        let drawn = render(&make_layout(&["n1", "n2", "n3"], 2), &keyspace, &table).unwrap();
         for piece in ["#0 to #1: n1, replica 1", "#2: n2, replica 1", "#1 to #3: n3, replica 2"] {
             assert!(drawn.contains(&format!("<title>{piece}</title>")), "{piece}: {drawn}");
         }
@@ -183,15 +185,18 @@ mod tests {
 
     #[test]
     fn single_node_fills_the_whole_circle() {
-        assert_eq!(arc(0, 4, 4, 300.0, 40.0).matches('M').count(), 2);
-        assert!(arc(0, 3, 4, 300.0, 40.0).contains(" 0 1 1 "), "the large-arc flag must be set");
+        assert_eq!(build_arc_path(0, 4, 4, 300.0, 40.0).matches('M').count(), 2);
+        assert!(
+            build_arc_path(0, 3, 4, 300.0, 40.0).contains(" 0 1 1 "),
+            "the large-arc flag must be set"
+        );
     }
 
     #[test]
     fn consecutive_nodes_have_distinct_colors() {
         let names: Vec<String> = (0..24).map(|i| format!("n{i}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let mut colors = colors(&layout(&names, 8));
+        let mut colors = assign_colors(&make_layout(&names, 8));
         colors.sort();
         colors.dedup();
         assert_eq!(colors.len(), 24);
@@ -199,7 +204,7 @@ mod tests {
 
     #[test]
     fn ring_with_too_many_partitions_is_rejected() {
-        let refused = render(&layout(&["n1"], 15), &Keyspace::default(), &Table::default());
+        let refused = render(&make_layout(&["n1"], 15), &Keyspace::default(), &Table::default());
         assert_eq!(refused.unwrap_err().exit, Exit::Refused);
     }
 }

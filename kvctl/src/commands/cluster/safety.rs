@@ -46,25 +46,25 @@ pub(crate) struct QuorumGuarantees {
 }
 
 impl QuorumGuarantees {
-    pub(crate) fn from_proto(meaning: &QuorumMeaning, partitions: u32) -> Self {
+    pub(crate) fn from_proto(guarantees: &QuorumMeaning, partitions: u32) -> Self {
         Self {
-            n: meaning.n,
-            r: meaning.r,
-            w: meaning.w,
-            mode: mode_name(meaning.mode()),
+            n: guarantees.n,
+            r: guarantees.r,
+            w: guarantees.w,
+            mode: mode_name(guarantees.mode()),
             partitions,
-            gets_fail: meaning.gets_fail,
-            puts_fail: meaning.puts_fail,
-            gets_survive: meaning.gets_survive,
-            puts_survive: meaning.puts_survive,
-            overlaps: meaning.overlaps,
+            gets_fail: guarantees.gets_fail,
+            puts_fail: guarantees.puts_fail,
+            gets_survive: guarantees.gets_survive,
+            puts_survive: guarantees.puts_survive,
+            overlaps: guarantees.overlaps,
         }
     }
 }
 
 /// Fetches which nodes are safe to stop.
 pub(crate) async fn fetch_node_safety(connection: &Connection) -> Result<SafetyReply, Failure> {
-    fetch(connection, GetSafetyRequest::default()).await
+    fetch_safety_report(connection, GetSafetyRequest::default()).await
 }
 
 /// Fetches the guarantees of a keyspace's current quorum settings and of the proposed ones.
@@ -73,8 +73,12 @@ pub(crate) async fn fetch_quorum_safety(
     keyspace: &str,
     QuorumFlags { n, r, w, mode }: QuorumFlags,
 ) -> Result<SafetyReply, Failure> {
-    let mode = mode.map(|mode| wire_mode(mode).into());
-    fetch(connection, GetSafetyRequest { keyspace: keyspace.to_owned(), n, r, w, mode }).await
+    let mode = mode.map(|mode| mode_to_proto(mode).into());
+    fetch_safety_report(
+        connection,
+        GetSafetyRequest { keyspace: keyspace.to_owned(), n, r, w, mode },
+    )
+    .await
 }
 
 /// Fetches the quorum guarantees together with the cluster view.
@@ -84,15 +88,18 @@ pub(crate) async fn fetch_with_view(
     flags: QuorumFlags,
 ) -> Result<(ClusterView, SafetyReply), Failure> {
     let reply = fetch_quorum_safety(connection, keyspace, flags).await?;
-    Ok((connection.view().await?, reply))
+    Ok((connection.fetch_view().await?, reply))
 }
 
-async fn fetch(connection: &Connection, request: GetSafetyRequest) -> Result<SafetyReply, Failure> {
+async fn fetch_safety_report(
+    connection: &Connection,
+    request: GetSafetyRequest,
+) -> Result<SafetyReply, Failure> {
     connection.call("fetching the safety report", RetryPolicy::Read, |_| request.clone()).await
 }
 
 /// Converts a mode argument to its protobuf value.
-pub(crate) fn wire_mode(mode: ModeArg) -> Mode {
+pub(crate) fn mode_to_proto(mode: ModeArg) -> Mode {
     match mode {
         ModeArg::Sloppy => Mode::Sloppy,
         ModeArg::Strict => Mode::Strict,
@@ -101,7 +108,7 @@ pub(crate) fn wire_mode(mode: ModeArg) -> Mode {
 }
 
 /// Describes whether a node is safe to stop.
-pub(crate) fn describe(safety: &NodeSafety) -> String {
+pub(crate) fn describe_stop_safety(safety: &NodeSafety) -> String {
     match safety {
         NodeSafety { down: true, .. } => "-".to_owned(),
         NodeSafety { safe: true, .. } => "yes".to_owned(),
@@ -112,11 +119,11 @@ pub(crate) fn describe(safety: &NodeSafety) -> String {
 }
 
 /// Formats whether a node is safe to stop as a table cell, or `?` if that is unknown.
-pub(crate) fn cell(safety: Option<&NodeSafety>) -> Cell {
+pub(crate) fn format_stop_safety_cell(safety: Option<&NodeSafety>) -> Cell {
     match safety {
         None => "?".into(),
-        Some(safety) if safety.safe || safety.down => describe(safety).into(),
-        Some(safety) => Cell::with_tone(describe(safety), Tone::Warning),
+        Some(safety) if safety.safe || safety.down => describe_stop_safety(safety).into(),
+        Some(safety) => Cell::with_tone(describe_stop_safety(safety), Tone::Warning),
     }
 }
 
@@ -125,16 +132,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_is_safe_unsafe_or_already_down() {
+    fn stop_safety_is_reported_as_safe_unsafe_or_already_down() {
         let of = |down, safe, partitions| {
             let safety = NodeSafety { down, safe, partitions, ..Default::default() };
             let json = serde_json::to_value(SafeToStop::from_proto(&safety)).unwrap();
-            (describe(&safety), json["ok"].clone())
+            (describe_stop_safety(&safety), json["ok"].clone())
         };
         assert_eq!(of(false, true, 0), ("yes".into(), true.into()));
         let no = "no: 7 partitions below R or W";
         assert_eq!(of(false, false, 7), (no.into(), false.into()));
         assert_eq!(of(true, false, 0), ("-".into(), serde_json::Value::Null));
-        assert_eq!(cell(None), "?".into());
+        assert_eq!(format_stop_safety_cell(None), "?".into());
     }
 }

@@ -1,6 +1,6 @@
-//! `status`: a short summary of the cluster. Use `check` to evaluate its health in scripts.
+//! `build_status_report`: a short summary of the cluster. Use `check` to evaluate its health in scripts.
 
-use super::nodes::{Node, disagreements, table};
+use super::nodes::{Node, build_node_table, describe_disagreements};
 use super::op_view::{StallJson, describe_stall};
 use super::safety::SafeToStop;
 use crate::advice;
@@ -12,8 +12,8 @@ use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
 use crate::output::table::{Table, Tone};
 use crate::output::{self, CommandResult, Envelope};
-use crate::printable::printable;
-use crate::time::rfc3339;
+use crate::printable::escape_control_chars;
+use crate::time::format_rfc3339;
 use proto::format::hex;
 use proto::op::summary_progress;
 use proto::v1::{ClusterView, Level, NodeSafety, NodeState, OpSummary, Verdict};
@@ -58,7 +58,7 @@ struct VerdictJson {
 }
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let text = render(settings, connection, &view).await?;
     output::write(text.as_bytes())?;
     Ok(Exit::Ok)
@@ -74,25 +74,25 @@ pub(crate) async fn render(
     let safety =
         safety::fetch_node_safety(connection).await.map(|reply| reply.nodes).unwrap_or_default();
     let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.status/v1", view, status(view, &safety)),
-        heading: cluster_line(view)
-            + &verdict_lines(settings, &view.verdict.clone().unwrap_or_default())
-            + &ops_lines(settings, &view.ops, view.observed_at_ms)
-            + &disagreements(settings, view),
-        table: node_table(settings, view, &safety),
+        envelope: &Envelope::from_view("kvctl.status/v1", view, build_status_report(view, &safety)),
+        heading: format_cluster_header(view)
+            + &format_health_summary(settings, &view.verdict.clone().unwrap_or_default())
+            + &format_op_lines(settings, &view.ops, view.observed_at_ms)
+            + &describe_disagreements(settings, view),
+        table: build_status_table(settings, view, &safety),
         names: vec![view.name.clone()],
     };
-    answer.text(settings)
+    answer.render(settings)
 }
 
-fn status(view: &ClusterView, safety: &[NodeSafety]) -> Status {
+fn build_status_report(view: &ClusterView, safety: &[NodeSafety]) -> Status {
     let verdict = view.verdict.clone().unwrap_or_default();
     let node = |node: &proto::v1::NodeView| {
         let safe = find_safety(safety, &node.name).map(SafeToStop::from_proto).unwrap_or_default();
         Node::from_view(node, view.observed_at_ms).with_safety(safe)
     };
     Status {
-        nodes_up: count_up(view),
+        nodes_up: count_live_nodes(view),
         layout_agreed: view.layout_agreed,
         version: view.version.clone(),
         nodes: view.nodes.iter().map(node).collect(),
@@ -102,7 +102,7 @@ fn status(view: &ClusterView, safety: &[NodeSafety]) -> Status {
             level: severity_style(verdict.level()).0,
             headline: verdict.headline,
             impact: verdict.impact,
-            next: advice::with_current_flags(&verdict.next),
+            next: advice::add_current_flags(&verdict.next),
         },
     }
 }
@@ -114,7 +114,7 @@ impl OpJson {
             line: op.line.clone(),
             more_lines: op.more_lines,
             state: if op.paused { "paused" } else { "running" },
-            at: rfc3339(op.at_ms),
+            at: format_rfc3339(op.at_ms),
             progress_ratio: summary_progress(op).unwrap_or(0.0),
             copies_total: op.copies_total.to_string(),
             copies_done: op.copies_done.to_string(),
@@ -123,18 +123,21 @@ impl OpJson {
     }
 }
 
-/// Builds the node table of `status`. It has an additional column that shows whether each node is
+/// Builds the node table of `build_status_report`. It has an additional column that shows whether each node is
 /// safe to stop, titled with the R and W of the `default` keyspace.
-fn node_table(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
-    let mut table = table(settings, view.observed_at_ms, &view.nodes);
+fn build_status_table(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
+    let mut table = build_node_table(settings, view.observed_at_ms, &view.nodes);
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let mut default = keyspaces.filter(|keyspace| keyspace.name == "default");
     let title = match default.next() {
         Some(keyspace) => format!("SAFE TO STOP (R{}/W{})", keyspace.r, keyspace.w),
         None => "SAFE TO STOP".to_owned(),
     };
-    let cells = view.nodes.iter().map(|node| safety::cell(find_safety(safety, &node.name)));
-    table.insert("ADDRESS", title, cells.collect());
+    let cells = view
+        .nodes
+        .iter()
+        .map(|node| safety::format_stop_safety_cell(find_safety(safety, &node.name)));
+    table.insert_column("ADDRESS", title, cells.collect());
     table
 }
 
@@ -144,7 +147,7 @@ fn find_safety<'a>(safety: &'a [NodeSafety], name: &str) -> Option<&'a NodeSafet
 
 /// Formats one line per operation in progress, such as `» op-7f3a1b2c + n13 zone a, 2 more  62%
 /// 48/77 copies`.
-fn ops_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> String {
+fn format_op_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> String {
     let sign = if settings.ascii { ">" } else { "»" };
     let (on, off) = if settings.stdout.color { ("\x1b[36m", "\x1b[0m") } else { ("", "") };
     let line = |op: &OpSummary| {
@@ -163,48 +166,54 @@ fn ops_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> String {
         }
         let stuck = op.stuck.as_ref().map(|stuck| {
             let warning = if settings.ascii { "!" } else { "▲" };
-            format!("  {warning} stuck  {}\n", printable(&describe_stall(settings, stuck, now_ms)))
+            format!(
+                "  {warning} stuck  {}\n",
+                escape_control_chars(&describe_stall(settings, stuck, now_ms))
+            )
         });
-        format!("{on}{sign}{off} {}\n", printable(&words)) + &stuck.unwrap_or_default()
+        format!("{on}{sign}{off} {}\n", escape_control_chars(&words)) + &stuck.unwrap_or_default()
     };
     ops.iter().map(line).collect()
 }
 
 /// Formats the header line with the cluster name, the ring version and the connected node.
-pub(crate) fn cluster_line(view: &ClusterView) -> String {
+pub(crate) fn format_cluster_header(view: &ClusterView) -> String {
     let id = hex(&view.id);
     let depth =
         view.layout.as_ref().map_or_else(|| "?".to_owned(), |layout| layout.depth.to_string());
     format!(
         "cluster {} ({})  ring {depth}, agreed by {} of {} live nodes  seen via {}\n",
-        printable(&view.name),
+        escape_control_chars(&view.name),
         id.get(..8).unwrap_or(&id),
         view.layout_agreed,
-        count_up(view),
-        printable(&view.viewpoint),
+        count_live_nodes(view),
+        escape_control_chars(&view.viewpoint),
     )
 }
 
-fn verdict_lines(settings: &Settings, verdict: &Verdict) -> String {
+fn format_health_summary(settings: &Settings, verdict: &Verdict) -> String {
     let (name, sign, plain, tone) = severity_style(verdict.level());
     let sign = if settings.ascii { plain } else { sign };
-    let (on, off) = match tone.sequence() {
+    let (on, off) = match tone.escape_sequence() {
         on if settings.stdout.color && !on.is_empty() => (on, "\x1b[0m"),
         _ => ("", ""),
     };
     let word = name.to_uppercase();
-    let mut text = format!("{on}{sign} {word}{off}  {}", printable(&verdict.headline));
+    let mut text = format!("{on}{sign} {word}{off}  {}", escape_control_chars(&verdict.headline));
     if !verdict.impact.is_empty() {
-        text += &format!(": {}", printable(&verdict.impact));
+        text += &format!(": {}", escape_control_chars(&verdict.impact));
     }
     text.push('\n');
     if !verdict.next.is_empty() {
-        text += &format!("  next  {}\n", printable(&advice::with_current_flags(&verdict.next)));
+        text += &format!(
+            "  next  {}\n",
+            escape_control_chars(&advice::add_current_flags(&verdict.next))
+        );
     }
     text
 }
 
-fn count_up(view: &ClusterView) -> usize {
+fn count_live_nodes(view: &ClusterView) -> usize {
     let up = |node: &&proto::v1::NodeView| node.state() == NodeState::Up;
     view.nodes.iter().filter(up).count()
 }
@@ -226,7 +235,7 @@ mod tests {
     use proto::v1::{LayoutRef, NodeView, Stuck};
 
     #[test]
-    fn each_running_operation_has_a_line() {
+    fn each_running_operation_is_shown_on_its_own_line() {
         let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         let op = OpSummary {
             id: "op-7f3a1b2c".into(),
@@ -251,7 +260,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            ops_lines(&settings, &[op, quorum], 101_000),
+            format_op_lines(&settings, &[op, quorum], 101_000),
             "» op-7f3a1b2c + n13 zone a, 2 more  62%  48/77 copies  paused\n» op-1 ~ logs W 2\n  \
              ▲ stuck  n2 hand over: n4 is down, for 1m40s\n"
         );
@@ -274,7 +283,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            cluster_line(&view),
+            format_cluster_header(&view),
             "cluster prod (5d5d5d5d)  ring 3, agreed by 1 of 1 live nodes  seen via n1\n"
         );
         let verdict = Verdict {
@@ -285,7 +294,7 @@ mod tests {
         };
         let settings = Settings::resolve(&GlobalArgs::default(), &|_| None).unwrap();
         assert_eq!(
-            verdict_lines(&settings, &verdict),
+            format_health_summary(&settings, &verdict),
             "▲ DEGRADED  n2 down 12s: reads ok\n  next  restart n2\n"
         );
     }

@@ -1,8 +1,8 @@
 //! `ring views`: each node's view of the ring and of its peers.
 
 use super::fresh_view;
-use super::nodes::{node_state_cell, state_name};
-use super::status::cluster_line;
+use super::nodes::{format_node_state_cell, state_name};
+use super::status::format_cluster_header;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -31,12 +31,12 @@ pub(crate) struct PeerStates {
 }
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = fresh_view::view(connection).await?;
+    let view = fresh_view::fetch(connection).await?;
     let reports: Vec<PeerStates> =
-        view.nodes.iter().map(|node| peer_states(&view, &node.name)).collect();
+        view.nodes.iter().map(|node| collect_peer_states(&view, &node.name)).collect();
     let answer = CommandResult {
-        heading: cluster_line(&view),
-        table: table(settings, &view, &reports),
+        heading: format_cluster_header(&view),
+        table: build_views_table(settings, &view, &reports),
         names: reports.iter().map(|opinion| opinion.node.clone()).collect(),
         envelope: &Envelope::from_view("kvctl.ring.views/v1", &view, reports),
     };
@@ -44,7 +44,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     Ok(Exit::Ok)
 }
 
-fn peer_states(view: &ClusterView, name: &str) -> PeerStates {
+fn collect_peer_states(view: &ClusterView, name: &str) -> PeerStates {
     let own = view.nodes.iter().find(|node| node.name == name);
     let report: Vec<(&str, &SeenBy)> = view
         .nodes
@@ -52,9 +52,10 @@ fn peer_states(view: &ClusterView, name: &str) -> PeerStates {
         .flat_map(|of| of.seen_by.iter().map(|report| (of.name.as_str(), report)))
         .filter(|(_, report)| report.node == name)
         .collect();
-    let of = |wanted: NodeState| {
-        let same =
-            report.iter().filter(|(_, report)| state_name(report.state()) == state_name(wanted));
+    let of = |expected_state: NodeState| {
+        let same = report
+            .iter()
+            .filter(|(_, report)| state_name(report.state()) == state_name(expected_state));
         same.map(|(of, _)| (*of).to_owned()).collect::<Vec<_>>()
     };
     let has_no_link = |report: &SeenBy| !report.linked && report.since_ms > 0;
@@ -73,7 +74,7 @@ fn peer_states(view: &ClusterView, name: &str) -> PeerStates {
     }
 }
 
-fn table(settings: &Settings, view: &ClusterView, reports: &[PeerStates]) -> Table {
+fn build_views_table(settings: &Settings, view: &ClusterView, reports: &[PeerStates]) -> Table {
     let titles =
         ["NODE", "STATE", "RING", "LAYOUT", "SAYS UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
     let mut table = Table::new(&titles).with_optional_columns(&["LAYOUT", "UNKNOWN"]);
@@ -85,9 +86,9 @@ fn table(settings: &Settings, view: &ClusterView, reports: &[PeerStates]) -> Tab
         };
         let other = if report.layout == agreed { Tone::Plain } else { Tone::Warning };
         let layout = report.layout.as_deref().map(|id| id.get(..8).unwrap_or(id));
-        table.row(vec![
+        table.add_row(vec![
             report.node.as_str().into(),
-            node_state_cell(settings, node),
+            format_node_state_cell(settings, node),
             Cell::with_tone(report.ring.as_deref().unwrap_or("?"), other),
             Cell::with_tone(layout.unwrap_or("?"), other),
             names(&report.up, Tone::Plain),
@@ -130,14 +131,14 @@ mod tests {
             ],
             ..Default::default()
         };
-        let first = peer_states(&view, "n1");
+        let first = collect_peer_states(&view, "n1");
         assert_eq!(
             (first.up, first.down, first.unlinked),
             (vec!["n3".into()], vec!["n2".into()], vec!["n2".into()])
         );
-        let second = peer_states(&view, "n2");
+        let second = collect_peer_states(&view, "n2");
         assert_eq!((second.up.len(), second.unlinked), (2, vec!["n3".to_owned()]));
         assert_eq!(second.ring.as_deref(), Some("3"));
-        assert!(peer_states(&view, "n3").up.is_empty(), "n3 has not reported any view");
+        assert!(collect_peer_states(&view, "n3").up.is_empty(), "n3 has not reported any view");
     }
 }

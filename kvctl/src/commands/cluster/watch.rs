@@ -2,15 +2,15 @@
 
 use super::{differences, status};
 use crate::args::format::Format;
-use crate::config::{Settings, Stream};
+use crate::config::{Settings, StreamProperties};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output;
 use crate::output::screen::Screen;
 use crate::poller::Poller;
-use crate::printable::printable;
-use crate::time::rfc3339;
+use crate::printable::escape_control_chars;
+use crate::time::format_rfc3339;
 use proto::duration;
 use proto::v1::ClusterView;
 use std::io;
@@ -19,10 +19,10 @@ use terminal_size::{Height, Width, terminal_size_of};
 
 /// Shows the cluster status repeatedly until the output is closed or the cluster becomes
 /// unreachable.
-pub(crate) async fn status(
+pub(crate) async fn watch_status(
     settings: &Settings,
     connection: &Connection,
-    every: Duration,
+    interval: Duration,
 ) -> Result<Exit, Failure> {
     // Map the configured format to one that watching supports.
     let format = match settings.format {
@@ -37,8 +37,8 @@ pub(crate) async fn status(
     let mut before: Option<ClusterView> = None;
     let mut seen = Instant::now();
     loop {
-        let answer = connection.view().await;
-        let view = poller.tolerate(connection, answer).await?;
+        let answer = connection.fetch_view().await;
+        let view = poller.handle_poll_result(connection, answer).await?;
         match &view {
             Some(view) if is_drawn => {
                 (drawn, seen) = (render_frame(settings, connection, view).await?, Instant::now());
@@ -46,14 +46,14 @@ pub(crate) async fn status(
             }
             Some(view) => report_changes(settings, connection, before.as_ref(), view).await?,
             None if is_drawn => {
-                let (age, why) = (duration::format(seen.elapsed()), poller.last_error());
-                let late = format!("STALE {age}, no response: {}\n", printable(why));
+                let (age, reason) = (duration::format(seen.elapsed()), poller.last_error());
+                let late = format!("STALE {age}, no response: {}\n", escape_control_chars(reason));
                 draw(&mut screen, &(late + &drawn))?;
             }
             None => {}
         }
         before = view.or(before);
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
@@ -64,7 +64,7 @@ async fn render_frame(
     view: &ClusterView,
 ) -> Result<String, Failure> {
     let (columns, _) = terminal_dimensions();
-    let stdout = Stream { columns: Some(columns), ..settings.stdout };
+    let stdout = StreamProperties { columns: Some(columns), ..settings.stdout };
     let settings = Settings { stdout, ..settings.clone() };
     status::render(&settings, connection, view).await
 }
@@ -97,7 +97,7 @@ async fn report_changes(
     if settings.format == Format::Jsonl {
         return output::write(status::render(settings, connection, view).await?.as_bytes());
     }
-    let at = rfc3339(view.observed_at_ms);
-    let lines = changes.iter().map(|change| format!("{at}  {}\n", printable(change)));
+    let at = format_rfc3339(view.observed_at_ms);
+    let lines = changes.iter().map(|change| format!("{at}  {}\n", escape_control_chars(change)));
     output::write(lines.collect::<String>().as_bytes())
 }

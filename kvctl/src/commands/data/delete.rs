@@ -1,13 +1,13 @@
 //! `delete`: writes a tombstone. Deleting a missing key succeeds.
 
-use super::get::not_found;
+use super::get::not_found_error;
 use super::put::{
-    TRIES_MAX, check_replaceable, condition, given_context, read_current, report, request_id,
-    strict_override,
+    TRIES_MAX, check_replaceable, context_from_flags, generate_request_id, parse_precondition,
+    print_write_result, read_current_values, strict_override,
 };
-use crate::args::Delete;
+use crate::args::DeleteArgs;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
@@ -31,23 +31,23 @@ pub(crate) struct KeyAbsent {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Delete,
+    args: DeleteArgs,
 ) -> Result<Exit, Failure> {
     let keys = key::parse_many(args.keys.clone())?;
-    let given = match condition(false, args.if_context.as_deref())? {
+    let explicit_context = match parse_precondition(false, args.if_context.as_deref())? {
         Some((_, context)) => Some(context),
-        None => given_context(&args.causality)?,
+        None => context_from_flags(&args.causality)?,
     };
     if keys.len() > 1 && (args.causality.context.is_some() || args.if_context.is_some()) {
         return Err(Failure::usage("a context can only be used with a single key"));
     }
     if let [key] = keys.as_slice() {
-        delete_key(settings, connection, &args, key, given).await?;
+        delete_key(settings, connection, &args, key, explicit_context).await?;
         return Ok(Exit::Ok);
     }
     let (mut done, mut failed) = (0, Vec::new());
     for key in &keys {
-        match delete_key(settings, connection, &args, key, given.clone()).await {
+        match delete_key(settings, connection, &args, key, explicit_context.clone()).await {
             Ok(()) => done += 1,
             Err(failure) if failure.exit == Exit::BrokenPipe => return Err(failure),
             Err(failure) => failed.push(failure.report(settings.error_format())),
@@ -62,34 +62,34 @@ pub(crate) async fn run(
 async fn delete_key(
     settings: &Settings,
     connection: &Connection,
-    args: &Delete,
+    args: &DeleteArgs,
     key: &Bytes,
-    given: Option<Bytes>,
+    explicit_context: Option<Bytes>,
 ) -> Result<(), Failure> {
     for _ in 1..TRIES_MAX {
-        match try_delete(settings, connection, args, key, given.clone()).await {
-            Err(failure) if given.is_none() && failure.code() == "CONDITION_FAILED" => {}
+        match try_delete(settings, connection, args, key, explicit_context.clone()).await {
+            Err(failure) if explicit_context.is_none() && failure.code() == "CONDITION_FAILED" => {}
             outcome => return outcome,
         }
     }
-    try_delete(settings, connection, args, key, given).await
+    try_delete(settings, connection, args, key, explicit_context).await
 }
 
 async fn try_delete(
     settings: &Settings,
     connection: &Connection,
-    args: &Delete,
+    args: &DeleteArgs,
     key: &Bytes,
-    given: Option<Bytes>,
+    explicit_context: Option<Bytes>,
 ) -> Result<(), Failure> {
-    let read_first = given.is_none() || args.must_exist;
-    let mut context = given.clone().unwrap_or_default();
+    let read_first = explicit_context.is_none() || args.must_exist;
+    let mut context = explicit_context.clone().unwrap_or_default();
     if read_first {
-        let found = read_current(settings, connection, key).await?;
+        let found = read_current_values(settings, connection, key).await?;
         if found.reply.siblings.is_empty() && args.must_exist {
-            return Err(not_found(settings, key));
+            return Err(not_found_error(settings, key));
         }
-        if given.is_none() {
+        if explicit_context.is_none() {
             // An empty result from one replica is inconclusive, because other replicas may have a
             // value.
             if found.reply.siblings.is_empty() && found.by_quorum {
@@ -109,22 +109,23 @@ async fn try_delete(
         only_if: only_if.into(),
         ..DeleteRequest::default()
     };
-    let reply = send(settings, connection, delete).await?;
-    report(settings, "kvctl.delete/v1", key, reply)
+    let reply = send_delete(settings, connection, delete).await?;
+    print_write_result(settings, "kvctl.delete/v1", key, reply)
 }
 
 /// Sends one delete. All retries carry the same request ID.
-pub(crate) async fn send(
+pub(crate) async fn send_delete(
     settings: &Settings,
     connection: &Connection,
     delete: DeleteRequest,
 ) -> Result<WriteReply, Failure> {
-    let (keyspace, request_id) = (settings.keyspace.clone(), request_id()?);
+    let (keyspace, request_id) = (settings.keyspace.clone(), generate_request_id()?);
     let delete = DeleteRequest { keyspace, request_id, ..delete };
-    let (action, was_sent) = (format!("delete {}", key::show(&delete.key)), AtomicBool::new(false));
+    let (action, was_sent) =
+        (format!("delete {}", key::to_display_string(&delete.key)), AtomicBool::new(false));
     connection
         .call(&action, RetryPolicy::Write, |budget| DeleteRequest {
-            timeout_ms: server_ms(budget),
+            timeout_ms: server_timeout_ms(budget),
             retry: was_sent.swap(true, Ordering::Relaxed),
             ..delete.clone()
         })
@@ -137,8 +138,8 @@ fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {
     }
     let answer = KeyAbsent {
         schema: "kvctl.delete/v1",
-        key: key::show(key),
-        key_b64: value::base64(key),
+        key: key::to_display_string(key),
+        key_b64: value::to_base64(key),
         keyspace: settings.keyspace.clone(),
         existed: false,
     };

@@ -1,14 +1,14 @@
 //! `edit`: opens a value in an editor and writes it back with the causal context that was read.
 
-use super::get::fetch;
-use super::put::{PutParams, remaining_ttl, report, send};
-use crate::args::Edit;
+use super::get::fetch_key;
+use super::put::{PutParams, print_write_result, remaining_ttl, send_put};
+use crate::args::EditArgs;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::note;
-use crate::time::{now_ms, time_of_day};
+use crate::output::print_note;
+use crate::time::{format_time_of_day, now_ms};
 use crate::value::{check_size, is_text};
 use crate::{counter, key};
 use bytes::Bytes;
@@ -23,32 +23,32 @@ const SIBLING_MARKER: &str = "<<<<<<< kvctl: value ";
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Edit,
+    args: EditArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key)?;
-    let typed = key::shell_argument(&key);
+    let key_arg = key::to_shell_argument(&key);
     if settings.unattended {
-        let what = "editing requires an interactive terminal";
-        return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", what).advice(format!(
-            "kvctl get {typed} --context-out FILE\nkvctl put {typed} VALUE --context @FILE"
+        let message = "editing requires an interactive terminal";
+        return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", message).advice(format!(
+            "kvctl get {key_arg} --context-out FILE\nkvctl put {key_arg} VALUE --context @FILE"
         )));
     }
-    let found = fetch(settings, connection, &key, None, false).await?;
+    let found = fetch_key(settings, connection, &key, None, false).await?;
     if !found.siblings.iter().all(|sibling| is_text(&sibling.value)) {
-        let what = format!("the value of {} is binary", key::show(&key));
-        return Err(Failure::new(Exit::Refused, "BINARY_TO_EDITOR", what)
-            .advice(format!("kvctl get {typed} --out FILE")));
+        let message = format!("the value of {} is binary", key::to_display_string(&key));
+        return Err(Failure::new(Exit::Refused, "BINARY_TO_EDITOR", message)
+            .advice(format!("kvctl get {key_arg} --out FILE")));
     }
-    let before = editable_text(&found.siblings);
+    let before = build_editable_text(&found.siblings);
     let folder = tempfile::Builder::new().prefix("kvctl-edit-").tempdir();
     let folder = folder.map_err(|error| Failure::file(&std::env::temp_dir(), &error))?;
     // Name the file after the key, so that the editor can detect its type.
-    let path = folder.path().join(key::file_name(&key));
+    let path = folder.path().join(key::to_file_name(&key));
     std::fs::write(&path, &before).map_err(|error| Failure::file(&path, &error))?;
     run_editor(settings, &path).await?;
     let after = std::fs::read(&path).map_err(|error| Failure::file(&path, &error))?;
-    let Some(value) = edited_value(&before, after) else {
-        note(settings, "the value is unchanged; nothing was written");
+    let Some(value) = extract_edited_value(&before, after) else {
+        print_note(settings, "the value is unchanged; nothing was written");
         return Ok(Exit::Ok);
     };
     let stored = async {
@@ -56,14 +56,14 @@ pub(crate) async fn run(
         check_size(value.len())?;
         let ttl_ms = remaining_ttl(&found.siblings, now_ms());
         let write = PutParams::new(&key, (value, found.context), ttl_ms)?;
-        send(settings, connection, write, &args.quorum).await
+        send_put(settings, connection, write, &args.quorum).await
     };
     match stored.await {
-        Ok(reply) => report(settings, "kvctl.edit/v1", &key, reply).map(|()| Exit::Ok),
+        Ok(reply) => print_write_result(settings, "kvctl.edit/v1", &key, reply).map(|()| Exit::Ok),
         // Keep the user's edits if the write fails.
         Err(failure) => {
             let _ = folder.keep();
-            note(settings, &format!("your edits are saved in {}", path.display()));
+            print_note(settings, &format!("your edits are saved in {}", path.display()));
             Err(failure)
         }
     }
@@ -79,9 +79,9 @@ async fn run_editor(settings: &Settings, path: &Path) -> Result<(), Failure> {
     settings.interrupt_notice.ignore_interrupts(true);
     let ended = command.status().await;
     settings.interrupt_notice.ignore_interrupts(false);
-    let failed = |why: String| {
+    let failed = |reason: String| {
         Failure::new(Exit::Refused, "EDITOR_FAILED", format!("editor {editor} failed"))
-            .why(why)
+            .why(reason)
             .state("nothing was written")
             .advice("set VISUAL or EDITOR to a different editor")
     };
@@ -93,17 +93,17 @@ async fn run_editor(settings: &Settings, path: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the text to edit: the value, or all siblings with a marker line before each.
-fn editable_text(siblings: &[Sibling]) -> Vec<u8> {
+fn build_editable_text(siblings: &[Sibling]) -> Vec<u8> {
     let [first, rest @ ..] = siblings else { return Vec::new() };
     if rest.is_empty() {
         return first.value.to_vec();
     }
-    let hint = counter::sum_of_parts(siblings.iter().map(|sibling| &sibling.value[..]))
+    let hint = counter::sum_counter_parts(siblings.iter().map(|sibling| &sibling.value[..]))
         .map(|sum| format!(". If this is a counter, its sum is {sum}"))
         .unwrap_or_default();
     let mut text = Vec::new();
     for (number, sibling) in siblings.iter().enumerate() {
-        let at = time_of_day(sibling.written_at_ms);
+        let at = format_time_of_day(sibling.written_at_ms);
         let line = format!(
             "{SIBLING_MARKER}{number}, written at {at}. Merge the values and delete these marker \
              lines{hint}\n"
@@ -119,7 +119,7 @@ fn editable_text(siblings: &[Sibling]) -> Vec<u8> {
 
 /// Returns the saved text, or `None` if it is the same as the original. A trailing newline added by
 /// the editor is removed first.
-fn edited_value(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
+fn extract_edited_value(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
     if after == before {
         return None;
     }
@@ -135,16 +135,16 @@ fn check_no_markers(value: &[u8]) -> Result<(), Failure> {
     if !value.split(|byte| *byte == b'\n').any(is_mark) {
         return Ok(());
     }
-    let what =
+    let message =
         format!("the text still contains a marker line starting with {:?}", SIBLING_MARKER.trim());
-    Err(Failure::new(Exit::Conflict, "SIBLINGS", what).state("nothing was written"))
+    Err(Failure::new(Exit::Conflict, "SIBLINGS", message).state("nothing was written"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn siblings(values: &[&'static str]) -> Vec<Sibling> {
+    fn make_siblings(values: &[&'static str]) -> Vec<Sibling> {
         let sibling = |value: &&'static str| Sibling {
             value: Bytes::from_static(value.as_bytes()),
             ..Default::default()
@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn trailing_newline_added_by_the_editor_is_removed() {
-        let changed = |before: &str, after: &str| edited_value(before.as_bytes(), after.into());
+        let changed =
+            |before: &str, after: &str| extract_edited_value(before.as_bytes(), after.into());
         assert_eq!(changed("a", "a"), None);
         assert_eq!(changed("a", "a\n"), None);
         assert_eq!(changed("a", "b\n").unwrap(), "b");
@@ -166,14 +167,14 @@ mod tests {
 
     #[test]
     fn siblings_must_be_merged_before_saving() {
-        assert_eq!(editable_text(&siblings(&["only"])), b"only");
-        assert_eq!(editable_text(&[]), b"");
-        let text = editable_text(&siblings(&["one", "two\n"]));
+        assert_eq!(build_editable_text(&make_siblings(&["only"])), b"only");
+        assert_eq!(build_editable_text(&[]), b"");
+        let text = build_editable_text(&make_siblings(&["one", "two\n"]));
         let lines: Vec<&str> = std::str::from_utf8(&text).unwrap().lines().collect();
         assert!(lines[0].starts_with("<<<<<<< kvctl: value 0, written at 00:00:00Z"), "{lines:?}");
         assert_eq!((lines[1], lines[3], lines.len()), ("one", "two", 4));
         assert!(!lines[0].contains("counter"));
-        let parts = String::from_utf8(editable_text(&siblings(&["10", "20"]))).unwrap();
+        let parts = String::from_utf8(build_editable_text(&make_siblings(&["10", "20"]))).unwrap();
         assert!(parts.contains("its sum is 30\n10\n"), "{parts}");
         assert_eq!(check_no_markers(&text).unwrap_err().exit, Exit::Conflict);
         assert!(check_no_markers(b"one\ntwo\n<<<<<<< another's").is_ok());

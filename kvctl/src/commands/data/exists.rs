@@ -1,7 +1,7 @@
 //! `exists`: reports through the exit code whether a key has a value.
 
 use super::get::fetch_metadata;
-use crate::args::Exists;
+use crate::args::ExistsArgs;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -25,7 +25,7 @@ pub(crate) struct ExistsOutput {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Exists,
+    args: ExistsArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key)?;
     let reply = fetch_metadata(settings, connection, &key, args.r).await?;
@@ -33,8 +33,8 @@ pub(crate) async fn run(
     if settings.format.is_json() {
         let answer = ExistsOutput {
             schema: "kvctl.exists/v1",
-            key: key::show(&key),
-            key_b64: value::base64(&key),
+            key: key::to_display_string(&key),
+            key_b64: value::to_base64(&key),
             keyspace: settings.keyspace.clone(),
             siblings: reply.siblings.len(),
             coordinator: reply.coordinator,

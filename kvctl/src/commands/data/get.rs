@@ -1,16 +1,16 @@
 //! `get`: reads keys. A single value is printed unmodified. If a key has siblings, kvctl never
 //! picks one implicitly.
 
-use super::participants::{Quorum, explain_table};
+use super::participants::{QuorumJson, build_explain_table};
 use crate::args::format::Format;
-use crate::args::{Get, SiblingChoice};
+use crate::args::{GetArgs, SiblingChoice};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output;
-use crate::replica::Replica;
-use crate::time::{rfc3339, time_of_day};
+use crate::replica::ReplicaResponse;
+use crate::time::{format_rfc3339, format_time_of_day};
 use crate::{context, key, value};
 use bytes::Bytes;
 use proto::v1::{GetReply, GetRequest, Sibling};
@@ -29,9 +29,9 @@ pub(crate) struct GetOutput {
     coordinator: String,
     context: String,
     siblings: Vec<SiblingJson>,
-    quorum: Quorum,
+    quorum: QuorumJson,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaResponse>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
@@ -66,7 +66,7 @@ impl Dot {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Get,
+    args: GetArgs,
 ) -> Result<Exit, Failure> {
     let keys = key::parse_many(args.keys.clone())?;
     validate_args(settings, &args, keys.len())?;
@@ -88,7 +88,7 @@ pub(crate) async fn run(
 }
 
 /// Reads a key and verifies its values' checksums. `r` overrides the keyspace's read quorum.
-pub(crate) async fn fetch(
+pub(crate) async fn fetch_key(
     settings: &Settings,
     connection: &Connection,
     key: &Bytes,
@@ -97,7 +97,7 @@ pub(crate) async fn fetch(
 ) -> Result<GetReply, Failure> {
     let request = GetRequest { key: key.clone(), r, explain, ..GetRequest::default() };
     let reply = send_get(settings, connection, request).await?;
-    reply.siblings.iter().try_for_each(|sibling| value::verify(key, sibling))?;
+    reply.siblings.iter().try_for_each(|sibling| value::verify_checksum(key, sibling))?;
     Ok(reply)
 }
 
@@ -118,10 +118,10 @@ async fn send_get(
     connection: &Connection,
     request: GetRequest,
 ) -> Result<GetReply, Failure> {
-    let action = format!("get {}", key::show(&request.key));
+    let action = format!("get {}", key::to_display_string(&request.key));
     connection
         .call(&action, RetryPolicy::Read, |budget| {
-            let (keyspace, timeout_ms) = (settings.keyspace.clone(), server_ms(budget));
+            let (keyspace, timeout_ms) = (settings.keyspace.clone(), server_timeout_ms(budget));
             GetRequest { keyspace, timeout_ms, ..request.clone() }
         })
         .await
@@ -129,24 +129,24 @@ async fn send_get(
 
 /// Builds the error reported for a key that has siblings. The error lists each sibling.
 pub(crate) fn siblings_error(key: &[u8], siblings: &[Sibling], advice: &str) -> Failure {
-    let shown = key::show(key);
+    let shown = key::to_display_string(key);
     let sizes: Vec<String> =
         siblings.iter().map(|s| proto::format::size(s.value.len() as u64)).collect();
     let width = sizes.iter().map(String::len).max().unwrap_or(0);
     let line = |(number, (sibling, size)): (usize, (&Sibling, &String))| {
         format!(
             "{number}  {size:>width$}  sha256:{}  writer clock {}  {}",
-            &value::sha256(&sibling.value)[..12],
-            time_of_day(sibling.written_at_ms),
-            value::preview(&sibling.value)
+            &value::sha256_hex(&sibling.value)[..12],
+            format_time_of_day(sibling.written_at_ms),
+            value::format_preview(&sibling.value)
         )
     };
     let lines = siblings.iter().zip(&sizes).enumerate().map(line).collect();
     let described = siblings.iter().map(|sibling| {
         serde_json::json!({
             "size": sibling.value.len(),
-            "sha256": value::sha256(&sibling.value),
-            "written_at": rfc3339(sibling.written_at_ms),
+            "sha256": value::sha256_hex(&sibling.value),
+            "written_at": format_rfc3339(sibling.written_at_ms),
         })
     });
     Failure::new(
@@ -156,25 +156,27 @@ pub(crate) fn siblings_error(key: &[u8], siblings: &[Sibling], advice: &str) -> 
     )
     .lines(lines)
     .advice(advice)
-    .field("key_b64", value::base64(key).into())
+    .field("key_b64", value::to_base64(key).into())
     .field("siblings", described.collect::<Vec<_>>().into())
 }
 
 /// Returns the error for a key that has no value.
-pub(crate) fn not_found(settings: &Settings, key: &[u8]) -> Failure {
-    let what = format!("{} has no value in keyspace {}", key::show(key), settings.keyspace);
-    Failure::new(Exit::NotFound, "NOT_FOUND", what).field("key_b64", value::base64(key).into())
+pub(crate) fn not_found_error(settings: &Settings, key: &[u8]) -> Failure {
+    let message =
+        format!("{} has no value in keyspace {}", key::to_display_string(key), settings.keyspace);
+    Failure::new(Exit::NotFound, "NOT_FOUND", message)
+        .field("key_b64", value::to_base64(key).into())
 }
 
 /// Writes the context to a file, if a path is given.
-pub(crate) fn write_context(path: Option<&Path>, context: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_context_file(path: Option<&Path>, context: &[u8]) -> Result<(), Failure> {
     path.map_or(Ok(()), |path| {
         value::write_file(path, format!("{}\n", context::to_text(context)).as_bytes())
     })
 }
 
 /// Rejects invalid flag combinations.
-fn validate_args(settings: &Settings, args: &Get, keys: usize) -> Result<(), Failure> {
+fn validate_args(settings: &Settings, args: &GetArgs, keys: usize) -> Result<(), Failure> {
     let json = settings.format.is_json();
     if keys > 1 && args.out_dir.is_none() && (!json || args.out.is_some()) {
         return Err(Failure::usage("reading several keys requires --out-dir DIR or -o json"));
@@ -192,21 +194,21 @@ fn validate_args(settings: &Settings, args: &Get, keys: usize) -> Result<(), Fai
 async fn get_key(
     settings: &Settings,
     connection: &Connection,
-    args: &Get,
+    args: &GetArgs,
     key: &Bytes,
 ) -> Result<Exit, Failure> {
-    let reply = fetch(settings, connection, key, args.r, args.explain).await?;
+    let reply = fetch_key(settings, connection, key, args.r, args.explain).await?;
     let to_files = args.out.is_some() || args.out_dir.is_some();
     let print_answer = settings.format.is_json();
     if args.explain && !print_answer {
-        let table = explain_table(&reply.replicas).render(false, settings.stderr);
+        let table = build_explain_table(&reply.replicas).render(false, settings.stderr);
         let _ = io::stderr().write_all(table.as_bytes());
     }
     if reply.siblings.is_empty() {
-        write_context(args.context_out.as_deref(), &reply.context)?;
-        return Err(not_found(settings, key));
+        write_context_file(args.context_out.as_deref(), &reply.context)?;
+        return Err(not_found_error(settings, key));
     }
-    let chosen = choose(key, &reply.siblings, args.sibling, print_answer && !to_files)?;
+    let chosen = select_siblings(key, &reply.siblings, args.sibling, print_answer && !to_files)?;
     let seen = match chosen {
         // Use the chosen sibling's context, so that a later write replaces only the value that was
         // shown.
@@ -218,18 +220,18 @@ async fn get_key(
     } else if !print_answer {
         print_value(settings, key, &chosen[0].value)?;
     }
-    write_context(args.context_out.as_deref(), seen)?;
+    write_context_file(args.context_out.as_deref(), seen)?;
     if print_answer {
         let answer = GetOutput {
             schema: "kvctl.get/v1",
-            key: key::show(key),
-            key_b64: value::base64(key),
+            key: key::to_display_string(key),
+            key_b64: value::to_base64(key),
             keyspace: settings.keyspace.clone(),
             context: context::to_text(seen),
-            siblings: chosen.iter().map(sibling_json).collect(),
+            siblings: chosen.iter().map(sibling_to_json).collect(),
             coordinator: reply.coordinator,
-            quorum: Quorum::from_get(reply.quorum.unwrap_or_default()),
-            replicas: reply.replicas.iter().map(Replica::from_answer).collect(),
+            quorum: QuorumJson::from_get(reply.quorum.unwrap_or_default()),
+            replicas: reply.replicas.iter().map(ReplicaResponse::from_answer).collect(),
         };
         output::print_json(settings, &answer)?;
     }
@@ -238,16 +240,16 @@ async fn get_key(
 
 /// Returns the siblings selected by `--sibling`. Without that flag, multiple siblings are an error
 /// unless `can_show_all` indicates that the output format can represent all of them.
-fn choose<'a>(
+fn select_siblings<'a>(
     key: &[u8],
     siblings: &'a [Sibling],
     choice: Option<SiblingChoice>,
-    complete: bool,
+    can_show_all: bool,
 ) -> Result<&'a [Sibling], Failure> {
     let pick = |at: usize| {
         siblings.get(at..=at).ok_or_else(|| {
-            let what = format!("{} has no sibling {at}", key::show(key));
-            Failure::new(Exit::NotFound, "SIBLING_UNKNOWN", what)
+            let message = format!("{} has no sibling {at}", key::to_display_string(key));
+            Failure::new(Exit::NotFound, "SIBLING_UNKNOWN", message)
                 .why(format!("the key has {} siblings, numbered from 0", siblings.len()))
         })
     };
@@ -258,41 +260,42 @@ fn choose<'a>(
             let newest = siblings.iter().enumerate().max_by_key(|(_, s)| s.written_at_ms);
             pick(newest.map_or(0, |(at, _)| at))
         }
-        None if siblings.len() == 1 || complete => Ok(siblings),
+        None if siblings.len() == 1 || can_show_all => Ok(siblings),
         None => {
-            let typed = key::shell_argument(key);
+            let key_arg = key::to_shell_argument(key);
             let mut advice = format!(
-                "kvctl get {typed} --sibling 0\nkvctl get {typed} -o json\nkvctl put {typed} VALUE --resolve"
+                "kvctl get {key_arg} --sibling 0\nkvctl get {key_arg} -o json\nkvctl put {key_arg} VALUE --resolve"
             );
-            if siblings.iter().all(crate::counter::may_be_part) {
-                advice.insert_str(0, &format!("if this is a counter: kvctl incr {typed} --by 0\n"));
+            if siblings.iter().all(crate::counter::may_be_counter_part) {
+                advice
+                    .insert_str(0, &format!("if this is a counter: kvctl incr {key_arg} --by 0\n"));
             }
             Err(siblings_error(key, siblings, &advice).state("nothing was written to stdout"))
         }
     }
 }
 
-fn sibling_json(sibling: &Sibling) -> SiblingJson {
+fn sibling_to_json(sibling: &Sibling) -> SiblingJson {
     SiblingJson {
-        value_b64: value::base64(&sibling.value),
+        value_b64: value::to_base64(&sibling.value),
         size: sibling.value.len(),
-        sha256: value::sha256(&sibling.value),
+        sha256: value::sha256_hex(&sibling.value),
         dot: sibling.dot.map(Dot::from_proto),
-        written_at: rfc3339(sibling.written_at_ms),
-        expires_at: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0).map(rfc3339),
+        written_at: format_rfc3339(sibling.written_at_ms),
+        expires_at: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0).map(format_rfc3339),
         is_counter: sibling.is_counter.then_some(true),
         context: context::to_text(&sibling.context),
     }
 }
 
-fn write_files(args: &Get, key: &[u8], chosen: &[Sibling]) -> Result<(), Failure> {
+fn write_files(args: &GetArgs, key: &[u8], chosen: &[Sibling]) -> Result<(), Failure> {
     if let Some(path) = &args.out {
         return value::write_file(path, &chosen[0].value);
     }
     let Some(folder) = &args.out_dir else {
         return Ok(());
     };
-    let name = key::file_name(key);
+    let name = key::to_file_name(key);
     if args.sibling != Some(SiblingChoice::All) {
         return value::write_file(&folder.join(name), &chosen[0].value);
     }
@@ -307,15 +310,15 @@ fn print_value(settings: &Settings, key: &[u8], bytes: &[u8]) -> Result<(), Fail
         return output::write(bytes);
     }
     if !value::is_text(bytes) {
-        let what = format!(
+        let message = format!(
             "the value of {} is binary: {}, sha256 {}",
-            key::show(key),
+            key::to_display_string(key),
             proto::format::size(bytes.len() as u64),
-            value::sha256(bytes)
+            value::sha256_hex(bytes)
         );
-        let typed = key::shell_argument(key);
-        return Err(Failure::new(Exit::Refused, "BINARY_TO_TERMINAL", what)
-            .advice(format!("kvctl get {typed} --out FILE\nkvctl get {typed} -o raw")));
+        let key_arg = key::to_shell_argument(key);
+        return Err(Failure::new(Exit::Refused, "BINARY_TO_TERMINAL", message)
+            .advice(format!("kvctl get {key_arg} --out FILE\nkvctl get {key_arg} -o raw")));
     }
     output::write(bytes)?;
     if bytes.ends_with(b"\n") {
@@ -328,7 +331,7 @@ fn print_value(settings: &Settings, key: &[u8], bytes: &[u8]) -> Result<(), Fail
 mod tests {
     use super::*;
 
-    fn siblings() -> Vec<Sibling> {
+    fn sample_siblings() -> Vec<Sibling> {
         let sibling = |value: &'static str, written_at_ms| Sibling {
             value: Bytes::from_static(value.as_bytes()),
             written_at_ms,
@@ -337,21 +340,27 @@ mod tests {
         vec![sibling("a", 2), sibling("b", 3), sibling("c", 1)]
     }
 
-    fn chosen(choice: Option<SiblingChoice>, complete: bool) -> Result<Vec<Bytes>, Exit> {
-        choose(b"k", &siblings(), choice, complete)
+    fn select_sample_values(
+        choice: Option<SiblingChoice>,
+        can_show_all: bool,
+    ) -> Result<Vec<Bytes>, Exit> {
+        select_siblings(b"k", &sample_siblings(), choice, can_show_all)
             .map(|chosen| chosen.iter().map(|sibling| sibling.value.clone()).collect())
             .map_err(|failure| failure.exit)
     }
 
     #[test]
     fn sibling_is_never_chosen_implicitly() {
-        assert_eq!(chosen(None, false), Err(Exit::Conflict));
-        assert_eq!(chosen(None, true).unwrap().len(), 3);
-        assert_eq!(chosen(Some(SiblingChoice::All), false).unwrap().len(), 3);
-        assert_eq!(chosen(Some(SiblingChoice::Newest), false).unwrap(), ["b"]);
-        assert_eq!(chosen(Some(SiblingChoice::Number(2)), false).unwrap(), ["c"]);
-        assert_eq!(chosen(Some(SiblingChoice::Number(3)), false), Err(Exit::NotFound));
-        let one = &siblings()[..1];
-        assert_eq!(choose(b"k", one, None, false).unwrap().len(), 1);
+        assert_eq!(select_sample_values(None, false), Err(Exit::Conflict));
+        assert_eq!(select_sample_values(None, true).unwrap().len(), 3);
+        assert_eq!(select_sample_values(Some(SiblingChoice::All), false).unwrap().len(), 3);
+        assert_eq!(select_sample_values(Some(SiblingChoice::Newest), false).unwrap(), ["b"]);
+        assert_eq!(select_sample_values(Some(SiblingChoice::Number(2)), false).unwrap(), ["c"]);
+        assert_eq!(
+            select_sample_values(Some(SiblingChoice::Number(3)), false),
+            Err(Exit::NotFound)
+        );
+        let one = &sample_siblings()[..1];
+        assert_eq!(select_siblings(b"k", one, None, false).unwrap().len(), 1);
     }
 }

@@ -1,9 +1,9 @@
 //! `incr`: increments a counter and prints the result.
 
-use super::put::request_id;
-use crate::args::Incr;
+use super::put::generate_request_id;
+use crate::args::IncrArgs;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{context, key, output, value};
@@ -33,20 +33,21 @@ pub(crate) struct IncrOutput {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Incr,
+    args: IncrArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key)?;
     if args.ttl.is_some() {
         require_ttl_support(connection).await?;
     }
-    let request_id = request_id()?;
-    let (action, was_sent) = (format!("incr {}", key::show(&key)), AtomicBool::new(false));
+    let request_id = generate_request_id()?;
+    let (action, was_sent) =
+        (format!("incr {}", key::to_display_string(&key)), AtomicBool::new(false));
     let reply = connection
         .call(&action, RetryPolicy::Write, |budget| AddRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),
             by: args.by,
-            timeout_ms: server_ms(budget),
+            timeout_ms: server_timeout_ms(budget),
             request_id: request_id.clone(),
             retry: was_sent.swap(true, Ordering::Relaxed),
             ttl_ms: args.ttl,
@@ -58,8 +59,8 @@ pub(crate) async fn run(
     }
     let answer = IncrOutput {
         schema: "kvctl.incr/v1",
-        key: key::show(&key),
-        key_b64: value::base64(&key),
+        key: key::to_display_string(&key),
+        key_b64: value::to_base64(&key),
         keyspace: settings.keyspace.clone(),
         number: reply.number.to_string(),
         context: context::to_text(&reply.context),
@@ -72,12 +73,12 @@ pub(crate) async fn run(
 /// Fails unless the cluster supports a TTL on increments. Older nodes ignore the field and would
 /// create a counter that never expires.
 async fn require_ttl_support(connection: &Connection) -> Result<(), Failure> {
-    let view = connection.view().await.map_err(|it| it.state("nothing was changed"))?;
+    let view = connection.fetch_view().await.map_err(|it| it.state("nothing was changed"))?;
     if view.protocol_level >= TTL_LEVEL {
         return Ok(());
     }
-    let what = format!("an increment with a TTL requires protocol level {TTL_LEVEL}");
-    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
+    let message = format!("an increment with a TTL requires protocol level {TTL_LEVEL}");
+    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", message)
         .why("the cluster has not activated that protocol level yet")
         .state("nothing was changed")
         .advice("kvctl nodes list -o wide"))

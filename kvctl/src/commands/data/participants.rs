@@ -1,14 +1,14 @@
 //! Reports which replicas took part in a request.
 
 use crate::output::table::{Cell, Table, Tone};
-use crate::replica::Replica;
+use crate::replica::ReplicaResponse;
 use proto::v1::{self, ReplicaAnswer};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The quorum of a completed request. `r` is set for a get and `w` for a write.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct Quorum {
+pub(crate) struct QuorumJson {
     pub n: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub r: Option<u32>,
@@ -20,7 +20,7 @@ pub(crate) struct Quorum {
     pub hinted: Vec<String>,
 }
 
-impl Quorum {
+impl QuorumJson {
     /// Converts the quorum of a get.
     pub(crate) fn from_get(quorum: v1::Quorum) -> Self {
         Self {
@@ -42,16 +42,16 @@ impl Quorum {
 }
 
 /// Builds the `--explain` table of each replica's response.
-pub(crate) fn explain_table(answers: &[ReplicaAnswer]) -> Table {
+pub(crate) fn build_explain_table(answers: &[ReplicaAnswer]) -> Table {
     let mut table = Table::new(&["NODE", "ANSWER", "LATENCY", "REPAIRED", "CLOCK", "ERROR"]);
-    for replica in answers.iter().map(Replica::from_answer) {
+    for replica in answers.iter().map(ReplicaResponse::from_answer) {
         let tone = match replica.verdict {
             "match" | "acked" => Tone::Plain,
             "failed" => Tone::Alarm,
             _ => Tone::Warning,
         };
-        let latency = replica.latency();
-        table.row(vec![
+        let latency = replica.format_latency();
+        table.add_row(vec![
             replica.node.into(),
             Cell::with_tone(replica.verdict, tone),
             latency.into(),

@@ -1,13 +1,13 @@
 //! `put`: stores a value, replacing the versions that its causal context covers.
 
-use super::get::{Dot, fetch, siblings_error, write_context};
-use super::participants::{Quorum, explain_table};
-use crate::args::{ContextOptions, KeyArg, Put, WriteQuorum};
+use super::get::{Dot, fetch_key, siblings_error, write_context_file};
+use super::participants::{QuorumJson, build_explain_table};
+use crate::args::{ContextOptions, KeyArg, PutArgs, WriteQuorum};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::replica::Replica;
+use crate::replica::ReplicaResponse;
 use crate::{context, key, output, value};
 use bytes::Bytes;
 use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteReply};
@@ -34,9 +34,9 @@ pub(crate) struct WriteOutput {
     /// The key's revision, which increases with each write (linearizable keyspaces only).
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<String>,
-    quorum: Quorum,
+    quorum: QuorumJson,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaResponse>,
 }
 
 /// The parameters of a put.
@@ -63,7 +63,7 @@ impl<'a> PutParams<'a> {
         (value, context): (Bytes, Bytes),
         ttl_ms: Option<u64>,
     ) -> Result<Self, Failure> {
-        let (only_if, explain, request_id) = (OnlyIf::Unspecified, false, request_id()?);
+        let (only_if, explain, request_id) = (OnlyIf::Unspecified, false, generate_request_id()?);
         Ok(Self { key, value, context, only_if, request_id, ttl_ms, explain, retry: false })
     }
 }
@@ -71,21 +71,21 @@ impl<'a> PutParams<'a> {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    mut args: Put,
+    mut args: PutArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(take_key(&mut args)?)?;
-    let only_if = condition(args.if_absent, args.if_context.as_deref())?;
-    let given = match &only_if {
+    let only_if = parse_precondition(args.if_absent, args.if_context.as_deref())?;
+    let explicit_context = match &only_if {
         Some((_, context)) => Some(context.clone()),
-        None => given_context(&args.causality)?,
+        None => context_from_flags(&args.causality)?,
     };
     let only_if = only_if.map_or(OnlyIf::Unspecified, |(only_if, _)| only_if);
     let bytes = value::read_put_value(&mut args).await?;
     let mut tries = 0;
     let reply = loop {
-        let context = match &given {
+        let context = match &explicit_context {
             Some(context) => context.clone(),
-            None => match read_current(settings, connection, &key).await {
+            None => match read_current_values(settings, connection, &key).await {
                 Ok(CurrentValues { reply, .. }) => {
                     check_replaceable(&key, &reply, args.causality.resolve, "put")?;
                     reply.context
@@ -99,29 +99,30 @@ pub(crate) async fn run(
         let write = PutParams::new(&key, (bytes.clone(), context), args.ttl)?;
         let write = PutParams { only_if, explain: args.explain, ..write };
         tries += 1;
-        match send(settings, connection, write, &args.quorum).await {
+        match send_put(settings, connection, write, &args.quorum).await {
             // In a linearizable keyspace another client wrote first, so retry against the new
             // value.
             Err(failure)
-                if given.is_none() && failure.code() == "CONDITION_FAILED" && tries < TRIES_MAX => {
-            }
+                if explicit_context.is_none()
+                    && failure.code() == "CONDITION_FAILED"
+                    && tries < TRIES_MAX => {}
             outcome => break outcome?,
         }
     };
-    write_context(args.context_out.as_deref(), &reply.context)?;
-    report(settings, "kvctl.put/v1", &key, reply)?;
+    write_context_file(args.context_out.as_deref(), &reply.context)?;
+    print_write_result(settings, "kvctl.put/v1", &key, reply)?;
     Ok(Exit::Ok)
 }
 
 /// Sends one put. All retries carry the same request ID, so the value is stored only once.
-pub(crate) async fn send(
+pub(crate) async fn send_put(
     settings: &Settings,
     connection: &Connection,
     write: PutParams<'_>,
     quorum: &WriteQuorum,
 ) -> Result<WriteReply, Failure> {
     let (action, was_sent) =
-        (format!("put {}", key::show(write.key)), AtomicBool::new(write.retry));
+        (format!("put {}", key::to_display_string(write.key)), AtomicBool::new(write.retry));
     connection
         .call(&action, RetryPolicy::Write, |budget| PutRequest {
             keyspace: settings.keyspace.clone(),
@@ -130,7 +131,7 @@ pub(crate) async fn send(
             context: write.context.clone(),
             w: quorum.w,
             strict: strict_override(quorum),
-            timeout_ms: server_ms(budget),
+            timeout_ms: server_timeout_ms(budget),
             request_id: write.request_id.clone(),
             explain: write.explain,
             replace: false,
@@ -160,15 +161,15 @@ pub(crate) struct CurrentValues {
 /// Reads the current values of a key before a write replaces them. If the read quorum cannot be
 /// met, reads from a single replica instead, because a write must not fail for lack of a read
 /// quorum. Any values that the read misses become siblings of the new value.
-pub(crate) async fn read_current(
+pub(crate) async fn read_current_values(
     settings: &Settings,
     connection: &Connection,
     key: &Bytes,
 ) -> Result<CurrentValues, Failure> {
-    match fetch(settings, connection, key, None, false).await {
+    match fetch_key(settings, connection, key, None, false).await {
         Ok(reply) => Ok(CurrentValues { reply, by_quorum: true }),
         Err(failure) if failure.code() == "QUORUM_UNMET" => {
-            let reply = fetch(settings, connection, key, Some(1), false).await?;
+            let reply = fetch_key(settings, connection, key, Some(1), false).await?;
             Ok(CurrentValues { reply, by_quorum: false })
         }
         Err(failure) => Err(failure),
@@ -185,18 +186,18 @@ pub(crate) fn check_replaceable(
     if current.siblings.len() < 2 || resolve {
         return Ok(());
     }
-    let typed = key::shell_argument(key);
+    let key_arg = key::to_shell_argument(key);
     let replace = match verb {
-        "put" => format!("kvctl put {typed} VALUE --resolve"),
-        _ => format!("kvctl delete {typed} --resolve"),
+        "put" => format!("kvctl put {key_arg} VALUE --resolve"),
+        _ => format!("kvctl delete {key_arg} --resolve"),
     };
-    let advice = format!("kvctl get {typed} -o json\n{replace}");
+    let advice = format!("kvctl get {key_arg} -o json\n{replace}");
     Err(siblings_error(key, &current.siblings, &advice).state("nothing was sent"))
 }
 
 /// Returns the causal context specified by `--context` or `--blind`, or `None` if the context must
 /// be obtained by reading the key.
-pub(crate) fn given_context(causality: &ContextOptions) -> Result<Option<Bytes>, Failure> {
+pub(crate) fn context_from_flags(causality: &ContextOptions) -> Result<Option<Bytes>, Failure> {
     match &causality.context {
         Some(flag) => context::from_flag(flag).map(Some),
         None if causality.blind => Ok(Some(Bytes::new())),
@@ -206,7 +207,7 @@ pub(crate) fn given_context(causality: &ContextOptions) -> Result<Option<Bytes>,
 
 /// Returns the write's precondition and causal context from `--if-absent` or `--if-context`, or
 /// `None` if the write is unconditional.
-pub(crate) fn condition(
+pub(crate) fn parse_precondition(
     if_absent: bool,
     if_context: Option<&str>,
 ) -> Result<Option<(OnlyIf, Bytes)>, Failure> {
@@ -226,7 +227,7 @@ pub(crate) fn strict_override(quorum: &WriteQuorum) -> Option<bool> {
 }
 
 /// Generates a random 16-byte request ID. The caller reuses the ID for all retries of a write.
-pub(crate) fn request_id() -> Result<Bytes, Failure> {
+pub(crate) fn generate_request_id() -> Result<Bytes, Failure> {
     let mut id = [0; 16];
     getrandom::fill(&mut id)
         .map_err(|error| Failure::internal(format!("failed to generate a request ID: {error}")))?;
@@ -235,7 +236,7 @@ pub(crate) fn request_id() -> Result<Bytes, Failure> {
 
 /// Prints the result of a write. Nothing is printed unless JSON output or `--explain` was
 /// requested, or the write left the key with siblings.
-pub(crate) fn report(
+pub(crate) fn print_write_result(
     settings: &Settings,
     schema: &'static str,
     key: &[u8],
@@ -244,34 +245,34 @@ pub(crate) fn report(
     if settings.format.is_json() {
         let answer = WriteOutput {
             schema,
-            key: key::show(key),
-            key_b64: value::base64(key),
+            key: key::to_display_string(key),
+            key_b64: value::to_base64(key),
             keyspace: settings.keyspace.clone(),
             coordinator: reply.coordinator,
             context: context::to_text(&reply.context),
             dot: reply.dot.map(Dot::from_proto),
             siblings: reply.siblings,
             revision: Some(reply.revision).filter(|it| *it > 0).map(|it| it.to_string()),
-            quorum: Quorum::from_write(reply.quorum.unwrap_or_default()),
-            replicas: reply.replicas.iter().map(Replica::from_answer).collect(),
+            quorum: QuorumJson::from_write(reply.quorum.unwrap_or_default()),
+            replicas: reply.replicas.iter().map(ReplicaResponse::from_answer).collect(),
         };
         return output::print_json(settings, &answer);
     }
     if !reply.replicas.is_empty() {
-        let table = explain_table(&reply.replicas).render(false, settings.stderr);
+        let table = build_explain_table(&reply.replicas).render(false, settings.stderr);
         let _ = io::stderr().write_all(table.as_bytes());
     }
     if reply.siblings > 1 {
-        let shown = key::show(key);
+        let shown = key::to_display_string(key);
         let text = format!("note: {shown} now has {} concurrent values", reply.siblings);
-        output::note(settings, &text);
+        output::print_note(settings, &text);
     }
     Ok(())
 }
 
 /// Extracts the key argument. With `--key-b64` or `--key-hex`, the first positional argument is the
 /// value.
-fn take_key(args: &mut Put) -> Result<KeyArg, Failure> {
+fn take_key(args: &mut PutArgs) -> Result<KeyArg, Failure> {
     let encoded = args.key_b64.is_some() || args.key_hex.is_some();
     if encoded && args.value.is_some() {
         return Err(Failure::usage("the key was specified more than once"));

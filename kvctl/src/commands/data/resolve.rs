@@ -1,15 +1,15 @@
 //! `resolve`: replaces siblings with one value, either chosen or merged by an external command.
 
-use super::get::{fetch, not_found, siblings_error};
-use super::put::{PutParams, remaining_ttl, report, send};
-use crate::args::{Pick, Resolve};
+use super::get::{fetch_key, not_found_error, siblings_error};
+use super::put::{PutParams, print_write_result, remaining_ttl, send_put};
+use crate::args::{ResolveArgs, SiblingSelector};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{self, note};
+use crate::output::{self, print_note};
 use crate::time::now_ms;
-use crate::value::{SENDABLE_BYTES_MAX, check_size, sha256};
+use crate::value::{SENDABLE_BYTES_MAX, check_size, sha256_hex};
 use crate::{counter, key};
 use bytes::Bytes;
 use proto::v1::Sibling;
@@ -25,20 +25,23 @@ const ATTEMPTS_MAX: usize = 4;
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Resolve,
+    args: ResolveArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key.clone())?;
     for round in 1.. {
-        let found = fetch(settings, connection, &key, None, false).await?;
+        let found = fetch_key(settings, connection, &key, None, false).await?;
         match found.siblings.as_slice() {
-            [] => return Err(not_found(settings, &key)),
+            [] => return Err(not_found_error(settings, &key)),
             // A dry run never writes, so this is still the first round.
             [only] if args.dry_run => return output::write(&only.value).map(|()| Exit::Ok),
             [_] => {
                 if round == 1 {
-                    note(
+                    print_note(
                         settings,
-                        &format!("{} has only one value; nothing was written", key::show(&key)),
+                        &format!(
+                            "{} has only one value; nothing was written",
+                            key::to_display_string(&key)
+                        ),
                     );
                 }
                 return Ok(Exit::Ok);
@@ -48,8 +51,8 @@ pub(crate) async fn run(
         let parts = found.siblings.iter().map(|sibling| &sibling.value[..]);
         let may_lose_parts = args.pick.is_some()
             && !args.plain_integers
-            && found.siblings.iter().any(counter::may_be_part);
-        match counter::sum_of_parts(parts).filter(|_| may_lose_parts) {
+            && found.siblings.iter().any(counter::may_be_counter_part);
+        match counter::sum_counter_parts(parts).filter(|_| may_lose_parts) {
             Some(sum) if round == 1 => {
                 return Err(possible_counter_error(&key, &found.siblings, sum));
             }
@@ -67,19 +70,21 @@ pub(crate) async fn run(
         check_size(value.len())?;
         let ttl_ms = remaining_ttl(&found.siblings, now_ms());
         let write = PutParams::new(&key, (value, found.context), ttl_ms)?;
-        let reply = send(settings, connection, write, &args.quorum).await?;
+        let reply = send_put(settings, connection, write, &args.quorum).await?;
         if reply.siblings <= 1 {
-            report(settings, "kvctl.resolve/v1", &key, reply)?;
+            print_write_result(settings, "kvctl.resolve/v1", &key, reply)?;
             return Ok(Exit::Ok);
         }
         // An index or hash refers to the siblings that the user saw, so it cannot be reused after
         // they change.
-        if round == ATTEMPTS_MAX || matches!(args.pick, Some(Pick::Number(_) | Pick::Sha256(_))) {
+        if round == ATTEMPTS_MAX
+            || matches!(args.pick, Some(SiblingSelector::Number(_) | SiblingSelector::Sha256(_)))
+        {
             break;
         }
     }
-    let now = fetch(settings, connection, &key, None, false).await?;
-    let advice = format!("kvctl get {} -o json", key::shell_argument(&key));
+    let now = fetch_key(settings, connection, &key, None, false).await?;
+    let advice = format!("kvctl get {} -o json", key::to_shell_argument(&key));
     Err(siblings_error(&key, &now.siblings, &advice)
         .state("another client wrote a value concurrently; both values were kept"))
 }
@@ -88,7 +93,7 @@ fn possible_counter_error(key: &[u8], siblings: &[Sibling], sum: i128) -> Failur
     let advice = format!(
         "to keep the sum: kvctl incr {} --by 0\n\
          to keep one value: repeat the command with --plain-integers",
-        key::shell_argument(key)
+        key::to_shell_argument(key)
     );
     siblings_error(key, siblings, &advice)
         .why(format!("the key's integers may be the parts of a counter whose sum is {sum}"))
@@ -96,15 +101,16 @@ fn possible_counter_error(key: &[u8], siblings: &[Sibling], sum: i128) -> Failur
 }
 
 /// Returns the value selected by `--pick`.
-fn pick_value(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failure> {
+fn pick_value(key: &[u8], siblings: &[Sibling], pick: &SiblingSelector) -> Result<Bytes, Failure> {
     let found: Vec<&Sibling> = match pick {
-        Pick::Number(at) => siblings.get(*at).into_iter().collect(),
-        Pick::Newest => {
+        SiblingSelector::Number(at) => siblings.get(*at).into_iter().collect(),
+        SiblingSelector::Newest => {
             siblings.iter().max_by_key(|sibling| sibling.written_at_ms).into_iter().collect()
         }
-        Pick::Sha256(start) => {
-            siblings.iter().filter(|sibling| sha256(&sibling.value).starts_with(start)).collect()
-        }
+        SiblingSelector::Sha256(start) => siblings
+            .iter()
+            .filter(|sibling| sha256_hex(&sibling.value).starts_with(start))
+            .collect(),
     };
     match found.as_slice() {
         // Identical values are not ambiguous.
@@ -112,12 +118,12 @@ fn pick_value(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Fa
             Ok(first.value.clone())
         }
         [] => {
-            let typed = key::shell_argument(key);
-            let advice = format!("kvctl resolve {typed} --pick 0\nkvctl get {typed} -o json");
+            let key_arg = key::to_shell_argument(key);
+            let advice = format!("kvctl resolve {key_arg} --pick 0\nkvctl get {key_arg} -o json");
             Err(Failure::new(
                 Exit::NotFound,
                 "SIBLING_UNKNOWN",
-                format!("{} has no sibling that matches --pick", key::show(key)),
+                format!("{} has no sibling that matches --pick", key::to_display_string(key)),
             )
             .why(format!("the key has {} siblings, numbered from 0", siblings.len()))
             .state("nothing was written")
@@ -133,13 +139,17 @@ async fn run_merge_command(
     siblings: &[Sibling],
     command: &OsStr,
 ) -> Result<Bytes, Failure> {
-    let failed = |why: String| {
-        Failure::new(Exit::Refused, "MERGE_FAILED", format!("failed to merge {}", key::show(key)))
-            .why(why)
-            .state("nothing was written")
+    let failed = |reason: String| {
+        Failure::new(
+            Exit::Refused,
+            "MERGE_FAILED",
+            format!("failed to merge {}", key::to_display_string(key)),
+        )
+        .why(reason)
+        .state("nothing was written")
     };
     let folder = tempfile::tempdir().map_err(|error| failed(error.to_string()))?;
-    let (files, all) = write_all(folder.path(), siblings)?;
+    let (files, all) = write_sibling_files(folder.path(), siblings)?;
     let stdin = std::fs::File::open(&all).map_err(|error| Failure::file(&all, &error))?;
     let mut child = Command::new("sh")
         .arg("-c")
@@ -162,7 +172,7 @@ async fn run_merge_command(
         return Err(failed(format!("the command failed with {ended}")));
     }
     if value.is_empty() {
-        let advice = format!("kvctl put {} '' --resolve", key::shell_argument(key));
+        let advice = format!("kvctl put {} '' --resolve", key::to_shell_argument(key));
         return Err(failed("the command produced no output".to_owned()).advice(advice));
     }
     Ok(value.into())
@@ -170,7 +180,10 @@ async fn run_merge_command(
 
 /// Writes each sibling to its own file, and writes a combined file in which each sibling starts on
 /// a new line. Returns the paths of the individual files and of the combined file.
-fn write_all(folder: &Path, siblings: &[Sibling]) -> Result<(Vec<PathBuf>, PathBuf), Failure> {
+fn write_sibling_files(
+    folder: &Path,
+    siblings: &[Sibling],
+) -> Result<(Vec<PathBuf>, PathBuf), Failure> {
     let write = |name: String, bytes: &[u8]| {
         let path = folder.join(name);
         std::fs::write(&path, bytes).map_err(|error| Failure::file(&path, &error))?;
@@ -197,7 +210,7 @@ fn join_values(siblings: &[Sibling]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn siblings(values: &[&'static str]) -> Vec<Sibling> {
+    fn make_siblings(values: &[&'static str]) -> Vec<Sibling> {
         let sibling = |(at, value): (usize, &&'static str)| Sibling {
             value: Bytes::from_static(value.as_bytes()),
             written_at_ms: at as u64 % 2,
@@ -208,23 +221,23 @@ mod tests {
 
     #[test]
     fn joined_values_each_start_on_a_new_line() {
-        assert_eq!(join_values(&siblings(&["1", "2\n", "", "3"])), b"1\n2\n3");
-        assert_eq!(join_values(&siblings(&["", "1"])), b"1");
+        assert_eq!(join_values(&make_siblings(&["1", "2\n", "", "3"])), b"1\n2\n3");
+        assert_eq!(join_values(&make_siblings(&["", "1"])), b"1");
     }
 
     #[test]
     fn pick_selects_exactly_one_value_or_fails() {
-        let siblings = siblings(&["a", "b", "a"]);
+        let siblings = make_siblings(&["a", "b", "a"]);
         let picked = |pick| pick_value(b"k", &siblings, &pick).map_err(|failure| failure.exit);
-        assert_eq!(picked(Pick::Number(1)).unwrap(), "b");
-        assert_eq!(picked(Pick::Newest).unwrap(), "b");
-        assert_eq!(picked(Pick::Number(3)), Err(Exit::NotFound));
+        assert_eq!(picked(SiblingSelector::Number(1)).unwrap(), "b");
+        assert_eq!(picked(SiblingSelector::Newest).unwrap(), "b");
+        assert_eq!(picked(SiblingSelector::Number(3)), Err(Exit::NotFound));
         assert_eq!(
-            picked(Pick::Sha256(sha256(b"a")[..6].into())).unwrap(),
+            picked(SiblingSelector::Sha256(sha256_hex(b"a")[..6].into())).unwrap(),
             "a",
             "identical values are not ambiguous"
         );
-        assert_eq!(picked(Pick::Sha256("ffff".into())), Err(Exit::NotFound));
-        assert_eq!(picked(Pick::Sha256(String::new())), Err(Exit::Usage));
+        assert_eq!(picked(SiblingSelector::Sha256("ffff".into())), Err(Exit::NotFound));
+        assert_eq!(picked(SiblingSelector::Sha256(String::new())), Err(Exit::Usage));
     }
 }

@@ -1,10 +1,10 @@
 //! Scans a keyspace page by page, in storage order.
 
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::note;
+use crate::output::print_note;
 use crate::poller::Poller;
 use bytes::Bytes;
 use proto::v1::{ScanItem, ScanReply, ScanRequest};
@@ -47,7 +47,7 @@ pub(crate) async fn fetch_page(
             limit: filter.limit,
             prefix: filter.prefix.clone(),
             partition: filter.partition,
-            timeout_ms: server_ms(budget),
+            timeout_ms: server_timeout_ms(budget),
             require_complete: filter.require_complete,
             without_values: filter.keys_only,
             from: filter.from.clone(),
@@ -101,7 +101,7 @@ impl ScanResult {
     /// from enough replicas.
     pub(crate) fn finish(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
         if self.is_truncated {
-            note(
+            print_note(
                 settings,
                 &format!("output truncated to {limit} entries; use --limit to show more"),
             );
@@ -139,7 +139,7 @@ impl<'a> FullScan<'a> {
             let filter = ScanFilter { require_complete: waits, ..filter.clone() };
             match fetch_page(settings, self.connection, &filter, cursor).await {
                 Err(failure) if waits && failure.code() == "QUORUM_UNMET" => {
-                    if !poller.pause().await {
+                    if !poller.sleep_until_next_poll().await {
                         self.waits.store(false, Ordering::Relaxed);
                     }
                 }
@@ -162,26 +162,33 @@ impl<'a> FullScan<'a> {
     }
 
     /// Returns the unavailable nodes, or `None` if the scan was complete.
-    pub(crate) fn missing(&self) -> Option<Vec<String>> {
+    pub(crate) fn unavailable_nodes(&self) -> Option<Vec<String>> {
         let missing = self.missing.lock().map_or(None, |missing| missing.clone());
         missing.map(|nodes| nodes.into_iter().collect())
     }
 
     /// Returns an error if the scan was incomplete. `output_name` is the name of the output in the
     /// message, such as "dump".
-    pub(crate) fn incomplete_error(&self, what: &str) -> Option<Failure> {
-        self.missing().map(|missing| incomplete_error(what, missing))
+    pub(crate) fn incomplete_error(&self, output_name: &str) -> Option<Failure> {
+        self.unavailable_nodes().map(|missing| incomplete_error(output_name, missing))
     }
 }
 
 /// Builds the error for output that may be incomplete because the nodes in `missing` were
 /// unavailable. `output_name` is the name of the output in the message, such as "dump".
-pub(crate) fn incomplete_error(what: &str, missing: impl IntoIterator<Item = String>) -> Failure {
+pub(crate) fn incomplete_error(
+    output_name: &str,
+    missing: impl IntoIterator<Item = String>,
+) -> Failure {
     let missing: Vec<String> = missing.into_iter().collect();
-    let why = "fewer than R replicas responded for part of the keyspace";
-    Failure::new(Exit::Partial, "INCOMPLETE", format!("the {what} may be missing keys or values"))
-        .why(format!("{why}; unavailable nodes: {}", missing.join(", ")))
-        .state(format!("the data in the {what} is intact"))
-        .advice("run the command again when those nodes are back\nkvctl status")
-        .field("missing", missing.into())
+    let reason = "fewer than R replicas responded for part of the keyspace";
+    Failure::new(
+        Exit::Partial,
+        "INCOMPLETE",
+        format!("the {output_name} may be missing keys or values"),
+    )
+    .why(format!("{reason}; unavailable nodes: {}", missing.join(", ")))
+    .state(format!("the data in the {output_name} is intact"))
+    .advice("run the command again when those nodes are back\nkvctl status")
+    .field("missing", missing.into())
 }

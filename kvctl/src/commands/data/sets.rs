@@ -5,7 +5,7 @@ mod set;
 
 use super::scan::ScanFilter;
 use crate::args::format::Format;
-use crate::args::{Sadd, Smembers, Srem};
+use crate::args::{SaddArgs, SmembersArgs, SremArgs};
 use crate::commands::data::scan;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -30,17 +30,17 @@ pub(crate) struct Member {
 
 impl Member {
     fn from_bytes(member: &[u8]) -> Self {
-        Self { member: key::show(member), member_b64: value::base64(member) }
+        Self { member: key::to_display_string(member), member_b64: value::to_base64(member) }
     }
 }
 
 pub(crate) async fn add(
     settings: &Settings,
     connection: &Connection,
-    args: Sadd,
+    args: SaddArgs,
 ) -> Result<Exit, Failure> {
     let set = Set::find(settings, connection, &args.members.set).await?;
-    let keys = set.keys(args.members).await?;
+    let keys = set.read_member_keys(args.members).await?;
     if keys.contains(set.prefix()) {
         return Err(Failure::usage("a set member must not be empty")
             .why("an empty argument often comes from an unset shell variable")
@@ -53,10 +53,10 @@ pub(crate) async fn add(
 pub(crate) async fn remove(
     settings: &Settings,
     connection: &Connection,
-    args: Srem,
+    args: SremArgs,
 ) -> Result<Exit, Failure> {
     let set = Set::find(settings, connection, &args.members.set).await?;
-    let keys = set.keys(args.members).await?;
+    let keys = set.read_member_keys(args.members).await?;
     SetChange { settings, connection, set, action: SetAction::Remove, quorum: args.quorum }
         .apply(keys)
         .await
@@ -65,7 +65,7 @@ pub(crate) async fn remove(
 pub(crate) async fn list(
     settings: &Settings,
     connection: &Connection,
-    args: Smembers,
+    args: SmembersArgs,
 ) -> Result<Exit, Failure> {
     let set = Set::find(settings, connection, &args.set).await?;
     let filter =
@@ -80,7 +80,7 @@ pub(crate) async fn list(
     }
     let listed: Vec<Member> = members.iter().map(|member| Member::from_bytes(member)).collect();
     let answer = CommandResult {
-        names: members.iter().map(|member| key::show(member)).collect(),
+        names: members.iter().map(|member| key::to_display_string(member)).collect(),
         envelope: &Envelope::without_cluster("kvctl.smembers/v1", listed),
         heading: String::new(),
         table: Table::new(&[]),

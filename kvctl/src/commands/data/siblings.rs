@@ -7,8 +7,8 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, note};
-use crate::time::rfc3339;
+use crate::output::{CommandResult, Envelope, print_note};
+use crate::time::format_rfc3339;
 use crate::{key, value};
 use bytes::Bytes;
 use proto::v1::ScanItem;
@@ -35,11 +35,11 @@ impl Conflict {
         let bytes: usize = item.siblings.iter().map(|sibling| sibling.value.len()).sum();
         let newest = item.siblings.iter().map(|sibling| sibling.written_at_ms).max();
         (item.siblings.len() > 1).then(|| Self {
-            key: key::show(&item.key),
-            key_b64: value::base64(&item.key),
+            key: key::to_display_string(&item.key),
+            key_b64: value::to_base64(&item.key),
             values: item.siblings.len(),
             bytes: bytes.to_string(),
-            newest_at: rfc3339(newest.unwrap_or(0)),
+            newest_at: format_rfc3339(newest.unwrap_or(0)),
         })
     }
 }
@@ -50,7 +50,8 @@ pub(crate) async fn list(
     prefix: Option<OsString>,
     limit: u32,
 ) -> Result<Exit, Failure> {
-    let filter = ScanFilter { prefix: key::prefix(prefix), limit: PAGE, ..ScanFilter::default() };
+    let filter =
+        ScanFilter { prefix: key::parse_prefix(prefix), limit: PAGE, ..ScanFilter::default() };
     let (mut found, mut missing) = (Vec::new(), BTreeSet::new());
     let (mut cursor, mut is_complete) = (Bytes::new(), true);
     let is_truncated = loop {
@@ -71,7 +72,7 @@ pub(crate) async fn list(
         Table::new(&["KEY", "VALUES", "SIZE", "NEWEST"]).with_optional_columns(&["SIZE", "NEWEST"]);
     for conflict in &found {
         let bytes = conflict.bytes.parse().unwrap_or(0);
-        table.row(vec![
+        table.add_row(vec![
             conflict.key.as_str().into(),
             conflict.values.to_string().into(),
             proto::format::size(bytes).into(),
@@ -86,7 +87,10 @@ pub(crate) async fn list(
     };
     answer.print(settings)?;
     if is_truncated {
-        note(settings, &format!("output truncated to {limit} entries; use --limit to show more"));
+        print_note(
+            settings,
+            &format!("output truncated to {limit} entries; use --limit to show more"),
+        );
     }
     if is_complete { Ok(Exit::Ok) } else { Err(scan::incomplete_error("list", missing)) }
 }

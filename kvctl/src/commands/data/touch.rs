@@ -1,9 +1,9 @@
 //! `touch`: changes the TTL of a value.
 
-use super::put::report;
-use crate::args::Touch;
+use super::put::print_write_result;
+use crate::args::TouchArgs;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -12,19 +12,19 @@ use proto::v1::TouchRequest;
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: Touch,
+    args: TouchArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key)?;
-    let action = format!("touch {}", key::show(&key));
+    let action = format!("touch {}", key::to_display_string(&key));
     let reply = connection
         // Retried like a read, because a repeated touch only extends the expiry slightly.
         .call(&action, RetryPolicy::Read, |budget| TouchRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),
             ttl_ms: args.ttl,
-            timeout_ms: server_ms(budget),
+            timeout_ms: server_timeout_ms(budget),
         })
         .await?;
-    report(settings, "kvctl.touch/v1", &key, reply)?;
+    print_write_result(settings, "kvctl.touch/v1", &key, reply)?;
     Ok(Exit::Ok)
 }

@@ -1,6 +1,6 @@
 //! `certs list|reload`: the nodes' TLS certificates.
 
-use super::jobs::{non_empty, optional_time};
+use super::jobs::{format_optional_time, none_if_empty};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
@@ -38,7 +38,7 @@ pub(crate) async fn list(
     node: Option<String>,
 ) -> Result<Exit, Failure> {
     let reply = send_request(connection, false, node).await?;
-    print(settings, "kvctl.certs.list/v1", &reply)?;
+    print_certs(settings, "kvctl.certs.list/v1", &reply)?;
     Ok(Exit::Ok)
 }
 
@@ -48,7 +48,7 @@ pub(crate) async fn reload(
     node: Option<String>,
 ) -> Result<Exit, Failure> {
     let reply = send_request(connection, true, node).await?;
-    print(settings, "kvctl.certs.reload/v1", &reply)?;
+    print_certs(settings, "kvctl.certs.reload/v1", &reply)?;
     let failed = reply.nodes.iter().filter(|view| !view.error.is_empty()).count();
     Ok(match failed {
         0 => Exit::Ok,
@@ -71,9 +71,13 @@ async fn send_request(
     Ok(reply)
 }
 
-fn print(settings: &Settings, schema: &'static str, reply: &CertsReply) -> Result<(), Failure> {
-    let table = table(&reply.nodes, (now_ms() / 1000) as i64);
-    let data: Vec<CertJson> = reply.nodes.iter().map(json).collect();
+fn print_certs(
+    settings: &Settings,
+    schema: &'static str,
+    reply: &CertsReply,
+) -> Result<(), Failure> {
+    let table = build_cert_table(&reply.nodes, (now_ms() / 1000) as i64);
+    let data: Vec<CertJson> = reply.nodes.iter().map(cert_to_json).collect();
     let answer = CommandResult {
         names: reply.nodes.iter().map(|view| view.node.clone()).collect(),
         envelope: &Envelope::without_cluster(schema, data),
@@ -83,7 +87,7 @@ fn print(settings: &Settings, schema: &'static str, reply: &CertsReply) -> Resul
     answer.print(settings)
 }
 
-fn table(nodes: &[CertsView], now: i64) -> Table {
+fn build_cert_table(nodes: &[CertsView], now: i64) -> Table {
     let mut table =
         Table::new(&["NODE", "CERTIFICATE", "EXPIRES IN", "SIGNED BY", "ACCESS", "ERROR"])
             .with_tsv_name("EXPIRES IN", "ends_in")
@@ -106,7 +110,7 @@ fn table(nodes: &[CertsView], now: i64) -> Table {
             }
             (true, left) => span(left as u64).into(),
         };
-        table.row(vec![
+        table.add_row(vec![
             view.node.as_str().into(),
             subject,
             ends,
@@ -118,19 +122,19 @@ fn table(nodes: &[CertsView], now: i64) -> Table {
     table
 }
 
-fn json(view: &CertsView) -> CertJson {
-    let at_second = |seconds: i64| optional_time(seconds.max(0) as u64 * 1000);
+fn cert_to_json(view: &CertsView) -> CertJson {
+    let at_second = |seconds: i64| format_optional_time(seconds.max(0) as u64 * 1000);
     CertJson {
         node: view.node.clone(),
         tls: view.tls,
-        subject: non_empty(&view.subject),
+        subject: none_if_empty(&view.subject),
         names: view.names.clone(),
-        issuer: non_empty(&view.issuer),
+        issuer: none_if_empty(&view.issuer),
         not_before: at_second(view.not_before),
         not_after: at_second(view.not_after),
-        read_at: optional_time(view.read_at_ms),
+        read_at: format_optional_time(view.read_at_ms),
         access: view.access,
-        error: non_empty(&view.error),
+        error: none_if_empty(&view.error),
     }
 }
 
@@ -150,7 +154,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            table(&[plain, expired], 1).tsv(),
+            build_cert_table(&[plain, expired], 1).render_tsv(),
             "node\tcertificate\tends_in\tsigned_by\taccess\terror\n\
              n1\tnone: not secured\t-\t-\teverybody\t\n\
              n2\tn2\tit has ended\tca\tby file\t\n"

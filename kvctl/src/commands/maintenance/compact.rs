@@ -1,6 +1,6 @@
 //! `compact start|status`: rewrites data files to reclaim free space.
 
-use super::jobs::{Job, JobAction, non_empty, optional_time};
+use super::jobs::{JobAction, JobStatus, format_optional_time, none_if_empty};
 use crate::output::table::{Cell, Table, Tone};
 use proto::format::size;
 use proto::v1::{CompactReply, CompactRequest, CompactView};
@@ -22,22 +22,22 @@ pub(crate) struct CompactJson {
     error: Option<String>,
 }
 
-impl Job for CompactView {
+impl JobStatus for CompactView {
     type Json = CompactJson;
     type Request = CompactRequest;
 
-    fn names(action: JobAction) -> (&'static str, &'static str) {
+    fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
             JobAction::Start => ("kvctl.compact.start/v1", "starting compactions"),
             JobAction::Status => ("kvctl.compact.status/v1", "fetching compaction status"),
         }
     }
 
-    fn request(action: JobAction, node: String) -> Self::Request {
+    fn build_request(action: JobAction, node: String) -> Self::Request {
         CompactRequest { start: action == JobAction::Start, node }
     }
 
-    fn nodes(reply: CompactReply) -> Vec<Self> {
+    fn from_reply(reply: CompactReply) -> Vec<Self> {
         reply.nodes
     }
 
@@ -51,38 +51,38 @@ impl Job for CompactView {
     }
 
     fn is_healthy(&self) -> bool {
-        state(self) != "failed"
+        compaction_state_name(self) != "failed"
     }
 
-    fn json(&self) -> CompactJson {
+    fn to_json(&self) -> CompactJson {
         CompactJson {
             node: self.node.clone(),
-            state: state(self),
-            started_at: optional_time(self.started_at_ms),
-            ended_at: optional_time(self.ended_at_ms),
+            state: compaction_state_name(self),
+            started_at: format_optional_time(self.started_at_ms),
+            ended_at: format_optional_time(self.ended_at_ms),
             progress_ratio: self.progress_ratio,
             files_done: self.files_done,
             files: self.files,
             bytes_before: self.bytes_before.to_string(),
             bytes_after: self.bytes_after.to_string(),
-            error: non_empty(&self.error),
+            error: none_if_empty(&self.error),
         }
     }
 
-    fn table(nodes: &[Self], _: u64) -> Table {
+    fn build_table(nodes: &[Self], _: u64) -> Table {
         let mut table = Table::new(&[
             "NODE", "STATE", "PROGRESS", "FILES", "BEFORE", "AFTER", "ENDED", "ERROR",
         ])
         .with_optional_columns(&["FILES", "ENDED"]);
         for view in nodes {
-            table.row(vec![
+            table.add_row(vec![
                 view.node.as_str().into(),
-                state(view).into(),
+                compaction_state_name(view).into(),
                 format!("{:.0}%", view.progress_ratio * 100.0).into(),
                 format!("{}/{}", view.files_done, view.files).into(),
                 size(view.bytes_before).into(),
                 size(view.bytes_after).into(),
-                optional_time(view.ended_at_ms).unwrap_or_else(|| "-".into()).into(),
+                format_optional_time(view.ended_at_ms).unwrap_or_else(|| "-".into()).into(),
                 Cell::with_tone(view.error.clone(), Tone::Alarm),
             ]);
         }
@@ -90,7 +90,7 @@ impl Job for CompactView {
     }
 }
 
-fn state(view: &CompactView) -> &'static str {
+fn compaction_state_name(view: &CompactView) -> &'static str {
     match view {
         CompactView { running: true, .. } => "running",
         CompactView { error, started_at_ms: 0, .. } if !error.is_empty() => "unknown",
@@ -105,10 +105,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_compaction_has_one_of_five_states() {
+    fn compaction_state_is_derived_from_its_status_fields() {
         let of = |running, started_at_ms, ended_at_ms, error: &str| {
             let error = error.to_owned();
-            state(&CompactView { running, started_at_ms, ended_at_ms, error, ..Default::default() })
+            compaction_state_name(&CompactView {
+                running,
+                started_at_ms,
+                ended_at_ms,
+                error,
+                ..Default::default()
+            })
         };
         assert_eq!(of(true, 5, 0, ""), "running");
         assert_eq!(of(false, 5, 9, ""), "done");

@@ -1,6 +1,6 @@
 //! `gc run|status`: tombstone collection.
 
-use super::jobs::{Job, JobAction, age, non_empty, optional_time};
+use super::jobs::{JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
 use crate::output::table::{Cell, Table, Tone};
 use proto::v1::{GcReply, GcRequest, GcView};
 use schemars::JsonSchema;
@@ -20,22 +20,22 @@ pub(crate) struct GcJson {
     error: Option<String>,
 }
 
-impl Job for GcView {
+impl JobStatus for GcView {
     type Json = GcJson;
     type Request = GcRequest;
 
-    fn names(action: JobAction) -> (&'static str, &'static str) {
+    fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
             JobAction::Start => ("kvctl.gc.run/v1", "starting garbage collection"),
             JobAction::Status => ("kvctl.gc.status/v1", "fetching tombstone collection status"),
         }
     }
 
-    fn request(action: JobAction, node: String) -> Self::Request {
+    fn build_request(action: JobAction, node: String) -> Self::Request {
         GcRequest { run: action == JobAction::Start, node }
     }
 
-    fn nodes(reply: GcReply) -> Vec<Self> {
+    fn from_reply(reply: GcReply) -> Vec<Self> {
         reply.nodes
     }
 
@@ -51,21 +51,21 @@ impl Job for GcView {
         self.error.is_empty()
     }
 
-    fn json(&self) -> GcJson {
+    fn to_json(&self) -> GcJson {
         GcJson {
             node: self.node.clone(),
-            state: state(self),
-            started_at: optional_time(self.started_at_ms),
-            ended_at: optional_time(self.ended_at_ms),
-            tombstones: count_if_reachable(self, self.tombstones),
-            waiting: count_if_reachable(self, self.waiting),
-            reaped: count_if_reachable(self, self.reaped),
+            state: gc_state_name(self),
+            started_at: format_optional_time(self.started_at_ms),
+            ended_at: format_optional_time(self.ended_at_ms),
+            tombstones: format_count_if_reachable(self, self.tombstones),
+            waiting: format_count_if_reachable(self, self.waiting),
+            reaped: format_count_if_reachable(self, self.reaped),
             stays: self.stays.clone(),
-            error: non_empty(&self.error),
+            error: none_if_empty(&self.error),
         }
     }
 
-    fn table(nodes: &[Self], now_ms: u64) -> Table {
+    fn build_table(nodes: &[Self], now_ms: u64) -> Table {
         let mut table = Table::new(&[
             "NODE",
             "STATE",
@@ -83,13 +83,15 @@ impl Job for GcView {
                 "" => Cell::from(view.stays.join("; ")),
                 error => Cell::with_tone(error.to_owned(), Tone::Warning),
             };
-            table.row(vec![
+            table.add_row(vec![
                 view.node.as_str().into(),
-                state(view).into(),
-                age(view.ended_at_ms, now_ms).into(),
-                count_if_reachable(view, view.tombstones).unwrap_or_else(|| "?".into()).into(),
-                count_if_reachable(view, view.waiting).unwrap_or_else(|| "?".into()).into(),
-                count_if_reachable(view, view.reaped).unwrap_or_else(|| "?".into()).into(),
+                gc_state_name(view).into(),
+                format_age(view.ended_at_ms, now_ms).into(),
+                format_count_if_reachable(view, view.tombstones)
+                    .unwrap_or_else(|| "?".into())
+                    .into(),
+                format_count_if_reachable(view, view.waiting).unwrap_or_else(|| "?".into()).into(),
+                format_count_if_reachable(view, view.reaped).unwrap_or_else(|| "?".into()).into(),
                 why,
             ]);
         }
@@ -98,7 +100,7 @@ impl Job for GcView {
 }
 
 /// Formats a count, or returns `None` if the node could not be queried.
-fn count_if_reachable(view: &GcView, number: u64) -> Option<String> {
+fn format_count_if_reachable(view: &GcView, number: u64) -> Option<String> {
     (!is_unreachable(view)).then(|| number.to_string())
 }
 
@@ -108,7 +110,7 @@ fn is_unreachable(view: &GcView) -> bool {
     view.started_at_ms == 0 && !view.error.is_empty()
 }
 
-fn state(view: &GcView) -> &'static str {
+fn gc_state_name(view: &GcView) -> &'static str {
     match view {
         GcView { running: true, .. } => "running",
         view if is_unreachable(view) => "unknown",
@@ -123,11 +125,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scan_has_five_states_and_unreachable_node_has_no_counts() {
+    fn gc_state_is_derived_from_status_and_unreachable_node_has_no_counts() {
         let of = |running, started_at_ms, ended_at_ms, error: &str| {
             let error = error.to_owned();
             let view = GcView { running, started_at_ms, ended_at_ms, error, ..Default::default() };
-            (state(&view), count_if_reachable(&view, 0).is_some())
+            (gc_state_name(&view), format_count_if_reachable(&view, 0).is_some())
         };
         assert_eq!(of(true, 5, 0, ""), ("running", true));
         assert_eq!(of(false, 5, 9, ""), ("done", true));
@@ -139,7 +141,7 @@ mod tests {
     #[test]
     fn tsv_header_is_stable() {
         assert_eq!(
-            GcView::table(&[], 0).tsv(),
+            GcView::build_table(&[], 0).render_tsv(),
             "node\tstate\tlast_walk\ttombstones\twaiting\treaped\twhy_others_are_kept\n"
         );
     }

@@ -8,7 +8,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
-use crate::time::{now_ms, rfc3339};
+use crate::time::{format_rfc3339, now_ms};
 use proto::duration;
 use proto::format::size;
 use proto::natural;
@@ -46,11 +46,11 @@ pub(crate) async fn run(
     filter: HintFilter,
 ) -> Result<Exit, Failure> {
     if action == HintAction::Drop && !settings.yes {
-        let what = "dropping hints requires confirmation: the target node will miss these writes until \
+        let message = "dropping hints requires confirmation: the target node will miss these writes until \
              anti-entropy repairs them";
-        return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", what)
+        return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", message)
             .state("nothing was sent")
-            .advice(advice::rerun_with(&confirmation_flag(settings))));
+            .advice(advice::format_rerun_command(&confirmation_flag(settings))));
     }
     if !matches!(action, HintAction::List | HintAction::Drop) {
         confirm_if_protected(settings, "controlling hint delivery").await?;
@@ -67,17 +67,17 @@ pub(crate) async fn run(
     for node in &mut reply.nodes {
         natural::sort_by_name(&mut node.hints, |hint| &hint.target);
     }
-    print(settings, &reply)?;
+    print_hints(settings, &reply)?;
     let unreachable = reply.nodes.iter().any(|node| !node.error.is_empty());
     Ok(if unreachable { Exit::Partial } else { Exit::Ok })
 }
 
-fn print(settings: &Settings, reply: &HintsReply) -> Result<(), Failure> {
-    let data: Vec<HintJson> = reply.nodes.iter().flat_map(json).collect();
+fn print_hints(settings: &Settings, reply: &HintsReply) -> Result<(), Failure> {
+    let data: Vec<HintJson> = reply.nodes.iter().flat_map(hints_to_json).collect();
     let mut table = Table::new(&["NODE", "FOR", "STATE", "KEYS", "SIZE", "SINCE", "ERROR"])
         .with_optional_columns(&["SIZE", "SINCE"]);
-    for row in reply.nodes.iter().flat_map(rows) {
-        table.row(row);
+    for row in reply.nodes.iter().flat_map(build_hint_rows) {
+        table.add_row(row);
     }
     let answer = CommandResult {
         names: data.iter().map(|hint| hint.node.clone()).collect(),
@@ -88,7 +88,7 @@ fn print(settings: &Settings, reply: &HintsReply) -> Result<(), Failure> {
     answer.print(settings)
 }
 
-fn json(node: &NodeHints) -> Vec<HintJson> {
+fn hints_to_json(node: &NodeHints) -> Vec<HintJson> {
     let unreachable = (!node.error.is_empty()).then(|| HintJson {
         node: node.node.clone(),
         target: None,
@@ -102,17 +102,17 @@ fn json(node: &NodeHints) -> Vec<HintJson> {
     let hints = node.hints.iter().map(|hint| HintJson {
         node: node.node.clone(),
         target: Some(hint.target.clone()),
-        state: state(node, hint),
+        state: delivery_state_name(node, hint),
         keys: hint.keys.to_string(),
         bytes: hint.bytes.to_string(),
-        since: (hint.since_ms > 0).then(|| rfc3339(hint.since_ms)),
+        since: (hint.since_ms > 0).then(|| format_rfc3339(hint.since_ms)),
         overflowed: hint.overflowed,
         error: None,
     });
     unreachable.into_iter().chain(hints).collect()
 }
 
-fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
+fn build_hint_rows(node: &NodeHints) -> Vec<Vec<Cell>> {
     if !node.error.is_empty() {
         let error = Cell::with_tone(node.error.clone(), Tone::Alarm);
         let unknown = || Cell::from("?");
@@ -132,7 +132,7 @@ fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
         vec![
             node.node.as_str().into(),
             hint.target.as_str().into(),
-            Cell::with_tone(state(node, hint), Tone::Warning),
+            Cell::with_tone(delivery_state_name(node, hint), Tone::Warning),
             hint.keys.to_string().into(),
             size(hint.bytes).into(),
             since.into(),
@@ -146,7 +146,7 @@ fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
     node.hints.iter().map(row).collect()
 }
 
-fn state(node: &NodeHints, hint: &HintView) -> &'static str {
+fn delivery_state_name(node: &NodeHints, hint: &HintView) -> &'static str {
     match hint {
         HintView { delivering: true, .. } => "delivering",
         _ if node.paused => "paused",

@@ -7,7 +7,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope};
-use crate::time::{now_ms, rfc3339};
+use crate::time::{format_rfc3339, now_ms};
 use proto::duration;
 use proto::natural;
 use proto::rpc::Rpc;
@@ -22,7 +22,7 @@ pub(crate) enum JobAction {
 }
 
 /// One node's status for a background job.
-pub(crate) trait Job: Sized {
+pub(crate) trait JobStatus: Sized {
     /// The JSON representation of the status.
     type Json: Serialize;
 
@@ -31,13 +31,13 @@ pub(crate) trait Job: Sized {
 
     /// Returns the JSON schema name for `action`, and a description of the action for use in error
     /// messages.
-    fn names(action: JobAction) -> (&'static str, &'static str);
+    fn schema_and_description(action: JobAction) -> (&'static str, &'static str);
 
     /// Builds the request for `node`, or for all nodes if the name is empty.
-    fn request(action: JobAction, node: String) -> Self::Request;
+    fn build_request(action: JobAction, node: String) -> Self::Request;
 
     /// Extracts each node's status from the reply.
-    fn nodes(reply: <Self::Request as Rpc>::Reply) -> Vec<Self>;
+    fn from_reply(reply: <Self::Request as Rpc>::Reply) -> Vec<Self>;
 
     fn node(&self) -> &str;
 
@@ -47,30 +47,30 @@ pub(crate) trait Job: Sized {
     /// Returns whether the job has found no problems.
     fn is_healthy(&self) -> bool;
 
-    fn json(&self) -> Self::Json;
+    fn to_json(&self) -> Self::Json;
 
-    fn table(nodes: &[Self], now_ms: u64) -> Table;
+    fn build_table(nodes: &[Self], now_ms: u64) -> Table;
 }
 
 /// Performs the action and prints each node's status.
-pub(crate) async fn run<J: Job>(
+pub(crate) async fn run<J: JobStatus>(
     settings: &Settings,
     connection: &Connection,
     action: JobAction,
     node: Option<String>,
 ) -> Result<Exit, Failure> {
-    let (schema, description) = J::names(action);
+    let (schema, description) = J::schema_and_description(action);
     let node = node.unwrap_or_default();
     // Starting a job is idempotent, so it is retried like a read.
-    let request = |_| J::request(action, node.clone());
-    let mut nodes = J::nodes(connection.call(description, RetryPolicy::Read, request).await?);
+    let request = |_| J::build_request(action, node.clone());
+    let mut nodes = J::from_reply(connection.call(description, RetryPolicy::Read, request).await?);
     natural::sort_by_name(&mut nodes, J::node);
-    let data: Vec<J::Json> = nodes.iter().map(J::json).collect();
+    let data: Vec<J::Json> = nodes.iter().map(J::to_json).collect();
     let answer = CommandResult {
         names: nodes.iter().map(|node| node.node().to_owned()).collect(),
         envelope: &Envelope::without_cluster(schema, data),
         heading: String::new(),
-        table: J::table(&nodes, now_ms()),
+        table: J::build_table(&nodes, now_ms()),
     };
     answer.print(settings)?;
     Ok(match action {
@@ -81,12 +81,12 @@ pub(crate) async fn run<J: Job>(
 }
 
 /// Formats a Unix timestamp in milliseconds as RFC 3339, or returns `None` if it is 0 (unset).
-pub(crate) fn optional_time(unix_ms: u64) -> Option<String> {
-    (unix_ms > 0).then(|| rfc3339(unix_ms))
+pub(crate) fn format_optional_time(unix_ms: u64) -> Option<String> {
+    (unix_ms > 0).then(|| format_rfc3339(unix_ms))
 }
 
 /// Formats the age of a timestamp, or `?` if it is unknown.
-pub(crate) fn age(unix_ms: u64, now_ms: u64) -> String {
+pub(crate) fn format_age(unix_ms: u64, now_ms: u64) -> String {
     match unix_ms {
         0 => "?".into(),
         at => format!("{} ago", duration::format(Duration::from_millis(now_ms.saturating_sub(at)))),
@@ -94,7 +94,7 @@ pub(crate) fn age(unix_ms: u64, now_ms: u64) -> String {
 }
 
 /// Returns the text as a string, or `None` if it is empty.
-pub(crate) fn non_empty(text: &str) -> Option<String> {
+pub(crate) fn none_if_empty(text: &str) -> Option<String> {
     Some(text.to_owned()).filter(|text| !text.is_empty())
 }
 
@@ -104,9 +104,9 @@ mod tests {
 
     #[test]
     fn unset_timestamp_has_no_age() {
-        assert_eq!(age(0, 90_000), "?");
-        assert_eq!(age(30_000, 90_000), "1m00s ago");
-        assert_eq!(age(95_000, 90_000), "0ms ago", "the node's clock is ahead");
-        assert_eq!((optional_time(0), non_empty("")), (None, None));
+        assert_eq!(format_age(0, 90_000), "?");
+        assert_eq!(format_age(30_000, 90_000), "1m00s ago");
+        assert_eq!(format_age(95_000, 90_000), "0ms ago", "the node's clock is ahead");
+        assert_eq!((format_optional_time(0), none_if_empty("")), (None, None));
     }
 }

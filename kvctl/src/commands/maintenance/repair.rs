@@ -1,6 +1,6 @@
 //! `repair start|status`: anti-entropy rounds.
 
-use super::jobs::{Job, JobAction, age, non_empty, optional_time};
+use super::jobs::{JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
 use crate::output::table::{Cell, Table, Tone};
 use proto::natural;
 use proto::v1::{PairView, RepairReply, RepairRequest, RepairView};
@@ -29,22 +29,22 @@ struct PairJson {
     error: Option<String>,
 }
 
-impl Job for RepairView {
+impl JobStatus for RepairView {
     type Json = RepairJson;
     type Request = RepairRequest;
 
-    fn names(action: JobAction) -> (&'static str, &'static str) {
+    fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
             JobAction::Start => ("kvctl.repair.start/v1", "starting repair"),
             JobAction::Status => ("kvctl.repair.status/v1", "fetching repair status"),
         }
     }
 
-    fn request(action: JobAction, node: String) -> Self::Request {
+    fn build_request(action: JobAction, node: String) -> Self::Request {
         RepairRequest { start: action == JobAction::Start, node }
     }
 
-    fn nodes(mut reply: RepairReply) -> Vec<Self> {
+    fn from_reply(mut reply: RepairReply) -> Vec<Self> {
         for view in &mut reply.nodes {
             natural::sort_by_name(&mut view.pairs, |pair| &pair.peer);
         }
@@ -60,30 +60,30 @@ impl Job for RepairView {
     }
 
     fn is_healthy(&self) -> bool {
-        self.pairs.iter().all(|pair| state(pair) != "failed")
+        self.pairs.iter().all(|pair| repair_state_name(pair) != "failed")
     }
 
-    fn json(&self) -> RepairJson {
+    fn to_json(&self) -> RepairJson {
         let pair = |pair: &PairView| PairJson {
             peer: pair.peer.clone(),
-            state: state(pair),
-            matched_at: optional_time(pair.matched_at_ms),
-            started_at: optional_time(pair.started_at_ms),
-            ended_at: optional_time(pair.ended_at_ms),
+            state: repair_state_name(pair),
+            matched_at: format_optional_time(pair.matched_at_ms),
+            started_at: format_optional_time(pair.started_at_ms),
+            ended_at: format_optional_time(pair.ended_at_ms),
             rounds: pair.rounds.to_string(),
             repaired: pair.repaired.to_string(),
             repaired_last: pair.repaired_last.to_string(),
             leaves_set_right: pair.leaves_set_right.to_string(),
-            error: non_empty(&pair.error),
+            error: none_if_empty(&pair.error),
         };
         RepairJson {
             node: self.node.clone(),
             pairs: self.pairs.iter().map(pair).collect(),
-            error: non_empty(&self.error),
+            error: none_if_empty(&self.error),
         }
     }
 
-    fn table(nodes: &[Self], now_ms: u64) -> Table {
+    fn build_table(nodes: &[Self], now_ms: u64) -> Table {
         let mut table =
             Table::new(&["NODE", "PEER", "STATE", "LAST MATCH", "REPAIRED", "LAST ROUND", "ERROR"])
                 .with_optional_columns(&["LAST ROUND", "REPAIRED"]);
@@ -91,14 +91,16 @@ impl Job for RepairView {
             if !view.error.is_empty() {
                 let unknown = ["?", "unknown", "?", "?", "?"].map(Cell::from);
                 let error = Cell::with_tone(view.error.clone(), Tone::Alarm);
-                table.row([vec![view.node.as_str().into()], unknown.into(), vec![error]].concat());
+                table.add_row(
+                    [vec![view.node.as_str().into()], unknown.into(), vec![error]].concat(),
+                );
             }
             for pair in &view.pairs {
-                table.row(vec![
+                table.add_row(vec![
                     view.node.as_str().into(),
                     pair.peer.as_str().into(),
-                    state(pair).into(),
-                    age(pair.matched_at_ms, now_ms).into(),
+                    repair_state_name(pair).into(),
+                    format_age(pair.matched_at_ms, now_ms).into(),
                     pair.repaired.to_string().into(),
                     pair.repaired_last.to_string().into(),
                     Cell::with_tone(pair.error.clone(), Tone::Alarm),
@@ -109,7 +111,7 @@ impl Job for RepairView {
     }
 }
 
-fn state(pair: &PairView) -> &'static str {
+fn repair_state_name(pair: &PairView) -> &'static str {
     match pair {
         PairView { running: true, .. } => "running",
         PairView { error, .. } if !error.is_empty() => "failed",
@@ -123,10 +125,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_has_one_of_four_states() {
+    fn repair_state_is_derived_from_the_node_pair_status() {
         let of = |running, matched_at_ms, error: &str| {
             let error = error.to_owned();
-            state(&PairView { running, matched_at_ms, error, ..Default::default() })
+            repair_state_name(&PairView { running, matched_at_ms, error, ..Default::default() })
         };
         assert_eq!(of(true, 5, ""), "running");
         assert_eq!(of(false, 5, ""), "matched");
@@ -135,11 +137,11 @@ mod tests {
     }
 
     #[test]
-    fn pair_that_never_matched_has_null_time() {
-        assert_eq!(RepairView::default().json().error, None);
+    fn node_pair_that_was_never_in_sync_has_null_matched_at() {
+        assert_eq!(RepairView::default().to_json().error, None);
         let pair = PairView { peer: "n2".into(), ..Default::default() };
         let view = RepairView { pairs: vec![pair], ..Default::default() };
-        let shown = serde_json::to_value(view.json()).unwrap();
+        let shown = serde_json::to_value(view.to_json()).unwrap();
         assert!(shown["pairs"][0]["matched_at"].is_null(), "{shown}");
     }
 }

@@ -1,6 +1,6 @@
 //! `scrub start|status`: verifies the checksum of every record.
 
-use super::jobs::{Job, JobAction, non_empty, optional_time};
+use super::jobs::{JobAction, JobStatus, format_optional_time, none_if_empty};
 use crate::output::table::{Cell, Table, Tone};
 use proto::format::size;
 use proto::v1::{ScrubReply, ScrubRequest, ScrubView};
@@ -24,22 +24,22 @@ pub(crate) struct ScrubJson {
     error: Option<String>,
 }
 
-impl Job for ScrubView {
+impl JobStatus for ScrubView {
     type Json = ScrubJson;
     type Request = ScrubRequest;
 
-    fn names(action: JobAction) -> (&'static str, &'static str) {
+    fn schema_and_description(action: JobAction) -> (&'static str, &'static str) {
         match action {
             JobAction::Start => ("kvctl.scrub.start/v1", "starting scrubs"),
             JobAction::Status => ("kvctl.scrub.status/v1", "fetching scrub status"),
         }
     }
 
-    fn request(action: JobAction, node: String) -> Self::Request {
+    fn build_request(action: JobAction, node: String) -> Self::Request {
         ScrubRequest { start: action == JobAction::Start, node }
     }
 
-    fn nodes(reply: ScrubReply) -> Vec<Self> {
+    fn from_reply(reply: ScrubReply) -> Vec<Self> {
         reply.nodes
     }
 
@@ -55,24 +55,24 @@ impl Job for ScrubView {
         self.bad <= self.healed
     }
 
-    fn json(&self) -> ScrubJson {
+    fn to_json(&self) -> ScrubJson {
         ScrubJson {
             node: self.node.clone(),
-            state: state(self),
-            started_at: optional_time(self.started_at_ms),
-            ended_at: optional_time(self.ended_at_ms),
+            state: scrub_state_name(self),
+            started_at: format_optional_time(self.started_at_ms),
+            ended_at: format_optional_time(self.ended_at_ms),
             progress_ratio: self.progress_ratio,
             records: self.records.to_string(),
             bytes: self.bytes.to_string(),
             bad: self.bad.to_string(),
             healed: self.healed.to_string(),
-            full_at: optional_time(self.full_at_ms),
-            due_at: optional_time(self.due_at_ms),
-            error: non_empty(&self.error),
+            full_at: format_optional_time(self.full_at_ms),
+            due_at: format_optional_time(self.due_at_ms),
+            error: none_if_empty(&self.error),
         }
     }
 
-    fn table(nodes: &[Self], _: u64) -> Table {
+    fn build_table(nodes: &[Self], _: u64) -> Table {
         let titles = [
             "NODE",
             "STATE",
@@ -88,16 +88,16 @@ impl Job for ScrubView {
         let mut table = Table::new(&titles).with_optional_columns(&["NEXT DUE", "BYTES"]);
         for view in nodes {
             let bad = if view.bad > view.healed { Tone::Alarm } else { Tone::Plain };
-            table.row(vec![
+            table.add_row(vec![
                 view.node.as_str().into(),
-                state(view).into(),
+                scrub_state_name(view).into(),
                 format!("{:.0}%", view.progress_ratio * 100.0).into(),
                 view.records.to_string().into(),
                 size(view.bytes).into(),
                 Cell::with_tone(view.bad.to_string(), bad),
                 view.healed.to_string().into(),
-                optional_time(view.full_at_ms).unwrap_or_else(|| "-".into()).into(),
-                optional_time(view.due_at_ms).unwrap_or_else(|| "-".into()).into(),
+                format_optional_time(view.full_at_ms).unwrap_or_else(|| "-".into()).into(),
+                format_optional_time(view.due_at_ms).unwrap_or_else(|| "-".into()).into(),
                 view.error.as_str().into(),
             ]);
         }
@@ -105,7 +105,7 @@ impl Job for ScrubView {
     }
 }
 
-fn state(view: &ScrubView) -> &'static str {
+fn scrub_state_name(view: &ScrubView) -> &'static str {
     match view {
         ScrubView { running: true, .. } => "running",
         ScrubView { error, started_at_ms: 0, .. } if !error.is_empty() => "unknown",
@@ -121,10 +121,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scrub_has_one_of_six_states() {
+    fn scrub_state_is_derived_from_its_status_fields() {
         let of = |running, started_at_ms, ended_at_ms, error: &str| {
             let error = error.to_owned();
-            state(&ScrubView { running, started_at_ms, ended_at_ms, error, ..Default::default() })
+            scrub_state_name(&ScrubView {
+                running,
+                started_at_ms,
+                ended_at_ms,
+                error,
+                ..Default::default()
+            })
         };
         assert_eq!(of(true, 5, 0, ""), "running");
         assert_eq!(of(false, 5, 9, ""), "done");
@@ -132,6 +138,6 @@ mod tests {
         assert_eq!(of(false, 0, 0, "connection refused"), "unknown");
         assert_eq!(of(false, 0, 0, ""), "never");
         let before_the_start = ScrubView { full_at_ms: 3, ..Default::default() };
-        assert_eq!(state(&before_the_start), "idle");
+        assert_eq!(scrub_state_name(&before_the_start), "idle");
     }
 }

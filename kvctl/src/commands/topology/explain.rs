@@ -35,10 +35,10 @@ pub(crate) async fn run(
     let keyspace = &settings.keyspace;
     let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
     let meaning = reply.then.or(reply.now).unwrap_or_default();
-    let sentences = sentences(&meaning, reply.partitions);
+    let sentences = build_explanation(&meaning, reply.partitions);
     let mut table = Table::new(&["ABOUT", "MEANING"]);
     for Sentence { about, text } in &sentences {
-        table.row(vec![(*about).into(), text.as_str().into()]);
+        table.add_row(vec![(*about).into(), text.as_str().into()]);
     }
     let meaning = QuorumGuarantees::from_proto(&meaning, reply.partitions);
     let data = QuorumExplanation { keyspace: keyspace.clone(), sentences, meaning };
@@ -52,7 +52,7 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
+fn build_explanation(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
     let QuorumMeaning { n, r, w, .. } = *meaning;
     let is_sloppy = !matches!(meaning.mode(), Mode::Strict | Mode::Linearizable);
     let nodes = |count: u32| match count {
@@ -110,15 +110,15 @@ fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
 mod tests {
     use super::*;
 
-    fn explain(n: u32, r: u32, w: u32, mode: Mode) -> Vec<String> {
+    fn explain_settings(n: u32, r: u32, w: u32, mode: Mode) -> Vec<String> {
         let mode = mode as i32;
         let meaning = QuorumMeaning { n, r, w, mode, gets_survive: 1, ..Default::default() };
-        sentences(&meaning, 256).into_iter().map(|sentence| sentence.text).collect()
+        build_explanation(&meaning, 256).into_iter().map(|sentence| sentence.text).collect()
     }
 
     #[test]
     fn read_guarantee_depends_on_r_w_and_mode() {
-        let strict = explain(3, 2, 2, Mode::Strict);
+        let strict = explain_settings(3, 2, 2, Mode::Strict);
         assert_eq!(strict[0], "is stored on 3 nodes (N=3)");
         assert_eq!(
             strict[1],
@@ -128,13 +128,13 @@ mod tests {
             strict[3],
             "a get sees the last successful put, because R+W=4 is greater than N=3"
         );
-        let sloppy = explain(3, 2, 3, Mode::Sloppy);
+        let sloppy = explain_settings(3, 2, 3, Mode::Sloppy);
         assert!(sloppy[1].ends_with(
             "all replicas must be available, unless fallback nodes accept the write instead \
              (sloppy)"
         ));
         assert!(sloppy[3].contains("an older value"), "{}", sloppy[3]);
-        let few = explain(3, 1, 1, Mode::Strict);
+        let few = explain_settings(3, 1, 1, Mode::Strict);
         assert_eq!(few[3], "a get may miss the last put, because R+W=2 is not greater than N=3");
         assert_eq!(
             few[4],
@@ -145,6 +145,9 @@ mod tests {
 
     #[test]
     fn linearizable_mode_is_not_described_as_sloppy() {
-        assert_eq!(explain(3, 2, 2, Mode::Linearizable), explain(3, 2, 2, Mode::Strict));
+        assert_eq!(
+            explain_settings(3, 2, 2, Mode::Linearizable),
+            explain_settings(3, 2, 2, Mode::Strict)
+        );
     }
 }

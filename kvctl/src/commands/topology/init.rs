@@ -1,11 +1,11 @@
 //! `cluster init`: creates a cluster from blank (uninitialized) nodes.
 
-use crate::args::{Init, KeyspaceOptions};
-use crate::commands::cluster::nodes::{Node, table};
-use crate::commands::cluster::status::cluster_line;
+use crate::args::{InitArgs, KeyspaceOptions};
+use crate::commands::cluster::nodes::{Node, build_node_table};
+use crate::commands::cluster::status::format_cluster_header;
 use crate::config::Settings;
-use crate::confirm::{Question, confirm};
-use crate::connection::{Connection, RetryPolicy, sort_names};
+use crate::confirm::{ConfirmationPrompt, confirm};
+use crate::connection::{Connection, RetryPolicy, sort_view_by_name};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::keyspace_from_options;
@@ -13,9 +13,9 @@ use crate::output::{CommandResult, Envelope};
 use proto::profile::with_port;
 use proto::v1::{InitClusterRequest, NewMember};
 
-pub(crate) async fn run(settings: &Settings, args: Init) -> Result<Exit, Failure> {
-    let request = request(&args)?;
-    confirm(settings, question(&args, &request)).await?;
+pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Failure> {
+    let request = build_init_request(&args)?;
+    confirm(settings, build_confirmation_prompt(&args, &request)).await?;
     let mut settings = settings.clone();
     if !settings.has_endpoint_flag {
         // The first node that responds creates the cluster. All of them must be reachable anyway.
@@ -24,21 +24,21 @@ pub(crate) async fn run(settings: &Settings, args: Init) -> Result<Exit, Failure
     let mut view = Connection::without_seed_cache(&settings)
         .call("cluster init", RetryPolicy::Once, |_| request.clone())
         .await?;
-    sort_names(&mut view);
+    sort_view_by_name(&mut view);
     let nodes: Vec<Node> =
         view.nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
     let answer = CommandResult {
         envelope: &Envelope::from_view("kvctl.cluster.init/v1", &view, nodes),
-        heading: cluster_line(&view),
-        table: table(&settings, view.observed_at_ms, &view.nodes),
+        heading: format_cluster_header(&view),
+        table: build_node_table(&settings, view.observed_at_ms, &view.nodes),
         names: vec![view.name.clone()],
     };
     answer.print(&settings)?;
     Ok(Exit::Ok)
 }
 
-fn request(args: &Init) -> Result<InitClusterRequest, Failure> {
-    let members = new_members(&args.members, &args.zone, &args.weight)?;
+fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {
+    let members = build_new_members(&args.members, &args.zone, &args.weight)?;
     let KeyspaceOptions { n, r, w, mode, compression, conflicts, ttl, ttl_max, group_by } =
         args.policy;
     let counts = n.is_some() || r.is_some() || w.is_some();
@@ -57,7 +57,7 @@ fn request(args: &Init) -> Result<InitClusterRequest, Failure> {
 }
 
 /// Builds the new members from their names, addresses, zones and weights.
-pub(crate) fn new_members(
+pub(crate) fn build_new_members(
     named: &[(String, String)],
     zones: &[String],
     weights: &[u32],
@@ -93,14 +93,14 @@ fn expand_per_member<T: Clone>(
     }
 }
 
-fn question(args: &Init, request: &InitClusterRequest) -> Question {
+fn build_confirmation_prompt(args: &InitArgs, request: &InitClusterRequest) -> ConfirmationPrompt {
     let line = |member: &NewMember| {
         let zone = if member.zone.is_empty() { "default" } else { &member.zone };
         let (name, address, weight) = (&member.name, &member.address, member.weight.max(1));
         format!("  {name}  {address}  zone {zone}  weight {weight}")
     };
     let head = format!("cluster {} with {} nodes", args.name, request.members.len());
-    Question {
+    ConfirmationPrompt {
         action: format!("creating cluster {}", args.name),
         details: [head].into_iter().chain(request.members.iter().map(line)).collect(),
         prompt: "Create this cluster?".to_owned(),
@@ -110,19 +110,19 @@ fn question(args: &Init, request: &InitClusterRequest) -> Question {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Cli, Cluster, Command};
+    use crate::args::{Cli, ClusterCommand, Command};
     use clap::Parser;
 
     fn parse_request(line: &str) -> Result<InitClusterRequest, Failure> {
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
-        let Command::Cluster(Cluster::Init(args)) = cli.command else {
+        let Command::Cluster(ClusterCommand::Init(args)) = cli.command else {
             panic!("expected a cluster init command")
         };
-        request(&args)
+        build_init_request(&args)
     }
 
     #[test]
-    fn members_take_their_zones_and_weights_in_order() {
+    fn zones_and_weights_are_assigned_to_members_in_order() {
         let parsed = parse_request(
             "kvctl cluster init --name p n1=a:1 n2=b n3=c:3 --zone x,y,z --weight 2 --w 3",
         );

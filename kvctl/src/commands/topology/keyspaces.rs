@@ -23,13 +23,13 @@ use std::time::Duration;
 const DEFAULT_N: u32 = 3;
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(KeyspaceJson::from_view).collect();
     let answer = CommandResult {
         names: data.iter().map(|keyspace| keyspace.name.clone()).collect(),
         envelope: &Envelope::from_view("kvctl.keyspaces.list/v1", &view, data),
         heading: String::new(),
-        table: table(&view.keyspaces),
+        table: build_keyspace_table(&view.keyspaces),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
@@ -40,12 +40,12 @@ pub(crate) async fn show(
     connection: &Connection,
     name: &str,
 ) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let named = |found: &&KeyspaceView| keyspace_name(found) == name;
     let Some(found) = view.keyspaces.iter().find(named) else {
         let known: Vec<&str> = view.keyspaces.iter().map(keyspace_name).collect();
-        let what = format!("keyspace {name} does not exist");
-        return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).why(format!(
+        let message = format!("keyspace {name} does not exist");
+        return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message).why(format!(
             "cluster {} has these keyspaces: {}",
             view.name,
             known.join(", ")
@@ -58,7 +58,7 @@ pub(crate) async fn show(
             KeyspaceJson::from_view(found),
         ),
         heading: String::new(),
-        table: table(std::slice::from_ref(found)),
+        table: build_keyspace_table(std::slice::from_ref(found)),
         names: vec![name.to_owned()],
     };
     answer.print(settings)?;
@@ -85,7 +85,7 @@ pub(crate) async fn create(
             KeyspaceJson::from_settings(&created),
         ),
         heading: String::new(),
-        table: policy_table(&created),
+        table: build_policy_table(&created),
         names: vec![created.name.clone()],
     };
     answer.print(settings)?;
@@ -114,10 +114,10 @@ pub(crate) async fn create_keyspace(
             true => "it keeps siblings instead of using last-write-wins",
             false => "without key groups or a maximum TTL",
         };
-        let what = format!("keyspace {name} was created, but {so}");
-        let why =
+        let message = format!("keyspace {name} was created, but {so}");
+        let reason =
             "the node that created it runs an earlier release that does not support these settings";
-        return Err(Failure::new(Exit::Partial, "KEYSPACE_OTHERWISE", what).why(why));
+        return Err(Failure::new(Exit::Partial, "KEYSPACE_OTHERWISE", message).why(reason));
     }
     Ok(created)
 }
@@ -135,7 +135,7 @@ fn keyspace_name(view: &KeyspaceView) -> &str {
     view.keyspace.as_ref().map_or("", |keyspace| &keyspace.name)
 }
 
-fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
+fn build_policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
     vec![
         keyspace.name.clone().into(),
         keyspace.n.to_string().into(),
@@ -149,7 +149,7 @@ fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
 
 /// Returns the table cells for a keyspace's conflict resolution, TTL and key group settings. These
 /// columns are at the end of the table to preserve the positions of the older columns.
-fn value_setting_cells(keyspace: &Keyspace) -> [Cell; 3] {
+fn build_value_setting_cells(keyspace: &Keyspace) -> [Cell; 3] {
     // Show a setting exactly, even if that requires a smaller unit.
     let time = |ttl_ms| {
         let short = duration::format(Duration::from_millis(ttl_ms));
@@ -169,7 +169,7 @@ fn value_setting_cells(keyspace: &Keyspace) -> [Cell; 3] {
     [conflicts.into(), ttl, group_by.into()]
 }
 
-fn policy_table(keyspace: &Keyspace) -> Table {
+fn build_policy_table(keyspace: &Keyspace) -> Table {
     let mut table = Table::new(&[
         "KEYSPACE",
         "N",
@@ -182,11 +182,16 @@ fn policy_table(keyspace: &Keyspace) -> Table {
         "TTL",
         "GROUP BY",
     ]);
-    table.row(policy_cells(keyspace).into_iter().chain(value_setting_cells(keyspace)).collect());
+    table.add_row(
+        build_policy_cells(keyspace)
+            .into_iter()
+            .chain(build_value_setting_cells(keyspace))
+            .collect(),
+    );
     table
 }
 
-fn table(keyspaces: &[KeyspaceView]) -> Table {
+fn build_keyspace_table(keyspaces: &[KeyspaceView]) -> Table {
     let mut table = Table::new(&[
         "KEYSPACE",
         "N",
@@ -217,13 +222,13 @@ fn table(keyspaces: &[KeyspaceView]) -> Table {
             count => Cell::with_tone(count.to_string(), tone),
         };
         let keyspace = view.keyspace.clone().unwrap_or_default();
-        let mut row = policy_cells(&keyspace);
+        let mut row = build_policy_cells(&keyspace);
         row.push(view.partitions.to_string().into());
         row.push(counted(view.gets_fail, Tone::Alarm));
         row.push(counted(view.puts_fail, Tone::Alarm));
         row.push(counted(view.no_margin, Tone::Warning));
-        row.extend(value_setting_cells(&keyspace));
-        table.row(row);
+        row.extend(build_value_setting_cells(&keyspace));
+        table.add_row(row);
     }
     table
 }

@@ -1,20 +1,21 @@
 //! `nodes add|remove|replace|set|drain|undrain|wait` and `rebalance`: membership changes.
 
-use super::init::new_members;
+use super::init::build_new_members;
 use super::propose;
 use crate::args::{
-    Add, ApplyOptions, Drain, NodeAttributes, Rebalance, Remove, Replace, Set, WaitFor, WaitNode,
+    AddNodesArgs, ApplyOptions, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs,
+    ReplaceNodeArgs, SetNodeArgs, WaitCondition, WaitNodeArgs,
 };
 use crate::commands::cluster::{fresh_view, lag, nodes, safety};
 use crate::config::Settings;
-use crate::confirm::{Question, confirm};
+use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, note};
+use crate::output::{CommandResult, Envelope, print_note};
 use crate::poller::Poller;
-use crate::time::{now_ms, time_of_day};
+use crate::time::{format_time_of_day, now_ms};
 use proto::duration;
 use proto::format::counted;
 use proto::profile::with_port;
@@ -51,9 +52,9 @@ pub(crate) struct WaitResult {
 pub(crate) async fn add(
     settings: &Settings,
     connection: &Connection,
-    args: Add,
+    args: AddNodesArgs,
 ) -> Result<Exit, Failure> {
-    let members = new_members(&args.members, &args.zone, &args.weight)?;
+    let members = build_new_members(&args.members, &args.zone, &args.weight)?;
     let changes = members.into_iter().map(ChangeKind::Add).collect();
     propose::propose(settings, connection, changes, args.propose).await
 }
@@ -61,7 +62,7 @@ pub(crate) async fn add(
 pub(crate) async fn remove(
     settings: &Settings,
     connection: &Connection,
-    args: Remove,
+    args: RemoveNodesArgs,
 ) -> Result<Exit, Failure> {
     let dead = args.dead;
     let changes = args.nodes.into_iter().map(|node| ChangeKind::Remove(RemoveNode { node, dead }));
@@ -71,7 +72,7 @@ pub(crate) async fn remove(
 pub(crate) async fn replace(
     settings: &Settings,
     connection: &Connection,
-    args: Replace,
+    args: ReplaceNodeArgs,
 ) -> Result<Exit, Failure> {
     let (name, address) = args.with;
     let with = NewMember {
@@ -87,7 +88,7 @@ pub(crate) async fn replace(
 pub(crate) async fn set(
     settings: &Settings,
     connection: &Connection,
-    args: Set,
+    args: SetNodeArgs,
 ) -> Result<Exit, Failure> {
     let NodeAttributes { weight, zone, address } = args.what;
     let address = address.map(|address| with_port(&address));
@@ -98,11 +99,11 @@ pub(crate) async fn set(
 pub(crate) async fn rebalance(
     settings: &Settings,
     connection: &Connection,
-    args: Rebalance,
+    args: RebalanceArgs,
 ) -> Result<Exit, Failure> {
     if let Some(threshold) = args.threshold {
-        let view = connection.view().await?;
-        if let Some(report) = balanced_message(&view, threshold) {
+        let view = connection.fetch_view().await?;
+        if let Some(report) = describe_if_balanced(&view, threshold) {
             return print_empty_plan(settings, connection, &view, &args.apply, &report).await;
         }
     }
@@ -118,14 +119,14 @@ async fn print_empty_plan(
     apply: &ApplyOptions,
     report: &str,
 ) -> Result<Exit, Failure> {
-    note(settings, report);
+    print_note(settings, report);
     let plan = crate::plan_file::Plan::empty(view);
     propose::review_and_apply(settings, connection, view, &plan, apply, None).await
 }
 
 /// Returns a message stating that the cluster is balanced, or `None` if any node deviates from its
 /// fair share by more than `threshold`.
-fn balanced_message(view: &ClusterView, threshold: f64) -> Option<String> {
+fn describe_if_balanced(view: &ClusterView, threshold: f64) -> Option<String> {
     let far = |node: &NodeView| match node.fair_ratio {
         fair if fair > 0.0 => (node.share_ratio / fair - 1.0).abs(),
         _ => 0.0,
@@ -144,14 +145,15 @@ fn balanced_message(view: &ClusterView, threshold: f64) -> Option<String> {
 pub(crate) async fn drain(
     settings: &Settings,
     connection: &Connection,
-    args: Drain,
+    args: DrainArgs,
 ) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
-    nodes::find(&view, &args.node)?;
+    let view = connection.fetch_view().await?;
+    nodes::find_node(&view, &args.node)?;
     let safe = safety::fetch_node_safety(connection).await.ok();
     let safe = safe.and_then(|reply| reply.nodes.into_iter().find(|node| node.node == args.node));
-    let details = safe.map(|safe| format!("  safe to stop  {}", safety::describe(&safe)));
-    let question = Question {
+    let details =
+        safe.map(|safe| format!("  safe to stop  {}", safety::describe_stop_safety(&safe)));
+    let question = ConfirmationPrompt {
         action: format!("draining {}", args.node),
         details: details.into_iter().collect(),
         prompt: format!("Drain {} in cluster {}?", args.node, view.name),
@@ -160,19 +162,19 @@ pub(crate) async fn drain(
     let mut requests = set_draining(connection, &args.node, true).await?.requests;
     let mut poller = Poller::new(settings.wait_timeout);
     while args.wait && requests > 0 {
-        if !poller.pause().await {
+        if !poller.sleep_until_next_poll().await {
             let count = counted(u64::from(requests), "request");
-            let what = format!("{} still has {count} in flight", args.node);
-            return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what)
+            let message = format!("{} still has {count} in flight", args.node);
+            return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", message)
                 .state("the node rejects new requests and is finishing the remaining ones")
                 .advice(format!("kvctl nodes drain {} --wait --yes", quoted(&args.node))));
         }
         let reply = set_draining(connection, &args.node, true).await;
-        if let Some(reply) = poller.tolerate(connection, reply).await? {
+        if let Some(reply) = poller.handle_poll_result(connection, reply).await? {
             requests = reply.requests;
         }
     }
-    print_drained(settings, &view, "kvctl.nodes.drain/v1", args.node, true, requests)
+    print_drain_status(settings, &view, "kvctl.nodes.drain/v1", args.node, true, requests)
 }
 
 pub(crate) async fn undrain(
@@ -180,16 +182,16 @@ pub(crate) async fn undrain(
     connection: &Connection,
     node: String,
 ) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
-    nodes::find(&view, &node)?;
-    let question = Question {
+    let view = connection.fetch_view().await?;
+    nodes::find_node(&view, &node)?;
+    let question = ConfirmationPrompt {
         action: format!("undraining {node}"),
         details: Vec::new(),
         prompt: format!("Allow {node} in cluster {} to accept client requests again?", view.name),
     };
     confirm(settings, question).await?;
     let requests = set_draining(connection, &node, false).await?.requests;
-    print_drained(settings, &view, "kvctl.nodes.undrain/v1", node, false, requests)
+    print_drain_status(settings, &view, "kvctl.nodes.undrain/v1", node, false, requests)
 }
 
 async fn set_draining(
@@ -207,7 +209,7 @@ async fn set_draining(
         .await
 }
 
-fn print_drained(
+fn print_drain_status(
     settings: &Settings,
     view: &ClusterView,
     schema: &'static str,
@@ -217,7 +219,7 @@ fn print_drained(
 ) -> Result<Exit, Failure> {
     let mut table = Table::new(&["NODE", "DRAINING", "REQUESTS"]);
     let word = if draining { "yes" } else { "no" };
-    table.row(vec![node.as_str().into(), word.into(), requests.to_string().into()]);
+    table.add_row(vec![node.as_str().into(), word.into(), requests.to_string().into()]);
     let names = vec![node.clone()];
     let data = DrainStatus { node, draining, requests };
     let envelope = &Envelope::from_view(schema, view, data);
@@ -228,31 +230,38 @@ fn print_drained(
 pub(crate) async fn wait(
     settings: &Settings,
     connection: &Connection,
-    args: WaitNode,
+    args: WaitNodeArgs,
 ) -> Result<Exit, Failure> {
     let start = Instant::now();
     let mut poller = Poller::awaiting_startup(settings.wait_timeout);
     let mut noted = start;
     loop {
-        let view = fresh_view::view(connection).await;
+        let view = fresh_view::fetch(connection).await;
         let mut missing = "no node is responding".to_owned();
-        if let Some(view) = poller.tolerate(connection, view).await? {
-            match unmet_condition(&view, &args)? {
-                None => return print_waited(settings, &view, args, start.elapsed()),
+        if let Some(view) = poller.handle_poll_result(connection, view).await? {
+            match find_unmet_condition(&view, &args)? {
+                None => return print_wait_result(settings, &view, args, start.elapsed()),
                 Some(lacking) => missing = lacking,
             }
-            if is_up_but_silent(&view, &args.node) {
+            if is_up_but_unresponsive(&view, &args.node) {
                 connection.switch_node().await;
             }
         }
         if noted.elapsed() >= PROGRESS_INTERVAL {
             noted = Instant::now();
-            note(settings, &format!("{} {} {missing}", time_of_day(now_ms()), args.node));
+            print_note(
+                settings,
+                &format!("{} {} {missing}", format_time_of_day(now_ms()), args.node),
+            );
         }
-        if !poller.pause().await {
+        if !poller.sleep_until_next_poll().await {
             let limit = duration::format(settings.wait_timeout.unwrap_or_default());
-            let what = format!("{} is not {} after {limit}", args.node, target_name(args.target));
-            return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what)
+            let message = format!(
+                "{} is not {} after {limit}",
+                args.node,
+                describe_wait_condition(args.target)
+            );
+            return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", message)
                 .why(missing)
                 .advice(format!("increase --timeout\nkvctl nodes show {}", quoted(&args.node))));
         }
@@ -260,34 +269,37 @@ pub(crate) async fn wait(
 }
 
 /// Returns the reason why the wait condition is not met yet, or `None` if it is met.
-fn unmet_condition(view: &ClusterView, args: &WaitNode) -> Result<Option<String>, Failure> {
-    if args.target == WaitFor::Left {
+fn find_unmet_condition(
+    view: &ClusterView,
+    args: &WaitNodeArgs,
+) -> Result<Option<String>, Failure> {
+    if args.target == WaitCondition::Left {
         let there = view.nodes.iter().any(|node| node.name == args.node);
         return Ok(there.then(|| "is still in the cluster".to_owned()));
     }
-    let node = nodes::find(view, &args.node)?;
+    let node = nodes::find_node(view, &args.node)?;
     Ok(match args.target {
-        WaitFor::Up | WaitFor::Left => not_up_reason(node),
-        WaitFor::InSync => not_in_sync_reason(view, node),
+        WaitCondition::Up | WaitCondition::Left => explain_not_up(node),
+        WaitCondition::InSync => explain_not_in_sync(view, node),
     })
 }
 
 /// Returns whether a node is marked as up but did not respond to a probe. In that case, the
 /// connected node may be the only node that cannot reach it.
-fn is_up_but_silent(view: &ClusterView, name: &str) -> bool {
+fn is_up_but_unresponsive(view: &ClusterView, name: &str) -> bool {
     let mut nodes = view.nodes.iter().filter(|node| node.name == name);
     nodes.any(|node| node.state() == NodeState::Up && !node.silent.is_empty())
 }
 
-fn not_up_reason(node: &NodeView) -> Option<String> {
+fn explain_not_up(node: &NodeView) -> Option<String> {
     if node.state() != NodeState::Up {
         return Some(format!("is {}", nodes::state_name(node.state())));
     }
-    fresh_view::unreliability_reason(node)
+    fresh_view::describe_unreliability(node)
 }
 
-fn not_in_sync_reason(view: &ClusterView, node: &NodeView) -> Option<String> {
-    if let Some(words) = not_up_reason(node) {
+fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
+    if let Some(words) = explain_not_up(node) {
         return Some(words);
     }
     let membership = nodes::membership_name(node.membership());
@@ -299,7 +311,9 @@ fn not_in_sync_reason(view: &ClusterView, node: &NodeView) -> Option<String> {
     }
     // An unresponsive node may hold hints for this node. A node without a connection to this node
     // cannot tolerate the loss of another node.
-    if let Some(words) = fresh_view::unreliable_nodes(view).or_else(|| missing_link(view, node)) {
+    if let Some(words) =
+        fresh_view::describe_unreliable_nodes(view).or_else(|| describe_missing_link(view, node))
+    {
         return Some(words);
     }
     match &node.lag {
@@ -314,7 +328,7 @@ fn not_in_sync_reason(view: &ClusterView, node: &NodeView) -> Option<String> {
 
 /// Describes a missing peer connection, in either direction, between `node` and another live node.
 /// Returns `None` if no connection is missing.
-fn missing_link(view: &ClusterView, node: &NodeView) -> Option<String> {
+fn describe_missing_link(view: &ClusterView, node: &NodeView) -> Option<String> {
     let reports_no_link = |of: &NodeView, by: &NodeView| {
         let report = of.seen_by.iter().find(|report| report.node == by.name);
         report.is_some_and(|report| report.since_ms > 0 && !report.linked) // 0 means that it has not reported
@@ -328,28 +342,28 @@ fn missing_link(view: &ClusterView, node: &NodeView) -> Option<String> {
     })
 }
 
-fn target_name(target: WaitFor) -> &'static str {
+fn describe_wait_condition(target: WaitCondition) -> &'static str {
     match target {
-        WaitFor::Up => "up",
-        WaitFor::InSync => "in sync",
-        WaitFor::Left => "gone",
+        WaitCondition::Up => "up",
+        WaitCondition::InSync => "in sync",
+        WaitCondition::Left => "gone",
     }
 }
 
-fn print_waited(
+fn print_wait_result(
     settings: &Settings,
     view: &ClusterView,
-    args: WaitNode,
+    args: WaitNodeArgs,
     waited: Duration,
 ) -> Result<Exit, Failure> {
     let target = match args.target {
-        WaitFor::Up => "up",
-        WaitFor::InSync => "in_sync",
-        WaitFor::Left => "left",
+        WaitCondition::Up => "up",
+        WaitCondition::InSync => "in_sync",
+        WaitCondition::Left => "left",
     };
     let mut table = Table::new(&["NODE", "STATE", "WAITED"]).with_tsv_name("STATE", "is");
-    let state = target_name(args.target);
-    table.row(vec![args.node.as_str().into(), state.into(), duration::format(waited).into()]);
+    let state = describe_wait_condition(args.target);
+    table.add_row(vec![args.node.as_str().into(), state.into(), duration::format(waited).into()]);
     let names = vec![args.node.clone()];
     let waited_ms = waited.as_millis() as u64;
     let data = WaitResult { node: args.node, target, waited_ms };
@@ -363,7 +377,7 @@ mod tests {
     use super::*;
     use proto::v1::{Lag, Membership};
 
-    fn view(node: NodeView) -> ClusterView {
+    fn make_view(node: NodeView) -> ClusterView {
         let name = "n1".to_owned();
         ClusterView {
             nodes: vec![NodeView { name, ..node }],
@@ -372,12 +386,12 @@ mod tests {
         }
     }
 
-    fn unmet_for(node: NodeView, target: WaitFor) -> Option<String> {
-        unmet_condition(&view(node), &WaitNode { node: "n1".into(), target }).unwrap()
+    fn find_unmet_condition_for_node(node: NodeView, target: WaitCondition) -> Option<String> {
+        find_unmet_condition(&make_view(node), &WaitNodeArgs { node: "n1".into(), target }).unwrap()
     }
 
     #[test]
-    fn in_sync_requires_an_up_member_with_known_zero_lag() {
+    fn in_sync_requires_a_live_member_whose_lag_is_known_to_be_zero() {
         let up = NodeState::Up as i32;
         let member = Membership::Member as i32;
         let lag = |since_ms, unheard: &[&str]| {
@@ -385,7 +399,7 @@ mod tests {
             Some(Lag { since_ms, unheard, ..Default::default() })
         };
         let node = |lag| NodeView { state: up, membership: member, lag, ..Default::default() };
-        let missing = |node| unmet_for(node, WaitFor::InSync);
+        let missing = |node| find_unmet_condition_for_node(node, WaitCondition::InSync);
         assert_eq!(missing(node(lag(0, &[]))), None);
         assert_eq!(missing(node(lag(50_000, &[]))).unwrap(), "lags by 10s");
         assert_eq!(missing(node(lag(0, &["n2"]))).unwrap(), "may be missing writes");
@@ -393,25 +407,28 @@ mod tests {
         let joining = Membership::Joining as i32;
         let joining = NodeView { membership: joining, ..node(lag(0, &[])) };
         assert_eq!(missing(joining.clone()).unwrap(), "is joining");
-        assert_eq!(unmet_for(joining, WaitFor::Up), None);
+        assert_eq!(find_unmet_condition_for_node(joining, WaitCondition::Up), None);
         let down = NodeView { state: NodeState::Down as i32, ..node(lag(0, &[])) };
         assert_eq!(missing(down).unwrap(), "is down");
     }
 
     #[test]
-    fn absent_node_satisfies_left_and_is_otherwise_unknown() {
+    fn absent_node_satisfies_left_and_fails_other_conditions_as_not_found() {
         let empty = ClusterView::default();
-        let args = |target| WaitNode { node: "n1".into(), target };
-        assert_eq!(unmet_condition(&empty, &args(WaitFor::Left)).unwrap(), None);
-        assert_eq!(unmet_condition(&empty, &args(WaitFor::Up)).unwrap_err().exit, Exit::NotFound);
-        assert!(unmet_for(NodeView::default(), WaitFor::Left).is_some());
+        let args = |target| WaitNodeArgs { node: "n1".into(), target };
+        assert_eq!(find_unmet_condition(&empty, &args(WaitCondition::Left)).unwrap(), None);
+        assert_eq!(
+            find_unmet_condition(&empty, &args(WaitCondition::Up)).unwrap_err().exit,
+            Exit::NotFound
+        );
+        assert!(find_unmet_condition_for_node(NodeView::default(), WaitCondition::Left).is_some());
     }
 
     #[test]
     fn balance_depends_on_the_largest_deviation() {
         let node = |share_ratio| NodeView { share_ratio, fair_ratio: 0.5, ..Default::default() };
         let view = ClusterView { nodes: vec![node(0.5), node(0.46)], ..Default::default() };
-        assert!(balanced_message(&view, 0.05).is_none());
-        assert!(balanced_message(&view, 0.09).unwrap().contains("8.0%"));
+        assert!(describe_if_balanced(&view, 0.05).is_none());
+        assert!(describe_if_balanced(&view, 0.09).unwrap().contains("8.0%"));
     }
 }

@@ -16,11 +16,13 @@ use std::time::Duration;
 const SCHEMA: &str = "kvctl.ops.show/v1";
 
 /// Prints one operation as the command's result.
-pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
+pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
     if settings.format == Format::Tsv {
-        return output::write(table(settings, std::slice::from_ref(op)).tsv().as_bytes());
+        return output::write(
+            build_op_table(settings, std::slice::from_ref(op)).render_tsv().as_bytes(),
+        );
     }
-    let heading = op_view::heading(settings, op, now_ms());
+    let heading = op_view::format_heading(settings, op, now_ms());
     if op.pairs.is_empty() && matches!(settings.format, Format::Table | Format::Wide | Format::Raw)
     {
         return output::write(heading.as_bytes());
@@ -28,7 +30,7 @@ pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Res
     let answer = CommandResult {
         envelope: &Envelope::from_view(SCHEMA, view, OpJson::from_proto(op)),
         heading,
-        table: op_view::transfer_table(settings, op),
+        table: op_view::build_transfer_table(settings, op),
         names: vec![op.id.clone()],
     };
     answer.print(settings)
@@ -36,19 +38,19 @@ pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Res
 
 /// Prints a newly started operation when the command does not wait for completion. In
 /// human-readable formats, only the operation ID is printed.
-pub(crate) fn print_started(
+pub(crate) fn print_started_op(
     settings: &Settings,
     view: &ClusterView,
     op: &Op,
 ) -> Result<(), Failure> {
     match settings.format {
-        Format::Json | Format::Jsonl | Format::Tsv => print_one(settings, view, op),
+        Format::Json | Format::Jsonl | Format::Tsv => print_op(settings, view, op),
         _ => output::write(format!("{}\n", op.id).as_bytes()),
     }
 }
 
 /// Builds a table with one row per operation.
-pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
+pub(crate) fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
     let mut table = Table::new(&[
         "OP", "STATE", "CHANGES", "DONE", "COPIES", "DATA", "RATE", "ETA", "STUCK", "BY", "AGE",
         "+NAMED", "+CLOSED",
@@ -61,9 +63,9 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
         let for_ms = |ms: u64| duration::format(Duration::from_millis(ms));
         let eta = if op.eta_ms > 0 { for_ms(op.eta_ms) } else { "-".to_owned() };
         let rate = if over { "-".to_owned() } else { format!("{}/s", size(op.bytes_per_second)) };
-        table.row(vec![
+        table.add_row(vec![
             op.id.as_str().into(),
-            state_cell(settings, op),
+            format_state_cell(settings, op),
             summarize_changes(op).into(),
             match op.state() {
                 OpState::Cancelled => "-".into(),
@@ -73,7 +75,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
             size_progress(op.bytes_done, op.bytes_total).into(),
             rate.into(),
             eta.into(),
-            stuck_cell(op),
+            format_stall_count_cell(op),
             op.by.as_str().into(),
             for_ms(now.saturating_sub(op.at_ms)).into(),
             op_view::user_given_name(op).unwrap_or("-").into(),
@@ -92,7 +94,7 @@ fn summarize_changes(op: &Op) -> String {
     }
 }
 
-fn state_cell(settings: &Settings, op: &Op) -> Cell {
+fn format_state_cell(settings: &Settings, op: &Op) -> Cell {
     let name = op_view::state_name(op.state());
     match op.state() {
         OpState::Running | OpState::Paused if op.needs_attention => {
@@ -104,7 +106,7 @@ fn state_cell(settings: &Settings, op: &Op) -> Cell {
     }
 }
 
-fn stuck_cell(op: &Op) -> Cell {
+fn format_stall_count_cell(op: &Op) -> Cell {
     match stuck_count(op) {
         0 => "0".into(),
         stuck => Cell::with_tone(stuck.to_string(), Tone::Warning),
@@ -119,7 +121,7 @@ mod tests {
     fn tsv_header_is_stable() {
         let settings = Settings::resolve(&crate::args::GlobalArgs::default(), &|_| None).unwrap();
         assert_eq!(
-            table(&settings, &[]).tsv(),
+            build_op_table(&settings, &[]).render_tsv(),
             "op\tstate\twhat\tdone\tcopies\tdata\trate\teta\tstuck\tby\tage\tnamed\tclosed\n"
         );
     }

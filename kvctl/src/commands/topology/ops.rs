@@ -1,61 +1,65 @@
 //! `ops list|show|wait|pause|resume|throttle|cancel`: inspects and controls operations.
 
-use super::op_output::{print_one, table};
+use super::op_output::{build_op_table, print_op};
 use super::{propose, wait};
 use crate::args::{self, ApplyOptions};
-use crate::commands::cluster::op_calls::{extract_op, get, send_action};
+use crate::commands::cluster::op_calls::{extract_op, fetch_op, send_action};
 use crate::commands::cluster::op_view::OpJson;
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{CommandResult, Envelope, note};
+use crate::output::{CommandResult, Envelope, print_note};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{OpState, OpsAction};
 
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    command: args::Ops,
+    command: args::OpsCommand,
 ) -> Result<Exit, Failure> {
     match command {
-        args::Ops::List => list(settings, connection).await,
-        args::Ops::Show { op } => control(settings, connection, OpsAction::List, &op, None).await,
-        args::Ops::Wait { op, stall_timeout } => {
-            let op = get(connection, &op).await?;
-            let view = connection.view().await?;
-            let ended = wait::follow(settings, connection, op, stall_timeout).await?;
-            print_one(settings, &view, &ended)?;
-            Ok(propose::exit_code(&ended))
+        args::OpsCommand::List => list_ops(settings, connection).await,
+        args::OpsCommand::Show { op } => {
+            apply_op_action(settings, connection, OpsAction::List, &op, None).await
         }
-        args::Ops::Pause { op } => control(settings, connection, OpsAction::Pause, &op, None).await,
-        args::Ops::Resume { op } => {
-            control(settings, connection, OpsAction::Resume, &op, None).await
+        args::OpsCommand::Wait { op, stall_timeout } => {
+            let op = fetch_op(connection, &op).await?;
+            let view = connection.fetch_view().await?;
+            let ended = wait::wait_for_op(settings, connection, op, stall_timeout).await?;
+            print_op(settings, &view, &ended)?;
+            Ok(propose::exit_code_for_op(&ended))
         }
-        args::Ops::Throttle { op, rate } => {
-            control(settings, connection, OpsAction::Throttle, &op, Some(rate)).await
+        args::OpsCommand::Pause { op } => {
+            apply_op_action(settings, connection, OpsAction::Pause, &op, None).await
         }
-        args::Ops::Cancel { op, apply } => cancel(settings, connection, op, apply).await,
+        args::OpsCommand::Resume { op } => {
+            apply_op_action(settings, connection, OpsAction::Resume, &op, None).await
+        }
+        args::OpsCommand::Throttle { op, rate } => {
+            apply_op_action(settings, connection, OpsAction::Throttle, &op, Some(rate)).await
+        }
+        args::OpsCommand::Cancel { op, apply } => cancel_op(settings, connection, op, apply).await,
     }
 }
 
-async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+async fn list_ops(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let reply = send_action(connection, OpsAction::List, "", None).await?;
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let data: Vec<OpJson> = reply.ops.iter().map(OpJson::from_proto).collect();
     let answer = CommandResult {
         names: reply.ops.iter().map(|op| op.id.clone()).collect(),
         envelope: &Envelope::from_view("kvctl.ops.list/v1", &view, data),
         heading: String::new(),
-        table: table(settings, &reply.ops),
+        table: build_op_table(settings, &reply.ops),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
 }
 
 /// Applies `action` to one operation and prints the operation.
-async fn control(
+async fn apply_op_action(
     settings: &Settings,
     connection: &Connection,
     action: OpsAction,
@@ -68,18 +72,19 @@ async fn control(
     let reply = send_action(connection, action, op, rate).await?;
     let op = extract_op(reply, op)?;
     if action != OpsAction::List && op.state() == OpState::Done {
-        note(settings, &format!("{} has already finished; nothing was changed", op.id));
+        print_note(settings, &format!("{} has already finished; nothing was changed", op.id));
     }
-    let view = connection.view().await?;
-    print_one(settings, &view, &op)?;
+    let view = connection.fetch_view().await?;
+    print_op(settings, &view, &op)?;
     Ok(Exit::Ok)
 }
 
-async fn cancel(
+async fn cancel_op(
     settings: &Settings,
     connection: &Connection,
     op: String,
     apply: ApplyOptions,
 ) -> Result<Exit, Failure> {
-    propose::plan_and_apply(settings, connection, vec![ChangeKind::Cancel(op)], None, apply, None).await
+    propose::plan_and_apply(settings, connection, vec![ChangeKind::Cancel(op)], None, apply, None)
+        .await
 }

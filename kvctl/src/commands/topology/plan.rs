@@ -11,7 +11,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{ClusterName, CommandResult, Envelope, note};
+use crate::output::{ClusterName, CommandResult, Envelope, print_note};
 use crate::plan_file::{self, Plan, SCHEMA, SavedPlan};
 use crate::topology::{Difference, Topology};
 use proto::shell::quoted;
@@ -31,33 +31,42 @@ pub(crate) struct DifferenceJson {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    command: args::Plan,
+    command: args::PlanCommand,
 ) -> Result<Exit, Failure> {
     match command {
-        args::Plan::Create { source, out } => create(settings, connection, source, out).await,
-        args::Plan::Show { file } => show(settings, &file),
-        args::Plan::Diff { file, exit_code } => diff(settings, connection, &file, exit_code).await,
-        args::Plan::Apply { file, apply } => self::apply(settings, connection, &file, apply).await,
-        args::Plan::Discard { file } => discard(settings, &file),
+        args::PlanCommand::Create { source, out } => {
+            run_create(settings, connection, source, out).await
+        }
+        args::PlanCommand::Show { file } => run_show(settings, &file),
+        args::PlanCommand::Diff { file, exit_code } => {
+            run_diff(settings, connection, &file, exit_code).await
+        }
+        args::PlanCommand::Apply { file, apply } => {
+            self::run_apply(settings, connection, &file, apply).await
+        }
+        args::PlanCommand::Discard { file } => run_discard(settings, &file),
     }
 }
 
-async fn create(
+async fn run_create(
     settings: &Settings,
     connection: &Connection,
     source: PlanSource,
     out: Option<PathBuf>,
 ) -> Result<Exit, Failure> {
     let declared = source.file.as_deref().map(Topology::read).transpose()?;
-    let view = connection.view().await?;
-    let mut changes: Vec<v1::Change> =
-        source.undo.map(|op| v1::Change { change: Some(ChangeKind::Undo(op)) }).into_iter().collect();
+    let view = connection.fetch_view().await?;
+    let mut changes: Vec<v1::Change> = source
+        .undo
+        .map(|op| v1::Change { change: Some(ChangeKind::Undo(op)) })
+        .into_iter()
+        .collect();
     if let Some(declared) = &declared {
-        let found = declared.differences(&ring::fetch_layout(connection).await?);
+        let found = declared.diff(&ring::fetch_layout(connection).await?);
         changes.extend(found.into_iter().map(|difference| difference.change));
     }
     let plan = build_plan(connection, &view, changes).await?;
-    let document = plan_view::envelope(&view, &plan);
+    let document = plan_view::wrap_in_envelope(&view, &plan);
     if let Some(out) = &out {
         plan_file::write(out, &document)?;
     }
@@ -65,12 +74,13 @@ async fn create(
     match out {
         Some(out) => {
             let file = quoted(&out.display().to_string());
-            note(settings, &format!("saved; to apply it: kvctl plan apply {file}"))
+            print_note(settings, &format!("saved; to apply it: kvctl plan apply {file}"))
         }
         None if plan.lines.is_empty() => {}
-        None => {
-            note(settings, &format!("not saved; to save it: {}", advice::rerun_with("--out FILE")))
-        }
+        None => print_note(
+            settings,
+            &format!("not saved; to save it: {}", advice::format_rerun_command("--out FILE")),
+        ),
     }
     Ok(Exit::Ok)
 }
@@ -88,7 +98,7 @@ async fn build_plan(
     propose::create_plan(connection, changes).await
 }
 
-fn show(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
+fn run_show(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
     let saved = SavedPlan::read(file)?;
     let cluster = ClusterName { name: saved.cluster.clone(), id: saved.cluster_id.clone() };
     let document = Envelope {
@@ -100,22 +110,22 @@ fn show(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
     Ok(Exit::Ok)
 }
 
-async fn diff(
+async fn run_diff(
     settings: &Settings,
     connection: &Connection,
     file: &Path,
     exit_code: bool,
 ) -> Result<Exit, Failure> {
     let declared = Topology::read(file)?;
-    let view = connection.view().await?;
-    let found = declared.differences(&ring::fetch_layout(connection).await?);
+    let view = connection.fetch_view().await?;
+    let found = declared.diff(&ring::fetch_layout(connection).await?);
     let json = |difference: &Difference| DifferenceJson {
         words: difference.description.clone(),
         change: Change::from_wire(&difference.change),
     };
     let mut table = Table::new(&["DIFFERENCE"]);
     for difference in &found {
-        table.row(vec![difference.description.as_str().into()]);
+        table.add_row(vec![difference.description.as_str().into()]);
     }
     let data: Vec<DifferenceJson> = found.iter().map(json).collect();
     let answer = CommandResult {
@@ -126,32 +136,32 @@ async fn diff(
     };
     let is_human_readable = matches!(settings.format, Format::Table | Format::Wide | Format::Raw);
     match found.is_empty() && is_human_readable {
-        true => note(settings, &format!("cluster {} matches the topology file", view.name)),
+        true => print_note(settings, &format!("cluster {} matches the topology file", view.name)),
         false => answer.print(settings)?,
     }
     Ok(if exit_code && !found.is_empty() { Exit::NegativeResult } else { Exit::Ok })
 }
 
-async fn apply(
+async fn run_apply(
     settings: &Settings,
     connection: &Connection,
     file: &Path,
     apply: ApplyOptions,
 ) -> Result<Exit, Failure> {
     let saved = SavedPlan::read(file)?;
-    if let Some(done) = propose::attach(settings, connection, &apply).await? {
+    if let Some(done) = propose::attach_to_existing_op(settings, connection, &apply).await? {
         return Ok(done);
     }
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     saved.check_cluster(&view)?;
     propose::review_and_apply(settings, connection, &view, &saved.plan, &apply, None).await
 }
 
 /// Deletes a plan file. The file is parsed first, to avoid accidentally deleting a file that is not
 /// a plan.
-fn discard(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
+fn run_discard(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
     let saved = SavedPlan::read(file)?;
     std::fs::remove_file(file).map_err(|error| Failure::file(file, &error))?;
-    note(settings, &format!("discarded plan {}", saved.plan.short_name()));
+    print_note(settings, &format!("discarded plan {}", saved.plan.short_name()));
     Ok(Exit::Ok)
 }

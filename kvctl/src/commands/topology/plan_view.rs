@@ -1,12 +1,12 @@
 //! Prints plans and the differences between two plans.
 
 use crate::args::format::Format;
-use crate::config::{Settings, Stream};
+use crate::config::{Settings, StreamProperties};
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Envelope, print_json};
 use crate::plan_file::{Node, Plan, SCHEMA};
-use crate::printable::printable;
+use crate::printable::escape_control_chars;
 use proto::format::percent;
 use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change};
 use proto::v1::{self, ClusterView, PlanNode};
@@ -16,7 +16,7 @@ use proto::v1::{self, ClusterView, PlanNode};
 const NODES_SHOWN: usize = 12;
 
 /// Wraps a plan in the standard JSON envelope.
-pub(crate) fn envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
+pub(crate) fn wrap_in_envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
     let ring = Some(plan.base.ring.clone());
     Envelope { ring, ..Envelope::from_view(SCHEMA, view, plan) }
 }
@@ -31,9 +31,9 @@ pub(crate) fn print(
     match settings.format {
         Format::Json | Format::Jsonl => print_json(settings, envelope),
         Format::Tsv => {
-            let summary = plan.summary();
+            let summary = plan.to_proto_summary();
             let nodes: Vec<&PlanNode> = summary.nodes.iter().collect();
-            output::write(table(settings, &nodes).tsv().as_bytes())
+            output::write(build_node_table(settings, &nodes).render_tsv().as_bytes())
         }
         Format::Name if plan.digest.is_empty() => Ok(()), // an empty plan has no name
         Format::Name => output::write(format!("{}\n", plan.short_name()).as_bytes()),
@@ -44,26 +44,31 @@ pub(crate) fn print(
 }
 
 /// Renders a plan as human-readable text.
-pub(crate) fn render(settings: &Settings, plan: &Plan, cluster: &str, stream: Stream) -> String {
-    let (cluster, ring) = (printable(cluster), printable(&plan.base.ring));
+pub(crate) fn render(
+    settings: &Settings,
+    plan: &Plan,
+    cluster: &str,
+    stream: StreamProperties,
+) -> String {
+    let (cluster, ring) = (escape_control_chars(cluster), escape_control_chars(&plan.base.ring));
     if plan.lines.is_empty() {
         return format!(
             "nothing to change: cluster {cluster} on ring {ring} is already in the requested \
              state\n"
         );
     }
-    let name = printable(plan.short_name());
+    let name = escape_control_chars(plan.short_name());
     let mut text = format!("plan {name} for {cluster} on ring {ring} (nothing changed yet)\n");
     for line in &plan.lines {
-        text += &format!("  {}\n", printable(line));
+        text += &format!("  {}\n", escape_control_chars(line));
     }
-    let summary = plan.summary();
+    let summary = plan.to_proto_summary();
     for (name, description) in facts(&summary, settings.ascii) {
         text += &format!("  {name:<7}  {description}\n");
     }
     let marked = |text: &str, tone: Tone| {
-        let shown = printable(text);
-        if stream.color { format!("{}{shown}\x1b[0m", tone.sequence()) } else { shown }
+        let shown = escape_control_chars(text);
+        if stream.color { format!("{}{shown}\x1b[0m", tone.escape_sequence()) } else { shown }
     };
     let (warning, alarm) = if settings.ascii { ("!", "X") } else { ("▲", "✖") };
     for message in &plan.warnings {
@@ -77,35 +82,39 @@ pub(crate) fn render(settings: &Settings, plan: &Plan, cluster: &str, stream: St
 
 /// Describes how the effects of the `current` plan differ from those of the `previous` plan, with
 /// one line per difference.
-pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
+pub(crate) fn describe_differences(previous: &Plan, current: &Plan) -> Vec<String> {
     let mut lines = Vec::new();
-    let mut differ = |what: &str, was: String, now: String| {
-        if was != now {
-            lines.push(format!("{what}: was {was}; now {now}"));
+    let mut differ = |what: &str, previous: String, current: String| {
+        if previous != current {
+            lines.push(format!("{what}: was {previous}; now {current}"));
         }
     };
-    differ("ring", was.base.ring.clone(), now.base.ring.clone());
+    differ("ring", previous.base.ring.clone(), current.base.ring.clone());
     let partitions = |plan: &Plan| (1_u64 << plan.partition_bits_after.min(63)).to_string();
-    differ("partitions", partitions(was), partitions(now));
-    let (old, new) = (was.summary(), now.summary());
+    differ("partitions", partitions(previous), partitions(current));
+    let (old, new) = (previous.to_proto_summary(), current.to_proto_summary());
     differ("moves", moves(&old), moves(&new));
     let words = |list: &[String]| if list.is_empty() { "none".into() } else { list.join("; ") };
-    differ("changes", words(&was.lines), words(&now.lines));
+    differ("changes", words(&previous.lines), words(&current.lines));
     differ("lost", words(&losses(&old)), words(&losses(&new)));
-    differ("minimum live copies", was.min_live_copies.to_string(), now.min_live_copies.to_string());
-    for node in &was.nodes {
-        let same = now.nodes.iter().find(|other| other.name == node.name);
+    differ(
+        "minimum live copies",
+        previous.min_live_copies.to_string(),
+        current.min_live_copies.to_string(),
+    );
+    for node in &previous.nodes {
+        let same = current.nodes.iter().find(|other| other.name == node.name);
         let after = same.map_or_else(|| "not in the plan".into(), describe_share_after);
         differ(&node.name, describe_share_after(node), after);
     }
-    let known = |node: &&Node| was.nodes.iter().any(|other| other.name == node.name);
-    for node in now.nodes.iter().filter(|node| !known(node)) {
+    let known = |node: &&Node| previous.nodes.iter().any(|other| other.name == node.name);
+    for node in current.nodes.iter().filter(|node| !known(node)) {
         differ(&node.name, "not in the plan".into(), describe_share_after(node));
     }
     lines
 }
 
-fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: Stream) -> String {
+fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: StreamProperties) -> String {
     let wide = settings.format == Format::Wide;
     let nodes: Vec<&PlanNode> = match wide {
         true => plan.nodes.iter().collect(),
@@ -118,10 +127,10 @@ fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: Stream) -> String 
     if nodes.is_empty() {
         return String::new();
     }
-    table(settings, &nodes).render(wide, stream) + &more
+    build_node_table(settings, &nodes).render(wide, stream) + &more
 }
 
-fn table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
+fn build_node_table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
     let mut table = Table::new(&[
         "NODE",
         "SHARE",
@@ -143,7 +152,7 @@ fn table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
             node.copies_in.to_string(),
             node.address.clone(),
         ]);
-        table.row(cells.into_iter().map(Cell::from).collect());
+        table.add_row(cells.into_iter().map(Cell::from).collect());
     }
     table
 }
@@ -156,13 +165,13 @@ fn describe_share_after(node: &Node) -> String {
 mod tests {
     use super::*;
     use crate::args::GlobalArgs;
-    use crate::plan_file::tests::sample;
+    use crate::plan_file::tests::sample_plan;
 
-    fn safety(plan: &Plan) -> String {
-        proto::plan::safety(&plan.summary())
+    fn format_safety_line(plan: &Plan) -> String {
+        proto::plan::safety(&plan.to_proto_summary())
     }
 
-    fn settings(ascii: bool) -> Settings {
+    fn make_settings(ascii: bool) -> Settings {
         let flags = GlobalArgs { ascii, ..GlobalArgs::default() };
         Settings::resolve(&flags, &|_| None).unwrap()
     }
@@ -184,25 +193,33 @@ n13   0 → 6.5%     0 → 25   25.0 GiB    25%
 n10   9.4% → 6.8%  36 → 26  26.0 GiB    26%
 n1    8.3%         32       32.0 GiB    32%
 ";
-        assert_eq!(render(&settings(false), &sample(), "prod", Stream::default()), expected);
-        let plain = render(&settings(true), &sample(), "prod", Stream::default());
+        assert_eq!(
+            render(&make_settings(false), &sample_plan(), "prod", StreamProperties::default()),
+            expected
+        );
+        let plain =
+            render(&make_settings(true), &sample_plan(), "prod", StreamProperties::default());
         assert!(plain.is_ascii(), "{plain}");
     }
 
     #[test]
     fn safety_line_is_consistent_with_the_details() {
-        let safe = Plan { losses: Vec::new(), forces: Vec::new(), ..sample() };
-        assert_eq!(safety(&safe), "live copies never drop; zones stay distinct; peak disk 63%");
+        let safe = Plan { losses: Vec::new(), forces: Vec::new(), ..sample_plan() };
+        assert_eq!(
+            format_safety_line(&safe),
+            "live copies never drop; zones stay distinct; peak disk 63%"
+        );
         // Dropping a keyspace loses data even though no node is lost.
-        let dropped = Plan { losses: Vec::new(), ..sample() };
-        assert!(safety(&dropped).starts_with("data would be LOST, see below; "));
+        let dropped = Plan { losses: Vec::new(), ..sample_plan() };
+        assert!(format_safety_line(&dropped).starts_with("data would be LOST, see below; "));
         let zones = |zones: &[(&str, &str)]| {
             let node = |(zone, after): &(&str, &str)| {
                 let (zone, zone_after) = ((*zone).to_owned(), (*after).to_owned());
-                Node { zone, zone_after, ..sample().nodes.remove(0) }
+                Node { zone, zone_after, ..sample_plan().nodes.remove(0) }
             };
             let nodes = zones.iter().map(node).collect();
-            let description = safety(&Plan { nodes, disk_peak_ratio: 0.0, ..safe.clone() });
+            let description =
+                format_safety_line(&Plan { nodes, disk_peak_ratio: 0.0, ..safe.clone() });
             description.trim_start_matches("live copies never drop").to_owned()
         };
         assert_eq!(zones(&[("a", "a"), ("b", "b"), ("c", "")]), "; copies in 2 zones instead of 3");
@@ -214,8 +231,8 @@ n1    8.3%         32       32.0 GiB    32%
 
     #[test]
     fn empty_plan_reports_nothing_to_change() {
-        let plan = Plan { lines: Vec::new(), ..sample() };
-        let description = render(&settings(false), &plan, "prod", Stream::default());
+        let plan = Plan { lines: Vec::new(), ..sample_plan() };
+        let description = render(&make_settings(false), &plan, "prod", StreamProperties::default());
         assert_eq!(
             description,
             "nothing to change: cluster prod on ring 118 is already in the requested state\n"
@@ -224,14 +241,14 @@ n1    8.3%         32       32.0 GiB    32%
 
     #[test]
     fn plan_comparison_lists_only_differences() {
-        assert_eq!(differences(&sample(), &sample()), [""; 0]);
-        let mut now = sample();
-        now.base.ring = "119".into();
-        now.copies_moved = 70;
-        now.nodes.retain(|node| node.name != "n7");
-        now.nodes.iter_mut().find(|node| node.name == "n10").unwrap().copies_after = 27;
+        assert_eq!(describe_differences(&sample_plan(), &sample_plan()), [""; 0]);
+        let mut current = sample_plan();
+        current.base.ring = "119".into();
+        current.copies_moved = 70;
+        current.nodes.retain(|node| node.name != "n7");
+        current.nodes.iter_mut().find(|node| node.name == "n10").unwrap().copies_after = 27;
         assert_eq!(
-            differences(&sample(), &now),
+            describe_differences(&sample_plan(), &current),
             [
                 "ring: was 118; now 119",
                 "moves: was 77 of 384 copies, 91.6 GiB; now 70 of 384 copies, 91.6 GiB",

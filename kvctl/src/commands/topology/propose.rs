@@ -8,11 +8,11 @@ use crate::change::Change;
 use crate::commands::cluster::op_calls;
 use crate::commands::cluster::op_view::GENERATED_NAME_PREFIX;
 use crate::config::Settings;
-use crate::confirm::{Question, confirm, require_confirmable};
+use crate::confirm::{ConfirmationPrompt, confirm, require_confirmable};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::note;
+use crate::output::print_note;
 use crate::plan_file::{Plan, SavedPlan};
 use proto::env::filled;
 use proto::format::hex;
@@ -47,14 +47,14 @@ pub(crate) async fn plan_and_apply(
     apply: ApplyOptions,
     throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
-    if let Some(done) = attach(settings, connection, &apply).await? {
+    if let Some(done) = attach_to_existing_op(settings, connection, &apply).await? {
         return Ok(done);
     }
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let mut changes = Vec::new();
     if let Some(saved) = &saved {
         saved.check_cluster(&view)?;
-        changes = saved.plan.wire_changes()?;
+        changes = saved.plan.changes_to_wire()?;
     }
     changes.extend(requested.into_iter().map(|change| v1::Change { change: Some(change) }));
     let plan = create_plan(connection, changes).await?;
@@ -66,7 +66,7 @@ pub(crate) async fn plan_and_apply(
 ///
 /// This makes the command idempotent. Without it, a repeated command would create a new plan, find
 /// the change already applied, and fail.
-pub(crate) async fn attach(
+pub(crate) async fn attach_to_existing_op(
     settings: &Settings,
     connection: &Connection,
     apply: &ApplyOptions,
@@ -74,12 +74,15 @@ pub(crate) async fn attach(
     let Some(name) = apply.op_id.as_deref().filter(|_| !apply.dry_run) else {
         return Ok(None);
     };
-    let Some(op) = op_calls::find(connection, name).await? else {
+    let Some(op) = op_calls::find_op(connection, name).await? else {
         return Ok(None);
     };
-    note(settings, &format!("{name} already exists as {}; no new operation was started", op.id));
-    let view = connection.view().await?;
-    finish(settings, connection, &view, op, apply).await.map(Some)
+    print_note(
+        settings,
+        &format!("{name} already exists as {}; no new operation was started", op.id),
+    );
+    let view = connection.fetch_view().await?;
+    wait_and_print_op(settings, connection, &view, op, apply).await.map(Some)
 }
 
 /// Asks the cluster to create a plan for the changes.
@@ -102,19 +105,19 @@ pub(crate) async fn review_and_apply(
     throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
     if apply.dry_run || plan.lines.is_empty() {
-        plan_view::print(settings, &plan_view::envelope(view, plan), &view.name)?;
+        plan_view::print(settings, &plan_view::wrap_in_envelope(view, plan), &view.name)?;
         return Ok(Exit::Ok);
     }
     confirm_plan(settings, &view.name, plan, apply).await?;
-    let op = send(connection, plan, apply).await?;
+    let op = send_apply_request(connection, plan, apply).await?;
     if let Some(rate) = throttle {
         set_throttle(settings, connection, &op, rate).await;
     }
     let id = op.id.clone();
-    let exit = finish(settings, connection, view, op, apply).await?;
+    let exit = wait_and_print_op(settings, connection, view, op, apply).await?;
     if exit == Exit::Ok && !apply.no_wait && plan.changes.iter().all(Change::can_be_undone) {
         let undo = format!("kvctl plan create --undo {id} --out {id}-undo.json");
-        note(settings, &format!("to revert it: {undo}"));
+        print_note(settings, &format!("to revert it: {undo}"));
     }
     Ok(exit)
 }
@@ -135,9 +138,9 @@ async fn confirm_plan(
     }
     let as_json = || serde_json::to_value(plan).unwrap_or_default();
     require_confirmable(settings, &format!("changing cluster {cluster}"))
-        .and_then(|()| check_forced(plan, apply))
+        .and_then(|()| check_safety_overrides(plan, apply))
         .map_err(|failure| failure.field("plan", as_json()))?;
-    let question = Question {
+    let question = ConfirmationPrompt {
         action: format!("changing cluster {cluster}"),
         details: Vec::new(),
         prompt: format!("Apply to {cluster}?"),
@@ -145,7 +148,7 @@ async fn confirm_plan(
     confirm(settings, question).await
 }
 
-fn check_forced(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failure> {
+fn check_safety_overrides(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failure> {
     let missing: Vec<&str> = plan
         .forces
         .iter()
@@ -156,25 +159,29 @@ fn check_forced(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failure> {
         return Ok(());
     }
     let missing = missing.join(",");
-    let what = format!("the plan fails these safety checks: {missing}");
-    Err(Failure::new(Exit::Refused, "PLAN_REFUSED", what)
+    let message = format!("the plan fails these safety checks: {missing}");
+    Err(Failure::new(Exit::Refused, "PLAN_REFUSED", message)
         .state("nothing was changed")
-        .advice(advice::rerun_with(&format!("--force={missing}")))
+        .advice(advice::format_rerun_command(&format!("--force={missing}")))
         .field("force", missing.into()))
 }
 
 /// Sends the request to apply a plan. The operation is always given a name, which makes the request
 /// safe to retry after a lost connection.
-async fn send(connection: &Connection, plan: &Plan, apply: &ApplyOptions) -> Result<Op, Failure> {
+async fn send_apply_request(
+    connection: &Connection,
+    plan: &Plan,
+    apply: &ApplyOptions,
+) -> Result<Op, Failure> {
     let op_id = match &apply.op_id {
         Some(name) => name.clone(),
         None => generate_op_name()?,
     };
     let request = ApplyPlanRequest {
-        changes: plan.wire_changes()?,
+        changes: plan.changes_to_wire()?,
         digest: plan.digest_bytes()?.into(),
         op_id: op_id.clone(),
-        by: requester(),
+        by: format_requester(),
         force: apply.force.clone(),
     };
     let applied =
@@ -198,7 +205,7 @@ async fn send(connection: &Connection, plan: &Plan, apply: &ApplyOptions) -> Res
 async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failure) -> Failure {
     let failure =
         failure.state("nothing was changed").advice("review the differences and create a new plan");
-    let new_plan = match plan.wire_changes() {
+    let new_plan = match plan.changes_to_wire() {
         Ok(changes) => create_plan(connection, changes).await,
         Err(unknown) => Err(unknown),
     };
@@ -206,8 +213,8 @@ async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failu
         Ok(now) if now.digest == plan.digest => {
             vec!["a new plan would be identical; the conflict no longer exists".to_owned()]
         }
-        Ok(now) => plan_view::differences(plan, &now),
-        Err(why) => vec![format!("creating a new plan failed: {why}")],
+        Ok(now) => plan_view::describe_differences(plan, &now),
+        Err(reason) => vec![format!("creating a new plan failed: {reason}")],
     };
     failure.field("differences", lines.clone().into()).lines(lines)
 }
@@ -218,12 +225,15 @@ async fn set_throttle(settings: &Settings, connection: &Connection, op: &Op, rat
     if let Err(failure) =
         op_calls::send_action(connection, OpsAction::Throttle, &op.id, Some(rate)).await
     {
-        note(settings, &format!("warning: {} is running without the rate limit: {failure}", op.id));
+        print_note(
+            settings,
+            &format!("warning: {} is running without the rate limit: {failure}", op.id),
+        );
     }
 }
 
 /// Waits for the operation to finish, unless `--no-wait` was given, and then prints the operation.
-async fn finish(
+async fn wait_and_print_op(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
@@ -231,16 +241,16 @@ async fn finish(
     apply: &ApplyOptions,
 ) -> Result<Exit, Failure> {
     if apply.no_wait {
-        note(settings, &format!("to wait for it: kvctl ops wait {}", op.id));
-        return op_output::print_started(settings, view, &op).map(|()| Exit::Ok);
+        print_note(settings, &format!("to wait for it: kvctl ops wait {}", op.id));
+        return op_output::print_started_op(settings, view, &op).map(|()| Exit::Ok);
     }
-    let ended = wait::follow(settings, connection, op, apply.stall_timeout).await?;
-    op_output::print_one(settings, view, &ended)?;
-    Ok(exit_code(&ended))
+    let ended = wait::wait_for_op(settings, connection, op, apply.stall_timeout).await?;
+    op_output::print_op(settings, view, &ended)?;
+    Ok(exit_code_for_op(&ended))
 }
 
 /// Returns the exit code for a command that waited for an operation.
-pub(crate) fn exit_code(ended: &Op) -> Exit {
+pub(crate) fn exit_code_for_op(ended: &Op) -> Exit {
     if ended.state() == OpState::Cancelled { Exit::NegativeResult } else { Exit::Ok }
 }
 
@@ -251,7 +261,7 @@ fn generate_op_name() -> Result<String, Failure> {
 }
 
 /// Returns `user@host` for the cluster's audit log.
-fn requester() -> String {
+fn format_requester() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());
     let host = proto::env::hostname().or_else(|| env("HOSTNAME"));
@@ -265,10 +275,10 @@ fn requester() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan_file::tests::sample;
+    use crate::plan_file::tests::sample_plan;
 
     #[test]
-    fn safety_check_is_overridden_only_by_name() {
+    fn safety_check_is_overridden_only_if_force_names_it() {
         let apply = |force: &[&str]| ApplyOptions {
             dry_run: false,
             force: force.iter().map(|check| (*check).to_owned()).collect(),
@@ -276,14 +286,17 @@ mod tests {
             no_wait: false,
             stall_timeout: std::time::Duration::ZERO,
         };
-        assert_eq!(check_forced(&sample(), &apply(&[])).unwrap_err().exit, Exit::Refused);
-        assert!(check_forced(&sample(), &apply(&["disk"])).is_err());
-        assert!(check_forced(&sample(), &apply(&["disk", "data-loss"])).is_ok());
+        assert_eq!(
+            check_safety_overrides(&sample_plan(), &apply(&[])).unwrap_err().exit,
+            Exit::Refused
+        );
+        assert!(check_safety_overrides(&sample_plan(), &apply(&["disk"])).is_err());
+        assert!(check_safety_overrides(&sample_plan(), &apply(&["disk", "data-loss"])).is_ok());
     }
 
     #[test]
     fn requester_name_fits_the_cluster_limit() {
-        let by = requester();
+        let by = format_requester();
         assert!(by.contains('@') && by.len() <= BY_BYTES_MAX, "{by}");
         assert_ne!(generate_op_name().unwrap(), generate_op_name().unwrap());
     }

@@ -2,7 +2,7 @@
 
 use super::{explain, propose};
 use crate::args::format::Format;
-use crate::args::{ProposeOptions, Quorum, QuorumFlags, QuorumOverrides};
+use crate::args::{ProposeOptions, QuorumCommand, QuorumFlags, QuorumOverrides};
 use crate::commands::cluster::safety;
 use crate::commands::cluster::safety::{QuorumGuarantees, fetch_with_view};
 use crate::config::Settings;
@@ -12,7 +12,7 @@ use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, CommandResult, Envelope};
-use crate::printable::printable;
+use crate::printable::escape_control_chars;
 use proto::format::counted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Mode, QuorumMeaning, SetKeyspace};
@@ -36,19 +36,19 @@ pub(crate) struct QuorumWhatIfOutput {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    command: Quorum,
+    command: QuorumCommand,
 ) -> Result<Exit, Failure> {
     match command {
-        Quorum::Show => show(settings, connection).await,
-        Quorum::Explain { what: QuorumOverrides { n, r, w, mode } } => {
+        QuorumCommand::Show => run_show(settings, connection).await,
+        QuorumCommand::Explain { what: QuorumOverrides { n, r, w, mode } } => {
             explain::run(settings, connection, QuorumFlags { n, r, w, mode }).await
         }
-        Quorum::Set { what, propose } => set(settings, connection, what, propose).await,
-        Quorum::WhatIf { what } => what_if(settings, connection, what).await,
+        QuorumCommand::Set { what, propose } => run_set(settings, connection, what, propose).await,
+        QuorumCommand::WhatIf { what } => run_what_if(settings, connection, what).await,
     }
 }
 
-async fn show(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+async fn run_show(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let keyspace = &settings.keyspace;
     let (view, reply) = fetch_with_view(connection, keyspace, QuorumFlags::default()).await?;
     let now = reply.now.unwrap_or_default();
@@ -56,8 +56,8 @@ async fn show(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
         keyspace: keyspace.clone(),
         now: QuorumGuarantees::from_proto(&now, reply.partitions),
     };
-    let mut table = table();
-    table.row(row(keyspace, &now, reply.partitions));
+    let mut table = new_quorum_table();
+    table.add_row(build_quorum_row(keyspace, &now, reply.partitions));
     let answer = CommandResult {
         envelope: &Envelope::from_view("kvctl.quorum.show/v1", &view, data),
         heading: String::new(),
@@ -68,7 +68,7 @@ async fn show(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
     Ok(Exit::Ok)
 }
 
-async fn what_if(
+async fn run_what_if(
     settings: &Settings,
     connection: &Connection,
     flags: QuorumFlags,
@@ -78,7 +78,7 @@ async fn what_if(
     let partitions = reply.partitions;
     let (now, then) = (reply.now.unwrap_or_default(), reply.then.unwrap_or_default());
     if matches!(settings.format, Format::Table | Format::Wide | Format::Raw) {
-        let line = printable(&compare(settings, &now, &then, partitions));
+        let line = escape_control_chars(&format_comparison(settings, &now, &then, partitions));
         let fits = settings.stdout.columns.is_none_or(|columns| line.width() <= columns);
         let line = if fits { line } else { line.replace(PART_SEPARATOR, "\n  ") };
         return output::write(format!("{line}\n").as_bytes()).map(|()| Exit::Ok);
@@ -88,9 +88,9 @@ async fn what_if(
         now: QuorumGuarantees::from_proto(&now, partitions),
         then: QuorumGuarantees::from_proto(&then, partitions),
     };
-    let mut table = table();
-    table.row(row("now", &now, partitions));
-    table.row(row("then", &then, partitions));
+    let mut table = new_quorum_table();
+    table.add_row(build_quorum_row("now", &now, partitions));
+    table.add_row(build_quorum_row("then", &then, partitions));
     let answer = CommandResult {
         envelope: &Envelope::from_view("kvctl.quorum.what_if/v1", &view, data),
         heading: String::new(),
@@ -101,13 +101,13 @@ async fn what_if(
     Ok(Exit::Ok)
 }
 
-async fn set(
+async fn run_set(
     settings: &Settings,
     connection: &Connection,
     QuorumFlags { n, r, w, mode }: QuorumFlags,
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
-    let mode = mode.map(|mode| safety::wire_mode(mode).into());
+    let mode = mode.map(|mode| safety::mode_to_proto(mode).into());
     let set = SetKeyspace { name: settings.keyspace.clone(), n, r, w, mode };
     propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await
 }
@@ -117,7 +117,7 @@ const PART_SEPARATOR: &str = "   ";
 
 /// Formats a one-line comparison of the guarantees under the current and the proposed quorum
 /// settings.
-fn compare(
+fn format_comparison(
     settings: &Settings,
     now: &QuorumMeaning,
     then: &QuorumMeaning,
@@ -126,7 +126,7 @@ fn compare(
     let arrow = if settings.ascii { "->" } else { "→" };
     let share = |failing: u32| format!("{failing}/{partitions}");
     let nodes = |count: u32| format!("{} down", counted(count.into(), "node"));
-    let reads = match (read_guarantee(now), read_guarantee(then)) {
+    let reads = match (describe_read_guarantee(now), describe_read_guarantee(then)) {
         (was, is) if was == is => format!("reads {is}"),
         (was, is) => format!("reads {was} {arrow} {is}"),
     };
@@ -142,9 +142,9 @@ fn compare(
 }
 
 /// Describes whether a get is guaranteed to see the last acknowledged put.
-fn read_guarantee(meaning: &QuorumMeaning) -> &'static str {
-    match meaning.mode() {
-        _ if meaning.overlaps => "see the last write",
+fn describe_read_guarantee(guarantees: &QuorumMeaning) -> &'static str {
+    match guarantees.mode() {
+        _ if guarantees.overlaps => "see the last write",
         Mode::Strict => "may miss the last write (R+W is at most N)",
         Mode::Linearizable => "see the last write",
         Mode::Sloppy | Mode::Unspecified => "may miss the last write (sloppy)",
@@ -153,16 +153,16 @@ fn read_guarantee(meaning: &QuorumMeaning) -> &'static str {
 
 /// Formats the quorum settings that differ from `other`, such as `W3 strict`. If N, R and W are all
 /// the same, formats all three.
-fn format_quorum(one: &QuorumMeaning, other: &QuorumMeaning) -> String {
-    let numbers = [('N', one.n, other.n), ('R', one.r, other.r), ('W', one.w, other.w)];
-    let same = numbers.iter().all(|(_, one, other)| one == other);
-    let shown = numbers.iter().filter(|(_, one, other)| same || one != other);
-    let mut words: Vec<String> = shown.map(|(name, one, _)| format!("{name}{one}")).collect();
-    words.push(mode_name(one.mode()).to_owned());
+fn format_quorum(this: &QuorumMeaning, other: &QuorumMeaning) -> String {
+    let numbers = [('N', this.n, other.n), ('R', this.r, other.r), ('W', this.w, other.w)];
+    let same = numbers.iter().all(|(_, this, other)| this == other);
+    let shown = numbers.iter().filter(|(_, this, other)| same || this != other);
+    let mut words: Vec<String> = shown.map(|(name, this, _)| format!("{name}{this}")).collect();
+    words.push(mode_name(this.mode()).to_owned());
     words.join(" ")
 }
 
-fn table() -> Table {
+fn new_quorum_table() -> Table {
     Table::new(&[
         "KEYSPACE",
         "N",
@@ -178,22 +178,22 @@ fn table() -> Table {
     .with_optional_columns(&["READS", "MODE"])
 }
 
-fn row(name: &str, meaning: &QuorumMeaning, partitions: u32) -> Vec<Cell> {
+fn build_quorum_row(name: &str, guarantees: &QuorumMeaning, partitions: u32) -> Vec<Cell> {
     let failing = |count: u32| match count {
         0 => Cell::from(format!("0/{partitions}")),
         count => Cell::with_tone(format!("{count}/{partitions}"), Tone::Alarm),
     };
     vec![
         name.into(),
-        meaning.n.to_string().into(),
-        meaning.r.to_string().into(),
-        meaning.w.to_string().into(),
-        mode_name(meaning.mode()).into(),
-        failing(meaning.gets_fail),
-        failing(meaning.puts_fail),
-        meaning.gets_survive.to_string().into(),
-        meaning.puts_survive.to_string().into(),
-        read_guarantee(meaning).into(),
+        guarantees.n.to_string().into(),
+        guarantees.r.to_string().into(),
+        guarantees.w.to_string().into(),
+        mode_name(guarantees.mode()).into(),
+        failing(guarantees.gets_fail),
+        failing(guarantees.puts_fail),
+        guarantees.gets_survive.to_string().into(),
+        guarantees.puts_survive.to_string().into(),
+        describe_read_guarantee(guarantees).into(),
     ]
 }
 
@@ -212,13 +212,13 @@ mod tests {
             QuorumMeaning { n, r, w: 3, mode, puts_fail: 32, overlaps: true, ..Default::default() };
         let then = QuorumMeaning { w: 2, puts_fail: 0, puts_survive: 1, ..now };
         assert_eq!(
-            compare(&settings, &now, &then, 128),
+            format_comparison(&settings, &now, &then, 128),
             "W3 strict -> W2 strict   gets failing now 0/128 -> 0/128   puts failing now 32/128 -> 0/128   \
              gets survive 0 -> 0 nodes down   puts survive 0 -> 1 node down   reads see the last write"
         );
         let sloppy = QuorumMeaning { mode: Mode::Sloppy as i32, overlaps: false, ..then };
         assert!(
-            compare(&settings, &now, &sloppy, 128)
+            format_comparison(&settings, &now, &sloppy, 128)
                 .ends_with("reads see the last write -> may miss the last write (sloppy)")
         );
         assert_eq!(format_quorum(&now, &now), "N3 R2 W3 strict");
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn linearizable_reads_see_the_last_write() {
-        let meaning = QuorumMeaning { mode: Mode::Linearizable as i32, ..Default::default() };
-        assert_eq!(read_guarantee(&meaning), "see the last write");
+        let guarantees = QuorumMeaning { mode: Mode::Linearizable as i32, ..Default::default() };
+        assert_eq!(describe_read_guarantee(&guarantees), "see the last write");
     }
 }

@@ -7,11 +7,11 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::note;
+use crate::output::print_note;
 use crate::output::progress::LineThrottle;
 use crate::poller::Poller;
-use crate::printable::printable;
-use crate::time::{now_ms, time_of_day};
+use crate::printable::escape_control_chars;
+use crate::time::{format_time_of_day, now_ms};
 use indicatif::{ProgressBar, ProgressStyle};
 use proto::duration;
 use proto::op::{is_over, stuck_count};
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 const MOVES_SHOWN: usize = 3;
 
 /// Waits until an operation has ended and returns its final state.
-pub(crate) async fn follow(
+pub(crate) async fn wait_for_op(
     settings: &Settings,
     connection: &Connection,
     mut op: Op,
@@ -44,12 +44,12 @@ pub(crate) async fn follow(
         if stall.stalled_for(&op) >= stall_timeout {
             return Err(stall_error(settings, &op, stall_timeout));
         }
-        if !poller.pause().await {
+        if !poller.sleep_until_next_poll().await {
             return Err(timeout_error(settings, &op));
         }
-        let answer = op_calls::get(connection, &op.id).await;
-        let answer = poller.tolerate(connection, answer).await;
-        if let Some(now) = answer.map_err(|failure| with_wait_advice(failure, &op))? {
+        let answer = op_calls::fetch_op(connection, &op.id).await;
+        let answer = poller.handle_poll_result(connection, answer).await;
+        if let Some(now) = answer.map_err(|failure| add_wait_advice(failure, &op))? {
             op = now;
         }
     }
@@ -117,14 +117,14 @@ impl WaitDisplay {
             return Self::Hidden;
         }
         if io::stderr().is_terminal() {
-            return Self::Bar(bar(settings, &op.id));
+            return Self::Bar(build_progress_bar(settings, &op.id));
         }
-        note(
+        print_note(
             settings,
             &format!("{} is in progress; to wait for it from elsewhere: kvctl ops wait {0}", op.id),
         );
         if op.state() == OpState::Paused {
-            note(settings, &op_view::paused_message(op));
+            print_note(settings, &op_view::format_paused_message(op));
         }
         Self::Lines(LineThrottle::new())
     }
@@ -133,14 +133,14 @@ impl WaitDisplay {
         match self {
             Self::Bar(bar) => {
                 bar.set_position(op_view::progress_percent(op));
-                bar.set_message(printable(&message(settings, op)));
-                bar.set_prefix(printable(&detail_line(settings, op)));
+                bar.set_message(escape_control_chars(&format_bar_message(settings, op)));
+                bar.set_prefix(escape_control_chars(&format_detail_line(settings, op)));
                 bar.tick();
             }
             Self::Lines(throttle) => {
                 if throttle.should_print(op_view::progress_percent(op)) {
-                    let line = printable(&op_view::progress_line(op));
-                    let _ = writeln!(io::stderr(), "{} {line}", time_of_day(now_ms()));
+                    let line = escape_control_chars(&op_view::format_progress_line(op));
+                    let _ = writeln!(io::stderr(), "{} {line}", format_time_of_day(now_ms()));
                 }
             }
             Self::Hidden => {}
@@ -161,10 +161,10 @@ impl Drop for WaitDisplay {
     }
 }
 
-fn bar(settings: &Settings, id: &str) -> ProgressBar {
+fn build_progress_bar(settings: &Settings, id: &str) -> ProgressBar {
     let bar = ProgressBar::new(100);
     // Braces in an ID would be parsed as a template field.
-    let id = printable(id).replace(['{', '}'], "");
+    let id = escape_control_chars(id).replace(['{', '}'], "");
     let template = format!("{id} {{bar:32}} {{percent:>3}}%  {{msg}}\n        {{prefix}}");
     if let Ok(style) = ProgressStyle::with_template(&template) {
         bar.set_style(style.progress_chars(if settings.ascii { "#>-" } else { "█▉░" }));
@@ -172,12 +172,12 @@ fn bar(settings: &Settings, id: &str) -> ProgressBar {
     bar
 }
 
-fn message(settings: &Settings, op: &Op) -> String {
+fn format_bar_message(settings: &Settings, op: &Op) -> String {
     let sign = if settings.ascii { "!" } else { "▲" };
-    let amounts = op_view::progress_details(op);
+    let amounts = op_view::format_progress_details(op);
     match op.stuck.first() {
         _ if op.state() == OpState::Paused => {
-            format!("{amounts}  {sign} {}", op_view::paused_message(op))
+            format!("{amounts}  {sign} {}", op_view::format_paused_message(op))
         }
         None => amounts,
         Some(first) => {
@@ -190,15 +190,15 @@ fn message(settings: &Settings, op: &Op) -> String {
 
 /// Formats the line shown under the progress bar, which lists the active transfers and explains
 /// what Ctrl-C does.
-fn detail_line(settings: &Settings, op: &Op) -> String {
+fn format_detail_line(settings: &Settings, op: &Op) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
-    let moves = op.pairs.iter().flat_map(|pair| {
+    let transfers = op.pairs.iter().flat_map(|pair| {
         let words = |moving| {
             format!("{}{arrow}{} {}", pair.from, pair.to, op_view::describe_transfer(moving))
         };
         pair.moving.iter().map(words)
     });
-    let mut parts: Vec<String> = moves.take(MOVES_SHOWN).collect();
+    let mut parts: Vec<String> = transfers.take(MOVES_SHOWN).collect();
     parts.push("^C stops waiting; the operation continues".to_owned());
     parts.join("   ")
 }
@@ -206,8 +206,8 @@ fn detail_line(settings: &Settings, op: &Op) -> String {
 fn timeout_error(settings: &Settings, op: &Op) -> Failure {
     let limit = settings.wait_timeout.unwrap_or_default();
     let what = format!("{} did not finish within {}", op.id, duration::format(limit));
-    with_wait_advice(
-        Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::progress_line(op)),
+    add_wait_advice(
+        Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::format_progress_line(op)),
         op,
     )
 }
@@ -215,17 +215,17 @@ fn timeout_error(settings: &Settings, op: &Op) -> Failure {
 fn stall_error(settings: &Settings, op: &Op, limit: Duration) -> Failure {
     let what = format!("{} has made no progress for {}", op.id, duration::format(limit));
     let stuck: Vec<StallJson> = op.stuck.iter().map(StallJson::from_proto).collect();
-    let obstacles = op_view::stall_reasons(settings, op, now_ms());
+    let obstacles = op_view::list_stall_reasons(settings, op, now_ms());
     let failure = Failure::new(Exit::TimedOut, "WAIT_STALLED", what)
         .field("stuck", serde_json::to_value(stuck).unwrap_or_default())
         .field("obstacles", obstacles.clone().into())
         .lines(obstacles);
-    with_wait_advice(failure, op)
+    add_wait_advice(failure, op)
 }
 
 /// Extends an error from an interrupted wait with a note that the operation is still running and
 /// the commands to follow it.
-fn with_wait_advice(failure: Failure, op: &Op) -> Failure {
+fn add_wait_advice(failure: Failure, op: &Op) -> Failure {
     failure
         .state("the operation continues in the cluster")
         .advice(format!("kvctl ops wait {0}\nkvctl ops show {0}", op.id))
@@ -238,7 +238,7 @@ mod tests {
     use proto::v1::{MovePair, Moving};
 
     #[test]
-    fn copied_page_counts_as_progress_but_new_estimate_does_not() {
+    fn copied_page_counts_as_progress_but_updated_eta_does_not() {
         let moving = |bytes_done| Op {
             pairs: vec![MovePair {
                 moving: vec![Moving { bytes_done, ..Default::default() }],

@@ -17,14 +17,14 @@ pub(crate) fn closed_address() -> &'static str {
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 /// Starts a server that sends the HTTP/2 preface and then never responds. Returns its address.
-pub(crate) fn unresponsive_server() -> String {
-    http2_server(|_| std::thread::sleep(Duration::from_secs(60)))
+pub(crate) fn start_unresponsive_server() -> String {
+    start_http2_server(|_| std::thread::sleep(Duration::from_secs(60)))
 }
 
 /// Starts a server that sends the HTTP/2 preface and closes the connection when the first request
 /// arrives. Returns its address.
-pub(crate) fn disconnecting_server() -> String {
-    http2_server(|mut stream| {
+pub(crate) fn start_disconnecting_server() -> String {
+    start_http2_server(|mut stream| {
         // Read the client preface and the start of the request.
         let mut received = 0;
         while let Ok(read @ 1..) = stream.read(&mut [0; 1024]) {
@@ -39,7 +39,7 @@ pub(crate) fn disconnecting_server() -> String {
 
 /// Starts a server that sends `reply` to every client and then closes the connection. If `reply` is
 /// empty, the connection is left open. Returns the server's address.
-pub(crate) fn fixed_reply_server(reply: &'static [u8]) -> String {
+pub(crate) fn start_fixed_reply_server(reply: &'static [u8]) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -55,14 +55,16 @@ pub(crate) fn fixed_reply_server(reply: &'static [u8]) -> String {
     address
 }
 
-fn http2_server(then: impl Fn(std::net::TcpStream) + Send + std::marker::Copy + 'static) -> String {
+fn start_http2_server(
+    handle_connection: impl Fn(std::net::TcpStream) + Send + std::marker::Copy + 'static,
+) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             std::thread::spawn(move || {
                 let _ = stream.write_all(SETTINGS);
-                then(stream);
+                handle_connection(stream);
             });
         }
     });

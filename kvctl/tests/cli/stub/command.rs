@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Child, ChildStderr, Command, Output, Stdio};
 
-pub(crate) fn kvctl(home: &Path, endpoint: &str, args: &[&str]) -> Command {
+pub(crate) fn build_kvctl_command(home: &Path, endpoint: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     command
         .env_clear()
@@ -18,9 +18,9 @@ pub(crate) fn kvctl(home: &Path, endpoint: &str, args: &[&str]) -> Command {
     command
 }
 
-pub(crate) fn run(endpoint: &str, args: &[&str]) -> Output {
+pub(crate) fn run_kvctl(endpoint: &str, args: &[&str]) -> Output {
     let home = tempfile::tempdir().unwrap();
-    kvctl(home.path(), endpoint, args).output().unwrap()
+    build_kvctl_command(home.path(), endpoint, args).output().unwrap()
 }
 
 /// A running kvctl process whose stderr is read incrementally.
@@ -38,22 +38,22 @@ impl RunningCommand {
     }
 
     /// Waits until the process prints a line to stderr that contains `needle`.
-    pub(crate) fn wait_for_line(&mut self, words: &str) {
+    pub(crate) fn wait_for_stderr_line(&mut self, needle: &str) {
         loop {
             let before = self.captured.len();
             let read = self.stderr.read_until(b'\n', &mut self.captured).unwrap();
             assert!(
                 read > 0,
-                "the process exited without printing {words:?}: {}",
-                text(&self.captured)
+                "the process exited without printing {needle:?}: {}",
+                as_utf8(&self.captured)
             );
-            if text(&self.captured[before..]).contains(words) {
+            if as_utf8(&self.captured[before..]).contains(needle) {
                 return;
             }
         }
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub(crate) fn send_signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
@@ -64,9 +64,9 @@ impl RunningCommand {
     }
 }
 
-pub(crate) fn run_with_stdin(endpoint: &str, args: &[&str], stdin: &[u8]) -> Output {
+pub(crate) fn run_kvctl_with_stdin(endpoint: &str, args: &[&str], stdin: &[u8]) -> Output {
     let home = tempfile::tempdir().unwrap();
-    let mut command = kvctl(home.path(), endpoint, args);
+    let mut command = build_kvctl_command(home.path(), endpoint, args);
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(stdin).unwrap();
     child.wait_with_output().unwrap()
@@ -85,10 +85,10 @@ pub(crate) fn assert_failure(output: &Output, code: i32) {
     assert!(!output.stderr.is_empty(), "a failed command must print an error");
 }
 
-pub(crate) fn text(bytes: &[u8]) -> &str {
+pub(crate) fn as_utf8(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-pub(crate) fn json(bytes: &[u8]) -> serde_json::Value {
+pub(crate) fn parse_json(bytes: &[u8]) -> serde_json::Value {
     serde_json::from_slice(bytes).unwrap()
 }

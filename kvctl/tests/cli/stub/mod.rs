@@ -30,7 +30,7 @@ impl StubNode {
 
     /// Starts a stub node that rejects every request with the error `code` until the test clears
     /// [`StubState::closed`].
-    pub(crate) fn closed(code: ErrorCode) -> Self {
+    pub(crate) fn start_rejecting(code: ErrorCode) -> Self {
         Self::start_at(reserve_port().0, 1, Some(code))
     }
 
@@ -79,16 +79,16 @@ struct StoredData {
     keys: BTreeMap<Vec<u8>, Vec<Sibling>>,
 }
 
-fn error_status(code: ErrorCode, what: &str) -> Status {
+fn error_status(code: ErrorCode, message: &str) -> Status {
     proto::error::status(&ErrorDetail {
         code: code as i32,
-        what: what.into(),
+        what: message.into(),
         outcome: Outcome::NotApplied as i32,
         ..Default::default()
     })
 }
 
-fn keyspace() -> Keyspace {
+fn make_default_keyspace() -> Keyspace {
     Keyspace {
         name: "default".into(),
         n: 1,
@@ -103,20 +103,20 @@ fn keyspace() -> Keyspace {
 
 impl StubService {
     /// Returns an error if the stub is configured to reject all requests.
-    fn check_open(&self) -> Result<(), Status> {
+    fn check_accepting_requests(&self) -> Result<(), Status> {
         let closed = self.plans.lock().unwrap().closed;
         closed.map_or(Ok(()), |code| Err(error_status(code, "this node is not accepting requests")))
     }
 
     /// Returns the keyspace's settings and the number of live replicas.
-    fn quorum(&self) -> (Keyspace, u32) {
+    fn keyspace_and_live_replicas(&self) -> (Keyspace, u32) {
         let plans = self.plans.lock().unwrap();
         (plans.keyspace.clone(), plans.replicas_up)
     }
 
     /// Encodes a causal context, which consists of the cluster ID and the highest write counter
     /// that the client has seen.
-    fn context(&self, counter: u64) -> Vec<u8> {
+    fn encode_context(&self, counter: u64) -> Vec<u8> {
         let mut context = vec![self.cluster];
         context.extend(counter.to_be_bytes());
         context
@@ -137,7 +137,7 @@ impl StubService {
 
     fn covering_context(&self, siblings: &[Sibling]) -> Vec<u8> {
         let last = siblings.iter().filter_map(|s| s.dot).map(|dot| dot.counter).max();
-        last.map_or_else(Vec::new, |last| self.context(last))
+        last.map_or_else(Vec::new, |last| self.encode_context(last))
     }
 
     /// Returns the causal context to use for a write. This is the client's context, unless the
@@ -152,7 +152,7 @@ impl StubService {
         }
     }
 
-    fn write(
+    fn apply_write(
         &self,
         key: &[u8],
         context: &[u8],
@@ -179,12 +179,12 @@ impl StubService {
                 value,
                 dot: Some(dot),
                 written_at_ms: counter,
-                context: self.context(counter).into(),
+                context: self.encode_context(counter).into(),
                 ..Default::default()
             });
         }
         Ok(WriteReply {
-            context: self.context(counter).into(),
+            context: self.encode_context(counter).into(),
             dot: Some(dot),
             siblings: siblings.len() as u32,
             ..Default::default()
@@ -195,8 +195,8 @@ impl StubService {
 #[tonic::async_trait]
 impl Kv for StubService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
-        self.check_open()?;
-        let (keyspace, up) = self.quorum();
+        self.check_accepting_requests()?;
+        let (keyspace, up) = self.keyspace_and_live_replicas();
         let get = request.get_ref();
         let r = get.r.unwrap_or(keyspace.r);
         if r > up {
@@ -230,7 +230,7 @@ impl Kv for StubService {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteReply>, Status> {
-        self.check_open()?;
+        self.check_accepting_requests()?;
         let put = request.into_inner();
         assert_eq!(put.request_id.len(), 16);
         self.plans.lock().unwrap().puts.push(put.clone());
@@ -246,14 +246,14 @@ impl Kv for StubService {
         }
         let racing_value = self.plans.lock().unwrap().racing_value.take();
         if racing_value.is_some() {
-            self.write(&put.key, &[], racing_value)?;
+            self.apply_write(&put.key, &[], racing_value)?;
             if put.only_if() == OnlyIf::Absent {
                 return Err(error_status(ErrorCode::ConditionFailed, "the key has a value"));
             }
         }
         let context = self.effective_context(&put.key, put.context, put.replace);
-        let reply = self.write(&put.key, &context, Some(put.value))?;
-        let (keyspace, up) = self.quorum();
+        let reply = self.apply_write(&put.key, &context, Some(put.value))?;
+        let (keyspace, up) = self.keyspace_and_live_replicas();
         match put.w.unwrap_or(keyspace.w) > up {
             true => Err(error_status(ErrorCode::QuorumUnmet, "too few replicas stored the write")),
             false => Ok(Response::new(reply)),
@@ -266,7 +266,7 @@ impl Kv for StubService {
     ) -> Result<Response<WriteReply>, Status> {
         let delete = request.into_inner();
         let context = self.effective_context(&delete.key, delete.context, delete.replace);
-        self.write(&delete.key, &context, None).map(Response::new)
+        self.apply_write(&delete.key, &context, None).map(Response::new)
     }
 
     // Like an earlier release, the stub does not support batches, so each key is requested
@@ -339,9 +339,9 @@ impl Admin for StubService {
                 return Ok(Response::new(ClusterView::default()));
             }
             let (node, others) = (plans.node.clone(), plans.others.clone());
-            (plans.verdict.clone(), plans.summaries(), node, others, plans.margin)
+            (plans.verdict.clone(), plans.running_op_summaries(), node, others, plans.margin)
         };
-        let (keyspace, _) = self.quorum();
+        let (keyspace, _) = self.keyspace_and_live_replicas();
         Ok(Response::new(ClusterView {
             name: "fake".into(),
             id: vec![self.cluster; 16].into(),
@@ -410,7 +410,7 @@ impl Admin for StubService {
                 weight: 1,
                 ..Default::default()
             }],
-            keyspaces: vec![keyspace()],
+            keyspaces: vec![make_default_keyspace()],
             tables: vec![Table { n: 1, slots: vec![0; 4] }],
             ..Default::default()
         }))
@@ -541,11 +541,11 @@ impl Admin for StubService {
     }
 
     async fn apply_plan(&self, request: Request<ApplyPlanRequest>) -> Result<Response<Op>, Status> {
-        self.plans.lock().unwrap().apply(request.into_inner()).map(Response::new)
+        self.plans.lock().unwrap().apply_plan(request.into_inner()).map(Response::new)
     }
 
     async fn ops(&self, request: Request<OpsRequest>) -> Result<Response<OpsReply>, Status> {
-        let ops = self.plans.lock().unwrap().ops(request.into_inner())?;
+        let ops = self.plans.lock().unwrap().handle_ops_request(request.into_inner())?;
         Ok(Response::new(OpsReply { ops, viewpoint: "n1".into(), ..Default::default() }))
     }
 

@@ -1,6 +1,6 @@
 //! The stub node's simulation of plans and operations.
 
-use super::{error_status, keyspace};
+use super::{error_status, make_default_keyspace};
 use proto::v1::*;
 use tonic::Status;
 
@@ -60,7 +60,7 @@ impl Default for StubState {
             safety_requests: 0,
             requests: 0,
             margin: None,
-            keyspace: keyspace(),
+            keyspace: make_default_keyspace(),
             replicas_up: 1,
             loses_batches: false,
             puts: Vec::new(),
@@ -83,7 +83,7 @@ impl Default for StubState {
 }
 
 /// Returns whether a change removes a dead node, which the stub treats as causing data loss.
-fn loses_data(change: &Change) -> bool {
+fn causes_data_loss(change: &Change) -> bool {
     matches!(&change.change, Some(change::Change::Remove(remove)) if remove.dead)
 }
 
@@ -105,7 +105,7 @@ impl StubState {
         if named.iter().any(|name| name == "toofew") {
             return Err(error_status(ErrorCode::PlanRefused, "fewer nodes than N would be left"));
         }
-        let dead = request.changes.iter().any(loses_data);
+        let dead = request.changes.iter().any(causes_data_loss);
         let lines = request.changes.iter().map(|_| "~ a change".to_owned());
         let plan = Plan {
             digest: self.digest(),
@@ -139,7 +139,7 @@ impl StubState {
         Ok(plan)
     }
 
-    pub(super) fn apply(&mut self, request: ApplyPlanRequest) -> Result<Op, Status> {
+    pub(super) fn apply_plan(&mut self, request: ApplyPlanRequest) -> Result<Op, Status> {
         let known = self.running.iter().find(|op| op.op_id == request.op_id);
         if let Some(known) = known.filter(|_| !request.op_id.is_empty()) {
             return Ok(known.clone());
@@ -150,7 +150,7 @@ impl StubState {
                 "the ring has changed since the plan was made",
             ));
         }
-        if request.changes.iter().any(loses_data)
+        if request.changes.iter().any(causes_data_loss)
             && !request.force.contains(&"data-loss".to_owned())
         {
             return Err(error_status(ErrorCode::PlanRefused, "data would be lost"));
@@ -184,7 +184,7 @@ impl StubState {
         Ok(op)
     }
 
-    pub(super) fn ops(&mut self, request: OpsRequest) -> Result<Vec<Op>, Status> {
+    pub(super) fn handle_ops_request(&mut self, request: OpsRequest) -> Result<Vec<Op>, Status> {
         let (stuck, action) = (self.stuck, request.action());
         if self.removed {
             return Err(error_status(ErrorCode::Removed, "n1 was removed"));
@@ -203,7 +203,7 @@ impl StubState {
                     OpsAction::Pause => op.state = OpState::Paused as i32,
                     OpsAction::Resume => op.state = OpState::Running as i32,
                     OpsAction::Throttle => op.throttle = request.bytes_per_second.unwrap(),
-                    _ => advance(op, stuck),
+                    _ => advance_operation(op, stuck),
                 }
                 op.clone()
             })
@@ -214,7 +214,7 @@ impl StubState {
         }
     }
 
-    pub(super) fn summaries(&self) -> Vec<OpSummary> {
+    pub(super) fn running_op_summaries(&self) -> Vec<OpSummary> {
         let is_running = |op: &&Op| op.state() != OpState::Done;
         let summary = |op: &Op| OpSummary {
             id: op.id.clone(),
@@ -228,7 +228,7 @@ impl StubState {
 }
 
 /// Simulates the transfer of one more replica. If `stuck` is set, reports a stuck transfer instead.
-fn advance(op: &mut Op, stuck: bool) {
+fn advance_operation(op: &mut Op, stuck: bool) {
     if stuck {
         op.stuck = vec![Stuck {
             keyspace: "default".into(),

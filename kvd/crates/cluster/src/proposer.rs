@@ -1,13 +1,13 @@
 //! The Paxos proposer: drives [`kvd_core::paxos`] over the local store and the peers. Client requests,
 //! lease expiry and anti-entropy all use it.
 
-use crate::membership::exchange::catch_up;
+use crate::membership::exchange::catch_up_layouts;
 use crate::node::key_locks::{KeyGuard, LastDecision};
 use crate::node::lane::{CallError, Lane};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, KnownLayouts, Node};
 use crate::replica::acceptor::{AcceptorResponse, Promises, call_acceptor, encode_register};
-use crate::replica::selection::{hedge_delay, rank};
+use crate::replica::selection::{compute_hedge_delay, rank_node};
 use crate::replica::{is_layout_error, merge_local, merge_remote};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -15,7 +15,7 @@ use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::change::{
-    self, Applied, Change, Condition, Effect, Operation, Outcome, PriorProposal, Proposer,
+    self, ApplyResult, Change, Condition, Effect, Operation, Outcome, PriorProposal, Proposer,
 };
 use kvd_core::paxos::round::{Round, RoundStatus};
 use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
@@ -24,7 +24,7 @@ use kvd_core::version::object::Record;
 use kvd_core::version::vector::Dot;
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
-use kvd_storage::record::value_checksum;
+use kvd_storage::record::compute_value_checksum;
 use proto::v1::{
     DecideAnswer, DecideCall, Outcome as WriteOutcome, ReplicaAnswer, answer, replica_answer,
 };
@@ -86,11 +86,11 @@ pub async fn decide(
     loop {
         let cluster = node.cluster()?;
         let (keyspace, token) = (key.keyspace(), key.token());
-        let parties =
-            preference::replica_sets(&cluster.history, keyspace, token, required.quorum());
-        let parties = parties.ok_or_else(errors::layout_stale)?;
+        let replica_sets =
+            preference::compute_replica_sets(&cluster.history, keyspace, token, required.quorum());
+        let replica_sets = replica_sets.ok_or_else(errors::layout_stale)?;
         let known =
-            KnownLayouts { newest: cluster.layout.id(), sets: parties.origins.clone().into() };
+            KnownLayouts { newest: cluster.layout.id(), sets: replica_sets.origins.clone().into() };
         let last = guard.take().filter(|last| last.key == *key && last.known == known);
         // A client's retry needs fresh promises, because they report collected tombstones.
         let is_retry = change.attempt == change::Attempt::Retry;
@@ -98,21 +98,22 @@ pub async fn decide(
         let is_fast_path = last.is_some();
         let (ballot, round, promises) = match last {
             Some(last) => {
-                let takers: Vec<Uid> = last.promises.keys().copied().collect();
-                let round = Round::continue_from(parties.write.clone(), &takers, &last.decided);
+                let acceptors: Vec<Uid> = last.promises.keys().copied().collect();
+                let round =
+                    Round::continue_from(replica_sets.write.clone(), &acceptors, &last.decided);
                 (last.next, round, last.promises.clone())
             }
             None => {
-                let ballot = Ballot::above(above, clock::now_ms(), clock::random_u64());
-                (ballot, Round::new(parties.write.clone()), Promises::new())
+                let ballot = Ballot::new_above(above, clock::now_ms(), clock::random_u64());
+                (ballot, Round::new(replica_sets.write.clone()), Promises::new())
             }
         };
-        let mut attempt = Attempt {
+        let mut attempt = RoundAttempt {
             node,
             key,
             cluster: &cluster,
             known: &known,
-            parties: &parties,
+            replica_sets: &replica_sets,
             ballot,
             next: ballot,
             collected: 0,
@@ -133,7 +134,7 @@ pub async fn decide(
         }
         let is_late = clock::now() + backoff >= until;
         match attempt.stale {
-            Some(with) if !is_late => catch_up(node, &cluster, Some(with)).await,
+            Some(with) if !is_late => catch_up_layouts(node, &cluster, Some(with)).await,
             _ if is_late || attempt.is_quorum_unreachable() => {
                 return Err(attempt.quorum_error(&change, required, sent.is_some(), started));
             }
@@ -152,16 +153,16 @@ pub async fn lock_key<'a>(
     until: Instant,
 ) -> Result<KeyGuard<'a>, Failure> {
     let guard = tokio::time::timeout_at(until.into(), node.key_locks.lock(key.token())).await;
-    guard.map_err(|_| errors::overloaded("too many requests are queued for this key"))
+    guard.map_err(|_| errors::node_overloaded("too many requests are queued for this key"))
 }
 
 /// Determines a key's decided state on behalf of a peer whose read found divergent replicas.
 pub async fn resolve_for_peer(
     node: &Arc<Node>,
-    ask: DecideCall,
+    request: DecideCall,
     timeout: Duration,
 ) -> Result<answer::Body, Failure> {
-    let key = crate::node::wire::key_from_peer(ask.keyspace, ask.key)?;
+    let key = crate::node::wire::key_from_peer(request.keyspace, request.key)?;
     let started = clock::now();
     let until = started + timeout;
     let mut guard = lock_key(node, &key, until).await?;
@@ -204,7 +205,7 @@ pub async fn expire_lease(
 ) -> Result<(), Failure> {
     let started = clock::now();
     let request = RequestId(clock::random_u128());
-    let checksum = value_checksum(key.bytes(), None);
+    let checksum = compute_value_checksum(key.bytes(), None);
     let tombstone = Record { value: None, request, checksum, rank: None, expires_at_ms: None };
     let condition = Condition::Leased(origin);
     let change = Change {
@@ -220,12 +221,12 @@ pub async fn expire_lease(
 }
 
 /// The state of one Paxos round.
-struct Attempt<'a> {
+struct RoundAttempt<'a> {
     node: &'a Arc<Node>,
     key: &'a Key,
     cluster: &'a Arc<Cluster>,
     known: &'a KnownLayouts,
-    parties: &'a ReplicaSets,
+    replica_sets: &'a ReplicaSets,
     ballot: Ballot,
     /// The ballot for the next round, which each replica promises when it accepts this round's
     /// proposal.
@@ -242,7 +243,7 @@ struct Attempt<'a> {
 
 type AcceptorResult = (Uid, Result<Result<AcceptorResponse, BallotRejected>, CallError>);
 
-impl Attempt<'_> {
+impl RoundAttempt<'_> {
     /// Runs the Paxos round and returns the decision, or `None` if the round failed. `sent` is set
     /// before a new value is proposed, because another proposer may complete the proposal even if
     /// this round fails.
@@ -255,42 +256,45 @@ impl Attempt<'_> {
         let all = matches!(required, QuorumRequirement::All);
         let was_promised = !self.promises.is_empty();
         if !was_promised {
-            let mut primaries = self.parties.primaries.clone();
-            primaries.sort_by_cached_key(|uid| rank(self.node, self.cluster, *uid, Peer::write_us));
+            let mut primaries = self.replica_sets.primaries.clone();
+            primaries.sort_by_cached_key(|uid| {
+                rank_node(self.node, self.cluster, *uid, Peer::write_latency_us)
+            });
             if !self.run_phase(primaries, AcceptorRequest::Promise(self.ballot), all).await {
                 return None;
             }
         }
-        let (there, is_decided) = self.round.newest_accepted();
+        let (current, is_decided) = self.round.newest_accepted();
         let proposer = Proposer {
             ballot: self.ballot,
             now_ms: clock::now_ms(),
             keeps_history: self.node.has_feature(Feature::RequestHistory),
             keeps_ttl_origin: self.node.has_feature(Feature::CounterTtl),
-            expired: there.lease().and_then(|_| self.node.leases.expired_origin(self.key)),
+            expired: current.lease().and_then(|_| self.node.leases.expired_origin(self.key)),
             collected: self.collected,
             sent: *sent,
         };
-        let checksum = |value: &[u8]| value_checksum(self.key.bytes(), Some(value));
-        let Applied { register, outcome: done, effect } = change.apply(&proposer, &there, checksum);
+        let checksum = |value: &[u8]| compute_value_checksum(self.key.bytes(), Some(value));
+        let ApplyResult { register, outcome: done, effect } =
+            change.apply(&proposer, &current, checksum);
         match effect {
             // Only fresh promises show whether another proposer has changed the register.
             Effect::None if was_promised => return None,
-            Effect::None if is_decided && !all || there.is_blank() => {
-                let has = |uid: &Uid| self.round.has_accepted(*uid, there.accepted_ballot());
+            Effect::None if is_decided && !all || current.is_blank() => {
+                let has = |uid: &Uid| self.round.has_accepted(*uid, current.accepted_ballot());
                 let holders: Vec<Uid> = self.promises.keys().copied().filter(has).collect();
                 let behind = self.primaries_except(&holders);
-                return Some(Decision { register: there, done, holders, behind });
+                return Some(Decision { register: current, done, holders, behind });
             }
             Effect::None | Effect::History => {}
-            Effect::Value => *sent = Some(PriorProposal { after: there.last_request() }),
+            Effect::Value => *sent = Some(PriorProposal { after: current.last_request() }),
         }
         let promisers = self.round.propose();
         let behind = self.primaries_except(&promisers);
         // The next ballot must also exceed the new version, so that revisions increase whichever
         // release writes next.
         let newest = Ballot { time: register.newest_time(), ..self.ballot };
-        self.next = Ballot::above(newest, proposer.now_ms, clock::random_u64());
+        self.next = Ballot::new_above(newest, proposer.now_ms, clock::random_u64());
         let take = AcceptorRequest::Accept {
             ballot: self.ballot,
             register: register.clone(),
@@ -303,8 +307,8 @@ impl Attempt<'_> {
         Some(Decision { register, done, holders, behind })
     }
 
-    fn primaries_except(&self, these: &[Uid]) -> Vec<Uid> {
-        self.parties.primaries.iter().copied().filter(|uid| !these.contains(uid)).collect()
+    fn primaries_except(&self, excluded: &[Uid]) -> Vec<Uid> {
+        self.replica_sets.primaries.iter().copied().filter(|uid| !excluded.contains(uid)).collect()
     }
 
     /// Sends the decision in the background to the replicas that did not take part in the round, so
@@ -342,7 +346,7 @@ impl Attempt<'_> {
     /// just a quorum, because each promise costs a disk write. During a layout transition, it is
     /// all replicas.
     fn initial_prepare_count(&self, targets: &[Uid]) -> usize {
-        match &self.parties.write[..] {
+        match &self.replica_sets.write[..] {
             [set] => usize::from(set.needed).min(targets.len()),
             _ => targets.len(),
         }
@@ -350,8 +354,13 @@ impl Attempt<'_> {
 
     /// Sends a prepare or accept to `targets` and waits for a quorum, or for every response if
     /// `all` is set. Returns whether the quorum was reached.
-    async fn run_phase(&mut self, mut targets: Vec<Uid>, what: AcceptorRequest, all: bool) -> bool {
-        let (is_take, promises) = match &what {
+    async fn run_phase(
+        &mut self,
+        mut targets: Vec<Uid>,
+        request: AcceptorRequest,
+        all: bool,
+    ) -> bool {
+        let (is_accept, promises) = match &request {
             AcceptorRequest::Accept { .. } => (true, self.promises.clone()),
             AcceptorRequest::Promise(_) => (false, Promises::new()),
         };
@@ -359,12 +368,12 @@ impl Attempt<'_> {
         let (key, until) = (self.key, self.until);
         let send_call = |on: Uid| {
             let (of, cluster, known) = (Arc::clone(node), Arc::clone(cluster), known.clone());
-            let (key, what, promises) = (key.clone(), what.clone(), promises.clone());
+            let (key, request, promises) = (key.clone(), request.clone(), promises.clone());
             // Run the call to completion even if the proposer stops waiting, so that a slow replica
             // still receives it.
             let call = async move {
                 let known = (&*cluster, &known);
-                call_acceptor(&of, known, on, &key, (what, &promises), until).await
+                call_acceptor(&of, known, on, &key, (request, &promises), until).await
             };
             let call = node.run(kvd_runtime::panics::contain(Box::pin(call)));
             async move {
@@ -375,10 +384,11 @@ impl Attempt<'_> {
             }
         };
         let first =
-            if all || is_take { targets.len() } else { self.initial_prepare_count(&targets) };
+            if all || is_accept { targets.len() } else { self.initial_prepare_count(&targets) };
         let mut later = targets.split_off(first);
         let mut responses: FuturesUnordered<_> = targets.into_iter().map(send_call).collect();
-        let hedge = hedge_delay(cluster, &self.parties.primaries, Peer::write_us);
+        let hedge =
+            compute_hedge_delay(cluster, &self.replica_sets.primaries, Peer::write_latency_us);
         let hedge = tokio::time::sleep(hedge);
         tokio::pin!(hedge);
         let mut progress = RoundStatus::Pending;
@@ -390,7 +400,7 @@ impl Attempt<'_> {
                     if !matches!(response, (_, Ok(Ok(_)))) {
                         responses.extend(later.drain(..).map(send_call));
                     }
-                    progress = self.on_response(response, is_take);
+                    progress = self.on_response(response, is_accept);
                 }
                 () = &mut hedge, if !later.is_empty() => {
                     responses.extend(later.drain(..).map(send_call));
@@ -404,10 +414,10 @@ impl Attempt<'_> {
     /// Returns the state to cache so that the key's next proposal can skip the prepare phase, or
     /// `None` if the decision cannot be cached.
     fn cacheable_decision(&self, decided: &Decision) -> Option<LastDecision> {
-        let takers = self.round.acceptors();
+        let acceptors = self.round.acceptors();
         let is_short = decided.register.object().encoded_len() <= CACHED_BYTES_MAX;
-        let promises = self.promises.iter().filter(|(uid, _)| takers.contains(uid));
-        (is_short && !takers.is_empty()).then(|| LastDecision {
+        let promises = self.promises.iter().filter(|(uid, _)| acceptors.contains(uid));
+        (is_short && !acceptors.is_empty()).then(|| LastDecision {
             key: self.key.clone(),
             decided: decided.register.clone(),
             next: self.next,
@@ -416,9 +426,9 @@ impl Attempt<'_> {
         })
     }
 
-    fn on_response(&mut self, (from, answer): AcceptorResult, is_take: bool) -> RoundStatus {
+    fn on_response(&mut self, (from, answer): AcceptorResult, is_accept: bool) -> RoundStatus {
         match answer {
-            Ok(Ok(_)) if is_take => self.round.record_accept(from),
+            Ok(Ok(_)) if is_accept => self.round.record_accept(from),
             Ok(Ok(AcceptorResponse { register, starts, collected })) => {
                 self.collected = self.collected.max(collected);
                 self.promises.insert(from, starts);
@@ -429,7 +439,7 @@ impl Attempt<'_> {
                 if is_layout_error(&error) {
                     self.stale = Some(from);
                 }
-                self.failed.insert(from, error.text());
+                self.failed.insert(from, error.describe());
                 self.round.record_failure(from, None)
             }
         }
@@ -437,11 +447,11 @@ impl Attempt<'_> {
 
     /// Returns whether so many replicas have failed that another round cannot reach a quorum.
     fn is_quorum_unreachable(&self) -> bool {
-        let there = |uid: &&Uid| !self.failed.contains_key(uid);
+        let current = |uid: &&Uid| !self.failed.contains_key(uid);
         let few = |set: &kvd_core::placement::preference::WriteSet| {
-            set.members.iter().filter(there).count() < usize::from(set.needed)
+            set.members.iter().filter(current).count() < usize::from(set.needed)
         };
-        self.stale.is_none() && self.parties.write.iter().any(few)
+        self.stale.is_none() && self.replica_sets.write.iter().any(few)
     }
 
     fn quorum_error(
@@ -475,9 +485,9 @@ impl Attempt<'_> {
         errors::quorum_unmet(UnmetQuorum {
             verb,
             key: self.key.bytes(),
-            quorum: (quorum, self.parties.write[0].needed),
+            quorum: (quorum, self.replica_sets.write[0].needed),
             acks: self.cluster.names_of(self.promises.keys()),
-            replicas: self.parties.primaries.iter().map(replica).collect(),
+            replicas: self.replica_sets.primaries.iter().map(replica).collect(),
             waited_ms: started.elapsed().as_millis(),
             outcome,
         })

@@ -4,14 +4,16 @@ use kvd_net::errors::{self, Failure};
 use kvd_storage::StoreError;
 
 /// Converts an error from this node's store into a client-facing error.
-pub fn store_failure(error: &StoreError) -> Failure {
+pub fn store_error_to_failure(error: &StoreError) -> Failure {
     match error {
-        StoreError::Overloaded => errors::overloaded("too many writes are queued for the disk"),
-        StoreError::HintsFull => {
-            errors::overloaded("hint storage for the target node is full (see --hint-mib)")
+        StoreError::Overloaded => {
+            errors::node_overloaded("too many writes are queued for the disk")
         }
-        StoreError::Refused(refused) => errors::write_rejected(refused),
+        StoreError::HintsFull => {
+            errors::node_overloaded("hint storage for the target node is full (see --hint-mib)")
+        }
+        StoreError::Refused(rejection) => errors::write_rejected(rejection),
         StoreError::BadRecord => errors::checksum_failed(),
-        StoreError::Stopped(why) => errors::storage_stopped(why),
+        StoreError::Stopped(reason) => errors::storage_stopped(reason),
     }
 }

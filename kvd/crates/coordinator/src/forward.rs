@@ -1,11 +1,11 @@
 //! Forwarding of client writes to the replica that coordinates them. The caller chooses the replicas
-//! and the retry [`Policy`].
+//! and the retry [`ForwardPolicy`].
 
 use super::write::{ClientWrite, Precedence};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::CallError;
 use kvd_core::id::Uid;
-use kvd_core::quorum::forward::{Attempts, Cause, Policy};
+use kvd_core::quorum::forward::{ForwardAttempts, ForwardFailure, ForwardPolicy};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// The state of the attempts to forward one write.
 pub(crate) struct Forwarder {
-    attempts: Attempts,
+    attempts: ForwardAttempts,
     /// One message for each abandoned attempt.
     errors: Vec<String>,
 }
@@ -22,8 +22,8 @@ pub(crate) struct Forwarder {
 pub(crate) type ForwardResult = Option<Result<WriteReply, Failure>>;
 
 impl Forwarder {
-    pub(crate) fn new(policy: Policy) -> Self {
-        Self { attempts: Attempts::new(policy), errors: Vec::new() }
+    pub(crate) fn new(policy: ForwardPolicy) -> Self {
+        Self { attempts: ForwardAttempts::new(policy), errors: Vec::new() }
     }
 
     /// Forwards the write to each replica in turn, until one returns a final result or the retry
@@ -38,12 +38,13 @@ impl Forwarder {
         for &replica in replicas {
             let timeout = self.next_timeout(deadline)?;
             let body = call::Body::Coordinate(Box::new(request.to_call(precedence, timeout)));
-            let response = match call(cluster, replica, body, request.size(), timeout).await {
+            let response = match call_replica(cluster, replica, body, request.size(), timeout).await
+            {
                 Ok(answer::Body::Coordinate(reply)) => Ok(*reply),
-                Ok(_) => Err(unexpected_response()),
+                Ok(_) => Err(unexpected_response_error()),
                 Err(error) => Err(error),
             };
-            if let Some(result) = self.receive(cluster, replica, response) {
+            if let Some(result) = self.handle_response(cluster, replica, response) {
                 return Some(result);
             }
         }
@@ -57,16 +58,16 @@ impl Forwarder {
         puts: &[(&ClientWrite, Precedence)],
         deadline: Instant,
     ) -> Vec<(Self, ForwardResult)> {
-        let timeout = Self::new(Policy::Batched).next_timeout(deadline).unwrap_or_default();
+        let timeout = Self::new(ForwardPolicy::Batched).next_timeout(deadline).unwrap_or_default();
         let bytes = puts.iter().map(|(request, _)| request.size()).sum();
         let writes = puts.iter().map(|(request, precedence)| request.to_call(*precedence, timeout));
         let body = call::Body::CoordinateMany(CoordinateManyCall { writes: writes.collect() });
         // A replica of an earlier release rejects this call, and the puts are retried individually.
-        let (outcomes, error) = match call(cluster, replica, body, bytes, timeout).await {
+        let (outcomes, error) = match call_replica(cluster, replica, body, bytes, timeout).await {
             Ok(answer::Body::CoordinateMany(many)) if many.outcomes.len() == puts.len() => {
-                (many.outcomes, unexpected_response())
+                (many.outcomes, unexpected_response_error())
             }
-            Ok(_) => (Vec::new(), unexpected_response()),
+            Ok(_) => (Vec::new(), unexpected_response_error()),
             Err(error) => (Vec::new(), error),
         };
         let mut outcomes = outcomes.into_iter();
@@ -78,8 +79,8 @@ impl Forwarder {
                 }
                 None => Err(error.clone()),
             };
-            let mut forwarder = Self::new(Policy::Batched);
-            let result = forwarder.receive(cluster, replica, response);
+            let mut forwarder = Self::new(ForwardPolicy::Batched);
+            let result = forwarder.handle_response(cluster, replica, response);
             (forwarder, result)
         };
         puts.iter().map(receive).collect()
@@ -93,7 +94,7 @@ impl Forwarder {
 
     /// Marks the outcome of `failure` as unknown if an earlier, abandoned attempt may still be
     /// applied.
-    pub(crate) fn qualify(&self, failure: Failure) -> Failure {
+    pub(crate) fn mark_unknown_if_in_doubt(&self, failure: Failure) -> Failure {
         if self.is_in_doubt() { errors::mark_outcome_unknown(failure) } else { failure }
     }
 
@@ -106,7 +107,7 @@ impl Forwarder {
         self.attempts.next_timeout(deadline.saturating_duration_since(clock::now()))
     }
 
-    fn receive(
+    fn handle_response(
         &mut self,
         cluster: &Cluster,
         replica: Uid,
@@ -116,17 +117,22 @@ impl Forwarder {
             Ok(reply) => return Some(Ok(reply)),
             Err(error) => error,
         };
-        match (self.attempts.fail(cause(&error), error.may_have_been_applied()), error) {
-            (true, CallError::Refused(failure)) => Some(Err(self.qualify(failure))),
+        match (
+            self.attempts.record_failure(classify_error(&error), error.may_have_been_applied()),
+            error,
+        ) {
+            (true, CallError::Refused(failure)) => {
+                Some(Err(self.mark_unknown_if_in_doubt(failure)))
+            }
             (_, error) => {
-                self.errors.push(format!("{} {}", cluster.name_of(replica), error.text()));
+                self.errors.push(format!("{} {}", cluster.name_of(replica), error.describe()));
                 None
             }
         }
     }
 }
 
-async fn call(
+async fn call_replica(
     cluster: &Cluster,
     replica: Uid,
     body: call::Body,
@@ -140,23 +146,23 @@ async fn call(
 
 /// Returns the error for a response of the wrong type. The replica received the write, so it may
 /// have applied it.
-fn unexpected_response() -> CallError {
+fn unexpected_response_error() -> CallError {
     CallError::Lost("sent an unexpected response type".into())
 }
 
-fn cause(error: &CallError) -> Cause {
+fn classify_error(error: &CallError) -> ForwardFailure {
     use ErrorCode::{
         ConditionFailed, ContextInvalid, ContextMismatch, DiskFull, Draining, KeyInvalid,
         LayoutStale, NotANumber, Overloaded, QuorumUnmet, RecordBad, StorageFailed, ValueTooLarge,
     };
-    let CallError::Refused(failure) = error else { return Cause::NoResponse };
+    let CallError::Refused(failure) = error else { return ForwardFailure::NoResponse };
     match failure.code() {
         DiskFull | Draining | LayoutStale | Overloaded | RecordBad | StorageFailed => {
-            Cause::Unavailable
+            ForwardFailure::Unavailable
         }
         ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | NotANumber
-        | ValueTooLarge => Cause::Invalid,
-        QuorumUnmet => Cause::QuorumUnmet,
-        _ => Cause::Other,
+        | ValueTooLarge => ForwardFailure::Invalid,
+        QuorumUnmet => ForwardFailure::QuorumUnmet,
+        _ => ForwardFailure::Other,
     }
 }

@@ -6,19 +6,19 @@ use super::{mark_timed_out, register, value};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kvd_cluster::membership::exchange::catch_up;
+use kvd_cluster::membership::exchange::catch_up_layouts;
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, KnownLayouts, Node, deadline};
+use kvd_cluster::node::{Cluster, KnownLayouts, Node, compute_deadline};
 use kvd_cluster::replica::corrupt::read_with_repair;
-use kvd_cluster::replica::selection::rank;
+use kvd_cluster::replica::selection::rank_node;
 use kvd_cluster::replica::{
     OutlineOrCopy, ReplicaCopy, is_layout_error, merge_local, read_hints, read_outline,
     write_remote,
 };
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::layout::Mode;
 use kvd_core::placement::preference;
 use kvd_core::quorum::read::{IneligibleReason, Read, ReadStep};
@@ -45,11 +45,11 @@ pub async fn get(
     request: GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
-    get_for(ReadPurpose::Show, node, request, started).await
+    get_with_purpose(ReadPurpose::ReturnValues, node, request, started).await
 }
 
 /// Performs a get and returns a context that is suitable for `purpose`.
-pub(super) async fn get_for(
+pub(super) async fn get_with_purpose(
     purpose: ReadPurpose,
     node: &Arc<Node>,
     request: GetRequest,
@@ -84,7 +84,7 @@ async fn execute_get(
         return Err(get.quorum_error());
     }
     let now_ms = clock::now_ms();
-    let visible = response::visible(&get.key, get.read.merged(), now_ms);
+    let visible = response::collect_visible_values(&get.key, get.read.merged(), now_ms);
     let live = visible.iter().map(|it| it.record.clone());
     let values = match request.without_values {
         true => Ok(live.map(|_| Bytes::new()).collect()),
@@ -93,8 +93,12 @@ async fn execute_get(
     let explain = request.explain || node.admission.slow.is_slow(started);
     let reply = values.map(|values| {
         let sibling =
-            |(it, value)| response::sibling((node, &get.cluster.sealer), &get.key, it, value);
-        get.reply(visible.iter().zip(values).map(sibling).collect(), purpose.scope(now_ms), explain)
+            |(it, value)| response::build_sibling((node, &get.cluster.sealer), &get.key, it, value);
+        get.build_reply(
+            visible.iter().zip(values).map(sibling).collect(),
+            purpose.context_scope(now_ms),
+            explain,
+        )
     });
     get.finish_in_background();
     reply
@@ -113,7 +117,7 @@ pub(super) async fn read_context(
     if !is_met && mode == Mode::Strict {
         return Err(get.quorum_error());
     }
-    let context = get.context(ContextScope::Everything);
+    let context = get.build_context(ContextScope::Everything);
     get.finish_in_background();
     Ok((is_met || !context.is_empty()).then_some(context))
 }
@@ -127,7 +131,8 @@ pub(super) async fn read_before_write(
     durable_on: Option<u8>,
     is_required: bool,
 ) -> Result<ReplicaRead, Failure> {
-    let (get, is_met) = read_replicas_with(node, request, durable_on, clock::now()).await?;
+    let (get, is_met) =
+        read_replicas_with_durability(node, request, durable_on, clock::now()).await?;
     if !is_met && is_required {
         return Err(get.quorum_error());
     }
@@ -148,11 +153,13 @@ pub(super) async fn read_live_records(
     if !is_met {
         return Err(get.quorum_error());
     }
-    let live = get.read.merged().live(clock::now_ms()).into_iter();
-    let shown =
-        (live.map(|(_, record)| record.clone()).collect(), get.context(ContextScope::Everything));
+    let live = get.read.merged().live_values(clock::now_ms()).into_iter();
+    let result = (
+        live.map(|(_, record)| record.clone()).collect(),
+        get.build_context(ContextScope::Everything),
+    );
     get.finish_in_background();
-    Ok(shown)
+    Ok(result)
 }
 
 /// Returns the merged object of a key in its stored form, including tombstones.
@@ -166,7 +173,7 @@ pub(super) async fn read_merged(
     if keyspace.is_linearizable() {
         let key = Key::new(keyspace.id(), request.key.clone());
         let key = key.map_err(|error| errors::invalid_key(&error))?;
-        let until = deadline(started, request.timeout_ms);
+        let until = compute_deadline(started, request.timeout_ms);
         let register = register::read_decided(node, &cluster, &key, (started, until)).await?;
         return Ok(register.into_object());
     }
@@ -185,27 +192,29 @@ async fn read_replicas(
     request: &GetRequest,
     started: Instant,
 ) -> Result<(Box<GetAttempt>, bool), Failure> {
-    read_replicas_with(node, request, None, started).await
+    read_replicas_with_durability(node, request, None, started).await
 }
 
-async fn read_replicas_with(
+async fn read_replicas_with_durability(
     node: &Arc<Node>,
     request: &GetRequest,
     durable_on: Option<u8>,
     started: Instant,
 ) -> Result<(Box<GetAttempt>, bool), Failure> {
-    let until = deadline(started, request.timeout_ms);
+    let until = compute_deadline(started, request.timeout_ms);
     loop {
         let mut get = Box::new(GetAttempt::new(node, request, durable_on, (started, until))?);
         match get.run().await {
             AttemptOutcome::Met => return Ok((get, true)),
             // A newly added member will be connected shortly.
-            AttemptOutcome::Unmet if get.may_wait() => tokio::time::sleep(LAYOUT_RETRY_DELAY).await,
+            AttemptOutcome::Unmet if get.should_wait_for_new_member() => {
+                tokio::time::sleep(LAYOUT_RETRY_DELAY).await
+            }
             AttemptOutcome::Unmet => return Ok((get, false)),
             AttemptOutcome::Stale(_) if clock::now() >= until => return Ok((get, false)),
             // The replica set has changed, so fetch the newer layout and restart the get.
             AttemptOutcome::Stale(with) => {
-                Box::pin(catch_up(node, &get.cluster, Some(with))).await;
+                Box::pin(catch_up_layouts(node, &get.cluster, Some(with))).await;
                 if node.cluster()?.digest == get.cluster.digest {
                     tokio::time::sleep(LAYOUT_RETRY_DELAY).await; // another request is exchanging layouts with that replica
                 }
@@ -233,7 +242,7 @@ struct GetAttempt {
     cluster: Arc<Cluster>,
     key: Key,
     /// The layout that determines which replicas are read.
-    under: LayoutId,
+    read_layout: LayoutId,
     /// The layouts that this attempt is based on.
     known: KnownLayouts,
     primaries: Vec<Uid>,
@@ -268,32 +277,34 @@ impl GetAttempt {
         let key = Key::new(keyspace.id(), request.key.clone());
         let key = key.map_err(|error| errors::invalid_key(&error))?;
         let quorum = Quorum::new(keyspace.n, "R", request.r, keyspace.r);
-        let quorum = quorum.map_err(|error| errors::quorum_invalid(&error))?;
-        let parties = preference::replica_sets(&cluster.history, keyspace.id(), key.token(), None);
-        let mut parties = parties.ok_or_else(errors::layout_stale)?;
-        parties.w = parties.w.max(durable_on.unwrap_or(0));
+        let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
+        let replica_sets =
+            preference::compute_replica_sets(&cluster.history, keyspace.id(), key.token(), None);
+        let mut replica_sets = replica_sets.ok_or_else(errors::layout_stale)?;
+        replica_sets.w = replica_sets.w.max(durable_on.unwrap_or(0));
         let mode = if durable_on.is_some() { Mode::Strict } else { keyspace.mode };
-        let spec = route::read_spec(
+        let spec = route::build_read_spec(
             (&cluster.layout, keyspace.id(), key.token()),
             (keyspace.n, request.r.map(|_| quorum.needed)),
-            (&parties, mode),
-            |uid| rank(node, &cluster, uid, Peer::read_us),
+            (&replica_sets, mode),
+            |uid| rank_node(node, &cluster, uid, Peer::read_latency_us),
             |uid| cluster.is_usable(uid),
         );
-        let spec =
-            spec.map_err(|few| errors::too_few_readable(key.bytes(), few.readable, few.needed))?;
+        let spec = spec.map_err(|few| {
+            errors::too_few_readable_replicas(key.bytes(), few.readable, few.needed)
+        })?;
         let (quorum, repair_first) = (spec.quorum, spec.blocking_repair);
         let (read, first) = Read::start(spec);
-        let known = KnownLayouts { newest: cluster.layout.id(), sets: parties.origins.into() };
+        let known = KnownLayouts { newest: cluster.layout.id(), sets: replica_sets.origins.into() };
         Ok(Self {
             node: Arc::clone(node),
             known,
             cluster,
             key,
-            under: parties.read_layout,
-            primaries: parties.primaries,
+            read_layout: replica_sets.read_layout,
+            primaries: replica_sets.primaries,
             quorum,
-            w: parties.w,
+            w: replica_sets.w,
             repair_first,
             read,
             initial_steps: first,
@@ -309,11 +320,11 @@ impl GetAttempt {
     /// Runs the attempt until the read quorum is reached or becomes unreachable.
     async fn run(&mut self) -> AttemptOutcome {
         let steps = std::mem::take(&mut self.initial_steps);
-        let mut end = self.execute(steps);
-        let delay = kvd_cluster::replica::selection::hedge_delay(
+        let mut end = self.execute_steps(steps);
+        let delay = kvd_cluster::replica::selection::compute_hedge_delay(
             &self.cluster,
             &self.primaries,
-            Peer::read_us,
+            Peer::read_latency_us,
         );
         // One timer for both the hedge and the deadline.
         let deadline = self.deadline;
@@ -345,13 +356,13 @@ impl GetAttempt {
                     }
                 }
             };
-            end = self.execute(steps);
+            end = self.execute_steps(steps);
         }
     }
 
     /// Returns whether the get should wait and retry. This is the case if a newly added member is
     /// still connecting and more than half of the timeout remains.
-    fn may_wait(&self) -> bool {
+    fn should_wait_for_new_member(&self) -> bool {
         let left = self.deadline.saturating_duration_since(clock::now());
         left > self.started.elapsed() && self.cluster.peers.values().any(|peer| peer.is_new())
     }
@@ -361,7 +372,9 @@ impl GetAttempt {
     fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
         self.repair_first.is_none()
-            || now.is_ok_and(|now| now.covers(&self.key, &self.known) == Coverage::Known)
+            || now.is_ok_and(|now| {
+                now.check_write_coverage(&self.key, &self.known) == ConfigCoverage::Known
+            })
     }
 
     /// Finishes the read in the background after the client has received its response. This
@@ -378,7 +391,7 @@ impl GetAttempt {
                 tokio::time::timeout_at(deadline, self.in_flight.next()).await
             {
                 let steps = self.process_event(event);
-                self.execute(steps);
+                self.execute_steps(steps);
                 if self.read.is_finished() {
                     return;
                 }
@@ -424,9 +437,11 @@ impl GetAttempt {
                 Ok(ReplicaCopy { object, counts_for_quorum: votes }),
                 took,
             ) => {
-                let (steps, no_vote) = self.read.handle_response(from, object, votes);
-                self.responses
-                    .insert(from, (took, no_vote.map(|why| describe_exclusion(why).into())));
+                let (steps, exclusion) = self.read.handle_response(from, object, votes);
+                self.responses.insert(
+                    from,
+                    (took, exclusion.map(|reason| describe_exclusion(reason).into())),
+                );
                 steps
             }
             ReplicaEvent::Copy(from, Err(error), _) if is_layout_error(&error) => {
@@ -440,11 +455,11 @@ impl GetAttempt {
                 Vec::new()
             }
             ReplicaEvent::Copy(from, Err(error), took) => {
-                self.responses.insert(from, (took, Some(error.text())));
+                self.responses.insert(from, (took, Some(error.describe())));
                 if error.is_corrupt_copy() {
-                    self.read.reply_corrupt(from)
+                    self.read.record_corrupt_reply(from)
                 } else {
-                    self.read.fail(from)
+                    self.read.record_failure(from)
                 }
             }
             ReplicaEvent::Repaired(target, outcome) => {
@@ -455,7 +470,7 @@ impl GetAttempt {
 
     /// Executes the state machine's steps, and returns the terminal step (respond or fail), if
     /// there is one.
-    fn execute(&mut self, steps: Vec<ReadStep>) -> Option<ReadStep> {
+    fn execute_steps(&mut self, steps: Vec<ReadStep>) -> Option<ReadStep> {
         let mut encoded = None;
         let mut end = None;
         for step in steps {
@@ -481,17 +496,17 @@ impl GetAttempt {
         let (node, cluster, key) =
             (Arc::clone(&self.node), Arc::clone(&self.cluster), self.key.clone());
         let (deadline, is_primary) = (self.deadline, self.primaries.contains(&target));
-        let under = Some(self.under);
+        let read_layout = Some(self.read_layout);
         Box::pin(async move {
             let sent_at = clock::now();
             if is_primary && !for_values && target != node.uid {
-                let copy = match read_outline(&cluster, target, &key, under, deadline).await {
-                    Ok(OutlineOrCopy::Outline(outline, votes)) => {
+                let copy = match read_outline(&cluster, target, &key, read_layout, deadline).await {
+                    Ok(OutlineOrCopy::Outline(outline, counts_for_quorum)) => {
                         let took_us = sent_at.elapsed().as_micros() as u64;
                         return ReplicaEvent::Outlined(OutlineResponse {
                             from: target,
                             outline,
-                            is_eligible: votes,
+                            is_eligible: counts_for_quorum,
                             latency_us: took_us,
                         });
                     }
@@ -507,7 +522,7 @@ impl GetAttempt {
                         &cluster,
                         (Lane::Requests, target),
                         &key,
-                        under,
+                        read_layout,
                         deadline,
                     )
                     .await
@@ -526,7 +541,7 @@ impl GetAttempt {
         let known = self.repair_first.map(|_| self.known.clone());
         let has_values = |copy: &&Object| copy.siblings().keys().eq(object.siblings().keys());
         let copy = self.read.copies().get(&target).filter(has_values);
-        let encoded = (encoded, copy.and_then(|_| record::outline_to_send(&object)));
+        let encoded = (encoded, copy.and_then(|_| record::encode_outline_for_replicas(&object)));
         Box::pin(async move {
             let done = match target == node.uid {
                 true => merge_local(&node, &key, object).await.map_err(CallError::Refused),
@@ -540,23 +555,23 @@ impl GetAttempt {
         })
     }
 
-    fn reply(&self, siblings: Vec<Sibling>, scope: ContextScope, explain: bool) -> GetReply {
+    fn build_reply(&self, siblings: Vec<Sibling>, scope: ContextScope, explain: bool) -> GetReply {
         let replied: BTreeSet<Uid> = self.read.copies().keys().copied().collect();
         let repaired: BTreeSet<Uid> = self.read.repaired() | self.read.repairing();
         GetReply {
             siblings,
-            context: self.context(scope),
-            quorum: Some(self.quorum(&replied, &repaired)),
+            context: self.build_context(scope),
+            quorum: Some(self.build_quorum(&replied, &repaired)),
             replicas: if explain { self.replica_statuses() } else { Vec::new() },
             coordinator: self.cluster.name_of(self.node.uid),
         }
     }
 
-    fn context(&self, scope: ContextScope) -> Bytes {
+    fn build_context(&self, scope: ContextScope) -> Bytes {
         self.cluster.sealer.seal_context(&self.key, &self.read.merged().context(scope))
     }
 
-    fn quorum(&self, replied: &BTreeSet<Uid>, repaired: &BTreeSet<Uid>) -> v1::Quorum {
+    fn build_quorum(&self, replied: &BTreeSet<Uid>, repaired: &BTreeSet<Uid>) -> v1::Quorum {
         v1::Quorum {
             n: self.quorum.n.into(),
             needed: self.quorum.needed.into(),
@@ -607,7 +622,7 @@ impl GetAttempt {
         mark_timed_out(&mut replicas, self.started, self.deadline);
         let met = self.read.copies().len() >= usize::from(self.quorum.needed);
         if let Some(w) = self.repair_first.filter(|_| met) {
-            let held: Vec<Uid> = self.read.up_to_date().collect();
+            let held: Vec<Uid> = self.read.up_to_date_replicas().collect();
             return errors::repair_quorum_unmet(
                 self.key.bytes(),
                 self.cluster.names_of(&held),
@@ -628,8 +643,8 @@ impl GetAttempt {
 }
 
 /// Describes why a replica's response does not count toward the quorum.
-fn describe_exclusion(why: IneligibleReason) -> &'static str {
-    match why {
+fn describe_exclusion(reason: IneligibleReason) -> &'static str {
+    match reason {
         IneligibleReason::Unrecoverable => "has a corrupt copy, and no other node has the key",
         IneligibleReason::Corrupt => {
             "has a corrupt copy that could not be repaired because too few other replicas \

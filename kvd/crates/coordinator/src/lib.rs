@@ -33,6 +33,6 @@ fn mark_timed_out(replicas: &mut [ReplicaAnswer], started: Instant, deadline: In
 }
 
 /// Converts a dot to its wire form.
-pub fn wire_dot(dot: Dot) -> v1::Dot {
+pub fn dot_to_wire(dot: Dot) -> v1::Dot {
     v1::Dot { actor: dot.actor.0, counter: dot.counter.0 }
 }

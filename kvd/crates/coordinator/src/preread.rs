@@ -31,13 +31,13 @@ impl ValidatedWrite {
             timeout_ms: time.as_millis().max(1) as u32,
             ..Default::default()
         };
-        let shown = get::read_context(node, &get, self.mode, clock::now()).await;
-        shown.map_err(errors::preread_failed)
+        let context = get::read_context(node, &get, self.mode, clock::now()).await;
+        context.map_err(errors::read_before_write_failed)
     }
 
     /// Reads the key from a read quorum before the write. If the quorum is not met, a touch fails,
     /// and so does an increment in strict mode. Other writes proceed.
-    pub(super) async fn read_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
+    pub(super) async fn read_from_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
         let is_required = match self.intent.action {
             WriteAction::Write => false,
             WriteAction::Add(_) => self.mode == Mode::Strict,
@@ -46,26 +46,26 @@ impl ValidatedWrite {
         let keyspace = self.cluster.keyspace(&self.keyspace)?;
         let majority = self.w.filter(|_| self.intent.action == WriteAction::Touch);
         let r = majority.map(|majority| majority.max(keyspace.r));
-        self.read(node, (r, majority), is_required).await
+        self.read_into_intent(node, (r, majority), is_required).await
     }
 
     /// Reads the key from every reachable replica, to determine whether the TTL of a locally
     /// expired value was extended elsewhere.
-    pub(super) async fn read_reachable(
+    pub(super) async fn read_from_reachable_replicas(
         &mut self,
         node: &Arc<Node>,
-        parties: &ReplicaSets,
+        replica_sets: &ReplicaSets,
     ) -> Result<(), Failure> {
         let reachable =
-            parties.read.iter().filter(|uid| **uid == node.uid || self.is_reachable(**uid));
+            replica_sets.read.iter().filter(|uid| **uid == node.uid || self.is_reachable(**uid));
         let r = (reachable.count() as u8).clamp(1, self.quorum.n);
-        self.read(node, (Some(r), None), false).await
+        self.read_into_intent(node, (Some(r), None), false).await
     }
 
     /// Reads the key and stores the result in the write's intent. If `durable_on` is set, fallbacks
     /// do not count toward the quorum, and the result must first be persisted on that many
     /// replicas.
-    async fn read(
+    async fn read_into_intent(
         &mut self,
         node: &Arc<Node>,
         (r, durable_on): (Option<u8>, Option<u8>),
@@ -85,7 +85,7 @@ impl ValidatedWrite {
         };
         let read = match get::read_before_write(node, &request, durable_on, is_required).await {
             Ok(read) => read,
-            Err(failure) if is_required => return Err(errors::preread_failed(failure)),
+            Err(failure) if is_required => return Err(errors::read_before_write_failed(failure)),
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
         };
         // The coordinator's own copy may be missing from the read, and must not keep a value alive alone.

@@ -5,15 +5,15 @@
 
 use super::forward::Forwarder;
 use super::replication::{self, WritePlan};
-use super::write::{ClientWrite, Precedence, ValidatedWrite, too_few_replicas};
+use super::write::{ClientWrite, Precedence, ValidatedWrite, too_few_replicas_error};
 use super::{get, register, value};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
-use kvd_cluster::store_errors::store_failure;
+use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::preference::ReplicaSets;
-use kvd_core::quorum::forward::Policy;
+use kvd_core::quorum::forward::ForwardPolicy;
 use kvd_core::quorum::route::Coordinator;
 use kvd_core::value::Value;
 use kvd_core::version::object::{Rank, WriteAction, WriteRejection};
@@ -100,10 +100,11 @@ async fn touch_by_rewriting(
 ) -> Result<WriteReply, Failure> {
     let TouchRequest { keyspace, key, ttl_ms, timeout_ms } = request;
     let get = GetRequest { keyspace, key, timeout_ms, ..GetRequest::default() };
-    let (shown, context) =
-        get::read_live_records(node, &get, started).await.map_err(errors::preread_failed)?;
-    let [record] = &shown[..] else {
-        return Err(errors::touch_requires_one_value(&get.key, shown.len()));
+    let (records, context) = get::read_live_records(node, &get, started)
+        .await
+        .map_err(errors::read_before_write_failed)?;
+    let [record] = &records[..] else {
+        return Err(errors::touch_requires_one_value(&get.key, records.len()));
     };
     let precedence = Precedence::just_above(record.rank);
     let stored_key = node.cluster()?.keyspace(&get.keyspace)?.id();
@@ -164,13 +165,13 @@ pub(crate) async fn write(
                 Some(context) if context.is_empty() && !write.is_put() => {
                     return Ok(WriteReply { coordinator: node.name(), ..Default::default() });
                 }
-                Some(context) => request.supersede(context, &mut write)?,
+                Some(context) => request.pin_context(context, &mut write)?,
                 None if write.is_put() => {}
                 None => return Err(errors::delete_quorum_unmet(write.key.bytes())),
             }
         }
         attempts += 1;
-        match route(node, write, &request, may_forward).await {
+        match route_write(node, write, &request, may_forward).await {
             // The client sent no context, so it must not be told that ours became stale.
             Err(failure)
                 if is_replacing
@@ -182,7 +183,7 @@ pub(crate) async fn write(
             result => break result,
         }
     };
-    finish(node, &request, result, may_forward, started).await
+    finalize_write(node, &request, result, may_forward, started).await
 }
 
 /// Finalizes the result of a write, retrying the write once if it was outranked.
@@ -190,7 +191,7 @@ pub(crate) async fn write(
 /// In a last-write-wins keyspace, a node whose clock is ahead may have stored an earlier write with
 /// a higher rank. In that case, the node that received the client's request repeats the write with
 /// a rank above the stored one.
-pub(crate) async fn finish(
+pub(crate) async fn finalize_write(
     node: &Arc<Node>,
     request: &ClientWrite,
     mut result: Result<WriteReply, Failure>,
@@ -199,7 +200,7 @@ pub(crate) async fn finish(
 ) -> Result<WriteReply, Failure> {
     if may_forward && let Ok(WriteReply { outranked_by: rank @ 1.., .. }) = result {
         result = match request.validate(node, Precedence::above(Rank(rank)), started) {
-            Ok(write) => Box::pin(route(node, write, request, true)).await,
+            Ok(write) => Box::pin(route_write(node, write, request, true)).await,
             Err(failure) => Err(failure),
         };
         result = result.map_err(errors::mark_outcome_unknown); // The first round stored the write.
@@ -208,34 +209,36 @@ pub(crate) async fn finish(
 }
 
 /// Coordinates the write on this node or forwards it.
-async fn route(
+async fn route_write(
     node: &Arc<Node>,
     write: ValidatedWrite,
     request: &ClientWrite,
     may_forward: bool,
 ) -> Result<WriteReply, Failure> {
-    let parties = write.replica_sets()?;
+    let replica_sets = write.replica_sets()?;
     let is_up = |uid| write.is_reachable(uid);
-    match write.writer(node, &parties, !may_forward).coordinator(is_up) {
+    match write.routing(node, &replica_sets, !may_forward).choose_coordinator(is_up) {
         Coordinator::Local => match write.repair_local_copy(node).await {
             Ok(()) => {}
             // Another replica may have an intact copy.
             Err(_) if may_forward => {
-                return Box::pin(forward(node, &write, request, &parties)).await;
+                return Box::pin(forward(node, &write, request, &replica_sets)).await;
             }
             Err(corrupt) => return Err(corrupt),
         },
         Coordinator::Reject => return Err(errors::layout_stale()),
-        Coordinator::Replica => match Box::pin(forward(node, &write, request, &parties)).await {
+        Coordinator::Replica => match Box::pin(forward(node, &write, request, &replica_sets)).await
+        {
             // Any other rejection was based on a complete copy, which this node may not have.
             Err(failure)
                 if is_rejected_with(&failure, ErrorCode::QuorumUnmet)
-                    && write.writer(node, &parties, false).can_coordinate_as_last_resort(is_up) => {
-            }
+                    && write
+                        .routing(node, &replica_sets, false)
+                        .can_coordinate_as_last_resort(is_up) => {}
             result => return result,
         },
     }
-    coordinate_locally(node, write, parties).await
+    coordinate_locally(node, write, replica_sets).await
 }
 
 fn is_rejected_with(failure: &Failure, code: ErrorCode) -> bool {
@@ -246,13 +249,14 @@ async fn forward(
     node: &Node,
     write: &ValidatedWrite,
     request: &ClientWrite,
-    parties: &ReplicaSets,
+    replica_sets: &ReplicaSets,
 ) -> Result<WriteReply, Failure> {
     let mut forwarder = Forwarder::new(match write.intent.action {
-        WriteAction::Write => Policy::Idempotent,
-        WriteAction::Add(_) | WriteAction::Touch => Policy::AtMostOnce,
+        WriteAction::Write => ForwardPolicy::Idempotent,
+        WriteAction::Add(_) | WriteAction::Touch => ForwardPolicy::AtMostOnce,
     });
-    let (replicas, request) = (write.coordinators(node, parties), (request, write.precedence()));
+    let (replicas, request) =
+        (write.rank_coordinators(node, replica_sets), (request, write.precedence()));
     let result = forwarder.send(&write.cluster, &replicas, request, write.deadline).await;
     result.unwrap_or_else(|| Err(forwarder.exhausted_error(write.verb, write.key.bytes())))
 }
@@ -260,27 +264,33 @@ async fn forward(
 async fn coordinate_locally(
     node: &Arc<Node>,
     mut write: ValidatedWrite,
-    mut parties: ReplicaSets,
+    mut replica_sets: ReplicaSets,
 ) -> Result<WriteReply, Failure> {
     if write.is_put() && node.admission.is_disk_full() {
         return Err(errors::disk_full(&write.cluster.name_of(node.uid)));
     }
-    let started = replication::start(node, &mut write, &mut parties).await?;
+    let started = replication::start_replication(node, &mut write, &mut replica_sets).await?;
     // A fallback never coordinates a touch, because a read of all replicas must find every touch. See
     // `ReadCoverage`.
     let may_coordinate =
-        write.intent.action != WriteAction::Touch || parties.primaries.contains(&node.uid);
+        write.intent.action != WriteAction::Touch || replica_sets.primaries.contains(&node.uid);
     let Some((state, steps)) = started.filter(|_| may_coordinate) else {
         let ValidatedWrite { cluster, verb, key, quorum, started, .. } = &write;
-        return Err(too_few_replicas(cluster, (verb, key), &parties, quorum.needed, *started));
+        return Err(too_few_replicas_error(
+            cluster,
+            (verb, key),
+            &replica_sets,
+            quorum.needed,
+            *started,
+        ));
     };
     if let Some(Value::Plain(sent)) = &write.intent.record.value {
         let stored =
             value::encode_for_storage(write.compression, sent.clone(), write.deadline).await?;
         write.intent.record.value = Some(stored);
     }
-    if write.intent.needs_read() {
-        Box::pin(write.read_quorum(node)).await?;
+    if write.intent.needs_replica_read() {
+        Box::pin(write.read_from_quorum(node)).await?;
     }
     let (prepared, synced) = loop {
         let (key, intent) = (write.key.clone(), write.intent.clone());
@@ -291,23 +301,23 @@ async fn coordinate_locally(
             Ok(Ok(Ok(prepared))) => break (prepared, synced),
             // Only an intent without a read is rejected this way, so the loop repeats at most once.
             Ok(Ok(Err(StoreError::Refused(WriteRejection::NeedsRead)))) => {
-                Box::pin(write.read_reachable(node, &parties)).await?;
+                Box::pin(write.read_from_reachable_replicas(node, &replica_sets)).await?;
             }
             Ok(Ok(Err(StoreError::Refused(WriteRejection::NotOneValue(values))))) => {
                 return Err(errors::touch_requires_one_value(write.key.bytes(), values));
             }
             Ok(Ok(Err(StoreError::Refused(WriteRejection::NotANumber)))) => {
-                return Err(errors::not_a_number(write.key.bytes()));
+                return Err(errors::value_not_a_number(write.key.bytes()));
             }
-            Ok(Ok(Err(error))) => return Err(store_failure(&error)),
-            Ok(Err(_)) => return Err(errors::storage_dropped()),
+            Ok(Ok(Err(error))) => return Err(store_error_to_failure(&error)),
+            Ok(Err(_)) => return Err(errors::storage_writer_exited()),
             Err(_) => {
                 let applied = Box::pin(async { Vec::from_iter(prepared.await) });
-                let plans = vec![WritePlan { write, parties, state, steps }];
-                return Err(replication::abandon(node, plans, applied).remove(0));
+                let plans = vec![WritePlan { write, replica_sets, state, steps }];
+                return Err(replication::abandon_writes(node, plans, applied).remove(0));
             }
         }
     };
-    let plan = WritePlan { write, parties, state, steps };
-    replication::replicate(node, plan, prepared, replication::local_sync(synced)).await
+    let plan = WritePlan { write, replica_sets, state, steps };
+    replication::replicate(node, plan, prepared, replication::share_local_sync(synced)).await
 }

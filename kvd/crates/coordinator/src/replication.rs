@@ -6,11 +6,11 @@
 //! writes.
 
 use super::write::ValidatedWrite;
-use super::{mark_timed_out, wire_dot};
+use super::{dot_to_wire, mark_timed_out};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kvd_cluster::membership::exchange::catch_up;
+use kvd_cluster::membership::exchange::catch_up_layouts;
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::{KnownLayouts, Node};
 use kvd_cluster::replica::{
@@ -18,7 +18,7 @@ use kvd_cluster::replica::{
 };
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::preference::ReplicaSets;
 use kvd_core::quorum::write::{Write, WriteStep};
 use kvd_core::small_map::SmallMap;
@@ -52,14 +52,14 @@ type BatchCall = Shared<BoxFuture<'static, Result<Arc<[u64]>, CallError>>>;
 
 /// A replica's response to a write. On success, it includes the LWW rank of a newer write on that
 /// replica, if there is one.
-type Ack = (Uid, Result<Option<Rank>, CallError>);
+type ReplicaAck = (Uid, Result<Option<Rank>, CallError>);
 
 /// The replication plan for a write. Enough nodes are up to reach its quorum, but the write has not
 /// been applied locally yet.
 #[derive(Clone)]
 pub(crate) struct WritePlan {
     pub(crate) write: ValidatedWrite,
-    pub(crate) parties: ReplicaSets,
+    pub(crate) replica_sets: ReplicaSets,
     pub(crate) state: Write,
     pub(crate) steps: Vec<WriteStep>,
 }
@@ -75,7 +75,7 @@ pub(crate) enum BatchedPutResult {
 }
 
 /// Wraps the store's sync completion in a shared future, so that several tasks can await it.
-pub(crate) fn local_sync(synced: Completion<()>) -> LocalSync {
+pub(crate) fn share_local_sync(synced: Completion<()>) -> LocalSync {
     let synced = synced.map(|result| match result {
         Ok(result) => result.map_err(|error| CallError::Lost(error.to_string())),
         Err(_) => Err(CallError::Lost("storage stopped".into())),
@@ -85,19 +85,19 @@ pub(crate) fn local_sync(synced: Completion<()>) -> LocalSync {
 
 /// Starts the replication state machine for a write. If the quorum depends on new members, first
 /// waits for them to connect. Returns `None` if too few nodes are up to reach the write quorum.
-pub(crate) async fn start(
+pub(crate) async fn start_replication(
     node: &Node,
     write: &mut ValidatedWrite,
-    parties: &mut ReplicaSets,
+    replica_sets: &mut ReplicaSets,
 ) -> Result<Option<(Write, Vec<WriteStep>)>, Failure> {
     loop {
-        match Write::start(write.spec(node, parties)) {
+        match Write::start(write.build_write_spec(node, replica_sets)) {
             Ok(started) => return Ok(Some(started)),
             Err(_) if !write.may_wait_for_new_members() => return Ok(None),
             Err(_) => tokio::time::sleep(CONNECT_POLL_INTERVAL).await,
         }
         write.adopt_layout(node.cluster()?);
-        *parties = write.replica_sets()?;
+        *replica_sets = write.replica_sets()?;
     }
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn replicate(
     (this.object, this.outline) = (mem::take(&mut prepared.encoded), prepared.outline.take());
     async move {
         let result = match this.reach_quorum(local).await {
-            Ok(()) => Ok(this.reply(&prepared)),
+            Ok(()) => Ok(this.build_reply(&prepared)),
             Err(failure) if failure.outcome() == Outcome::Unknown => Err(failure),
             // The write is already stored on this node, whatever caused the failure.
             Err(failure) => Err(errors::mark_outcome_unknown(failure)),
@@ -133,7 +133,7 @@ pub(crate) async fn replicate_batch(
     let Some((WritePlan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
     let (cluster, deadline) = (Arc::clone(&first.cluster), first.deadline);
     let mut by_quorum = BTreeMap::<(Vec<Uid>, u8), Vec<usize>>::new();
-    for (index, (WritePlan { parties, .. }, _)) in puts.iter().enumerate() {
+    for (index, (WritePlan { replica_sets: parties, .. }, _)) in puts.iter().enumerate() {
         let mut replicas = parties.primaries.clone();
         replicas.sort_unstable();
         by_quorum.entry((replicas, parties.write[0].needed)).or_default().push(index);
@@ -190,7 +190,9 @@ pub(crate) async fn replicate_batch(
     let results = puts.into_iter().zip(is_acknowledged).zip(newer_ranks);
     let results =
         results.map(|(((plan, prepared), is_acknowledged), rank)| match is_acknowledged {
-            true => BatchedPutResult::Acknowledged(brief_reply(&plan.write, &prepared, rank)),
+            true => {
+                BatchedPutResult::Acknowledged(build_minimal_reply(&plan.write, &prepared, rank))
+            }
             false => BatchedPutResult::Unfinished(Box::new((plan, prepared, local.clone()))),
         });
     results.collect()
@@ -199,7 +201,7 @@ pub(crate) async fn replicate_batch(
 /// Abandons writes that the local store did not apply before their deadline, and returns an error
 /// for each. If the store applies the writes later, their objects are stored as hints for the other
 /// replicas.
-pub(crate) fn abandon(
+pub(crate) fn abandon_writes(
     node: &Arc<Node>,
     plans: Vec<WritePlan>,
     applied: BoxFuture<'static, Vec<PrepareResult>>,
@@ -207,9 +209,10 @@ pub(crate) fn abandon(
     let (mut failures, mut writes) = (Vec::new(), Vec::new());
     for plan in plans {
         let mut late = Replication::new(node, plan);
-        let response = (late.write.started.elapsed(), Some("timed out writing to its local disk".into()));
+        let response =
+            (late.write.started.elapsed(), Some("timed out writing to its local disk".into()));
         late.responses.insert(node.uid, response);
-        failures.push(late.quorum_unmet());
+        failures.push(late.quorum_error());
         writes.push(late);
     }
     node.spawn_on_current(async move {
@@ -217,7 +220,9 @@ pub(crate) fn abandon(
             let Ok(prepared) = applied else { continue };
             late.object = prepared.encoded;
             let steps = mem::take(&mut late.steps).into_iter().chain(late.state.expire());
-            late.execute(steps.filter(|step| matches!(step, WriteStep::StoreHint(_))).collect());
+            late.execute_steps(
+                steps.filter(|step| matches!(step, WriteStep::StoreHint(_))).collect(),
+            );
         }
     });
     failures
@@ -235,7 +240,7 @@ enum AttemptOutcome {
 }
 
 /// A change in cluster state that allows a failed replication attempt to be retried.
-enum Recovery {
+enum RetryTrigger {
     /// The given replica was considered down, but now accepts writes.
     Replica(Uid),
     /// The layout has changed, so other nodes may be replicas.
@@ -262,7 +267,7 @@ struct Replication {
     /// The replicas that need hints. Storing these hints is deferred while the group may still be
     /// split, because after a split each put stores its own hints.
     deferred_hints: Option<Vec<Uid>>,
-    in_flight: FuturesUnordered<BoxFuture<'static, Ack>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, ReplicaAck>>,
     sent: BTreeSet<Uid>,
     /// The latency and the error of each response.
     responses: SmallMap<Uid, (Duration, Option<String>)>,
@@ -274,7 +279,10 @@ struct Replication {
 
 impl Replication {
     /// Creates the replication state. It is boxed because it is large and moves between futures.
-    fn new(node: &Arc<Node>, WritePlan { write, parties, state, steps }: WritePlan) -> Box<Self> {
+    fn new(
+        node: &Arc<Node>,
+        WritePlan { write, replica_sets: parties, state, steps }: WritePlan,
+    ) -> Box<Self> {
         Box::new(Self {
             node: Arc::clone(node),
             known: write.known_layouts(&parties),
@@ -297,22 +305,22 @@ impl Replication {
     /// Replicates a single write until it reaches its quorum, retrying when the layout changes or a
     /// replica recovers.
     async fn reach_quorum(&mut self, local: LocalSync) -> Result<(), Failure> {
-        self.await_local(local.clone());
+        self.track_local_sync(local.clone());
         loop {
             let newer_layout_at = match self.run().await {
                 AttemptOutcome::Met => return Ok(()),
                 AttemptOutcome::Stale(replica) => replica,
-                AttemptOutcome::Unmet => match self.await_recovery().await {
-                    Some(Recovery::Replica(replica)) => {
+                AttemptOutcome::Unmet => match self.wait_for_retry_trigger().await {
+                    Some(RetryTrigger::Replica(replica)) => {
                         self.steps = self.state.mark_up(replica);
                         continue;
                     }
-                    Some(Recovery::Layout) => None,
-                    None => return Err(self.quorum_unmet()),
+                    Some(RetryTrigger::Layout) => None,
+                    None => return Err(self.quorum_error()),
                 },
             };
             Box::pin(self.restart(newer_layout_at)).await?;
-            self.await_local(local.clone());
+            self.track_local_sync(local.clone());
         }
     }
 
@@ -324,7 +332,7 @@ impl Replication {
         local: &LocalSync,
     ) -> impl Future<Output = AttemptOutcome> + use<'_> {
         debug_assert!(!self.state.may_use_fallbacks());
-        self.await_local(local.clone());
+        self.track_local_sync(local.clone());
         self.steps.retain(|step| {
             let &WriteStep::Send(to) = step else { return true };
             let ack = calls[&to].clone().map(move |ranks| (to, ranks.map(|_| None)));
@@ -334,7 +342,7 @@ impl Replication {
         self.run()
     }
 
-    fn await_local(&mut self, local: LocalSync) {
+    fn track_local_sync(&mut self, local: LocalSync) {
         let me = self.node.uid;
         self.sent.insert(me);
         self.in_flight.push(Box::pin(local.map(move |result| (me, result.map(|()| None)))));
@@ -346,7 +354,7 @@ impl Replication {
         let deadline = tokio::time::sleep_until(self.write.deadline.into());
         tokio::pin!(deadline);
         loop {
-            match self.execute(steps) {
+            match self.execute_steps(steps) {
                 Some(WriteStep::Respond) if self.covers_current_layout() => {
                     return AttemptOutcome::Met;
                 }
@@ -359,7 +367,7 @@ impl Replication {
             }
             steps = tokio::select! {
                 biased;
-                Some(ack) = self.in_flight.next() => self.receive(ack),
+                Some(ack) = self.in_flight.next() => self.handle_ack(ack),
                 () = &mut deadline => self.state.expire(),
             };
         }
@@ -369,26 +377,26 @@ impl Replication {
     /// idempotent, because a replica that already has the object stores nothing.
     async fn restart(&mut self, newer_layout_at: Option<Uid>) -> Result<(), Failure> {
         if clock::now() >= self.write.deadline {
-            return Err(self.quorum_unmet());
+            return Err(self.quorum_error());
         }
         let before = self.write.cluster.digest;
-        catch_up(&self.node, &self.write.cluster, newer_layout_at).await;
+        catch_up_layouts(&self.node, &self.write.cluster, newer_layout_at).await;
         self.write.adopt_layout(self.node.cluster()?);
         if self.write.cluster.digest == before {
             // Another request is exchanging layouts with that replica.
             tokio::time::sleep(LAYOUT_RETRY_DELAY).await;
             self.write.adopt_layout(self.node.cluster()?);
         }
-        let mut parties = self.write.replica_sets()?;
-        let started = start(&self.node, &mut self.write, &mut parties).await?;
-        (self.state, self.steps) = started.ok_or_else(|| self.quorum_unmet())?;
-        self.known = self.write.known_layouts(&parties);
+        let mut replica_sets = self.write.replica_sets()?;
+        let started = start_replication(&self.node, &mut self.write, &mut replica_sets).await?;
+        (self.state, self.steps) = started.ok_or_else(|| self.quorum_error())?;
+        self.known = self.write.known_layouts(&replica_sets);
         let (me, key) = (self.node.uid, &self.write.key);
-        if self.write.cluster.history.is_foreign(me, key.keyspace(), key.token()) {
+        if self.write.cluster.history.is_foreign_key(me, key.keyspace(), key.token()) {
             // This node applied the write, and is no longer a replica of its key.
             self.node.has_stray.store(true, Ordering::Relaxed);
         }
-        (self.replicas, self.stale) = (parties.primaries, None);
+        (self.replicas, self.stale) = (replica_sets.primaries, None);
         self.in_flight = FuturesUnordered::new();
         self.sent.clear();
         Ok(())
@@ -397,17 +405,17 @@ impl Replication {
     /// Returns a change that allows a failed attempt to be retried, or `None` if there is none.
     /// Waits only if a new member is still connecting, and only while more than half of the timeout
     /// remains.
-    async fn await_recovery(&mut self) -> Option<Recovery> {
+    async fn wait_for_retry_trigger(&mut self) -> Option<RetryTrigger> {
         while self.write.has_half_timeout_left() {
             if self.node.cluster().is_ok_and(|now| now.digest != self.write.cluster.digest) {
-                return Some(Recovery::Layout);
+                return Some(RetryTrigger::Layout);
             }
             let peers = &self.write.cluster.peers;
             let unsent = self.replicas.iter().filter(|uid| !self.sent.contains(uid));
             let unsent: Vec<_> = unsent.filter_map(|uid| Some((*uid, peers.get(uid)?))).collect();
             if let Some((uid, _)) = unsent.iter().find(|(_, peer)| self.write.is_accepted_by(peer))
             {
-                return Some(Recovery::Replica(*uid));
+                return Some(RetryTrigger::Replica(*uid));
             }
             if !unsent.iter().any(|(_, peer)| peer.is_new()) {
                 break;
@@ -421,7 +429,9 @@ impl Replication {
     /// not, the write may be stored only on nodes that reads no longer query.
     fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
-        now.is_ok_and(|now| now.covers(&self.write.key, &self.known) == Coverage::Known)
+        now.is_ok_and(|now| {
+            now.check_write_coverage(&self.write.key, &self.known) == ConfigCoverage::Known
+        })
     }
 
     /// Waits for the remaining replicas until the deadline, and stores hints for those that fail.
@@ -431,37 +441,37 @@ impl Replication {
         }
         let node = Arc::clone(&self.node);
         node.spawn_on_current(async move {
-            kvd_runtime::panics::inject("background", self.write.key.bytes());
+            kvd_runtime::panics::inject_test_panic("background", self.write.key.bytes());
             let deadline = self.write.deadline.into();
             while let Ok(Some(ack)) = tokio::time::timeout_at(deadline, self.in_flight.next()).await
             {
-                let steps = self.receive(ack);
-                self.execute(steps);
+                let steps = self.handle_ack(ack);
+                self.execute_steps(steps);
             }
             let steps = self.state.expire();
-            self.execute(steps);
+            self.execute_steps(steps);
         });
     }
 
-    fn receive(&mut self, (from, result): Ack) -> Vec<WriteStep> {
-        let error = result.as_ref().err().map(CallError::text);
+    fn handle_ack(&mut self, (from, result): ReplicaAck) -> Vec<WriteStep> {
+        let error = result.as_ref().err().map(CallError::describe);
         self.responses.insert(from, (self.write.started.elapsed(), error));
         match result {
             Ok(newer) => {
                 self.outranked_by = self.outranked_by.max(newer);
-                self.state.ack(from)
+                self.state.record_ack(from)
             }
             Err(error) if is_layout_error(&error) => {
                 self.stale = Some(from);
                 Vec::new()
             }
-            Err(_) => self.state.fail(from),
+            Err(_) => self.state.record_failure(from),
         }
     }
 
     /// Executes the state machine's steps, and returns the terminal step (respond or fail), if
     /// there is one.
-    fn execute(&mut self, steps: Vec<WriteStep>) -> Option<WriteStep> {
+    fn execute_steps(&mut self, steps: Vec<WriteStep>) -> Option<WriteStep> {
         let mut end = None;
         for step in steps {
             match step {
@@ -511,7 +521,7 @@ impl Replication {
         self.node.spawn_on_current(async move { store_hints(&node, replica, &objects).await });
     }
 
-    fn reply(&self, prepared: &PreparedWrite) -> WriteReply {
+    fn build_reply(&self, prepared: &PreparedWrite) -> WriteReply {
         let (cluster, acked) = (&self.write.cluster, self.state.acked());
         let explain = self.write.explain || self.node.admission.slow.is_slow(self.write.started);
         let quorum = v1::Quorum {
@@ -526,7 +536,7 @@ impl Replication {
             quorum: Some(quorum),
             replicas: if explain { self.replica_statuses() } else { Vec::new() },
             coordinator: cluster.name_of(self.node.uid),
-            ..brief_reply(&self.write, prepared, self.outranked_by.map_or(0, |rank| rank.0))
+            ..build_minimal_reply(&self.write, prepared, self.outranked_by.map_or(0, |rank| rank.0))
         }
     }
 
@@ -534,7 +544,7 @@ impl Replication {
         use replica_answer::Verdict;
         // A node whose store stops closes its connections immediately, so the failures of the other
         // replicas may arrive before its own.
-        let store_error = self.node.store.stopped().borrow().clone();
+        let store_error = self.node.store.subscribe_to_stop().borrow().clone();
         let status = |uid: &Uid| {
             let response = self.responses.get(uid);
             let peer = self.write.cluster.peers.get(uid);
@@ -562,7 +572,7 @@ impl Replication {
         self.replicas.iter().map(status).collect()
     }
 
-    fn quorum_unmet(&self) -> Failure {
+    fn quorum_error(&self) -> Failure {
         let mut replicas = self.replica_statuses();
         mark_timed_out(&mut replicas, self.write.started, self.write.deadline);
         errors::quorum_unmet(UnmetQuorum {
@@ -579,11 +589,15 @@ impl Replication {
 
 /// Builds a write reply without quorum details. `newer_rank` is the highest LWW rank of any newer
 /// write on another replica, or 0 if there is none.
-fn brief_reply(write: &ValidatedWrite, prepared: &PreparedWrite, newer_rank: u64) -> WriteReply {
+fn build_minimal_reply(
+    write: &ValidatedWrite,
+    prepared: &PreparedWrite,
+    newer_rank: u64,
+) -> WriteReply {
     let outranked_by = prepared.outranked_by.map_or(0, |rank| rank.0).max(newer_rank);
     WriteReply {
         context: write.cluster.sealer.seal_context(&write.key, &prepared.context),
-        dot: Some(wire_dot(prepared.dot)),
+        dot: Some(dot_to_wire(prepared.dot)),
         siblings: prepared.siblings,
         outranked_by: if write.is_above { 0 } else { outranked_by },
         number: prepared.sum.unwrap_or_default(),

@@ -1,51 +1,51 @@
 //! Converts a stored object into the siblings and causal contexts of a client response.
 
-use super::wire_dot;
+use super::dot_to_wire;
 use bytes::Bytes;
 use kvd_cluster::node::Node;
 use kvd_core::key::Key;
 use kvd_core::value::Value;
 use kvd_core::version::context::ContextSealer;
 use kvd_core::version::object::{ContextScope, Object, VisibleValue};
-use kvd_storage::record::value_checksum;
+use kvd_storage::record::compute_value_checksum;
 use proto::v1::Sibling;
 
 /// The reason for reading a key, which determines the scope of the returned context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReadPurpose {
     /// The values are returned to a client.
-    Show,
+    ReturnValues,
     /// The context is needed for a write that replaces all values.
     Replace,
 }
 
 impl ReadPurpose {
     /// Returns the scope of the causal context for a read with this purpose.
-    pub(super) fn scope(self, now_ms: u64) -> ContextScope {
+    pub(super) fn context_scope(self, now_ms: u64) -> ContextScope {
         match self {
-            Self::Show => ContextScope::VisibleAt(now_ms),
+            Self::ReturnValues => ContextScope::VisibleAt(now_ms),
             Self::Replace => ContextScope::Everything,
         }
     }
 }
 
 /// Returns the values that are visible to clients at time `now_ms`.
-pub(super) fn visible(key: &Key, object: &Object, now_ms: u64) -> Vec<VisibleValue> {
-    object.visible(now_ms, |sum| value_checksum(key.bytes(), Some(sum)))
+pub(super) fn collect_visible_values(key: &Key, object: &Object, now_ms: u64) -> Vec<VisibleValue> {
+    object.visible_values(now_ms, |sum| compute_value_checksum(key.bytes(), Some(sum)))
 }
 
 /// Builds one `Sibling` message for a response. `value` holds the decompressed bytes, or is empty
 /// if the client did not request values.
-pub(super) fn sibling(
+pub(super) fn build_sibling(
     (node, sealer): (&Node, &ContextSealer),
     key: &Key,
-    shown: &VisibleValue,
+    visible: &VisibleValue,
     value: Bytes,
 ) -> Sibling {
-    let VisibleValue { dot, record, is_counter, context } = shown;
+    let VisibleValue { dot, record, is_counter, context } = visible;
     Sibling {
         value,
-        dot: Some(wire_dot(*dot)),
+        dot: Some(dot_to_wire(*dot)),
         written_at_ms: dot.counter.ms(),
         checksum: record.checksum,
         context: sealer.seal_context(key, context),

@@ -7,7 +7,7 @@ use kvd_core::key::Key;
 use kvd_core::value::{Codec, Value};
 use kvd_core::version::object::Record;
 use kvd_net::errors::{self, Failure};
-use kvd_storage::record::value_checksum;
+use kvd_storage::record::compute_value_checksum;
 use std::cell::RefCell;
 use std::time::Instant;
 use zstd::bulk::{Compressor, Decompressor};
@@ -64,7 +64,7 @@ pub fn compress(codec: Codec, value: &Bytes) -> Value {
 /// whatever the compressed data contains.
 pub fn decompress(value: &Value) -> Result<Bytes, DecompressError> {
     let Value::Compressed { codec, bytes, length } = value else {
-        return Ok(value.stored().clone());
+        return Ok(value.stored_bytes().clone());
     };
     let mut out = vec![0; *length as usize];
     let written = match codec {
@@ -108,10 +108,14 @@ pub async fn decode_all(
 pub fn decode_verified(key: &Key, record: &Record) -> Result<Bytes, Failure> {
     let Some(value) = &record.value else { return Ok(Bytes::new()) };
     match decompress(value) {
-        Ok(value) if value_checksum(key.bytes(), Some(&value)) == record.checksum => Ok(value),
+        Ok(value) if compute_value_checksum(key.bytes(), Some(&value)) == record.checksum => {
+            Ok(value)
+        }
         _ => {
             let key = errors::format_key(key.bytes());
-            Err(errors::internal(format!("corrupt value for key {key}: integrity check failed")))
+            Err(errors::internal_error(format!(
+                "corrupt value for key {key}: integrity check failed"
+            )))
         }
     }
 }
@@ -128,10 +132,10 @@ pub async fn run_or_offload<T: Send + 'static>(
     }
     match tokio::time::timeout_at(deadline.into(), tokio::task::spawn_blocking(work)).await {
         Ok(Ok(done)) => Ok(done),
-        Ok(Err(_)) => Err(errors::internal(
+        Ok(Err(_)) => Err(errors::internal_error(
             "the task that compresses or decompresses a large value was aborted",
         )),
-        Err(_) => Err(errors::overloaded(
+        Err(_) => Err(errors::node_overloaded(
             "deadline exceeded while compressing or decompressing a value",
         )),
     }
@@ -146,12 +150,12 @@ mod tests {
 
     const CODECS: [Codec; 2] = [Codec::Lz4, Codec::Zstd];
 
-    fn text(length: usize) -> Bytes {
+    fn make_compressible_bytes(length: usize) -> Bytes {
         b"to be compressed or not to be ".iter().copied().cycle().take(length).collect()
     }
 
     /// Returns incompressible bytes from a linear congruential generator.
-    fn noise(length: usize) -> Bytes {
+    fn make_incompressible_bytes(length: usize) -> Bytes {
         let mut state = 1u64;
         let step = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -162,18 +166,23 @@ mod tests {
 
     fn with_declared_length(value: &Value, length: u32) -> Value {
         let codec = value.codec().expect("the value is compressed");
-        Value::Compressed { codec, bytes: value.stored().clone(), length }
+        Value::Compressed { codec, bytes: value.stored_bytes().clone(), length }
     }
 
     #[test]
     fn only_compressible_values_are_stored_compressed() {
         for codec in CODECS {
             for length in [COMPRESS_BYTES_MIN, 1000, 1 << 20] {
-                let stored = compress(codec, &text(length));
+                let stored = compress(codec, &make_compressible_bytes(length));
                 assert_eq!((stored.codec(), stored.length()), (Some(codec), length));
-                assert_eq!(decompress(&stored), Ok(text(length)));
+                assert_eq!(decompress(&stored), Ok(make_compressible_bytes(length)));
             }
-            for value in [Bytes::new(), text(COMPRESS_BYTES_MIN - 1), noise(64), noise(1 << 20)] {
+            for value in [
+                Bytes::new(),
+                make_compressible_bytes(COMPRESS_BYTES_MIN - 1),
+                make_incompressible_bytes(64),
+                make_incompressible_bytes(1 << 20),
+            ] {
                 assert_eq!(compress(codec, &value), Value::Plain(value));
             }
         }
@@ -182,11 +191,14 @@ mod tests {
     #[test]
     fn compression_must_save_at_least_one_eighth() {
         for codec in CODECS {
-            let mixed =
-                |zeros: usize| Bytes::from([&vec![0; zeros], &noise(8192 - zeros)[..]].concat());
+            let mixed = |zeros: usize| {
+                Bytes::from(
+                    [&vec![0; zeros], &make_incompressible_bytes(8192 - zeros)[..]].concat(),
+                )
+            };
             assert_eq!(compress(codec, &mixed(900)).codec(), None, "{codec:?}");
             let stored = compress(codec, &mixed(1400));
-            assert!(stored.stored().len() <= 8192 / 8 * 7, "{codec:?}");
+            assert!(stored.stored_bytes().len() <= 8192 / 8 * 7, "{codec:?}");
             assert_eq!(stored.codec(), Some(codec));
         }
     }
@@ -195,7 +207,10 @@ mod tests {
     fn decompressed_length_must_match_declared_length() {
         for codec in CODECS {
             let stored = compress(codec, &vec![0; 8 << 20].into());
-            assert!(stored.stored().len() < 100_000, "the test value must be a decompression bomb");
+            assert!(
+                stored.stored_bytes().len() < 100_000,
+                "the test value must be a decompression bomb"
+            );
             assert_eq!(decompress(&with_declared_length(&stored, 1 << 20)), Err(DecompressError));
             assert_eq!(
                 decompress(&with_declared_length(&stored, (8 << 20) - 1)),
@@ -211,7 +226,7 @@ mod tests {
     #[test]
     fn corrupt_value_is_never_returned() {
         let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
-        let checksum = value_checksum(key.bytes(), Some(&text(1000)));
+        let checksum = compute_value_checksum(key.bytes(), Some(&make_compressible_bytes(1000)));
         let decoded = |value| {
             let record = Record {
                 value: Some(value),
@@ -223,17 +238,23 @@ mod tests {
             decode_verified(&key, &record).map_err(|failure| failure.code())
         };
         for codec in CODECS {
-            assert_eq!(decoded(compress(codec, &text(1000))), Ok(text(1000)));
-            assert_eq!(decoded(compress(codec, &text(1001))), Err(ErrorCode::Internal));
-            let stored = compress(codec, &text(1000));
-            for bit in 0..stored.stored().len() * 8 {
-                let mut bytes = stored.stored().to_vec();
+            assert_eq!(
+                decoded(compress(codec, &make_compressible_bytes(1000))),
+                Ok(make_compressible_bytes(1000))
+            );
+            assert_eq!(
+                decoded(compress(codec, &make_compressible_bytes(1001))),
+                Err(ErrorCode::Internal)
+            );
+            let stored = compress(codec, &make_compressible_bytes(1000));
+            for bit in 0..stored.stored_bytes().len() * 8 {
+                let mut bytes = stored.stored_bytes().to_vec();
                 bytes[bit / 8] ^= 1 << (bit % 8);
                 let flipped = Value::Compressed { codec, bytes: bytes.into(), length: 1000 };
                 // The codec may ignore some bits, but any value that is returned must be the
                 // original.
                 if let Ok(value) = decoded(flipped) {
-                    assert_eq!(value, text(1000), "{codec:?}, bit {bit}");
+                    assert_eq!(value, make_compressible_bytes(1000), "{codec:?}, bit {bit}");
                 }
             }
         }
@@ -243,10 +264,14 @@ mod tests {
     async fn inline_and_offloaded_values_round_trip() {
         let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
         let later = kvd_runtime::clock::now() + std::time::Duration::from_secs(60);
-        for value in [text(100), text(INLINE_BYTES_MAX * 2), noise(INLINE_BYTES_MAX * 2)] {
+        for value in [
+            make_compressible_bytes(100),
+            make_compressible_bytes(INLINE_BYTES_MAX * 2),
+            make_incompressible_bytes(INLINE_BYTES_MAX * 2),
+        ] {
             for codec in [None, Some(Codec::Lz4), Some(Codec::Zstd)] {
                 let stored = encode_for_storage(codec, value.clone(), later).await.unwrap();
-                let checksum = value_checksum(key.bytes(), Some(&value));
+                let checksum = compute_value_checksum(key.bytes(), Some(&value));
                 let record = Record {
                     value: Some(stored),
                     request: RequestId(1),
@@ -268,12 +293,12 @@ mod tests {
         ) {
             let runs = chunks.iter().map(|&(byte, length, same)| match same {
                 true => vec![byte; length],
-                false => noise(length + usize::from(byte))[usize::from(byte)..].to_vec(),
+                false => make_incompressible_bytes(length + usize::from(byte))[usize::from(byte)..].to_vec(),
             });
             let value = Bytes::from(runs.collect::<Vec<_>>().concat());
             for codec in CODECS {
                 let stored = compress(codec, &value);
-                prop_assert!(stored.stored().len() <= value.len());
+                prop_assert!(stored.stored_bytes().len() <= value.len());
                 prop_assert_eq!(decompress(&stored), Ok(value.clone()));
             }
         }
@@ -292,12 +317,12 @@ mod tests {
         }
 
         #[test]
-        fn corrupt_compressed_bytes_never_panic(
+        fn decompressing_corrupt_bytes_never_panics(
             spots in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
         ) {
             for codec in CODECS {
-                let stored = compress(codec, &[text(2000), noise(300)].concat().into());
-                let mut bytes = stored.stored().to_vec();
+                let stored = compress(codec, &[make_compressible_bytes(2000), make_incompressible_bytes(300)].concat().into());
+                let mut bytes = stored.stored_bytes().to_vec();
                 for (spot, byte) in &spots {
                     *spot.get_mut(&mut bytes) = *byte;
                 }

@@ -1,13 +1,13 @@
 //! Types that represent a client write (put, delete, add or touch), both as received and after
 //! validation.
 
-use super::ttl::ttl_ms;
+use super::ttl::resolve_ttl_ms;
 use bytes::Bytes;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, KnownLayouts, Node, deadline};
+use kvd_cluster::node::{Cluster, KnownLayouts, Node, compute_deadline};
 use kvd_cluster::replica::corrupt;
-use kvd_cluster::replica::selection::rank;
+use kvd_cluster::replica::selection::rank_node;
 use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
@@ -20,7 +20,7 @@ use kvd_core::value::{Codec, Value};
 use kvd_core::version::object::{Rank, Record, WriteAction, WriteIntent};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
-use kvd_storage::record::value_checksum;
+use kvd_storage::record::compute_value_checksum;
 use proto::v1::{
     AddRequest, CoordinateCall, DeleteRequest, Outcome, PutRequest, ReplicaAnswer, TouchRequest,
     coordinate_call, replica_answer,
@@ -96,7 +96,7 @@ impl WriteFields<'_> {
     }
 
     /// Checks the key and the size of the value against the keyspace, and returns the key.
-    pub(crate) fn validate_record(&self, keyspace: &Keyspace) -> Result<Key, Failure> {
+    pub(crate) fn validate_key_and_value(&self, keyspace: &Keyspace) -> Result<Key, Failure> {
         let key = Key::new(keyspace.id(), self.key.clone())
             .map_err(|error| errors::invalid_key(&error))?;
         let (bytes, max) = (self.value_len(), keyspace.value_bytes_max);
@@ -192,7 +192,7 @@ impl ClientWrite {
 
     /// Pins the causal context for this and all later attempts. Reading the context again could
     /// return values written after the first read, which the write would then wrongly overwrite.
-    pub(crate) fn supersede(
+    pub(crate) fn pin_context(
         &mut self,
         context: Bytes,
         write: &mut ValidatedWrite,
@@ -295,15 +295,15 @@ impl ClientWrite {
         let keyspace = cluster.keyspace(fields.keyspace)?.clone();
         let request = fields.parse_request_id()?;
         if fields.only_if != 0 || matches!(self, Self::Add(_)) {
-            return Err(errors::not_linearizable(&keyspace.name));
+            return Err(errors::keyspace_not_linearizable(&keyspace.name));
         }
-        let key = fields.validate_record(&keyspace)?;
+        let key = fields.validate_key_and_value(&keyspace)?;
         if action == WriteAction::Touch && keyspace.ttl_max_ms > 0 {
             // Otherwise a minority could keep a replaced value alive until its replacement is forgotten.
             (w, strict) = (Some(keyspace.w.max(keyspace.n / 2 + 1).into()), Some(true));
         }
         let quorum = Quorum::new(keyspace.n, "W", w, keyspace.w);
-        let quorum = quorum.map_err(|error| errors::quorum_invalid(&error))?;
+        let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
         let seen = cluster.sealer.open_context(&key, context);
         let seen = seen.map_err(|error| errors::invalid_context(&error))?;
         let is_lww = keyspace.conflicts == ConflictPolicy::LastWriteWins;
@@ -311,7 +311,7 @@ impl ClientWrite {
         if is_add && is_lww {
             return Err(errors::counters_unsupported(&keyspace.name));
         }
-        let ttl = value.map_or(Ok(None), |_| ttl_ms(&keyspace, fields.ttl_ms))?;
+        let ttl = value.map_or(Ok(None), |_| resolve_ttl_ms(&keyspace, fields.ttl_ms))?;
         let features = [
             (ttl.is_some(), Feature::Expiry),
             (is_add, Feature::Counters),
@@ -323,7 +323,7 @@ impl ClientWrite {
         let record = Record {
             value: value.cloned().map(Value::Plain),
             request,
-            checksum: value_checksum(key.bytes(), value.map(|value| &value[..])),
+            checksum: compute_value_checksum(key.bytes(), value.map(|value| &value[..])),
             rank: is_lww.then_some(Rank(precedence.rank)),
             expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
         };
@@ -341,7 +341,7 @@ impl ClientWrite {
             key,
             quorum,
             w: w.map(|_| quorum.needed),
-            mode: mode(strict, &keyspace),
+            mode: resolve_mode(strict, &keyspace),
             strict,
             compression: keyspace.compression,
             keyspace: keyspace.name,
@@ -350,12 +350,12 @@ impl ClientWrite {
             is_above: precedence.is_above || action == WriteAction::Touch,
             explain,
             started,
-            deadline: deadline(started, fields.timeout_ms),
+            deadline: compute_deadline(started, fields.timeout_ms),
         })
     }
 }
 
-fn mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
+fn resolve_mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
     match strict {
         Some(true) => Mode::Strict,
         Some(false) => Mode::Sloppy,
@@ -370,7 +370,7 @@ impl ValidatedWrite {
         if let Some(keyspace) = cluster.layout.keyspace_by_id(self.key.keyspace()) {
             let needed = self.w.unwrap_or(keyspace.w).min(keyspace.n);
             self.quorum = Quorum { n: keyspace.n, needed };
-            self.mode = mode(self.strict, keyspace);
+            self.mode = resolve_mode(self.strict, keyspace);
         }
         self.cluster = cluster;
     }
@@ -399,17 +399,18 @@ impl ValidatedWrite {
     /// Returns the replica sets of the key under the active layouts.
     pub(crate) fn replica_sets(&self) -> Result<ReplicaSets, Failure> {
         let (keyspace, token) = (self.key.keyspace(), self.key.token());
-        let parties = preference::replica_sets(&self.cluster.history, keyspace, token, self.w);
-        parties.ok_or_else(errors::layout_stale)
+        let replica_sets =
+            preference::compute_replica_sets(&self.cluster.history, keyspace, token, self.w);
+        replica_sets.ok_or_else(errors::layout_stale)
     }
 
     /// Returns the layouts from which `replica_sets` was computed.
-    pub(crate) fn known_layouts(&self, parties: &ReplicaSets) -> KnownLayouts {
-        KnownLayouts { newest: self.cluster.layout.id(), sets: parties.origins.clone().into() }
+    pub(crate) fn known_layouts(&self, replica_sets: &ReplicaSets) -> KnownLayouts {
+        KnownLayouts { newest: self.cluster.layout.id(), sets: replica_sets.origins.clone().into() }
     }
 
     /// Returns the routing state that is used to choose the write's coordinator.
-    pub(crate) fn writer<'a>(
+    pub(crate) fn routing<'a>(
         &self,
         node: &Node,
         parties: &'a ReplicaSets,
@@ -427,9 +428,9 @@ impl ValidatedWrite {
     }
 
     /// Returns the replicas to forward the write to, in order of preference.
-    pub(crate) fn coordinators(&self, node: &Node, parties: &ReplicaSets) -> Vec<Uid> {
-        self.writer(node, parties, false)
-            .forward_order(|uid| rank(node, &self.cluster, uid, Peer::write_us))
+    pub(crate) fn rank_coordinators(&self, node: &Node, replica_sets: &ReplicaSets) -> Vec<Uid> {
+        self.routing(node, replica_sets, false)
+            .forward_order(|uid| rank_node(node, &self.cluster, uid, Peer::write_latency_us))
     }
 
     /// Returns whether the peer `uid` is reachable.
@@ -441,7 +442,7 @@ impl ValidatedWrite {
     /// supersede no versions, and the values would survive on the other replicas.
     pub(crate) async fn repair_local_copy(&self, node: &Arc<Node>) -> Result<(), Failure> {
         if self.is_blind_delete() {
-            let until = corrupt::repair_deadline(self.deadline);
+            let until = corrupt::compute_repair_deadline(self.deadline);
             Box::pin(corrupt::repair_copy(node, &self.key, Lane::Requests, until)).await?;
         }
         Ok(())
@@ -459,23 +460,23 @@ impl ValidatedWrite {
 
     /// Builds the specification for the replication state machine, with this node as the
     /// coordinator.
-    pub(crate) fn spec(&self, node: &Node, parties: &ReplicaSets) -> WriteSpec {
+    pub(crate) fn build_write_spec(&self, node: &Node, replica_sets: &ReplicaSets) -> WriteSpec {
         let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
         let accepts = |uid| self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it));
-        route::write_spec(place, (node.uid, parties, self.mode), accepts)
+        route::build_write_spec(place, (node.uid, replica_sets, self.mode), accepts)
     }
 }
 
 /// Returns the error for a write that is rejected up front because too few replicas are available
 /// to reach the write quorum.
-pub(crate) fn too_few_replicas(
+pub(crate) fn too_few_replicas_error(
     cluster: &Cluster,
     (verb, key): (&str, &Key),
-    parties: &ReplicaSets,
+    replica_sets: &ReplicaSets,
     needed: u8,
     started: Instant,
 ) -> Failure {
-    let replicas = parties.primaries.iter().map(|uid| {
+    let replicas = replica_sets.primaries.iter().map(|uid| {
         let peer = cluster.peers.get(uid).filter(|peer| !peer.accepts_puts());
         ReplicaAnswer {
             node: cluster.name_of(*uid),

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limit_equals_throughput_over_250_ms() {
+    fn limit_equals_throughput_times_target_latency() {
         let mut admission = Admission::new(4096);
         assert_eq!(admission.limit(), MIN_LIMIT, "an idle node should admit a burst");
         for _ in 0..40 {

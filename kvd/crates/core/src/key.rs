@@ -31,10 +31,10 @@ impl Key {
             return Err(KeyError::Length(bytes.len()));
         }
         match keyspace.separator() {
-            Some(separator) if group(keyspace, &bytes).is_none() => {
+            Some(separator) if extract_group_prefix(keyspace, &bytes).is_none() => {
                 Err(KeyError::NoGroup(separator))
             }
-            _ => Ok(Self { keyspace, token: token(keyspace, &bytes), bytes }),
+            _ => Ok(Self { keyspace, token: compute_token(keyspace, &bytes), bytes }),
         }
     }
 
@@ -56,15 +56,15 @@ impl Key {
 
 /// Returns the group prefix of `key`: the bytes up to and including the first separator. Returns
 /// `None` if the keyspace does not use key groups or `key` contains no separator.
-pub fn group(keyspace: KeyspaceId, key: &[u8]) -> Option<&[u8]> {
+pub fn extract_group_prefix(keyspace: KeyspaceId, key: &[u8]) -> Option<&[u8]> {
     let separator = keyspace.separator()?;
     let end = key.iter().position(|byte| *byte == separator)?;
     Some(&key[..=end])
 }
 
 /// Computes a key's token: the MD5 hash of its group, or of the whole key if it has no group.
-pub fn token(keyspace: KeyspaceId, key: &[u8]) -> Token {
-    Token::of(group(keyspace, key).unwrap_or(key))
+pub fn compute_token(keyspace: KeyspaceId, key: &[u8]) -> Token {
+    Token::of(extract_group_prefix(keyspace, key).unwrap_or(key))
 }
 
 #[cfg(test)]

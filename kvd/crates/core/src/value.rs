@@ -52,7 +52,7 @@ pub enum Value {
 
 impl Value {
     /// Returns the bytes that are stored and sent between nodes.
-    pub fn stored(&self) -> &Bytes {
+    pub fn stored_bytes(&self) -> &Bytes {
         match self {
             Self::Plain(bytes) | Self::Compressed { bytes, .. } => bytes,
         }

@@ -17,12 +17,12 @@ use proto::v1::{ErrorCode, ErrorDetail, Outcome, ReplicaAnswer, Sibling};
 /// needed.
 pub type Failure = Box<ErrorDetail>;
 
-fn failure(code: ErrorCode, what: impl Into<String>, why: impl Into<String>) -> Failure {
-    let (what, why) = (what.into(), why.into());
-    Box::new(ErrorDetail { code: code.into(), what, why, ..Default::default() })
+fn new_failure(code: ErrorCode, message: impl Into<String>, reason: impl Into<String>) -> Failure {
+    let (message, reason) = (message.into(), reason.into());
+    Box::new(ErrorDetail { code: code.into(), what: message, why: reason, ..Default::default() })
 }
 
-fn not_applied(mut failure: Failure) -> Failure {
+fn mark_not_applied(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::NotApplied.into();
     if failure.state.is_empty() {
         failure.state = "no data was written".into();
@@ -43,28 +43,31 @@ pub fn format_key(key: &[u8]) -> String {
 }
 
 /// Returns the error for a node that does not belong to a cluster yet.
-pub fn not_initialized() -> Failure {
-    let mut blank = failure(
+pub fn node_not_initialized() -> Failure {
+    let mut blank = new_failure(
         ErrorCode::Blank,
         "this node does not belong to a cluster yet",
         "a new node waits to be initialized or added, so that a node that lost its disk never \
          forms a new cluster by accident",
     );
     blank.advice = shell::INIT.into();
-    not_applied(blank)
+    mark_not_applied(blank)
 }
 
 /// Returns the error for a node that is shutting down.
-pub fn shutting_down() -> Failure {
-    let mut draining = failure(ErrorCode::Draining, "this node is shutting down", "");
+pub fn node_shutting_down() -> Failure {
+    let mut draining = new_failure(ErrorCode::Draining, "this node is shutting down", "");
     draining.advice = "retry on another node".into();
-    not_applied(draining)
+    mark_not_applied(draining)
 }
 
 /// Returns the error for an admin request that was interrupted by the node shutting down.
 pub fn interrupted_by_shutdown() -> Failure {
-    let mut stopped =
-        failure(ErrorCode::Draining, "this node shut down", "the request was still in progress");
+    let mut stopped = new_failure(
+        ErrorCode::Draining,
+        "this node shut down",
+        "the request was still in progress",
+    );
     stopped.outcome = Outcome::Unknown.into();
     stopped.state = "the operation may or may not have completed (outcome: unknown)".into();
     stopped.advice =
@@ -75,37 +78,37 @@ pub fn interrupted_by_shutdown() -> Failure {
 }
 
 /// Returns the error for a client request to a node that an operator has drained.
-pub fn drained(name: &str) -> Failure {
-    let mut draining = failure(
+pub fn node_drained(name: &str) -> Failure {
+    let mut draining = new_failure(
         ErrorCode::Draining,
         format!("{name} is drained"),
         "an operator has disabled client requests on this node",
     );
     draining.advice = format!("kvctl nodes undrain {}", quoted(name));
-    not_applied(draining)
+    mark_not_applied(draining)
 }
 
 /// Returns the error for a request that was rejected because the node is overloaded.
-pub fn overloaded(why: &str) -> Failure {
-    let mut overloaded = failure(ErrorCode::Overloaded, "this node is overloaded", why);
+pub fn node_overloaded(reason: &str) -> Failure {
+    let mut overloaded = new_failure(ErrorCode::Overloaded, "this node is overloaded", reason);
     overloaded.advice = "retry after a short delay, or use another node".into();
-    not_applied(overloaded)
+    mark_not_applied(overloaded)
 }
 
 /// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the
 /// watermark.
 pub fn disk_full(name: &str) -> Failure {
-    let why = "its disk is full or nearly full; gets, deletes and repair still work";
-    let mut full = failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), why);
+    let reason = "its disk is full or nearly full; gets, deletes and repair still work";
+    let mut full = new_failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), reason);
     full.advice =
         "use another node and free disk space on this one; it resumes accepting puts automatically"
             .into();
-    not_applied(full)
+    mark_not_applied(full)
 }
 
 /// Returns the error for an unexpected condition that indicates a bug.
-pub fn internal(what: impl Into<String>) -> Failure {
-    failure(ErrorCode::Internal, what, "this is a bug in kvd")
+pub fn internal_error(message: impl Into<String>) -> Failure {
+    new_failure(ErrorCode::Internal, message, "this is a bug in kvd")
 }
 
 /// Clears the write outcome and the resulting state from `failure`, because neither applies to a
@@ -136,8 +139,8 @@ pub fn with_retry_info(mut failure: Failure, context: Bytes, request_id: Bytes) 
 }
 
 /// Converts the failure of a read-before-write into a write failure whose outcome is "not applied".
-pub fn preread_failed(failure: Failure) -> Failure {
-    let mut unseen = not_applied(into_read_failure(failure));
+pub fn read_before_write_failed(failure: Failure) -> Failure {
+    let mut unseen = mark_not_applied(into_read_failure(failure));
     unseen.what = format!("failed to read the key before writing it: {}", unseen.what);
     unseen
 }
@@ -146,12 +149,12 @@ pub fn preread_failed(failure: Failure) -> Failure {
 pub fn touch_requires_one_value(key: &[u8], values: usize) -> Failure {
     let key = format_key(key);
     let mut failure = match values {
-        0 => failure(
+        0 => new_failure(
             ErrorCode::KeyUnknown,
             format!("key {key} does not exist"),
             "it may have expired",
         ),
-        _ => failure(
+        _ => new_failure(
             ErrorCode::TooManySiblings,
             format!("key {key} has {values} values"),
             "touch requires exactly one value",
@@ -163,74 +166,81 @@ pub fn touch_requires_one_value(key: &[u8], values: usize) -> Failure {
              counter, increment it by 0"
                 .into();
     }
-    not_applied(failure)
+    mark_not_applied(failure)
 }
 
 /// Returns the error for a delete that cannot determine whether the key exists. The replicas that
 /// responded have no value, but they do not form a read quorum.
 pub fn delete_quorum_unmet(key: &[u8]) -> Failure {
-    let what = format!(
+    let message = format!(
         "cannot delete {}: read quorum not met while looking up its current value",
         format_key(key)
     );
-    let mut unknown =
-        failure(ErrorCode::QuorumUnmet, what, "the replicas that responded do not have the key");
+    let mut unknown = new_failure(
+        ErrorCode::QuorumUnmet,
+        message,
+        "the replicas that responded do not have the key",
+    );
     unknown.advice = "retry when the replicas are available\nkvctl nodes list".into();
-    not_applied(unknown)
+    mark_not_applied(unknown)
 }
 
 const RETRY_ADVICE: &str = "retry the request with the same context and request ID";
 
 /// Returns the error for an invalid key.
 pub fn invalid_key(error: &KeyError) -> Failure {
-    let mut refused = failure(ErrorCode::KeyInvalid, "invalid key", error.to_string());
+    let mut rejection = new_failure(ErrorCode::KeyInvalid, "invalid key", error.to_string());
     if let KeyError::NoGroup(separator) = error {
         let separator = char::from(*separator);
-        refused.advice = format!("start the key with its group, as in GROUP{separator}KEY");
+        rejection.advice = format!("start the key with its group, as in GROUP{separator}KEY");
     }
-    not_applied(refused)
+    mark_not_applied(rejection)
 }
 
 /// Returns the error for a value that exceeds the keyspace's size limit.
 pub fn value_too_large(bytes: usize, max: u32, keyspace: &str) -> Failure {
-    let why = format!("keyspace {keyspace} allows at most {max} bytes, but the value has {bytes}");
-    let mut large = failure(ErrorCode::ValueTooLarge, "the value is too large", why);
+    let reason =
+        format!("keyspace {keyspace} allows at most {max} bytes, but the value has {bytes}");
+    let mut large = new_failure(ErrorCode::ValueTooLarge, "the value is too large", reason);
     large.advice =
         "split the value, or store it elsewhere and keep a reference to it in kvd".into();
-    not_applied(large)
+    mark_not_applied(large)
 }
 
 /// Returns the error for an invalid read quorum (R) or write quorum (W).
-pub fn quorum_invalid(error: &QuorumError) -> Failure {
-    not_applied(failure(ErrorCode::QuorumInvalid, "invalid quorum", error.to_string()))
+pub fn invalid_quorum(error: &QuorumError) -> Failure {
+    mark_not_applied(new_failure(ErrorCode::QuorumInvalid, "invalid quorum", error.to_string()))
 }
 
 /// Returns the error for an invalid argument that has no more specific error code.
-pub fn invalid_argument(what: &str, why: impl Into<String>) -> Failure {
-    not_applied(failure(ErrorCode::ArgumentInvalid, what, why))
+pub fn invalid_argument(message: &str, reason: impl Into<String>) -> Failure {
+    mark_not_applied(new_failure(ErrorCode::ArgumentInvalid, message, reason))
 }
 
 /// Returns the error for a keyspace that does not exist in the layout.
-pub fn keyspace_unknown(name: &str, layout: &Layout) -> Failure {
+pub fn keyspace_not_found(name: &str, layout: &Layout) -> Failure {
     let known: Vec<&str> = layout.keyspaces().values().map(|it| it.name.as_str()).collect();
-    let why = format!("existing keyspaces: {}", known.join(", "));
-    let mut unknown =
-        failure(ErrorCode::KeyspaceUnknown, format!("keyspace {name:?} does not exist"), why);
+    let reason = format!("existing keyspaces: {}", known.join(", "));
+    let mut unknown = new_failure(
+        ErrorCode::KeyspaceUnknown,
+        format!("keyspace {name:?} does not exist"),
+        reason,
+    );
     unknown.advice = match layout.members().len() {
         _ if !is_valid_name(name) => "kvctl keyspaces list".into(),
         few @ ..3 => format!("kvctl keyspaces create {name} --n {few}"),
         _ => format!("kvctl keyspaces create {name}"),
     };
-    not_applied(unknown)
+    mark_not_applied(unknown)
 }
 
 /// Returns the error for an attempt to create a keyspace that already exists.
 pub fn keyspace_exists(name: &str) -> Failure {
     let mut exists =
-        failure(ErrorCode::KeyspaceExists, format!("keyspace {name:?} already exists"), "");
+        new_failure(ErrorCode::KeyspaceExists, format!("keyspace {name:?} already exists"), "");
     exists.state = "the existing keyspace was not changed".into();
     exists.advice = format!("kvctl keyspaces show {}", quoted(name));
-    not_applied(exists)
+    mark_not_applied(exists)
 }
 
 /// Returns the error for a change that would produce an invalid layout.
@@ -242,17 +252,17 @@ pub fn layout_rejected(error: &LayoutError) -> Failure {
 }
 
 /// Returns the error for a new keyspace whose replication factor exceeds the number of nodes.
-pub fn too_few_nodes(requested: &Keyspace, nodes: u8) -> Failure {
-    let why =
+pub fn too_few_nodes_for_keyspace(requested: &Keyspace, nodes: u8) -> Failure {
+    let reason =
         format!("N={} requires {} nodes, but the cluster has {nodes}", requested.n, requested.n);
-    let what = format!("cannot create keyspace {}", requested.name);
-    let mut few = failure(ErrorCode::ArgumentInvalid, what, why);
+    let message = format!("cannot create keyspace {}", requested.name);
+    let mut few = new_failure(ErrorCode::ArgumentInvalid, message, reason);
     few.advice = format!("kvctl keyspaces create {} --n {nodes}", quoted(&requested.name));
     // The suggested command keeps the other requested settings, capped at the number of nodes.
     let majority = |n: u8| n / 2 + 1;
-    for (flag, asked) in [("--r", requested.r), ("--w", requested.w)] {
-        if asked != majority(requested.n) && asked.min(nodes) != majority(nodes) {
-            few.advice += &format!(" {flag} {}", asked.min(nodes));
+    for (flag, size) in [("--r", requested.r), ("--w", requested.w)] {
+        if size != majority(requested.n) && size.min(nodes) != majority(nodes) {
+            few.advice += &format!(" {flag} {}", size.min(nodes));
         }
     }
     if requested.mode == Mode::Strict {
@@ -266,7 +276,7 @@ pub fn too_few_nodes(requested: &Keyspace, nodes: u8) -> Failure {
     if requested.value_bytes_max != proto::VALUE_BYTES_MAX {
         few.advice += &format!(" --value-bytes-max {}", requested.value_bytes_max);
     }
-    not_applied(few)
+    mark_not_applied(few)
 }
 
 /// Returns the error for an invalid causal context.
@@ -275,16 +285,16 @@ pub fn invalid_context(error: &ContextError) -> Failure {
         ContextError::Mismatch(_) => ErrorCode::ContextMismatch,
         _ => ErrorCode::ContextInvalid,
     };
-    let mut refused = failure(code, "invalid causal context", error.to_string());
-    refused.advice = "read the key again and use the context returned with it".into();
-    not_applied(refused)
+    let mut rejection = new_failure(code, "invalid causal context", error.to_string());
+    rejection.advice = "read the key again and use the context returned with it".into();
+    mark_not_applied(rejection)
 }
 
 const NOT_A_NUMBER_ADVICE: &str = "get the key to check its value; a put replaces it";
 
 /// Returns the error for a write that the coordinator rejected because of the key's current state.
-pub fn write_rejected(refused: &WriteRejection) -> Failure {
-    let (code, advice) = match refused {
+pub fn write_rejected(rejection: &WriteRejection) -> Failure {
+    let (code, advice) = match rejection {
         WriteRejection::TooManySiblings(_) => (
             ErrorCode::TooManySiblings,
             "get the key, merge its values, and put the result with the returned context",
@@ -306,14 +316,14 @@ pub fn write_rejected(refused: &WriteRejection) -> Failure {
         ),
         WriteRejection::NeedsRead => (ErrorCode::Overloaded, "retry the write"),
     };
-    let mut detail = failure(code, "the write was rejected", refused.to_string());
+    let mut detail = new_failure(code, "the write was rejected", rejection.to_string());
     detail.advice = advice.into();
-    not_applied(detail)
+    mark_not_applied(detail)
 }
 
 /// Returns the error for a key whose local copy failed checksum verification.
 pub fn checksum_failed() -> Failure {
-    failure(
+    new_failure(
         ErrorCode::RecordBad,
         "this node's copy of the key failed checksum verification",
         "the copy is treated as missing, does not count toward read quorums, and will be \
@@ -323,8 +333,9 @@ pub fn checksum_failed() -> Failure {
 
 /// Returns the error for a node whose storage engine has stopped. An in-flight write may or may not
 /// have been persisted.
-pub fn storage_stopped(why: &str) -> Failure {
-    let mut stopped = failure(ErrorCode::StorageFailed, "this node's storage has stopped", why);
+pub fn storage_stopped(reason: &str) -> Failure {
+    let mut stopped =
+        new_failure(ErrorCode::StorageFailed, "this node's storage has stopped", reason);
     stopped.outcome = Outcome::Unknown.into();
     stopped.state = "the node no longer takes part in quorums and will exit".into();
     stopped.advice = "use another node, and check this node's disk".into();
@@ -332,15 +343,16 @@ pub fn storage_stopped(why: &str) -> Failure {
 }
 
 /// Returns the error for a write that was still pending when the storage writer thread exited.
-pub fn storage_dropped() -> Failure {
+pub fn storage_writer_exited() -> Failure {
     storage_stopped("the storage writer exited before completing the write")
 }
 
 /// Returns the error for a key whose local copy is corrupt and cannot currently be repaired.
-pub fn corrupt_copy(why: impl Into<String>) -> Failure {
-    let mut damaged = failure(ErrorCode::RecordBad, "the stored copy of the key is corrupt", why);
+pub fn corrupt_copy(reason: impl Into<String>) -> Failure {
+    let mut damaged =
+        new_failure(ErrorCode::RecordBad, "the stored copy of the key is corrupt", reason);
     damaged.advice = "retry when the other replicas are available\nkvctl nodes list".into();
-    not_applied(damaged)
+    mark_not_applied(damaged)
 }
 
 /// The details of a request that did not reach its quorum.
@@ -374,10 +386,10 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
     let proves_nothing = outcome.is_none() && got >= usize::from(needed);
     let is_set = matches!(name, "R" | "W");
     let requested = if is_set { format!("{name}={needed}") } else { format!("{name} ({needed})") };
-    let mut what =
+    let mut message =
         format!("{verb} {key} needed {requested}, got {got} {noun}{plural} in {waited_ms} ms");
     if proves_nothing {
-        what += ", but cannot determine whether the key exists because no in-sync primary replica \
+        message += ", but cannot determine whether the key exists because no in-sync primary replica \
              responded";
     }
     let failed_replicas: Vec<String> = replicas
@@ -385,8 +397,10 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
         .filter(|r| !r.error.is_empty())
         .map(|r| format!("{} {}", r.node, r.error))
         .collect();
-    let why = match failed_replicas.len() {
-        0 => "deadline exceeded before a quorum was reached; no replica reported an error".to_owned(),
+    let reason = match failed_replicas.len() {
+        0 => {
+            "deadline exceeded before a quorum was reached; no replica reported an error".to_owned()
+        }
         failed => {
             format!(
                 "{failed} of {} replicas were unavailable or returned an error: {}",
@@ -395,7 +409,7 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
             )
         }
     };
-    let mut detail = failure(ErrorCode::QuorumUnmet, what, why);
+    let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason);
     detail.state = match outcome {
         Some(Outcome::NotApplied) => "no data was written or sent to any replica".into(),
         Some(_) if acks.is_empty() => "the write may still take effect (outcome: unknown)".into(),
@@ -426,17 +440,18 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
 /// object to a write quorum.
 pub fn repair_quorum_unmet(
     key: &[u8],
-    held: Vec<String>,
+    acked_by: Vec<String>,
     w: u8,
     replicas: Vec<ReplicaAnswer>,
 ) -> Failure {
-    let (key, got) = (format_key(key), held.len());
-    let what =
-        format!("get {key} found divergent replicas, and read repair did not reach the write quorum: \
-             needed W={w}, got {got}");
-    let why = "a strict get returns a value only after it is stored on a write quorum, which \
+    let (key, got) = (format_key(key), acked_by.len());
+    let message = format!(
+        "get {key} found divergent replicas, and read repair did not reach the write quorum: \
+             needed W={w}, got {got}"
+    );
+    let reason = "a strict get returns a value only after it is stored on a write quorum, which \
          guarantees that later gets also see it";
-    let mut detail = failure(ErrorCode::QuorumUnmet, what, why);
+    let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason);
     detail.advice = "retry when the replicas are available\nkvctl nodes list".into();
     (detail.acks, detail.needed, detail.replicas) = (got as u32, w.into(), replicas);
     detail
@@ -444,9 +459,9 @@ pub fn repair_quorum_unmet(
 
 /// Returns the error for a scan with `require_complete` that did not reach the read quorum for a
 /// partition. `reason` lists the error from each failed replica.
-pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), why: &[String]) -> Failure {
-    let what = format!("scan of partition {partition} needed R={needed}, got {got}");
-    let mut detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
+pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), reason: &[String]) -> Failure {
+    let message = format!("scan of partition {partition} needed R={needed}, got {got}");
+    let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason.join(", "));
     detail.advice =
         "retry when the replicas are available, or scan without require_complete\nkvctl nodes list"
             .into();
@@ -458,104 +473,104 @@ pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), why: &[Stri
 /// requests no expiry also exceeds the maximum.
 pub fn ttl_too_long(keyspace: &Keyspace) -> Failure {
     let (name, max_ttl) = (&keyspace.name, ttl::text(keyspace.ttl_max_ms));
-    let why = format!("the maximum TTL in keyspace {name} is {max_ttl}");
-    let mut refused = invalid_argument("the TTL is too long", why);
-    refused.advice =
+    let reason = format!("the maximum TTL in keyspace {name} is {max_ttl}");
+    let mut rejection = invalid_argument("the TTL is too long", reason);
+    rejection.advice =
         format!("use a TTL of {max_ttl} or less, or omit it to use the keyspace's default");
-    refused
+    rejection
 }
 
 /// Returns the error for an operation that only linearizable keyspaces support.
-pub fn not_linearizable(keyspace: &str) -> Failure {
-    let why = format!(
+pub fn keyspace_not_linearizable(keyspace: &str) -> Failure {
+    let reason = format!(
         "keyspace {keyspace} is not linearizable: its replicas accept writes without running \
              consensus"
     );
-    let mut refused = invalid_argument("this operation requires a linearizable keyspace", why);
-    refused.advice = "kvctl keyspaces create NAME --mode linearizable".into();
-    refused
+    let mut rejection = invalid_argument("this operation requires a linearizable keyspace", reason);
+    rejection.advice = "kvctl keyspaces create NAME --mode linearizable".into();
+    rejection
 }
 
 /// Returns the error for an increment in a last-write-wins keyspace. Such keyspaces do not support
 /// counters, because concurrent increments would overwrite each other.
 pub fn counters_unsupported(keyspace: &str) -> Failure {
-    let why = "the keyspace uses last-write-wins, so concurrent increments would overwrite each other";
-    let mut refused =
-        invalid_argument(&format!("keyspace {keyspace} does not support counters"), why);
-    refused.advice = "kvctl keyspaces create NAME --mode linearizable".into();
-    refused
+    let reason =
+        "the keyspace uses last-write-wins, so concurrent increments would overwrite each other";
+    let mut rejection =
+        invalid_argument(&format!("keyspace {keyspace} does not support counters"), reason);
+    rejection.advice = "kvctl keyspaces create NAME --mode linearizable".into();
+    rejection
 }
 
 /// Returns the error for a touch request in a linearizable keyspace. In such a keyspace, a client
 /// must extend a TTL with a conditional put, which verifies that the value is unchanged.
 pub fn touch_unsupported(keyspace: &str) -> Failure {
-    let why =
-        format!("keyspace {keyspace} is linearizable, and a touch could extend the TTL of a value \
-             that another client has since written");
-    let mut refused = invalid_argument("linearizable keyspaces do not support touch", why);
-    refused.advice =
+    let reason = format!(
+        "keyspace {keyspace} is linearizable, and a touch could extend the TTL of a value \
+             that another client has since written"
+    );
+    let mut rejection = invalid_argument("linearizable keyspaces do not support touch", reason);
+    rejection.advice =
         "rewrite the value with a conditional put: kvctl put KEY VALUE --ttl 30s --if-context \
          CONTEXT"
             .into();
-    refused
+    rejection
 }
 
 /// Returns the error for a conditional write whose precondition does not match the current value.
 pub fn condition_failed(key: &[u8], current: Option<Sibling>) -> Failure {
     let key = format_key(key);
-    let why = match &current {
+    let reason = match &current {
         None => "the key has no value".to_owned(),
         Some(there) if there.value.len() as u64 == there.size => {
             format!("the current value is {}", format_key(&there.value))
         }
         Some(there) => format!("the current value is {} bytes long", there.size),
     };
-    let what = format!("precondition failed for key {key}");
-    let mut failed = failure(ErrorCode::ConditionFailed, what, why);
+    let message = format!("precondition failed for key {key}");
+    let mut failed = new_failure(ErrorCode::ConditionFailed, message, reason);
     failed.advice = "read the key, and use a new request ID for the next attempt".into();
     failed.context = current.as_ref().map(|it| it.context.clone()).unwrap_or_default();
     failed.current = current;
-    not_applied(failed)
+    mark_not_applied(failed)
 }
 
 /// Returns the error for a get whose `If-Match` header does not list the current version.
 pub fn read_condition_failed(key: &[u8]) -> Failure {
-    let what = format!("precondition failed for key {}", format_key(key));
-    failure(ErrorCode::ConditionFailed, what, "If-Match does not list the current ETag")
+    let message = format!("precondition failed for key {}", format_key(key));
+    new_failure(ErrorCode::ConditionFailed, message, "If-Match does not list the current ETag")
 }
 
 /// Returns the error for an increment that fails because the current value is not an integer or the
 /// result would overflow.
-pub fn not_a_number(key: &[u8]) -> Failure {
-    let what = format!("cannot increment {}", format_key(key));
-    let why = "its value is not a 64-bit integer, or the sum would overflow";
-    let mut failed = failure(ErrorCode::NotANumber, what, why);
+pub fn value_not_a_number(key: &[u8]) -> Failure {
+    let message = format!("cannot increment {}", format_key(key));
+    let reason = "its value is not a 64-bit integer, or the sum would overflow";
+    let mut failed = new_failure(ErrorCode::NotANumber, message, reason);
     failed.advice = NOT_A_NUMBER_ADVICE.into();
-    not_applied(failed)
+    mark_not_applied(failed)
 }
 
 /// Returns the error for a retry whose first attempt may have been evicted from the key's request
 /// history.
 pub fn request_history_expired(key: &[u8]) -> Failure {
-    let why =
-        "the request is a retry, and its first attempt may have been evicted from the key's \
+    let reason = "the request is a retry, and its first attempt may have been evicted from the key's \
          request history";
-    outcome_undecidable(key, why)
+    write_outcome_unknown(key, reason)
 }
 
 /// Returns the error for a write that is fenced off because the same client has since sent a
 /// request with a higher sequence number.
-pub fn fenced(key: &[u8]) -> Failure {
-    let why =
-        "a later request from the same client has already accessed the key (its request ID has \
+pub fn write_fenced(key: &[u8]) -> Failure {
+    let reason = "a later request from the same client has already accessed the key (its request ID has \
          the same first 16 digits and a higher sequence number)";
-    outcome_undecidable(key, why)
+    write_outcome_unknown(key, reason)
 }
 
-fn outcome_undecidable(key: &[u8], why: &str) -> Failure {
-    let what =
+fn write_outcome_unknown(key: &[u8], reason: &str) -> Failure {
+    let message =
         format!("cannot determine whether this write to {} was already applied", format_key(key));
-    let mut unknown = failure(ErrorCode::QuorumUnmet, what, why);
+    let mut unknown = new_failure(ErrorCode::QuorumUnmet, message, reason);
     unknown.outcome = Outcome::Unknown.into();
     unknown.state =
         "this attempt was not applied; an earlier one may have been (outcome: unknown)".into();
@@ -564,25 +579,29 @@ fn outcome_undecidable(key: &[u8], why: &str) -> Failure {
 }
 
 /// Returns the error for a write that requests a sloppy quorum in a linearizable keyspace.
-pub fn sloppy_in_linearizable(keyspace: &str) -> Failure {
-    let why =
+pub fn sloppy_quorum_unsupported(keyspace: &str) -> Failure {
+    let reason =
         format!("keyspace {keyspace} is linearizable and needs a majority of a key's replicas");
-    let mut refused = invalid_argument("a sloppy quorum is not allowed", why);
-    refused.advice = "remove strict=false or --sloppy".into();
-    refused
+    let mut rejection = invalid_argument("a sloppy quorum is not allowed", reason);
+    rejection.advice = "remove strict=false or --sloppy".into();
+    rejection
 }
 
 /// Returns the error for a Paxos request to a replica that has lost data. The replica cannot take
 /// part in quorums, because the lost data may include its promises.
-pub fn excluded_from_quorums() -> Failure {
-    let why = "the node lost data and is not yet in sync with the other replicas";
-    not_applied(failure(ErrorCode::RecordBad, "this node is excluded from quorums", why))
+pub fn node_excluded_from_quorums() -> Failure {
+    let reason = "the node lost data and is not yet in sync with the other replicas";
+    mark_not_applied(new_failure(
+        ErrorCode::RecordBad,
+        "this node is excluded from quorums",
+        reason,
+    ))
 }
 
 /// Returns the error for a range scan or reverse scan on keys that are not stored in sorted order.
 pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
     let name = &keyspace.name;
-    let (why, advice) = match keyspace.group_by.map(char::from) {
+    let (reason, advice) = match keyspace.group_by.map(char::from) {
         Some(separator) => (
             format!(
                 "keys in keyspace {name} are ordered only within a key group, so the prefix must \
@@ -595,34 +614,34 @@ pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
             "use a keyspace with key groups: kvctl keyspaces create NAME --group-by /".into(),
         ),
     };
-    let mut refused = invalid_argument("from, to and reverse require ordered keys", why);
-    refused.advice = advice;
-    refused
+    let mut rejection = invalid_argument("from, to and reverse require ordered keys", reason);
+    rejection.advice = advice;
+    rejection
 }
 
 /// Returns the error for a forwarded write that no replica acknowledged. `sent` indicates whether
 /// any replica may have received the write.
-pub fn forward_failed(verb: &str, key: &[u8], why: &[String], sent: bool) -> Failure {
+pub fn forward_failed(verb: &str, key: &[u8], reason: &[String], sent: bool) -> Failure {
     let result = if sent { "was not acknowledged by any" } else { "could not be forwarded to any" };
-    let what = format!("{verb} {} {result} replica of the key", format_key(key));
-    let detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
-    if sent { mark_outcome_unknown(detail) } else { not_applied(detail) }
+    let message = format!("{verb} {} {result} replica of the key", format_key(key));
+    let detail = new_failure(ErrorCode::QuorumUnmet, message, reason.join(", "));
+    if sent { mark_outcome_unknown(detail) } else { mark_not_applied(detail) }
 }
 
 /// Returns the error for a write whose outcome is still open. The write would have no effect on the
 /// key's current state, but it was also forwarded to an unresponsive replica, which may apply it
 /// later.
 pub fn write_still_pending(key: &[u8]) -> Failure {
-    let what = format!("the write to {} has not been applied yet", format_key(key));
-    let why = "the write was forwarded to a replica that did not respond; that replica may still apply \
+    let message = format!("the write to {} has not been applied yet", format_key(key));
+    let reason = "the write was forwarded to a replica that did not respond; that replica may still apply \
          the write if the key changes";
-    mark_outcome_unknown(failure(ErrorCode::QuorumUnmet, what, why))
+    mark_outcome_unknown(new_failure(ErrorCode::QuorumUnmet, message, reason))
 }
 
 /// Returns the error for a write that was forwarded to a node that is not a replica of the key.
 /// This happens when the sender and the receiver have different layouts.
 pub fn layout_stale() -> Failure {
-    not_applied(failure(
+    mark_not_applied(new_failure(
         ErrorCode::LayoutStale,
         "this node is not a replica of the key",
         "the sender's layout differs from this node's",
@@ -632,7 +651,7 @@ pub fn layout_stale() -> Failure {
 /// Returns the error for a write whose coordinator has an outdated layout that omits some of the
 /// key's replicas. The write is stored, but does not count toward the quorum.
 pub fn coordinator_layout_stale() -> Failure {
-    failure(
+    new_failure(
         ErrorCode::LayoutStale,
         "the coordinator's layout is out of date",
         "the coordinator's layout omits some of the key's replicas",
@@ -641,8 +660,8 @@ pub fn coordinator_layout_stale() -> Failure {
 
 /// Returns the error for a read that was routed with an old layout to a replica that no longer
 /// serves reads for the key.
-pub fn replica_closed() -> Failure {
-    failure(
+pub fn replica_closed_for_reads() -> Failure {
+    new_failure(
         ErrorCode::ReplicaClosed,
         "this replica no longer serves reads for the key",
         "the layout has changed",
@@ -650,120 +669,121 @@ pub fn replica_closed() -> Failure {
 }
 
 /// Returns the error for a node that was removed from its cluster.
-pub fn removed(name: &str) -> Failure {
-    let mut removed = failure(
+pub fn node_removed(name: &str) -> Failure {
+    let mut removed = new_failure(
         ErrorCode::Removed,
         format!("{name} was removed from this cluster"),
         "a removed node cannot rejoin with its old identity",
     );
     removed.advice =
         "restart the node with a new, empty data directory, then add it to the cluster".into();
-    not_applied(removed)
+    mark_not_applied(removed)
 }
 
 /// Returns the error for a plan that cannot be carried out.
-pub fn plan_rejected(why: impl Into<String>, advice: &str) -> Failure {
-    let mut refused = failure(ErrorCode::PlanRefused, "the plan was rejected", why);
-    refused.state = "nothing was changed".into();
-    refused.advice = advice.into();
-    refused
+pub fn plan_rejected(reason: impl Into<String>, advice: &str) -> Failure {
+    let mut rejection = new_failure(ErrorCode::PlanRefused, "the plan was rejected", reason);
+    rejection.state = "nothing was changed".into();
+    rejection.advice = advice.into();
+    rejection
 }
 
 /// Returns the error for a plan that is out of date because the cluster has changed since the plan
 /// was created.
-pub fn plan_stale(why: impl Into<String>) -> Failure {
-    let what = "the cluster has changed since the plan was created";
-    let mut stale = failure(ErrorCode::PlanStale, what, why);
+pub fn plan_stale(reason: impl Into<String>) -> Failure {
+    let message = "the cluster has changed since the plan was created";
+    let mut stale = new_failure(ErrorCode::PlanStale, message, reason);
     stale.state = "nothing was changed".into();
     stale.advice = "create a new plan and review it".into();
     stale
 }
 
 /// Returns the error for an admin operation that does not exist.
-pub fn op_unknown(name: &str) -> Failure {
-    let why = "the operation never existed, or it has been pruned from the operation history";
-    let mut unknown = failure(ErrorCode::OpUnknown, format!("operation {name:?} not found"), why);
+pub fn operation_not_found(name: &str) -> Failure {
+    let reason = "the operation never existed, or it has been pruned from the operation history";
+    let mut unknown =
+        new_failure(ErrorCode::OpUnknown, format!("operation {name:?} not found"), reason);
     unknown.advice = "kvctl ops list".into();
     unknown
 }
 
 /// Returns the error for a get that finds fewer than R readable replicas during a layout
 /// transition. The condition is transient.
-pub fn too_few_readable(key: &[u8], there: u8, needed: u8) -> Failure {
-    let what = format!(
+pub fn too_few_readable_replicas(key: &[u8], there: u8, needed: u8) -> Failure {
+    let message = format!(
         "get {} needed R={needed}, but only {there} of the key's replicas can serve reads",
         format_key(key)
     );
-    let mut few = failure(ErrorCode::QuorumUnmet, what, "the key's replica set is changing");
+    let mut few = new_failure(ErrorCode::QuorumUnmet, message, "the key's replica set is changing");
     few.advice = "retry after a short delay".into();
     few
 }
 
 /// Returns the error for a peer request whose sender is not a member of this cluster.
-pub fn not_a_member(why: impl Into<String>) -> Failure {
-    not_applied(failure(
+pub fn sender_not_a_member(reason: impl Into<String>) -> Failure {
+    mark_not_applied(new_failure(
         ErrorCode::Stranger,
         "request rejected: the sender is not a member of this cluster",
-        why,
+        reason,
     ))
 }
 
 /// Returns the error for a peer request whose sender did not present a node certificate.
-pub fn node_certificate_required(who: &str) -> Failure {
-    not_a_member(format!(
-        "{who} did not present a node certificate, which must include the name {}",
+pub fn node_certificate_required(sender: &str) -> Failure {
+    sender_not_a_member(format!(
+        "{sender} did not present a node certificate, which must include the name {}",
         proto::tls::NODE_NAME
     ))
 }
 
 /// Returns the error for a client that presented no certificate although access control is enabled.
 pub fn certificate_required() -> Failure {
-    let why = "this cluster requires a client certificate, and none was presented";
-    let mut requested = failure(ErrorCode::CertificateWanted, "permission denied", why);
+    let reason = "this cluster requires a client certificate, and none was presented";
+    let mut requested = new_failure(ErrorCode::CertificateWanted, "permission denied", reason);
     requested.advice = "kvctl --tls-cert FILE --tls-key FILE status".into();
-    not_applied(requested)
+    mark_not_applied(requested)
 }
 
 /// Returns the error for a client whose certificate lacks the required permission.
-pub fn not_permitted(name: &str, right: &str, keyspace: Option<&str>) -> Failure {
-    let why = match keyspace {
+pub fn permission_denied(name: &str, right: &str, keyspace: Option<&str>) -> Failure {
+    let reason = match keyspace {
         Some(keyspace) => format!("{name} does not have {right} permission in keyspace {keyspace}"),
         None if right == "admin" => format!("{name} does not have admin permission"),
         None => format!("{name} is not listed in this node's access file"),
     };
-    let mut refused = failure(ErrorCode::NotPermitted, "permission denied", why);
-    refused.advice =
+    let mut rejection = new_failure(ErrorCode::NotPermitted, "permission denied", reason);
+    rejection.advice =
         "use a certificate that has this permission, or grant it in the access file on each node"
             .into();
-    not_applied(refused)
+    mark_not_applied(rejection)
 }
 
 /// Returns the error for a node that is not in the layout.
-pub fn node_unknown(name: &str) -> Failure {
-    let what = format!("node {name:?} not found");
+pub fn node_not_found(name: &str) -> Failure {
+    let message = format!("node {name:?} not found");
     let mut unknown =
-        failure(ErrorCode::NodeUnknown, what, "the cluster layout has no such member");
+        new_failure(ErrorCode::NodeUnknown, message, "the cluster layout has no such member");
     unknown.advice = "kvctl nodes list".into();
     unknown
 }
 
 /// Returns the error for a request that cannot proceed because `node` is unreachable.
-pub fn node_unreachable(node: &str, why: &str) -> Failure {
-    let what = format!("{node} is unreachable");
-    let mut unreachable = failure(ErrorCode::NodeUnreachable, what, why);
+pub fn node_unreachable(node: &str, reason: &str) -> Failure {
+    let message = format!("{node} is unreachable");
+    let mut unreachable = new_failure(ErrorCode::NodeUnreachable, message, reason);
     unreachable.advice =
         "check that kvd is running on that node and inspect its log, then retry".into();
-    not_applied(unreachable)
+    mark_not_applied(unreachable)
 }
 
 /// Returns the error for a node that already belongs to a cluster.
-pub fn cluster_exists(what: impl Into<String>) -> Failure {
-    let mut exists = failure(
+pub fn node_already_in_cluster(message: impl Into<String>) -> Failure {
+    let mut exists = new_failure(
         ErrorCode::ClusterExists,
-        what,
+        message,
         "a data directory is permanently bound to the first cluster that it joins",
     );
     exists.state = "nothing was changed".into();
     exists.advice = "use nodes that were started with new, empty data directories".into();
-    not_applied(exists)
+    mark_not_applied(exists)
 }

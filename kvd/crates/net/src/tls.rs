@@ -80,14 +80,14 @@ impl Tls {
     }
 
     /// Returns a receiver that is notified after each reload.
-    pub fn reloads(&self) -> watch::Receiver<u64> {
+    pub fn subscribe_to_reloads(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
 }
 
 impl TlsSnapshot {
     fn read(files: &TlsFiles) -> Result<Self, TlsError> {
-        let cert_error = |why: String| TlsError::Content(files.cert.clone(), why);
+        let cert_error = |reason: String| TlsError::Content(files.cert.clone(), reason);
         let chain = certificates(&files.cert)?;
         let key = key_for(&files.key, &files.cert)?;
         let nodes = roots(&files.ca)?;
@@ -114,32 +114,32 @@ impl TlsSnapshot {
         let mut server = server.map_err(|error| cert_error(mismatch(&error)))?;
         server.alpn_protocols = vec![ALPN.to_vec(), b"http/1.1".to_vec()];
         let client = client_config(nodes, Some((chain, key))).map_err(cert_error)?;
-        let client = ClientTls::new(client, Some(node_name()));
+        let client = ClientTls::new(client, Some(node_server_name()));
         Ok(Self { server: Arc::new(server), client, facts, clients, nodes: verifies_nodes })
     }
 
     /// Returns whether a previously presented certificate chain would still be accepted now.
     pub fn still_trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((own, intermediates)) = chain.split_first() else { return true };
-        self.clients.verify_client_cert(own, intermediates, now()).is_ok()
+        self.clients.verify_client_cert(own, intermediates, current_unix_time()).is_ok()
     }
 
     /// Returns whether the chain is a node certificate, meaning that it includes the node name and
     /// is signed by a node CA. A CA that is trusted only for clients cannot issue node
     /// certificates.
-    pub fn is_node(&self, chain: &[CertificateDer<'_>]) -> bool {
+    pub fn is_node_certificate(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((own, intermediates)) = chain.split_first() else { return false };
         Facts::of(own).is_ok_and(|facts| facts.is_node())
-            && self.nodes.verify_client_cert(own, intermediates, now()).is_ok()
+            && self.nodes.verify_client_cert(own, intermediates, current_unix_time()).is_ok()
     }
 }
 
-fn node_name() -> ServerName<'static> {
+fn node_server_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME)
         .unwrap_or_else(|_| unreachable!("NODE_NAME is a valid DNS name"))
 }
 
-fn now() -> UnixTime {
+fn current_unix_time() -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_millis(clock::now_ms()))
 }
 
@@ -156,8 +156,8 @@ fn verify_own_certificate(
         .build()
         .map_err(|error| error.to_string())?;
     let verdict = servers
-        .verify_server_cert(&chain[0], &chain[1..], &node_name(), &[], now())
-        .and_then(|_| clients.verify_client_cert(&chain[0], &chain[1..], now()));
+        .verify_server_cert(&chain[0], &chain[1..], &node_server_name(), &[], current_unix_time())
+        .and_then(|_| clients.verify_client_cert(&chain[0], &chain[1..], current_unix_time()));
     if let Err(error) = verdict {
         return Err(describe_verify_error(&error, &own, &chain[1..], ca));
     }
@@ -166,17 +166,21 @@ fn verify_own_certificate(
     if !own.is_node() {
         return Err(describe_missing_node_name(&own));
     }
-    own.not_after = chain_expiry(chain, clients).unwrap_or(own.not_after);
+    own.not_after = compute_chain_expiry(chain, clients).unwrap_or(own.not_after);
     Ok(own)
 }
 
 /// Returns the time at which the chain expires, in Unix seconds. An intermediate certificate may
 /// expire before the leaf does.
-fn chain_expiry(chain: &[CertificateDer<'_>], verifier: &dyn ClientCertVerifier) -> Option<i64> {
+fn compute_chain_expiry(
+    chain: &[CertificateDer<'_>],
+    verifier: &dyn ClientCertVerifier,
+) -> Option<i64> {
     let ends = chain.iter().filter_map(|certificate| Some(Facts::of(certificate).ok()?.not_after));
     let is_expired_after = |end: &i64| {
         let after = UnixTime::since_unix_epoch(Duration::from_secs(end.unsigned_abs() + 1));
-        after > now() && verifier.verify_client_cert(&chain[0], &chain[1..], after).is_err()
+        after > current_unix_time()
+            && verifier.verify_client_cert(&chain[0], &chain[1..], after).is_err()
     };
     ends.filter(is_expired_after).min()
 }
@@ -199,7 +203,7 @@ fn describe_verify_error(
             }),
         }
     };
-    let now = now().as_secs();
+    let now = current_unix_time().as_secs();
     let since = |at: i64| span(now.abs_diff(at.max(0) as u64));
     match error {
         Error::InvalidCertificate(

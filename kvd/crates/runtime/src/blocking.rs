@@ -3,7 +3,7 @@
 use std::any::Any;
 use tokio::task::{JoinError, JoinHandle};
 
-type Erased = Box<dyn Any + Send>;
+type BoxedResult = Box<dyn Any + Send>;
 
 /// Starts `work` immediately on tokio's blocking pool, like [`tokio::task::spawn_blocking`].
 ///
@@ -13,9 +13,14 @@ pub fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Send + 'static {
     let task = spawn_erased(Box::new(move || Box::new(work())));
-    async move { Ok(*task.await?.downcast().expect("the blocking task returned a value of an unexpected type")) }
+    async move {
+        Ok(*task
+            .await?
+            .downcast()
+            .expect("the blocking task returned a value of an unexpected type"))
+    }
 }
 
-fn spawn_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
+fn spawn_erased(work: Box<dyn FnOnce() -> BoxedResult + Send>) -> JoinHandle<BoxedResult> {
     tokio::task::spawn_blocking(work)
 }

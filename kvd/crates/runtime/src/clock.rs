@@ -38,15 +38,15 @@ pub fn now() -> Instant {
 
 /// Returns 64 random bits from the operating system.
 pub fn random_u64() -> u64 {
-    u64::from_be_bytes(random())
+    u64::from_be_bytes(take_random_bytes())
 }
 
 /// Returns 128 random bits from the operating system.
 pub fn random_u128() -> u128 {
-    u128::from_be_bytes(random())
+    u128::from_be_bytes(take_random_bytes())
 }
 
-fn random<const N: usize>() -> [u8; N] {
+fn take_random_bytes<const N: usize>() -> [u8; N] {
     RANDOM_BUFFER.with_borrow_mut(|buffer| {
         if buffer.used + N > RANDOM_BUFFER_BYTES {
             getrandom::fill(&mut buffer.bytes)

@@ -4,7 +4,7 @@ use crate::stderr::{self, LogFormat};
 
 /// A mapping from the log targets used in earlier releases to the modules that now emit the same
 /// messages.
-const RELEASED_TARGETS: &[(&str, &[&str])] = &[
+const LEGACY_TARGETS: &[(&str, &[&str])] = &[
     ("kvd::access", &["kvd_net::access"]),
     ("kvd::cluster", &["kvd_cluster", "kvd_coordinator", "kvd_maintenance"]),
     ("kvd::cluster::change", &["kvd_maintenance::change"]),
@@ -41,7 +41,7 @@ const RELEASED_TARGETS: &[(&str, &[&str])] = &[
 /// Starts logging to standard error. `filter` is a tracing filter such as `info` or `kvd=debug`.
 /// Targets match by prefix, so `kvd` covers every crate of the daemon.
 pub fn start(format: LogFormat, filter: &str) -> Result<(), String> {
-    let filter = tracing_subscriber::EnvFilter::try_new(with_current_targets(filter))
+    let filter = tracing_subscriber::EnvFilter::try_new(translate_legacy_targets(filter))
         .map_err(|error| format!("invalid log filter {filter:?}: {error}"))?;
     stderr::set_format(format);
     let logs = tracing_subscriber::fmt()
@@ -58,10 +58,10 @@ pub fn start(format: LogFormat, filter: &str) -> Result<(), String> {
 
 /// Rewrites a log filter by replacing targets from earlier releases with their current names. The
 /// old targets would otherwise match nothing.
-fn with_current_targets(filter: &str) -> String {
+fn translate_legacy_targets(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter.split(',') {
-        let matches = RELEASED_TARGETS
+        let matches = LEGACY_TARGETS
             .iter()
             .filter_map(|(released, current)| Some((directive.strip_prefix(released)?, current)));
         // The most specific target leaves the shortest remainder.
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_written_for_released_versions_select_the_same_subsystems() {
+    fn legacy_log_targets_are_translated_to_current_modules() {
         for (released, current) in [
             ("kvd=debug,info", "kvd=debug,info"),
             ("kvd::api=trace,h2=off", "kvd::api=trace,h2=off"),
@@ -89,7 +89,7 @@ mod tests {
             ("kvd::cluster::heal::repair", "kvd_maintenance::repair::scheduler"),
             ("kvd::cluster=off", "kvd_cluster=off,kvd_coordinator=off,kvd_maintenance=off"),
         ] {
-            assert_eq!(with_current_targets(released), current);
+            assert_eq!(translate_legacy_targets(released), current);
         }
     }
 }

@@ -24,7 +24,7 @@ use std::task::Poll;
 
 /// The source paths, relative to the `kvd` directory, in which a panic can be contained. A panic in
 /// any other kvd module aborts the process, so new modules are fail-stop by default.
-const REQUEST_CODE: [&str; 13] = [
+const CONTAINABLE_PATHS: [&str; 13] = [
     "crates/cluster/src/proposer",
     "crates/cluster/src/replica/",
     "crates/cluster/src/store_errors",
@@ -52,7 +52,7 @@ thread_local! {
 
 /// The error returned when a request's work panics. The panic has already been logged and counted.
 #[derive(Clone, Copy, Debug)]
-pub struct Panicked;
+pub struct PanicError;
 
 struct PanicReport {
     location: String,
@@ -88,7 +88,7 @@ pub fn install_hook(is_handled: fn() -> bool) {
 /// Runs a request's future, and converts a containable panic into an error.
 pub fn contain<F: Future + Unpin>(
     mut work: F,
-) -> impl Future<Output = Result<F::Output, Panicked>> {
+) -> impl Future<Output = Result<F::Output, PanicError>> {
     poll_fn(move |context| match contain_sync(|| Pin::new(&mut work).poll(context)) {
         Ok(poll) => poll.map(Ok),
         Err(panicked) => Poll::Ready(Err(panicked)),
@@ -97,7 +97,7 @@ pub fn contain<F: Future + Unpin>(
 
 /// Runs a synchronous closure, and converts a containable panic into an error. This is the
 /// synchronous version of [`contain`].
-pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
+pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, PanicError> {
     let outer = IS_CONTAINING.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
     IS_CONTAINING.set(outer);
@@ -108,25 +108,25 @@ pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
             let backtrace = is_captured.then(|| backtrace.to_string());
             tracing::error!(location, reason, backtrace, "request handler panicked");
         }
-        Panicked
+        PanicError
     })
 }
 
 /// Disables panic containment on this thread until the returned guard is dropped. In the meantime,
 /// any panic aborts the process, including a panic in a library.
-pub fn fail_stop() -> FailStop {
-    FailStop { was_containing: IS_CONTAINING.replace(false), _not_send: PhantomData }
+pub fn enter_fail_stop() -> FailStopGuard {
+    FailStopGuard { was_containing: IS_CONTAINING.replace(false), _not_send: PhantomData }
 }
 
 /// The guard returned by [`enter_fail_stop`]. It is not `Send`, so a task cannot hold it across an
 /// await point.
 #[must_use]
-pub struct FailStop {
+pub struct FailStopGuard {
     was_containing: bool,
     _not_send: PhantomData<*const ()>,
 }
 
-impl Drop for FailStop {
+impl Drop for FailStopGuard {
     fn drop(&mut self) {
         IS_CONTAINING.set(self.was_containing);
     }
@@ -141,7 +141,7 @@ pub fn contained_count() -> u64 {
 /// `key` is `panic-at-` followed by `point`. Does nothing in builds without debug assertions.
 #[track_caller]
 #[inline]
-pub fn inject(point: &str, key: &[u8]) {
+pub fn inject_test_panic(point: &str, key: &[u8]) {
     #[cfg(debug_assertions)]
     if key.strip_prefix(b"panic-at-") == Some(point.as_bytes())
         && std::env::var_os("KVD_INJECT_PANICS").is_some()
@@ -157,7 +157,7 @@ pub fn inject(point: &str, key: &[u8]) {
 fn can_contain(file: &str) -> bool {
     let source_root = file!().trim_end_matches("crates/runtime/src/panics.rs");
     let own = file.strip_prefix(source_root);
-    own.is_none_or(|path| REQUEST_CODE.iter().any(|prefix| path.starts_with(prefix)))
+    own.is_none_or(|path| CONTAINABLE_PATHS.iter().any(|prefix| path.starts_with(prefix)))
 }
 
 #[cfg(test)]
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn a_fail_stop_guard_suspends_containment() {
         let states = contain_sync(|| {
-            let guard = fail_stop();
+            let guard = enter_fail_stop();
             let guarded = IS_CONTAINING.get();
             drop(guard);
             [guarded, IS_CONTAINING.get()]
@@ -184,7 +184,7 @@ mod tests {
         assert!(!can_contain("kvd/src/server.rs"));
         assert!(can_contain("kvd/crates/coordinator/src/put.rs"));
         assert!(can_contain("/registry/bytes/src/bytes.rs"));
-        for prefix in REQUEST_CODE {
+        for prefix in CONTAINABLE_PATHS {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(prefix);
             assert!(path.exists() || path.with_extension("rs").exists(), "{prefix} has moved");
         }

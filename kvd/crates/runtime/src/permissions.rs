@@ -12,7 +12,7 @@ const NOT_OWNER: u32 = 0o077;
 const STICKY: u32 = 0o1000;
 
 /// Returns open options that create a file with mode 0600.
-pub fn private_file() -> OpenOptions {
+pub fn private_file_options() -> OpenOptions {
     let mut options = File::options();
     options.mode(0o600);
     options
@@ -52,13 +52,13 @@ fn restrict_entries(dir: &Path, is_ours: impl Fn(&str) -> bool) -> io::Result<us
         if !entry.file_name().to_str().is_some_and(&is_ours) {
             is_shared = true;
         } else if entry.file_type()?.is_file() {
-            changed += usize::from(restrict_one(&entry.path())?);
+            changed += usize::from(restrict_path(&entry.path())?);
         }
     }
-    Ok(changed + usize::from(!is_shared && restrict_one(dir)?))
+    Ok(changed + usize::from(!is_shared && restrict_path(dir)?))
 }
 
-fn restrict_one(path: &Path) -> io::Result<bool> {
+fn restrict_path(path: &Path) -> io::Result<bool> {
     let metadata = fs::metadata(path)?;
     let (mode, is_owned) = (metadata.mode(), metadata.uid() == rustix::process::geteuid().as_raw());
     if !is_owned || mode & NOT_OWNER == 0 || mode & STICKY != 0 {

@@ -84,7 +84,7 @@ pub fn set_format(format: LogFormat) {
 
 /// Returns a watch receiver for the reason why log lines are being dropped. The value is an empty
 /// string while no lines are being dropped.
-pub fn drop_reason() -> watch::Receiver<String> {
+pub fn subscribe_to_drop_reason() -> watch::Receiver<String> {
     LINES.drop_reason.subscribe()
 }
 
@@ -116,13 +116,13 @@ fn format_panic(info: &PanicHookInfo<'_>) -> String {
 /// The queue of output lines, shared with the writer thread.
 #[derive(Default)]
 struct LineQueue {
-    queue: Mutex<Queue>,
+    queue: Mutex<QueueState>,
     changed: Condvar,
     drop_reason: watch::Sender<String>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct QueueState {
     waiting: Vec<u8>,
     /// The number of lines that were dropped after the contents of `waiting` because the queue was
     /// full. New lines are rejected until the writer thread has taken this count, so that the
@@ -131,14 +131,14 @@ struct Queue {
     is_writing: bool,
 }
 
-impl Queue {
+impl QueueState {
     fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.dropped == 0
     }
 }
 
 impl LineQueue {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -154,11 +154,11 @@ impl LineQueue {
         self.changed.notify_all();
     }
 
-    fn set_drop_reason(&self, why: &str) {
+    fn set_drop_reason(&self, reason: &str) {
         self.drop_reason.send_if_modified(|current| {
-            let has_changed = current.is_empty() != why.is_empty();
+            let has_changed = current.is_empty() != reason.is_empty();
             if has_changed {
-                why.clone_into(current);
+                reason.clone_into(current);
             }
             has_changed
         });
@@ -187,7 +187,7 @@ impl LineQueue {
         let mut queue = self.lock();
         queue.is_writing = false;
         self.changed.notify_all(); // wakes callers that are waiting in `flush`
-        let is_empty = |queue: &mut Queue| queue.is_empty();
+        let is_empty = |queue: &mut QueueState| queue.is_empty();
         queue = match has_unreported_drops {
             true => {
                 let waited = self.changed.wait_timeout_while(queue, DROP_REPORT_INTERVAL, is_empty);
@@ -203,7 +203,7 @@ impl LineQueue {
     }
 
     fn flush(&self, timeout: Duration) {
-        let is_busy = |queue: &mut Queue| queue.is_writing || !queue.is_empty();
+        let is_busy = |queue: &mut QueueState| queue.is_writing || !queue.is_empty();
         let _ = self.changed.wait_timeout_while(self.lock(), timeout, is_busy);
     }
 }
@@ -225,9 +225,9 @@ impl<W: Write> Output<W> {
         Self { writer: to, is_torn: false, dropped: 0, reason: String::new() }
     }
 
-    fn record_dropped(&mut self, lines: u64, why: &str) {
+    fn record_dropped(&mut self, lines: u64, reason: &str) {
         self.dropped += lines;
-        why.clone_into(&mut self.reason);
+        reason.clone_into(&mut self.reason);
     }
 
     fn write_line(&mut self, line: &[u8]) {
@@ -277,17 +277,17 @@ impl<W: Write> Output<W> {
 }
 
 /// Formats the warning that replaces dropped log lines.
-fn format_drop_warning(lines: u64, why: &str, format: LogFormat) -> String {
-    let what = match lines {
+fn format_drop_warning(lines: u64, reason: &str, format: LogFormat) -> String {
+    let message = match lines {
         1 => "1 log line was dropped".to_owned(),
         lines => format!("{lines} log lines were dropped"),
     };
     let mut at = String::new();
     let _ = SystemTime.format_time(&mut Writer::new(&mut at)); // same format as other log lines
     match format {
-        LogFormat::Text => format!("{at}  WARN {what}: {why}\n"),
+        LogFormat::Text => format!("{at}  WARN {message}: {reason}\n"),
         LogFormat::Json => {
-            let fields = serde_json::json!({ "message": what, "lines": lines, "why": why });
+            let fields = serde_json::json!({ "message": message, "lines": lines, "why": reason });
             let line = serde_json::json!({
                 "timestamp": at, "level": "WARN", "fields": fields, "target": module_path!(),
             });
@@ -301,12 +301,12 @@ mod tests {
     use super::*;
 
     /// A test writer that simulates a disk with `capacity` bytes of free space.
-    struct Disk {
+    struct LimitedWriter {
         contents: Vec<u8>,
         capacity: usize,
     }
 
-    impl Write for Disk {
+    impl Write for LimitedWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             let taken = bytes.len().min(self.capacity);
             if taken == 0 {
@@ -322,24 +322,27 @@ mod tests {
         }
     }
 
-    fn lines(out: &Output<Disk>) -> Vec<&str> {
+    fn written_lines(out: &Output<LimitedWriter>) -> Vec<&str> {
         std::str::from_utf8(&out.writer.contents).unwrap().lines().collect()
     }
 
     #[test]
     fn lines_dropped_on_a_full_disk_are_replaced_by_a_warning() {
         let log = LineQueue::default();
-        let mut out = Output::new(Disk { contents: Vec::new(), capacity: "one\ntw".len() });
+        let mut out =
+            Output::new(LimitedWriter { contents: Vec::new(), capacity: "one\ntw".len() });
         log.add(b"one\n");
         log.add(b"two\nthree\n");
         log.write_next_to(&mut out);
-        assert_eq!(lines(&out), ["one", "tw"]);
+        assert_eq!(written_lines(&out), ["one", "tw"]);
         assert!(!log.drop_reason.borrow().is_empty());
         // Space becomes available again.
         out.writer.capacity = usize::MAX;
         log.add(b"four\n");
         log.write_next_to(&mut out);
-        let [_, _, warning, "four"] = lines(&out)[..] else { panic!("{:?}", lines(&out)) };
+        let [_, _, warning, "four"] = written_lines(&out)[..] else {
+            panic!("{:?}", written_lines(&out))
+        };
         assert!(warning.contains(" WARN 2 log lines were dropped: "), "{warning}");
         assert!(log.drop_reason.borrow().is_empty());
     }
@@ -347,7 +350,7 @@ mod tests {
     #[test]
     fn queue_is_bounded_and_the_warning_marks_the_position_of_the_gap() {
         let log = LineQueue::default();
-        let mut out = Output::new(Disk { contents: Vec::new(), capacity: usize::MAX });
+        let mut out = Output::new(LimitedWriter { contents: Vec::new(), capacity: usize::MAX });
         let line = [&[b'x'; 1023][..], b"\n"].concat();
         (0..QUEUE_BYTES_MAX / line.len() + 7).for_each(|_| log.add(&line));
         log.add(b"short\n"); // would fit, but must not precede the warning
@@ -356,7 +359,7 @@ mod tests {
         log.write_next_to(&mut out);
         log.add(b"after\n");
         log.write_next_to(&mut out);
-        let all = lines(&out);
+        let all = written_lines(&out);
         assert_eq!(all.len(), 1024 + 2);
         assert!(all[1024].contains("8 log lines were dropped"), "{}", all[1024]);
         assert_eq!(all[1025], "after");

@@ -3,7 +3,7 @@
 //! Production code uses a real directory. Tests use a simulated disk that can lose power, tear
 //! writes and report success for syncs that it did not perform.
 
-use kvd_runtime::permissions::{create_private_dir, private_file, restrict_to_owner};
+use kvd_runtime::permissions::{create_private_dir, private_file_options, restrict_to_owner};
 use kvd_runtime::platform;
 use std::fmt;
 use std::fs::{self, File};
@@ -107,7 +107,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
 
 /// Returns whether an error means that the disk is full or that a user, project or volume quota is
 /// exhausted.
-pub fn is_full(error: &io::Error) -> bool {
+pub fn is_disk_full_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -124,7 +124,7 @@ pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
 ///
 /// The file is written one page at a time. Larger writes would make the kernel cache the file in
 /// larger folios, and each later small write would then write back a whole folio.
-pub fn fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
+pub fn zero_fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     for at in (0..len).step_by(ZERO_PAGE.len()) {
         file.write_at(at, &ZERO_PAGE)?;
         if (at + ZERO_PAGE.len() as u64).is_multiple_of(FILL_SYNC_BYTES) {
@@ -161,7 +161,12 @@ impl Disk for RealDisk {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let path = self.path.join(name);
-        let file = private_file().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = private_file_options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path)?;
         platform::disable_readahead(&file);
         Ok(Box::new(RealFile(file)))
     }
@@ -255,7 +260,7 @@ impl DiskFile for RealFile {
     fn zero_fill(&self, len: u64) -> io::Result<()> {
         // Direct I/O needs a tenth of the CPU time, but is not available everywhere.
         match platform::write_zeros_direct(&self.0, len) {
-            Err(error) if !is_full(&error) => fill_by_pages(self, len),
+            Err(error) if !is_disk_full_error(&error) => zero_fill_by_pages(self, len),
             filled => filled.and_then(|()| self.sync()),
         }
     }
@@ -269,7 +274,7 @@ impl DiskFile for RealFile {
         let len = self.len()?;
         let tried = platform::allocate(&self.0, len, more);
         self.0.set_len(len)?; // a failed allocation may also have extended the file
-        Ok(!tried.is_err_and(|error| is_full(&error)))
+        Ok(!tried.is_err_and(|error| is_disk_full_error(&error)))
     }
 }
 
@@ -322,7 +327,7 @@ mod tests {
     use super::*;
 
     /// Returns the number of bytes that this thread has caused to be written to disk.
-    fn thread_write_bytes() -> u64 {
+    fn read_thread_write_bytes() -> u64 {
         let io = fs::read_to_string("/proc/thread-self/io").unwrap();
         let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
         line.parse().unwrap()
@@ -337,10 +342,10 @@ mod tests {
             file.zero_fill(len as u64).unwrap();
             assert_eq!(file.len().unwrap(), len as u64);
             assert!(disk.allocated_bytes("file").unwrap() >= len as u64, "the file is sparse");
-            let before = thread_write_bytes();
+            let before = read_thread_write_bytes();
             file.write_at(0, &[2; ZERO_PAGE.len()]).unwrap();
             file.sync().unwrap();
-            let more = thread_write_bytes() - before;
+            let more = read_thread_write_bytes() - before;
             assert!(
                 more <= 4 * ZERO_PAGE.len() as u64,
                 "a one-page write caused {more} bytes of disk writes"
@@ -360,10 +365,10 @@ mod tests {
         let file = disk.open("file").unwrap();
         let mut page = [0; 4096];
         (0..PAGES).for_each(|at| file.read_at(at as u64 * 4096, &mut page).unwrap());
-        let before = thread_write_bytes();
+        let before = read_thread_write_bytes();
         file.write_at(PAGES as u64 / 2 * 4096, &[2; 4096]).unwrap();
         file.sync().unwrap();
-        let more = thread_write_bytes() - before;
+        let more = read_thread_write_bytes() - before;
         assert!(more <= 16 * 4096, "a one-page write caused {more} bytes of disk writes");
     }
 }

@@ -28,9 +28,9 @@
 
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::feature::Level;
-use kvd_core::membership::start::Start;
+use kvd_core::membership::start::StartAnnouncement;
 use kvd_runtime::clock;
-use kvd_runtime::permissions::{create_private_dir, private_file, restrict_to_owner};
+use kvd_runtime::permissions::{create_private_dir, private_file_options, restrict_to_owner};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -49,10 +49,10 @@ use std::path::{Path, PathBuf};
 pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 
 /// The format version of a data directory in which no protocol level has been activated.
-const FORMAT_UNANNOUNCED: u32 = 4;
+const BASE_FORMAT: u32 = 4;
 
 const fn format_for_level(level: Level) -> u32 {
-    FORMAT_UNANNOUNCED + level.0.saturating_sub(Level::UNANNOUNCED.0)
+    BASE_FORMAT + level.0.saturating_sub(Level::UNANNOUNCED.0)
 }
 
 const LOCK_FILE: &str = "LOCK";
@@ -174,12 +174,12 @@ impl DataDirectory {
     /// Locks the directory at `path`, creating it if necessary, and reads the node's identity. The
     /// store then calls [`DataDirectory::begin_boot`] once it has read the database.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
-        create_private_dir(path).map_err(io_error(path, "create the data directory"))?;
+        create_private_dir(path).map_err(io_error_mapper(path, "create the data directory"))?;
         if let Ok(parent) = path.canonicalize().map(|path| path.join("..")) {
             let synced = File::open(&parent).and_then(|parent| parent.sync_all());
-            synced.map_err(io_error(path, "sync the parent of the data directory"))?;
+            synced.map_err(io_error_mapper(path, "sync the parent of the data directory"))?;
         }
-        let lock = lock(path)?;
+        let lock = lock_directory(path)?;
         let identity = match read_identity(path)? {
             Some(identity) => identity,
             None => new_identity(path)?,
@@ -269,15 +269,15 @@ impl DataDirectory {
 
     /// Persists the data-loss flag and logs the cause. The flag stays set until
     /// [`DataDirectory::clear_data_loss`] is called.
-    pub fn record_data_loss(&mut self, why: &str) -> Result<(), DirectoryError> {
-        self.set_data_loss(why);
+    pub fn record_data_loss(&mut self, reason: &str) -> Result<(), DirectoryError> {
+        self.set_data_loss(reason);
         self.write_identity()
     }
 
-    fn set_data_loss(&mut self, why: &str) {
+    fn set_data_loss(&mut self, reason: &str) {
         (self.identity.lost_data, self.knows_loss) = (true, true);
         tracing::error!(
-            why = why,
+            why = reason,
             "possible loss of acknowledged writes; this node does not count toward read quorums \
              until it is back in sync"
         );
@@ -296,7 +296,7 @@ impl DataDirectory {
 
     /// Resumes the previous incarnation and returns it, or returns `None` if it cannot be resumed.
     /// Call this only after all other members have confirmed that they have not seen a later start.
-    pub fn resume(&mut self) -> Option<Incarnation> {
+    pub fn resume_incarnation(&mut self) -> Option<Incarnation> {
         self.incarnation = self.resumable.take()?;
         Some(self.incarnation)
     }
@@ -346,7 +346,7 @@ impl DataDirectory {
 
     /// Returns the cluster's active protocol level.
     pub fn protocol_level(&self) -> Level {
-        Level(Level::UNANNOUNCED.0 + self.identity.format - FORMAT_UNANNOUNCED)
+        Level(Level::UNANNOUNCED.0 + self.identity.format - BASE_FORMAT)
     }
 
     /// Persists the active protocol level. Builds that do not support this level can no longer open
@@ -367,8 +367,8 @@ impl DataDirectory {
     }
 
     /// Returns the startup information that this node announces to the other members.
-    pub fn start(&self) -> Start {
-        Start {
+    pub fn start(&self) -> StartAnnouncement {
+        StartAnnouncement {
             count: self.identity.starts,
             incarnation: self.new_incarnation,
             recovered: self.recovered_position,
@@ -400,13 +400,13 @@ impl DataDirectory {
         let text = toml::to_string(&self.identity).expect("a flat struct is valid TOML");
         let write = || -> io::Result<()> {
             let mut file =
-                private_file().write(true).create(true).truncate(true).open(&temporary)?;
+                private_file_options().write(true).create(true).truncate(true).open(&temporary)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, &target)?;
             File::open(&self.path)?.sync_all()
         };
-        write().map_err(io_error(&target, "write"))
+        write().map_err(io_error_mapper(&target, "write"))
     }
 }
 
@@ -424,18 +424,18 @@ fn format_boot_id(boot_id: Option<u128>) -> String {
     boot_id.map_or_else(|| "none".into(), |boot_id| format!("{boot_id:032x}"))
 }
 
-fn lock(path: &Path) -> Result<File, DirectoryError> {
+fn lock_directory(path: &Path) -> Result<File, DirectoryError> {
     let file = path.join(LOCK_FILE);
-    let lock = private_file().create(true).truncate(false).write(true).open(&file);
-    let lock = lock.map_err(io_error(&file, "open the lock file"))?;
+    let lock = private_file_options().create(true).truncate(false).write(true).open(&file);
+    let lock = lock.map_err(io_error_mapper(&file, "open the lock file"))?;
     match lock.try_lock() {
         Ok(()) => {
             let process_id = format!("{}\n", std::process::id());
             let written = lock.set_len(0).and_then(|()| (&lock).write_all(process_id.as_bytes()));
-            written.map(|()| lock).map_err(io_error(&file, "write the lock file"))
+            written.map(|()| lock).map_err(io_error_mapper(&file, "write the lock file"))
         }
         Err(TryLockError::WouldBlock) => Err(DirectoryError::Locked(path.to_owned())),
-        Err(TryLockError::Error(source)) => Err(io_error(&file, "lock")(source)),
+        Err(TryLockError::Error(source)) => Err(io_error_mapper(&file, "lock")(source)),
     }
 }
 
@@ -444,28 +444,28 @@ fn read_identity(path: &Path) -> Result<Option<IdentityFile>, DirectoryError> {
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io_error(&file, "read")(error)),
+        Err(error) => return Err(io_error_mapper(&file, "read")(error)),
     };
     let identity: IdentityFile = toml::from_str(&text)
         .map_err(|error| DirectoryError::Corrupt(file, error.message().to_owned()))?;
     match identity.format {
         1..=FORMAT => {
-            Ok(Some(IdentityFile { format: identity.format.max(FORMAT_UNANNOUNCED), ..identity }))
+            Ok(Some(IdentityFile { format: identity.format.max(BASE_FORMAT), ..identity }))
         }
         found => Err(DirectoryError::Format { path: path.to_owned(), found }),
     }
 }
 
 fn new_identity(path: &Path) -> Result<IdentityFile, DirectoryError> {
-    for entry in fs::read_dir(path).map_err(io_error(path, "list the data directory"))? {
-        let name = entry.map_err(io_error(path, "list the data directory"))?.file_name();
+    for entry in fs::read_dir(path).map_err(io_error_mapper(path, "list the data directory"))? {
+        let name = entry.map_err(io_error_mapper(path, "list the data directory"))?.file_name();
         let name = name.to_string_lossy().into_owned();
         if ![LOCK_FILE, "identity.toml.new", LOST_AND_FOUND].contains(&&*name) {
             return Err(DirectoryError::NotDataDirectory(path.to_owned(), name));
         }
     }
     Ok(IdentityFile {
-        format: FORMAT_UNANNOUNCED,
+        format: BASE_FORMAT,
         uid: Uid(clock::random_u128()).to_string(),
         incarnation: Incarnation(clock::random_u128()).to_string(),
         starts: 0,
@@ -478,12 +478,12 @@ fn new_identity(path: &Path) -> Result<IdentityFile, DirectoryError> {
 
 fn parse_hex(path: &Path, digits: &str) -> Result<u128, DirectoryError> {
     u128::from_str_radix(digits, 16).map_err(|_| {
-        let why = format!("invalid ID {digits:?}: expected a 32-digit hexadecimal number");
-        DirectoryError::Corrupt(path.join(IDENTITY_FILE), why)
+        let reason = format!("invalid ID {digits:?}: expected a 32-digit hexadecimal number");
+        DirectoryError::Corrupt(path.join(IDENTITY_FILE), reason)
     })
 }
 
-fn io_error(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> DirectoryError {
+fn io_error_mapper(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> DirectoryError {
     let path = path.to_owned();
     move |source| DirectoryError::Io { path, action, source }
 }
@@ -493,7 +493,7 @@ mod tests {
     use super::*;
 
     /// Simulates a start with a database that contains the stop mark `mark`.
-    fn start(path: &Path, mark: Option<u128>) -> DataDirectory {
+    fn simulate_start(path: &Path, mark: Option<u128>) -> DataDirectory {
         let mut directory = DataDirectory::open(path).unwrap();
         let boot_ids = directory.identity.lives.clone();
         let boot_ids = boot_ids.iter().map(|boot_id| u128::from_str_radix(boot_id, 16).ok());
@@ -535,7 +535,7 @@ mod tests {
     #[test]
     fn wiped_node_keeps_its_uid_and_starts_a_new_incarnation() {
         let dir = tempfile::tempdir().unwrap();
-        let first = start(dir.path(), None);
+        let first = simulate_start(dir.path(), None);
         let (uid, incarnation) = (first.uid(), first.incarnation());
         drop(first);
         let mut wiped = DataDirectory::open(dir.path()).unwrap();
@@ -545,28 +545,28 @@ mod tests {
         wiped.begin_boot(None, &[None]).unwrap();
         assert_eq!((wiped.uid(), wiped.start().count), (uid, 2));
         assert!(wiped.incarnation() == begun && begun != incarnation && wiped.has_lost_data());
-        assert_eq!(wiped.resume(), None);
+        assert_eq!(wiped.resume_incarnation(), None);
     }
 
     #[test]
     fn incarnation_is_resumed_only_after_a_clean_shutdown() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = start(dir.path(), None);
+        let mut first = simulate_start(dir.path(), None);
         let (uid, incarnation) = (first.uid(), first.incarnation());
         first.record_clean_shutdown(7).unwrap();
         drop(first);
-        let mut second = start(dir.path(), Some(7));
+        let mut second = simulate_start(dir.path(), Some(7));
         assert_ne!(
             second.incarnation(),
             incarnation,
             "peers have not confirmed the incarnation yet"
         );
-        assert_eq!(second.resume(), Some(incarnation));
+        assert_eq!(second.resume_incarnation(), Some(incarnation));
         assert_eq!((second.uid(), second.incarnation()), (uid, incarnation));
         drop(second); // simulates kill -9
-        let mut third = start(dir.path(), None);
+        let mut third = simulate_start(dir.path(), None);
         assert_eq!(third.uid(), uid);
-        assert_eq!(third.resume(), None);
+        assert_eq!(third.resume_incarnation(), None);
         assert_ne!(third.incarnation(), incarnation);
         assert_eq!(third.start().count, 3);
     }
@@ -575,37 +575,37 @@ mod tests {
     fn mismatched_stop_mark_starts_a_new_incarnation() {
         let dir = tempfile::tempdir().unwrap();
         for (left, found) in [(7, Some(6)), (8, None)] {
-            let mut before = start(dir.path(), None);
+            let mut before = simulate_start(dir.path(), None);
             let incarnation = before.incarnation();
             before.record_clean_shutdown(left).unwrap();
             drop(before);
             assert_eq!(
-                start(dir.path(), found).resume(),
+                simulate_start(dir.path(), found).resume_incarnation(),
                 None,
                 "incarnation {incarnation} was resumed"
             );
         }
         // The reverse case: the database has a stop mark, but the restored identity file does not.
-        drop(start(dir.path(), None));
-        assert_eq!(start(dir.path(), Some(9)).resume(), None);
+        drop(simulate_start(dir.path(), None));
+        assert_eq!(simulate_start(dir.path(), Some(9)).resume_incarnation(), None);
     }
 
     #[test]
     fn later_start_seen_by_peers_forces_a_new_incarnation() {
         let dir = tempfile::tempdir().unwrap();
-        let mut before = start(dir.path(), None);
+        let mut before = simulate_start(dir.path(), None);
         before.record_clean_shutdown(7).unwrap();
         drop(before);
-        let mut older = start(dir.path(), Some(7));
+        let mut older = simulate_start(dir.path(), Some(7));
         let announced = older.start();
         let begun = older.handle_later_start(9).unwrap();
         assert_eq!((older.start().count, older.incarnation()), (10, begun));
         assert_ne!(begun, announced.incarnation);
-        assert_eq!(older.resume(), None);
+        assert_eq!(older.resume_incarnation(), None);
         older.record_clean_shutdown(8).unwrap();
         drop(older);
         assert_eq!(
-            start(dir.path(), Some(8)).start().count,
+            simulate_start(dir.path(), Some(8)).start().count,
             11,
             "the start count must be persisted"
         );
@@ -616,7 +616,7 @@ mod tests {
     #[test]
     fn older_identity_formats_are_read_and_upgraded() {
         let identity = IdentityFile {
-            format: FORMAT_UNANNOUNCED,
+            format: BASE_FORMAT,
             uid: "82f5894678cbc30cc23f7bb21190e9be".into(),
             incarnation: "36ad8ed443a323ce5aed81514b54f986".into(),
             starts: 2,
@@ -660,13 +660,13 @@ mod tests {
         drop(directory);
         let v6 = include_str!("../../../tests/formats/identity-v6.toml");
         assert_eq!(fs::read_to_string(&file).unwrap(), v6);
-        assert_eq!(start(dir.path(), None).protocol_level(), Level(4));
+        assert_eq!(simulate_start(dir.path(), None).protocol_level(), Level(4));
     }
 
     #[test]
     fn locked_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let _held = start(dir.path(), None);
+        let _held = simulate_start(dir.path(), None);
         assert!(matches!(DataDirectory::open(dir.path()), Err(DirectoryError::Locked(_))));
     }
 
@@ -685,14 +685,14 @@ mod tests {
     fn directory_with_only_lost_and_found_is_accepted() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("lost+found")).unwrap();
-        drop(start(dir.path(), None));
+        drop(simulate_start(dir.path(), None));
         DataDirectory::open(dir.path()).unwrap();
     }
 
     #[test]
     fn corrupt_or_newer_identity_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        drop(start(dir.path(), None));
+        drop(simulate_start(dir.path(), None));
         let file = dir.path().join(IDENTITY_FILE);
         let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 7");
         fs::write(&file, newer).unwrap();

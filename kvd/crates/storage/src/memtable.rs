@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_count_each_key_once() {
+    fn overwritten_key_is_counted_once_in_memory_usage() {
         let mut memtable = Memtable::default();
         insert(&mut memtable, "key", "12345");
         insert(&mut memtable, "key", "1");

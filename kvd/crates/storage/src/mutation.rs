@@ -41,7 +41,7 @@ impl Edit {
 /// # Panics
 ///
 /// Panics if `decode` panics or accepts less than 20% of the mutated inputs.
-pub(crate) fn fuzz(valid: &[u8], decode: impl Fn(Vec<u8>) -> bool) {
+pub(crate) fn fuzz_decoder(valid: &[u8], decode: impl Fn(Vec<u8>) -> bool) {
     assert!(decode(valid.to_vec()), "the unmodified encoding is rejected");
     let fill = (prop::sample::select(&[0, 0xff][..]), 1..=8_usize);
     let edit = prop_oneof![

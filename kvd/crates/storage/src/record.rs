@@ -85,7 +85,7 @@ pub enum BadRecord {
 }
 
 /// Returns the database key under which the record of `key` is stored.
-pub fn stored_key(key: &Key) -> Vec<u8> {
+pub fn build_stored_key(key: &Key) -> Vec<u8> {
     stored_key_from_parts(key.token(), key.keyspace(), key.bytes())
 }
 
@@ -118,7 +118,7 @@ pub fn encode(stored_key: &[u8], object: &Object) -> Vec<u8> {
     out.put_u8(partial | if object.local_actor().is_some() { HAS_LOCAL_ACTOR } else { 0 });
     put_local_actor(&mut out, object.local_actor());
     object.encode_into(&mut out);
-    seal(stored_key, out)
+    write_checksum(stored_key, out)
 }
 
 fn put_local_actor(out: &mut Vec<u8>, local_actor: Option<LocalActor>) {
@@ -130,7 +130,7 @@ fn put_local_actor(out: &mut Vec<u8>, local_actor: Option<LocalActor>) {
 
 /// Reads the incarnation and actor written by [`put_local_actor`], if the flags indicate that they
 /// are present.
-fn get_local_actor(flags: u8, bytes: &mut Bytes) -> Result<Option<LocalActor>, BadRecord> {
+fn read_local_actor(flags: u8, bytes: &mut Bytes) -> Result<Option<LocalActor>, BadRecord> {
     match flags {
         0 => Ok(None),
         HAS_LOCAL_ACTOR if bytes.len() >= LOCAL_ACTOR_BYTES => {
@@ -142,8 +142,8 @@ fn get_local_actor(flags: u8, bytes: &mut Bytes) -> Result<Option<LocalActor>, B
 }
 
 /// Computes the checksum and writes it into the record's header.
-fn seal(stored_key: &[u8], mut record: Vec<u8>) -> Vec<u8> {
-    let checksum = checksum(stored_key, &record[5..]);
+fn write_checksum(stored_key: &[u8], mut record: Vec<u8>) -> Vec<u8> {
+    let checksum = compute_checksum(stored_key, &record[5..]);
     record[1..5].copy_from_slice(&checksum.to_be_bytes());
     record
 }
@@ -175,7 +175,7 @@ pub fn verify(stored_key: &[u8], mut record: Bytes) -> Result<VerifiedRecord, Ba
         FORMAT_PARTIAL => IS_PARTIAL,
         FORMAT_POINTER | FORMAT_AMENDED => {
             let expected = record.try_get_u32().map_err(|_| BadRecord::Format)?;
-            return match checksum(stored_key, &record) {
+            return match compute_checksum(stored_key, &record) {
                 found if found == expected => Err(BadRecord::Missing),
                 found => Err(BadRecord::Checksum { found, expected }),
             };
@@ -183,22 +183,22 @@ pub fn verify(stored_key: &[u8], mut record: Bytes) -> Result<VerifiedRecord, Ba
         _ => return Err(BadRecord::Format),
     };
     let expected = record.get_u32();
-    let found = checksum(stored_key, &record);
+    let found = compute_checksum(stored_key, &record);
     if found != expected {
         return Err(BadRecord::Checksum { found, expected });
     }
     // The checksum covers the flag but not the format byte. Requiring them to agree ensures that a
     // corrupt format byte cannot turn a partial copy into a complete one.
-    let local_actor = get_local_actor(record.get_u8() ^ partial, &mut record)?;
+    let local_actor = read_local_actor(record.get_u8() ^ partial, &mut record)?;
     Ok(VerifiedRecord { local_actor, is_partial: partial != 0, object: record })
 }
 
 /// Extracts the encoded outline from a pointer record. Returns `None` if the copy is partial.
 /// `stored` must have been validated with [`parse_value_pointer`].
-pub fn outline(stored: &Bytes) -> Option<Bytes> {
+pub fn extract_outline(stored: &Bytes) -> Option<Bytes> {
     let flags = stored[HEADER_BYTES - 1];
     let mut rest = stored.slice(HEADER_BYTES + VALUE_POINTER_BYTES..);
-    get_local_actor(flags & HAS_LOCAL_ACTOR, &mut rest).ok()?;
+    read_local_actor(flags & HAS_LOCAL_ACTOR, &mut rest).ok()?;
     Some(rest).filter(|_| flags & IS_PARTIAL == 0)
 }
 
@@ -227,19 +227,19 @@ pub struct PointerRecord {
 impl PointerRecord {
     /// Builds the base object for a client write from the outline alone. Returns `None` if the
     /// write requires the values to be read. See [`Outline::base_for_write`].
-    pub fn before_write(&self, intent: &WriteIntent) -> Option<Object> {
+    pub fn base_for_write(&self, intent: &WriteIntent) -> Option<Object> {
         self.outline.base_for_write(intent).map(|copy| self.with_local_state(copy))
     }
 
     /// Builds the base object for a merge with `other` from the outline alone. Returns `None` if
     /// the merge requires the values to be read. See [`Outline::base_for_merge`].
-    pub fn before_merge(&self, other: &Object) -> Option<Object> {
+    pub fn base_for_merge(&self, other: &Object) -> Option<Object> {
         self.outline.base_for_merge(other).map(|copy| self.with_local_state(copy))
     }
 
     /// Encodes an amended pointer that updates this record's metadata to match `copy`. Returns
     /// `None` if the siblings differ or an amendment is not worthwhile.
-    pub fn amended_to(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
+    pub fn encode_amendment_for(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
         let outline = Outline::from_object(copy);
         if self.is_partial || !is_worth_amending(copy) || !outline.has_same_siblings(&self.outline)
         {
@@ -280,7 +280,7 @@ impl PointerRecord {
         out.put_u32(self.location.full_length);
         put_local_actor(&mut out, self.local_actor);
         self.outline.encode_into(&mut out);
-        seal(stored_key, out).into()
+        write_checksum(stored_key, out).into()
     }
 
     fn with_local_state(&self, copy: Object) -> Object {
@@ -308,7 +308,7 @@ pub struct RecordSummary {
 impl RecordSummary {
     /// Returns whether the record is a tombstone or all of its values have expired.
     pub fn is_deleted_or_expired(&self, now_ms: u64) -> bool {
-        self.is_tombstone || self.expiry_ms.is_some_and(|ends_ms| ends_ms <= now_ms)
+        self.is_tombstone || self.expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
     }
 }
 
@@ -347,7 +347,7 @@ pub fn is_worth_amending(object: &Object) -> bool {
 
 /// Encodes the outline of `object` for replicas that probably already have its siblings. Returns
 /// `None` if the full object should be sent instead.
-pub fn outline_to_send(object: &Object) -> Option<Bytes> {
+pub fn encode_outline_for_replicas(object: &Object) -> Option<Bytes> {
     is_worth_amending(object).then(|| {
         let mut out = Vec::new();
         Outline::from_object(object).encode_into(&mut out);
@@ -363,20 +363,21 @@ pub fn is_amended(pointer: &[u8]) -> bool {
 
 /// Reconstructs the current record from its pointer record and the bytes `found` at the pointer's
 /// location. If the bytes are missing or corrupt, the result fails [`verify`].
-pub fn resolve(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
+pub fn resolve_pointer(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
     let Some(found) = found else { return pointer };
     if !is_amended(&pointer) {
         return found;
     }
     let Ok(logged) = decode(stored_key, found.clone()) else { return found };
-    let current = decode_pointer_record(stored_key, &pointer)
-        .and_then(|placed| Some(placed.with_local_state(placed.outline.with_values_of(&logged)?)));
+    let current = decode_pointer_record(stored_key, &pointer).and_then(|pointer_record| {
+        Some(pointer_record.with_local_state(pointer_record.outline.with_values_of(&logged)?))
+    });
     current.map_or(pointer, |current| encode(stored_key, &current).into())
 }
 
 /// Returns the log location in a pointer record. Returns `None` if `stored` is not a pointer record
 /// or is corrupt.
-pub fn value_pointer(stored_key: &[u8], stored: &[u8]) -> Option<ValuePointer> {
+pub fn parse_value_pointer(stored_key: &[u8], stored: &[u8]) -> Option<ValuePointer> {
     let (mut head, rest) = stored.split_at_checked(HEADER_BYTES)?;
     let (format, expected, flags) = (head.get_u8(), head.get_u32(), head.get_u8());
     // The checksum covers the flags but not the format byte, so check that they agree.
@@ -386,7 +387,7 @@ pub fn value_pointer(stored_key: &[u8], stored: &[u8]) -> Option<ValuePointer> {
         _ => return None,
     };
     if flags & (IS_POINTER | IS_AMENDED) != format_flags
-        || expected != checksum(stored_key, &stored[5..])
+        || expected != compute_checksum(stored_key, &stored[5..])
     {
         return None;
     }
@@ -401,25 +402,26 @@ pub fn value_pointer(stored_key: &[u8], stored: &[u8]) -> Option<ValuePointer> {
 
 /// Decodes a pointer record. Returns `None` if `stored` is not a pointer record or is corrupt.
 pub fn decode_pointer_record(stored_key: &[u8], stored: &Bytes) -> Option<PointerRecord> {
-    let location = value_pointer(stored_key, stored)?;
+    let location = parse_value_pointer(stored_key, stored)?;
     let flags = stored[HEADER_BYTES - 1];
     let mut rest = stored.slice(HEADER_BYTES + VALUE_POINTER_BYTES..);
-    let local_actor = get_local_actor(flags & HAS_LOCAL_ACTOR, &mut rest).ok()?;
+    let local_actor = read_local_actor(flags & HAS_LOCAL_ACTOR, &mut rest).ok()?;
     let outline = Outline::decode(rest).ok()?;
     Some(PointerRecord { location, local_actor, is_partial: flags & IS_PARTIAL != 0, outline })
 }
 
 /// Returns the rank and dot of the current version in a record from a last-write-wins keyspace.
-pub fn lww_version(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
+pub fn decode_lww_version(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
     match decode_pointer_record(stored_key, stored) {
-        Some(placed) => placed.outline.ranked_write(),
+        Some(pointer_record) => pointer_record.outline.ranked_write(),
         None => decode(stored_key, stored.clone()).ok()?.ranked_write(),
     }
 }
 
 /// Returns the length of the full record, given its database entry, which may be a pointer record.
-pub fn full_length(stored_key: &[u8], stored: &[u8]) -> usize {
-    value_pointer(stored_key, stored).map_or(stored.len(), |location| location.full_length as usize)
+pub fn full_record_length(stored_key: &[u8], stored: &[u8]) -> usize {
+    parse_value_pointer(stored_key, stored)
+        .map_or(stored.len(), |location| location.full_length as usize)
 }
 
 /// Computes the summary of a record. A full record and its pointer record have the same summary.
@@ -452,11 +454,11 @@ fn summarize_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> 
 /// Computes the end-to-end checksum of a value, which is the CRC-32 (IEEE) of the client's key
 /// followed by the uncompressed value. The coordinator of the write computes the checksum. Clients
 /// and the coordinators of later requests can verify it.
-pub fn value_checksum(key: &[u8], value: Option<&[u8]>) -> u32 {
-    checksum(key, value.unwrap_or_default())
+pub fn compute_value_checksum(key: &[u8], value: Option<&[u8]>) -> u32 {
+    compute_checksum(key, value.unwrap_or_default())
 }
 
-fn checksum(first: &[u8], second: &[u8]) -> u32 {
+fn compute_checksum(first: &[u8], second: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(first);
     hasher.update(second);
@@ -473,11 +475,13 @@ mod tests {
     use kvd_core::version::vector::Clock;
     use proptest::prelude::*;
 
-    fn key() -> Vec<u8> {
-        stored_key(&Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap())
+    fn sample_key() -> Vec<u8> {
+        build_stored_key(
+            &Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap(),
+        )
     }
 
-    fn object() -> Object {
+    fn sample_object() -> Object {
         let dot = Dot { actor: Actor(5), counter: Counter::at_ms(9) };
         let mut clock = Clock::new();
         clock.advance(dot);
@@ -494,72 +498,75 @@ mod tests {
 
     #[test]
     fn record_round_trips_with_its_actor() {
-        let bytes = encode(&key(), &object());
-        assert_eq!(decode(&key(), bytes.into()), Ok(object()));
-        let foreign = object().with_local_actor(None);
-        assert_eq!(decode(&key(), encode(&key(), &foreign).into()), Ok(foreign));
-        for partial in [object(), Object::corrupt()].map(|copy| copy.with_partial(true)) {
-            assert_eq!(decode(&key(), encode(&key(), &partial).into()), Ok(partial));
+        let bytes = encode(&sample_key(), &sample_object());
+        assert_eq!(decode(&sample_key(), bytes.into()), Ok(sample_object()));
+        let foreign = sample_object().with_local_actor(None);
+        assert_eq!(decode(&sample_key(), encode(&sample_key(), &foreign).into()), Ok(foreign));
+        for partial in [sample_object(), Object::corrupt()].map(|copy| copy.with_partial(true)) {
+            assert_eq!(decode(&sample_key(), encode(&sample_key(), &partial).into()), Ok(partial));
         }
     }
 
     #[test]
     fn corrupt_format_byte_cannot_make_a_partial_copy_complete() {
-        let mut bytes = encode(&key(), &object().with_partial(true));
+        let mut bytes = encode(&sample_key(), &sample_object().with_partial(true));
         bytes[0] = FORMAT;
-        assert_eq!(decode(&key(), bytes.into()), Err(BadRecord::Format));
+        assert_eq!(decode(&sample_key(), bytes.into()), Err(BadRecord::Format));
     }
 
     #[test]
     fn record_under_the_wrong_key_fails_verification() {
-        let mut elsewhere = key();
+        let mut elsewhere = sample_key();
         elsewhere[0] ^= 1;
-        let bytes = encode(&key(), &object());
+        let bytes = encode(&sample_key(), &sample_object());
         assert!(matches!(decode(&elsewhere, bytes.into()), Err(BadRecord::Checksum { .. })));
     }
 
     #[test]
     fn large_record_is_stored_as_a_pointer_with_the_same_summary() {
-        let small = Bytes::from(encode(&key(), &object()));
-        assert_eq!(to_database_entry(&key(), &small, (7, 4096)), small);
+        let small = Bytes::from(encode(&sample_key(), &sample_object()));
+        assert_eq!(to_database_entry(&sample_key(), &small, (7, 4096)), small);
         let dot = Dot { actor: Actor(5), counter: Counter::at_ms(9) };
         let value = Some(Value::Plain(vec![7; VALUE_LOG_RECORD_BYTES_MIN].into()));
         let record =
             Record { value, request: RequestId(3), checksum: 1, rank: None, expires_at_ms: None };
-        let local_actor = object().local_actor();
-        let large = Object::from_parts(object().clock().clone(), [(dot, record)])
+        let local_actor = sample_object().local_actor();
+        let large = Object::from_parts(sample_object().clock().clone(), [(dot, record)])
             .with_local_actor(local_actor);
-        let large = Bytes::from(encode(&key(), &large));
-        let placed = to_database_entry(&key(), &large, (7, 4096));
+        let large = Bytes::from(encode(&sample_key(), &large));
+        let pointer_record = to_database_entry(&sample_key(), &large, (7, 4096));
         let length = large.len() as u32;
         assert_eq!(
-            value_pointer(&key(), &placed),
+            parse_value_pointer(&sample_key(), &pointer_record),
             Some(ValuePointer { segment: 7, offset: 4096, full_length: length })
         );
-        assert_eq!(summarize(&key(), &placed), summarize(&key(), &large));
-        assert_eq!(verify(&key(), placed.clone()), Err(BadRecord::Missing));
-        assert_eq!(super::decode_pointer_record(&key(), &placed).unwrap().local_actor, local_actor);
-        for bit in 0..placed.len() * 8 {
-            let mut damaged = placed.to_vec();
+        assert_eq!(summarize(&sample_key(), &pointer_record), summarize(&sample_key(), &large));
+        assert_eq!(verify(&sample_key(), pointer_record.clone()), Err(BadRecord::Missing));
+        assert_eq!(
+            super::decode_pointer_record(&sample_key(), &pointer_record).unwrap().local_actor,
+            local_actor
+        );
+        for bit in 0..pointer_record.len() * 8 {
+            let mut damaged = pointer_record.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(value_pointer(&key(), &damaged), None, "bit {bit}");
-            assert!(verify(&key(), damaged.clone().into()).is_err(), "bit {bit}");
-            assert!(summarize(&key(), &damaged.into()).is_corrupt, "bit {bit}");
+            assert_eq!(parse_value_pointer(&sample_key(), &damaged), None, "bit {bit}");
+            assert!(verify(&sample_key(), damaged.clone().into()).is_err(), "bit {bit}");
+            assert!(summarize(&sample_key(), &damaged.into()).is_corrupt, "bit {bit}");
         }
     }
 
     proptest! {
         #[test]
         fn every_flipped_bit_is_detected(at in any::<prop::sample::Index>(), bit in 0u8..8) {
-            let mut bytes = encode(&key(), &object());
+            let mut bytes = encode(&sample_key(), &sample_object());
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
-            prop_assert!(decode(&key(), bytes.into()).is_err());
+            prop_assert!(decode(&sample_key(), bytes.into()).is_err());
         }
 
         #[test]
         fn random_bytes_are_rejected_without_panicking(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            prop_assert!(decode(&key(), bytes.into()).is_err());
+            prop_assert!(decode(&sample_key(), bytes.into()).is_err());
         }
     }
 }

@@ -10,7 +10,7 @@
 //! a trial allocation. The trial briefly uses space that other writes may need, so it runs only
 //! while neither the database nor the log is being written.
 
-use super::disk::{Disk, DiskSpace, is_full};
+use super::disk::{Disk, DiskSpace, is_disk_full_error};
 use super::locks::lock;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
@@ -57,7 +57,7 @@ impl Reserve {
     /// Opens the reserve, reusing the existing reserve file if it is fully allocated and truncating
     /// it otherwise. Call [`Reserve::restore`] to allocate the file.
     pub fn open(disk: Arc<dyn Disk>, write_buffer_bytes: usize) -> io::Result<Self> {
-        let size = size(disk.disk_space(), write_buffer_bytes as u64);
+        let size = compute_reserve_size(disk.disk_space(), write_buffer_bytes as u64);
         let exists = disk.list()?.iter().any(|name| name == FILE_NAME);
         let allocated =
             exists && disk.len(FILE_NAME)? == size && disk.allocated_bytes(FILE_NAME)? >= size;
@@ -97,7 +97,7 @@ impl Reserve {
         match file.allocate(self.size).and_then(|()| file.sync()) {
             Ok(()) => *allocated = true,
             // Another process used the space first.
-            Err(error) if is_full(&error) => file.set_len(0)?,
+            Err(error) if is_disk_full_error(&error) => file.set_len(0)?,
             Err(error) => return Err(error),
         }
         self.disk.sync_directory()?;
@@ -147,12 +147,12 @@ impl Reserve {
         self.release(allocated, "disk quota exceeded")
     }
 
-    fn release(&self, mut allocated: MutexGuard<'_, bool>, why: &str) -> io::Result<()> {
+    fn release(&self, mut allocated: MutexGuard<'_, bool>, reason: &str) -> io::Result<()> {
         *allocated = false;
         let file = self.disk.open(FILE_NAME)?;
         file.set_len(0)?;
         file.sync()?; // a file system may not free the blocks until the sync
-        tracing::error!(bytes = self.size, why = why, "disk full; released the reserved space");
+        tracing::error!(bytes = self.size, why = reason, "disk full; released the reserved space");
         Ok(())
     }
 
@@ -168,14 +168,14 @@ impl Reserve {
 }
 
 /// Returns the disk space that flushing a memtable of the given size may need, in bytes.
-pub fn checkpoint_bytes(memtable_bytes: usize) -> u64 {
+pub fn estimate_checkpoint_bytes(memtable_bytes: usize) -> u64 {
     CHECKPOINT_GROWTH_FACTOR * memtable_bytes as u64
 }
 
 /// Computes the size of the reserve in bytes. The reserve covers the maximum memtable size plus
 /// [`LOG_BYTES`], but is limited to a small fraction of the disk. Returns 0 if the disk capacity is
 /// unknown.
-fn size(space: DiskSpace, write_buffer_bytes: u64) -> u64 {
+fn compute_reserve_size(space: DiskSpace, write_buffer_bytes: u64) -> u64 {
     match space.total_bytes {
         0 => 0,
         total => (2 * write_buffer_bytes + LOG_BYTES).min((total / DISK_DIVISOR).max(MARGIN_BYTES)),
@@ -206,7 +206,7 @@ mod tests {
 
     const MIB: u64 = 1024 * 1024;
 
-    fn disk_space(total_mib: u64, free_mib: u64) -> DiskSpace {
+    fn make_disk_space(total_mib: u64, free_mib: u64) -> DiskSpace {
         DiskSpace {
             total_bytes: total_mib * MIB,
             free_bytes: free_mib * MIB,
@@ -216,22 +216,22 @@ mod tests {
 
     #[test]
     fn reserve_size_covers_a_memtable_and_is_capped_on_small_disks() {
-        assert_eq!(size(disk_space(1 << 20, 0), 32 * MIB), 128 * MIB);
-        assert_eq!(size(disk_space(2000, 0), 32 * MIB), 40 * MIB);
-        assert_eq!(size(disk_space(100, 0), 32 * MIB), 32 * MIB);
-        assert_eq!(size(DiskSpace::default(), 32 * MIB), 0);
+        assert_eq!(compute_reserve_size(make_disk_space(1 << 20, 0), 32 * MIB), 128 * MIB);
+        assert_eq!(compute_reserve_size(make_disk_space(2000, 0), 32 * MIB), 40 * MIB);
+        assert_eq!(compute_reserve_size(make_disk_space(100, 0), 32 * MIB), 32 * MIB);
+        assert_eq!(compute_reserve_size(DiskSpace::default(), 32 * MIB), 0);
     }
 
     #[test]
     fn reserve_is_released_when_the_next_write_would_not_fit() {
         let size = 128 * MIB;
-        assert!(!must_release(disk_space(1 << 20, 33), size, MIB));
-        assert!(must_release(disk_space(1 << 20, 32), size, MIB));
+        assert!(!must_release(make_disk_space(1 << 20, 33), size, MIB));
+        assert!(must_release(make_disk_space(1 << 20, 32), size, MIB));
         assert!(
-            !must_release(disk_space(1 << 20, 128), size, 1000 * MIB),
+            !must_release(make_disk_space(1 << 20, 128), size, 1000 * MIB),
             "releasing the reserve would not help"
         );
-        assert!(must_release(disk_space(1 << 20, 127), size, 1000 * MIB));
+        assert!(must_release(make_disk_space(1 << 20, 127), size, 1000 * MIB));
         assert!(!must_release(DiskSpace::default(), size, MIB), "the capacity is unknown");
     }
 

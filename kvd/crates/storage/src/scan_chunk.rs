@@ -104,7 +104,7 @@ impl ScanChunk {
 mod tests {
     use super::*;
 
-    fn chunk(names: &str, limit: usize) -> ScanChunk {
+    fn make_chunk(names: &str, limit: usize) -> ScanChunk {
         let records: BTreeMap<Bytes, Bytes> = names
             .split_whitespace()
             .map(|name| name.split_at(1))
@@ -114,17 +114,20 @@ mod tests {
     }
 
     #[test]
-    fn newer_chunk_shadows_older_and_the_merge_ends_with_the_shorter() {
+    fn merge_prefers_newer_records_and_stops_at_the_shorter_chunk() {
         let up = Order::Ascending;
-        let over = chunk("a2 c", 9).merge_over(chunk("a1 b1 c1 d1", 9), up);
-        assert_eq!(over, chunk("a2 b1 c d1", 9), "c was removed");
+        let over = make_chunk("a2 c", 9).merge_over(make_chunk("a1 b1 c1 d1", 9), up);
+        assert_eq!(over, make_chunk("a2 b1 c d1", 9), "c was removed");
         assert_eq!(over.next_start(), None);
         // The older chunk does not cover the keys after b.
-        let over = chunk("a2 d2", 9).merge_over(chunk("a1 b1 c1 d1", 2), up);
-        assert_eq!((over.records, over.through), (chunk("a2 b1", 9).records, Some("b".into())));
+        let over = make_chunk("a2 d2", 9).merge_over(make_chunk("a1 b1 c1 d1", 2), up);
+        assert_eq!(
+            (over.records, over.through),
+            (make_chunk("a2 b1", 9).records, Some("b".into()))
+        );
         // In descending order, the older chunk does not cover the keys before c.
         let down = |names: &str, through: &str| {
-            let mut records = chunk(names, 9).records;
+            let mut records = make_chunk(names, 9).records;
             records.reverse();
             let through = Some(Bytes::from(through.to_owned())).filter(|it| !it.is_empty());
             ScanChunk { records, through }
@@ -134,13 +137,13 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_is_cut_at_the_byte_limit_and_records_where_to_resume() {
-        let mut cut = chunk("a1 b22 c333 d4", 9);
+    fn truncating_a_chunk_sets_its_resume_position() {
+        let mut cut = make_chunk("a1 b22 c333 d4", 9);
         cut.truncate_to_bytes(3, |_, value| value.len());
-        assert_eq!((cut.records, cut.through), (chunk("a1 b22", 9).records, Some("b".into())));
-        let mut whole = chunk("a1 b22", 9);
+        assert_eq!((cut.records, cut.through), (make_chunk("a1 b22", 9).records, Some("b".into())));
+        let mut whole = make_chunk("a1 b22", 9);
         whole.truncate_to_bytes(3, |_, value| value.len());
-        assert_eq!(whole, chunk("a1 b22", 9));
+        assert_eq!(whole, make_chunk("a1 b22", 9));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use super::disk::{Disk, DiskFile};
 use super::locks::{lock, read, write};
 use super::record::ValuePointer;
-use super::wal::segment_name;
+use super::wal::segment_file_name;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io;
@@ -32,7 +32,7 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub struct Segments {
     disk: Arc<dyn Disk>,
-    files: Mutex<Files>,
+    files: Mutex<SegmentFiles>,
     /// A reference count of the active readers. Removing segments swaps in a new count and waits
     /// for the holders of the old one, because they may have pointers into the removed segments.
     readers: RwLock<Arc<()>>,
@@ -49,7 +49,7 @@ struct Extent {
 }
 
 #[derive(Debug, Default)]
-struct Files {
+struct SegmentFiles {
     extents: BTreeMap<u64, Extent>,
     open: BTreeMap<u64, OpenFile>,
     uses: u64,
@@ -61,7 +61,7 @@ struct OpenFile {
     last_use: u64,
 }
 
-impl Files {
+impl SegmentFiles {
     /// Returns the open file of a segment, if any, and marks it as most recently used.
     fn find(&mut self, number: u64) -> Option<Arc<dyn DiskFile>> {
         let open = self.open.get_mut(&number)?;
@@ -82,7 +82,7 @@ impl Segments {
 
     /// Registers a segment. Its file must already have its final name.
     pub fn add(&self, number: u64) -> io::Result<()> {
-        let length = self.disk.len(&segment_name(number))?;
+        let length = self.disk.len(&segment_file_name(number))?;
         lock(&self.files).extents.insert(number, Extent { length, written: length });
         Ok(())
     }
@@ -94,7 +94,7 @@ impl Segments {
             extent.written = written;
             return Ok(());
         }
-        let length = self.disk.len(&segment_name(number))?;
+        let length = self.disk.len(&segment_file_name(number))?;
         lock(&self.files).extents.insert(number, Extent { length, written });
         Ok(())
     }
@@ -105,14 +105,14 @@ impl Segments {
         let extent = lock(&self.files).extents.get(&number).copied();
         let has_large_tail = |it: &Extent| (it.length - it.written) * TAIL_DIVISOR > it.length;
         let Some(Extent { written, .. }) = extent.filter(has_large_tail) else { return Ok(()) };
-        self.disk.open(&segment_name(number))?.set_len(written)?;
+        self.disk.open(&segment_file_name(number))?.set_len(written)?;
         lock(&self.files).extents.insert(number, Extent { length: written, written });
         Ok(())
     }
 
     /// Returns whether the file of a segment is empty. The segment does not have to be registered.
     pub fn is_empty(&self, number: u64) -> io::Result<bool> {
-        Ok(self.disk.len(&segment_name(number))? == 0)
+        Ok(self.disk.len(&segment_file_name(number))? == 0)
     }
 
     /// Returns whether a segment is registered.
@@ -133,7 +133,7 @@ impl Segments {
 
     /// Reads the bytes at a location. Returns `None` if the segment is missing or too short.
     pub fn read(&self, pointer: ValuePointer) -> io::Result<Option<Bytes>> {
-        let Some(file) = self.file(pointer.segment)? else { return Ok(None) };
+        let Some(file) = self.open_file(pointer.segment)? else { return Ok(None) };
         let mut bytes = vec![0; pointer.full_length as usize];
         match file.read_at(pointer.offset.into(), &mut bytes) {
             Ok(()) => Ok(Some(bytes.into())),
@@ -157,14 +157,14 @@ impl Segments {
     }
 
     fn read_or_prefetch(&self, pointer: ValuePointer) -> io::Result<Option<Bytes>> {
-        let Some(file) = self.file(pointer.segment)? else { return Ok(None) };
+        let Some(file) = self.open_file(pointer.segment)? else { return Ok(None) };
         let mut bytes = vec![0; pointer.full_length as usize];
         Ok(file.read_or_prefetch(pointer.offset.into(), &mut bytes).then(|| bytes.into()))
     }
 
     /// Returns the open file of a segment, or `None` if the segment does not exist. The caller must
     /// hold a [`ReadGuard`], which keeps the segment from being removed.
-    fn file(&self, number: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
+    fn open_file(&self, number: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
         {
             let mut files = lock(&self.files);
             if let Some(file) = files.find(number) {
@@ -175,7 +175,7 @@ impl Segments {
             }
         }
         // Open the file outside the lock, which every read and every commit needs.
-        let file: Arc<dyn DiskFile> = self.disk.open(&segment_name(number))?.into();
+        let file: Arc<dyn DiskFile> = self.disk.open(&segment_file_name(number))?.into();
         let mut files = lock(&self.files);
         if files.open.len() >= OPEN_MAX {
             let oldest = files.open.iter().min_by_key(|(_, open)| open.last_use);

@@ -132,9 +132,9 @@ impl Shards {
         let first_error = Arc::new(OnceLock::new());
         let cache_bytes = cache_bytes / SHARDS;
         let io_error = |error: io::Error| ShardError::Io(error.to_string());
-        copy::remove_leftovers(disk).map_err(io_error)?;
+        copy::remove_unfinished_copies(disk).map_err(io_error)?;
         let open = |index| {
-            let name = shard_name(index);
+            let name = shard_file_name(index);
             let shard =
                 open_shard(disk, (index, &name), (is_new, is_trusted), cache_bytes, &first_error)?;
             Ok(RwLock::new(Arc::new(shard)))
@@ -153,7 +153,7 @@ impl Shards {
         Arc::clone(&read(&self.databases[index]))
     }
 
-    fn all(&self) -> impl Iterator<Item = Arc<Shard>> {
+    fn all_shards(&self) -> impl Iterator<Item = Arc<Shard>> {
         (0..SHARDS).map(|index| self.shard(index))
     }
 
@@ -167,7 +167,7 @@ impl Shards {
         catch_redb_panic(|| {
             let (mut uids, mut marks, mut applied) = (Vec::new(), Vec::new(), Vec::new());
             let mut boot_ids = Vec::new();
-            for database in self.all() {
+            for database in self.all_shards() {
                 let meta = database.begin_read()?.open_table(META)?;
                 uids.push(read_fixed_bytes(&meta, META_UID)?);
                 marks.push(read_fixed_bytes(&meta, META_STOP_MARK)?.map(u128::from_be_bytes));
@@ -202,7 +202,7 @@ impl Shards {
         write: impl Fn(&mut Table<'_, &str, &[u8]>) -> Result<(), DatabaseError>,
     ) -> Result<(), DatabaseError> {
         catch_redb_panic(|| {
-            for database in self.all() {
+            for database in self.all_shards() {
                 let mut transaction = database.begin_write()?;
                 transaction.set_quick_repair(true);
                 write(&mut transaction.open_table(META)?)?;
@@ -227,7 +227,7 @@ impl Shards {
         keys: impl Iterator<Item = &'a [u8]>,
     ) -> Result<Vec<Option<Bytes>>, DatabaseError> {
         catch_redb_panic(|| {
-            let shards: Vec<_> = self.all().collect();
+            let shards: Vec<_> = self.all_shards().collect();
             let views = shards.iter().map(|shard| shard.view(space));
             let views = views.collect::<Result<Vec<_>, DatabaseError>>()?;
             keys.map(|key| views[shard_index(space, key)].record(key)).collect()
@@ -237,7 +237,7 @@ impl Shards {
     /// Scans one shard for records that are stored in the given log segments, and returns their
     /// keys and locations. `range` consists of the key to start after and an approximate limit on
     /// the number of results. This is a full table scan.
-    pub fn records_in_segments(
+    pub fn find_records_in_segments(
         &self,
         (space, index): (Namespace, usize),
         segments: &BTreeSet<u64>,
@@ -245,7 +245,7 @@ impl Shards {
     ) -> Result<Vec<(Bytes, ValuePointer)>, DatabaseError> {
         catch_redb_panic(|| {
             let shard = self.shard(index);
-            shard.view(space)?.records_in_segments(segments, range)
+            shard.view(space)?.find_records_in_segments(segments, range)
         })
     }
 
@@ -309,7 +309,7 @@ impl Shards {
                 bytes += more
                     .records
                     .iter()
-                    .map(|(key, it)| record::full_length(key, it))
+                    .map(|(key, it)| record::full_record_length(key, it))
                     .sum::<usize>();
                 found.records.extend(more.records);
                 found.through = more.through;
@@ -347,7 +347,7 @@ impl Shards {
     pub fn live_bytes_by_segment(&self) -> Result<BTreeMap<u64, u64>, DatabaseError> {
         catch_redb_panic(|| {
             let mut live_bytes = BTreeMap::new();
-            for shard in self.all() {
+            for shard in self.all_shards() {
                 for entry in shard.begin_read()?.open_table(tables::SEGMENTS)?.iter()? {
                     let (segment, bytes) = entry?;
                     *live_bytes.entry(segment.value()).or_default() += bytes.value();
@@ -361,7 +361,7 @@ impl Shards {
     pub fn record_counts(&self) -> Result<[u64; SHARDS], DatabaseError> {
         catch_redb_panic(|| {
             let mut records = [0; SHARDS];
-            for (records, shard) in records.iter_mut().zip(self.all()) {
+            for (records, shard) in records.iter_mut().zip(self.all_shards()) {
                 let transaction = shard.begin_read()?;
                 let counted = read_fixed_bytes(&transaction.open_table(META)?, META_KEYS)?;
                 // Without a stored count the shard has no runs, so the table length is exact.
@@ -382,9 +382,9 @@ impl Shards {
         mut records: [u64; SHARDS],
     ) -> Result<[u64; SHARDS], DatabaseError> {
         catch_redb_panic(|| {
-            for (index, shard) in self.all().enumerate() {
+            for (index, shard) in self.all_shards().enumerate() {
                 let view = shard.view(Namespace::Records)?;
-                for (key, value) in shard_entries(memtable, Namespace::Records, index) {
+                for (key, value) in iter_shard_entries(memtable, Namespace::Records, index) {
                     match (view.record(key)?.is_some(), value.is_empty()) {
                         (false, false) => records[index] += 1,
                         (true, true) => records[index] -= 1,
@@ -399,14 +399,17 @@ impl Shards {
     /// Merges all sorted runs into the tables.
     pub fn merge_all(&self) -> Result<(), DatabaseError> {
         for mut merge in self.pending_merges() {
-            while !self.merge(&mut merge)?.1 {}
+            while !self.run_merge_step(&mut merge)?.1 {}
         }
         Ok(())
     }
 
     /// Returns the merges that would move all current runs into the tables.
     pub fn pending_merges(&self) -> Vec<MergeProgress> {
-        self.all().enumerate().filter_map(|(index, shard)| shard.begin_merge(index)).collect()
+        self.all_shards()
+            .enumerate()
+            .filter_map(|(index, shard)| shard.begin_merge(index))
+            .collect()
     }
 
     /// Returns the next merge to run, if any. A shard needs a merge when its runs are too numerous,
@@ -415,7 +418,7 @@ impl Shards {
         catch_redb_panic(|| {
             // Prefer the shard with the most runs, so that the first shards cannot starve the last
             // ones.
-            let mut shards: Vec<_> = self.all().enumerate().collect();
+            let mut shards: Vec<_> = self.all_shards().enumerate().collect();
             shards.sort_by_cached_key(|(_, shard)| std::cmp::Reverse(shard.runs().len()));
             for (index, shard) in shards {
                 if shard.needs_merge()? {
@@ -427,16 +430,19 @@ impl Shards {
     }
 
     /// Returns whether any shard has so many runs that flushes must wait for a merge.
-    pub fn is_behind(&self) -> bool {
-        self.all().any(|shard| shard.is_behind())
+    pub fn has_merge_backlog(&self) -> bool {
+        self.all_shards().any(|shard| shard.has_merge_backlog())
     }
 
     /// Merges the next batch of records from the runs into the table. Returns the merged records,
     /// and `true` if the merge is complete and the runs have been deleted.
     ///
     /// A crash during a merge is harmless, because the restarted merge writes the same records.
-    pub fn merge(&self, merge: &mut MergeProgress) -> Result<(MergedRecords, bool), DatabaseError> {
-        catch_redb_panic(|| self.shard(merge.index).merge(merge))
+    pub fn run_merge_step(
+        &self,
+        merge: &mut MergeProgress,
+    ) -> Result<(MergedRecords, bool), DatabaseError> {
+        catch_redb_panic(|| self.shard(merge.index).run_merge_step(merge))
     }
 
     /// Flushes a memtable that covers the log up to and including segment `through`. `records` is
@@ -454,7 +460,7 @@ impl Shards {
     ) -> Result<[FlushTarget; SHARDS], DatabaseError> {
         catch_redb_panic(|| {
             let mut targets = [FlushTarget::Table; SHARDS];
-            for (index, shard) in self.all().enumerate() {
+            for (index, shard) in self.all_shards().enumerate() {
                 targets[index] = shard.flush((memtable, index), through, records[index])?;
             }
             Ok(targets)
@@ -463,7 +469,7 @@ impl Shards {
 }
 
 /// Iterates over the entries of a memtable that belong to one namespace and shard.
-fn shard_entries(
+fn iter_shard_entries(
     memtable: &Memtable,
     space: Namespace,
     index: usize,
@@ -484,7 +490,7 @@ thread_local! {
 
 /// Returns whether this thread is inside a redb call whose panics are caught. A corrupt page can
 /// make redb panic, and kvd treats such a panic as a disk error.
-pub fn is_guarded() -> bool {
+pub fn is_catching_redb_panics() -> bool {
     GUARDED.get()
 }
 
@@ -529,13 +535,13 @@ pub fn all_tables() -> impl Iterator<Item = (Namespace, usize)> {
 }
 
 /// Returns the file name of a shard.
-pub fn shard_name(index: usize) -> String {
+pub fn shard_file_name(index: usize) -> String {
     format!("shard-{index}.redb")
 }
 
 /// Returns whether `name` is the name of a shard file.
 pub fn is_shard_file(name: &str) -> bool {
-    (0..SHARDS).any(|index| name == shard_name(index))
+    (0..SHARDS).any(|index| name == shard_file_name(index))
 }
 
 fn read_fixed_bytes<const N: usize>(

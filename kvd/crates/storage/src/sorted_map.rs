@@ -194,7 +194,7 @@ mod tests {
 
     /// Generates short and long keys, including keys with trailing zeros and keys with a common
     /// prefix.
-    fn key() -> impl Strategy<Value = Bytes> {
+    fn arbitrary_key() -> impl Strategy<Value = Bytes> {
         let prefix = prop::sample::select(vec![0_usize, 1, 15, 16, 17]);
         let tail = prop::collection::vec(0..3_u8, 0..4);
         (prefix, tail).prop_map(|(prefix, tail)| [vec![1; prefix], tail].concat().into())
@@ -203,7 +203,7 @@ mod tests {
     proptest! {
         #[test]
         fn sorted_map_behaves_like_a_btree_map(
-            keys in prop::collection::vec(key(), 0..40), start in key(), end in key()
+            keys in prop::collection::vec(arbitrary_key(), 0..40), start in arbitrary_key(), end in arbitrary_key()
         ) {
             let (mut sorted, mut plain) = (SortedMap::default(), BTreeMap::<Bytes, Bytes>::new());
             for (number, key) in keys.into_iter().enumerate() {

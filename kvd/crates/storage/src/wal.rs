@@ -18,9 +18,10 @@ mod spares;
 mod tests;
 mod writer;
 
-pub(crate) use format::segment_name;
+pub(crate) use format::segment_file_name;
 pub use format::{
-    CommitGroup, Entry, Namespace, SEGMENT_BYTES, entry_bytes, is_segment, segment_at,
+    CommitGroup, Entry, Namespace, SEGMENT_BYTES, encoded_entry_size, is_segment_file,
+    segment_of_position,
 };
 pub use replay::{Corruption, ReplayReport, read_entries};
 pub use spares::SparePool;

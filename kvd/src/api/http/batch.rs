@@ -1,9 +1,9 @@
 //! Batch requests over HTTP: `POST /v1/kv/KEYSPACE` with one JSON document per key.
 
 use super::headers::{Operation, Options};
-use super::kv::{bytes_response, empty_context, item_to_json, read_body};
-use super::query::Parameters;
-use crate::api::caller::check_http;
+use super::kv::{build_bytes_response, item_to_json, read_body, translate_empty_context};
+use super::query::QueryParameters;
+use crate::api::caller::check_http_right;
 use crate::api::client;
 use crate::api::daemon::Daemon;
 use base64::Engine;
@@ -13,9 +13,9 @@ use http::request::Parts;
 use http::{HeaderName, Response, StatusCode};
 use kvd_coordinator::batch::KEYS_MAX;
 use kvd_core::quorum::sizes::Quorum;
-use kvd_net::access::Right;
+use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure};
-use kvd_net::listener::protocol::{Protocol, to_json};
+use kvd_net::listener::protocol::{Protocol, error_to_json};
 use proto::v1::{
     ErrorDetail, GetManyRequest, PutManyRequest, PutRequest, ScanItem, get_outcome, put_outcome,
 };
@@ -30,7 +30,7 @@ use tonic::body::Body;
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Response header with the number of documents in the batch that failed.
-const FAILED: HeaderName = HeaderName::from_static("kvd-failed");
+const FAILED_HEADER: HeaderName = HeaderName::from_static("kvd-failed");
 
 /// One JSON document in a batch request. The document is a put if it has a value, and a get
 /// otherwise.
@@ -54,13 +54,13 @@ enum BatchOperation {
     Put(PutRequest),
 }
 
-pub(super) async fn handle(
+pub(super) async fn handle_batch_request(
     daemon: &Arc<Daemon>,
     head: Parts,
     body: Body,
     keyspace: String,
 ) -> Result<Response<Body>, Failure> {
-    match run(daemon, head, body, keyspace).await {
+    match execute_batch(daemon, head, body, keyspace).await {
         // The error code is ARGUMENT_INVALID, as over gRPC, which on its own maps to 400.
         Err(failure) if failure.what == TOO_LARGE => {
             let mut response = Protocol::Http.error_response(&failure);
@@ -73,16 +73,16 @@ pub(super) async fn handle(
 
 /// Executes a batch request. The whole request is validated before the first put runs; later errors
 /// are reported separately for each document.
-async fn run(
+async fn execute_batch(
     daemon: &Arc<Daemon>,
     head: Parts,
     body: Body,
     keyspace: String,
 ) -> Result<Response<Body>, Failure> {
-    let params = Parameters::from_query(head.uri.query(), &["r", "w", "strict", "timeout"])?;
+    let params = QueryParameters::from_query(head.uri.query(), &["r", "w", "strict", "timeout"])?;
     let options = Options::from_headers(&head.headers, Operation::Batch)?;
-    let (r, w) = (params.number("r")?, params.number("w")?);
-    let (strict, timeout_ms) = (params.flag("strict")?, params.timeout_ms()?);
+    let (r, w) = (params.parse_number("r")?, params.parse_number("w")?);
+    let (strict, timeout_ms) = (params.parse_flag("strict")?, params.parse_timeout_ms()?);
     let too_large = |limit: String| {
         errors::invalid_argument(
             TOO_LARGE,
@@ -93,9 +93,9 @@ async fn run(
     let body = read_body(&head, body, BODY_BYTES_MAX, too_long).await?;
     let (mut gets, mut puts, mut positions) = (Vec::new(), Vec::new(), Vec::new());
     for (number, item) in parse_documents(&body)?.into_iter().enumerate() {
-        let invalid = |why: String| {
-            let what = format!("invalid document {} in the batch", number + 1);
-            errors::invalid_argument(&what, why)
+        let invalid = |reason: String| {
+            let summary = format!("invalid document {} in the batch", number + 1);
+            errors::invalid_argument(&summary, reason)
         };
         match item.into_operation().map_err(invalid)? {
             BatchOperation::Get(key) => {
@@ -104,7 +104,7 @@ async fn run(
             }
             BatchOperation::Put(mut put) => {
                 if !put.replace && put.context.is_empty() {
-                    put.context = empty_context(&daemon.node, &keyspace, &put.key, false);
+                    put.context = translate_empty_context(&daemon.node, &keyspace, &put.key, false);
                 }
                 positions.push((true, puts.len()));
                 puts.push(PutRequest {
@@ -112,7 +112,7 @@ async fn run(
                     w,
                     strict,
                     ttl_ms: put.ttl_ms.or(options.ttl_ms),
-                    request_id: request_id(&options.request_id, number),
+                    request_id: derive_request_id(&options.request_id, number),
                     retry: options.is_retry,
                     ..put
                 });
@@ -123,10 +123,10 @@ async fn run(
         return Err(too_large(format!("{KEYS_MAX} puts and {KEYS_MAX} gets")));
     }
     if !gets.is_empty() {
-        check_http(&daemon.node, &head.extensions, Right::Read, &keyspace)?;
+        check_http_right(&daemon.node, &head.extensions, Permission::Read, &keyspace)?;
         let cluster = daemon.node.cluster()?;
         let settings = cluster.keyspace(&keyspace)?;
-        Quorum::new(settings.n, "R", r, settings.r).map_err(|it| errors::quorum_invalid(&it))?;
+        Quorum::new(settings.n, "R", r, settings.r).map_err(|it| errors::invalid_quorum(&it))?;
     }
     // Run the puts first so that gets in the same batch see them.
     let put_keys: Vec<Bytes> = puts.iter().map(|put| put.key.clone()).collect();
@@ -135,16 +135,16 @@ async fn run(
         false => Vec::new(),
         true => {
             let request = PutManyRequest { puts, timeout_ms };
-            client::store_many(daemon, head.extensions.clone(), request).await?.outcomes
+            client::handle_put_many(daemon, head.extensions.clone(), request).await?.outcomes
         }
     };
-    let mut not_read = errors::into_read_failure(errors::overloaded(
+    let mut not_read = errors::into_read_failure(errors::node_overloaded(
         "the key was not read because the batch response would exceed its size limit",
     ));
     let mut got = Vec::new();
     if !gets.is_empty() {
         let request = GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms };
-        match client::read_many(daemon, &head.extensions, request).await {
+        match client::handle_get_many(daemon, &head.extensions, request).await {
             Ok(reply) => got = reply.outcomes,
             Err(failure) if has_puts => not_read = failure,
             Err(failure) => return Err(failure),
@@ -152,7 +152,7 @@ async fn run(
     }
     let puts = put_keys.iter().zip(puts).map(|(key, outcome)| match outcome.outcome {
         Some(put_outcome::Outcome::Stored(reply)) => {
-            let mut stored = key_document(key);
+            let mut stored = build_key_document(key);
             stored["context"] = json!(context::to_text(&reply.context));
             if reply.revision > 0 {
                 stored["revision"] = json!(reply.revision.to_string());
@@ -162,8 +162,8 @@ async fn run(
             }
             (stored, true)
         }
-        Some(put_outcome::Outcome::Failed(failure)) => (error_document(key, &failure), false),
-        None => (key_document(key), false),
+        Some(put_outcome::Outcome::Failed(failure)) => (build_error_document(key, &failure), false),
+        None => (build_key_document(key), false),
     });
     let puts: Vec<(Value, bool)> = puts.collect();
     let mut got = got.into_iter();
@@ -172,8 +172,8 @@ async fn run(
             let (siblings, context) = (reply.siblings, reply.context);
             (item_to_json(&ScanItem { key: key.clone(), siblings, context }, false), true)
         }
-        Some(get_outcome::Outcome::Failed(failure)) => (error_document(key, &failure), false),
-        None => (error_document(key, &not_read), false),
+        Some(get_outcome::Outcome::Failed(failure)) => (build_error_document(key, &failure), false),
+        None => (build_error_document(key, &not_read), false),
     });
     let gets: Vec<(Value, bool)> = gets.collect();
     let all = positions.into_iter().map(|(is_put, at)| if is_put { &puts[at] } else { &gets[at] });
@@ -182,16 +182,16 @@ async fn run(
         text += &format!("{document}\n");
         failures += u32::from(!is_done);
     }
-    let mut response = bytes_response(text.into(), "application/jsonl", false);
+    let mut response = build_bytes_response(text.into(), "application/jsonl", false);
     if failures > 0 {
-        response.headers_mut().insert(FAILED, failures.into());
+        response.headers_mut().insert(FAILED_HEADER, failures.into());
     }
     Ok(response)
 }
 
 /// Derives a deterministic request ID for the document at `index` from the batch's request ID, so
 /// that a retry of the batch uses the same IDs.
-fn request_id(batch: &Bytes, index: usize) -> Bytes {
+fn derive_request_id(batch: &Bytes, index: usize) -> Bytes {
     if batch.is_empty() {
         return Bytes::new();
     }
@@ -202,7 +202,7 @@ fn request_id(batch: &Bytes, index: usize) -> Bytes {
 /// Parses a batch request body into JSON documents. Newlines between documents are optional,
 /// because `curl -d @FILE` strips them.
 fn parse_documents(body: &[u8]) -> Result<Vec<BatchDocument>, Failure> {
-    let invalid = |why: String| errors::invalid_argument("invalid batch", why);
+    let invalid = |reason: String| errors::invalid_argument("invalid batch", reason);
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
         return Err(invalid("the body is encoded as UTF-16, but must be UTF-8".into()));
     }
@@ -219,9 +219,9 @@ fn parse_documents(body: &[u8]) -> Result<Vec<BatchDocument>, Failure> {
 
 impl BatchDocument {
     fn into_operation(self) -> Result<BatchOperation, String> {
-        let key =
-            text_or_base64("key", self.key, self.key_b64)?.ok_or("the key field is missing")?;
-        let value = text_or_base64("value", self.value, self.value_b64)?;
+        let key = decode_text_or_base64("key", self.key, self.key_b64)?
+            .ok_or("the key field is missing")?;
+        let value = decode_text_or_base64("value", self.value, self.value_b64)?;
         let is_get = self.context.is_none() && self.ttl.is_none();
         let Some(value) = value else {
             return if is_get {
@@ -252,7 +252,7 @@ impl BatchDocument {
 
 /// Decodes a field that can be given either as text (`name`) or in base64 (`name_b64`). Returns
 /// `None` if neither form is present.
-fn text_or_base64(
+fn decode_text_or_base64(
     name: &str,
     text: Option<String>,
     encoded: Option<String>,
@@ -268,13 +268,13 @@ fn text_or_base64(
     }
 }
 
-fn key_document(key: &Bytes) -> Value {
+fn build_key_document(key: &Bytes) -> Value {
     item_to_json(&ScanItem { key: key.clone(), ..ScanItem::default() }, true)
 }
 
-fn error_document(key: &Bytes, failure: &ErrorDetail) -> Value {
-    let mut document = key_document(key);
-    document["error"] = to_json(failure);
+fn build_error_document(key: &Bytes, failure: &ErrorDetail) -> Value {
+    let mut document = build_key_document(key);
+    document["error"] = error_to_json(failure);
     document
 }
 
@@ -293,19 +293,23 @@ mod tests {
         for invalid in ["", "[]", "{\"key\":1}", "{\"kye\":\"a\"}", "{\"key\":\"a\"", "\u{fffe}"] {
             assert_eq!(count(invalid), None, "{invalid}");
         }
-        let why = parse_documents(b"\xff\xfe{\0").unwrap_err().why;
-        assert!(why.contains("UTF-16"), "{why}");
+        let reason = parse_documents(b"\xff\xfe{\0").unwrap_err().why;
+        assert!(reason.contains("UTF-16"), "{reason}");
     }
 
     #[test]
     fn document_is_a_put_only_if_it_has_a_value() {
-        let ask = |text: &str| parse_documents(text.as_bytes()).unwrap().remove(0).into_operation();
-        let Ok(BatchOperation::Put(put)) = ask(r#"{"key_b64":"/w==","value":"v","ttl":"2s"}"#)
+        let parse_operation =
+            |text: &str| parse_documents(text.as_bytes()).unwrap().remove(0).into_operation();
+        let Ok(BatchOperation::Put(put)) =
+            parse_operation(r#"{"key_b64":"/w==","value":"v","ttl":"2s"}"#)
         else {
             panic!("expected a put")
         };
         assert_eq!((&put.key[..], put.replace, put.ttl_ms), (&b"\xff"[..], true, Some(2000)));
-        assert!(matches!(ask(r#"{"key":"k"}"#), Ok(BatchOperation::Get(key)) if key == "k"));
+        assert!(
+            matches!(parse_operation(r#"{"key":"k"}"#), Ok(BatchOperation::Get(key)) if key == "k")
+        );
         for invalid in [
             r#"{"value":"v"}"#,
             r#"{"key":"k","ttl":"2s"}"#,
@@ -314,7 +318,7 @@ mod tests {
             r#"{"key":"k","key_b64":"aw==","value":"v"}"#,
             r#"{"key":"k","value_b64":"?"}"#,
         ] {
-            assert!(ask(invalid).is_err(), "{invalid}");
+            assert!(parse_operation(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -85,17 +85,17 @@ impl Options {
                 .is_some_and(|option| !KNOWN_HEADERS.contains(&option))
         };
         if let Some(name) = headers.keys().find(is_unknown) {
-            let why =
+            let reason =
                 "the supported headers are Kvd-Context, Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
-            return Err(errors::invalid_argument(&format!("unknown header {name}"), why));
+            return Err(errors::invalid_argument(&format!("unknown header {name}"), reason));
         }
-        let request_id = request_id(headers)?;
+        let request_id = parse_request_id_header(headers)?;
         let options = Self {
-            context: context(headers)?,
-            if_match: tags(headers, &IF_MATCH),
-            if_none_match: tags(headers, &IF_NONE_MATCH),
-            ttl_ms: ttl_ms(headers)?,
-            is_retry: is_retry(headers, !request_id.is_empty())?,
+            context: parse_context_header(headers)?,
+            if_match: parse_entity_tags(headers, &IF_MATCH),
+            if_none_match: parse_entity_tags(headers, &IF_NONE_MATCH),
+            ttl_ms: parse_ttl_header(headers)?,
+            is_retry: parse_retry_header(headers, !request_id.is_empty())?,
             request_id,
         };
         // Every 504 response includes a context for the retry. That context is empty if the
@@ -131,21 +131,21 @@ impl Options {
             ),
         ];
         match unsupported.into_iter().find(|(_, is_present, _)| *is_present) {
-            Some((name, _, why)) => Err(errors::invalid_argument(
+            Some((name, _, reason)) => Err(errors::invalid_argument(
                 &format!("{name} is not supported for this request"),
-                why,
+                reason,
             )),
             None => Ok(options),
         }
     }
 }
 
-fn invalid_header(name: &str, why: impl Into<String>) -> Failure {
-    errors::invalid_argument(&format!("invalid {name} header"), why)
+fn invalid_header_error(name: &str, reason: impl Into<String>) -> Failure {
+    errors::invalid_argument(&format!("invalid {name} header"), reason)
 }
 
 /// Returns the value of a header that may appear only once.
-fn single_header_value<'a>(
+fn get_single_header_value<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<&'a str>, Failure> {
@@ -153,15 +153,21 @@ fn single_header_value<'a>(
     match (values.next().map(HeaderValue::to_str), values.next()) {
         (None, _) => Ok(None),
         (Some(Ok(text)), None) => Ok(Some(text)),
-        (Some(Err(_)), None) => Err(invalid_header(name.as_str(), "expected ASCII text")),
-        (Some(_), Some(_)) => Err(invalid_header(name.as_str(), "the header appears more than once")),
+        (Some(Err(_)), None) => Err(invalid_header_error(name.as_str(), "expected ASCII text")),
+        (Some(_), Some(_)) => {
+            Err(invalid_header_error(name.as_str(), "the header appears more than once"))
+        }
     }
 }
 
-fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
-    let refused =
-        || invalid_header("Kvd-Context", "expected the Kvd-Context value from an earlier response");
-    single_header_value(headers, &CONTEXT)?
+fn parse_context_header(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
+    let refused = || {
+        invalid_header_error(
+            "Kvd-Context",
+            "expected the Kvd-Context value from an earlier response",
+        )
+    };
+    get_single_header_value(headers, &CONTEXT)?
         .map(|text| context::from_text(text).ok_or_else(refused))
         .transpose()
 }
@@ -169,7 +175,7 @@ fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
 /// Parses the entity tags in the header `name`. Weak tags are treated as strong tags. This is safe
 /// because a tag identifies a version of the value, not its encoding, and a compressing proxy only
 /// marks the tag as weak.
-fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<EntityTags> {
+fn parse_entity_tags(headers: &HeaderMap, name: &HeaderName) -> Option<EntityTags> {
     headers.get(name)?;
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
     let tags: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
@@ -181,29 +187,34 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<EntityTags> {
 }
 
 /// Parses `Kvd-Request-Id`, which is 16 bytes in hex, with or without dashes.
-fn request_id(headers: &HeaderMap) -> Result<Bytes, Failure> {
-    let Some(text) = single_header_value(headers, &REQUEST_ID)? else { return Ok(Bytes::new()) };
+fn parse_request_id_header(headers: &HeaderMap) -> Result<Bytes, Failure> {
+    let Some(text) = get_single_header_value(headers, &REQUEST_ID)? else {
+        return Ok(Bytes::new());
+    };
     let digits: String = text.chars().filter(|c| *c != '-').collect();
     let is_hex = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_hex);
     let id = id.map(|id| id.to_be_bytes().to_vec().into());
-    id.ok_or_else(|| invalid_header("Kvd-Request-Id", "expected a UUID or 32 hex digits"))
+    id.ok_or_else(|| invalid_header_error("Kvd-Request-Id", "expected a UUID or 32 hex digits"))
 }
 
-fn is_retry(headers: &HeaderMap, has_request_id: bool) -> Result<bool, Failure> {
-    match single_header_value(headers, &RETRY)? {
+fn parse_retry_header(headers: &HeaderMap, has_request_id: bool) -> Result<bool, Failure> {
+    match get_single_header_value(headers, &RETRY)? {
         None | Some("false") => Ok(false),
         Some("true") if has_request_id => Ok(true),
-        Some("true") => {
-            Err(invalid_header("Kvd-Retry", "a retry requires the Kvd-Request-Id of the first attempt"))
-        }
-        Some(_) => Err(invalid_header("Kvd-Retry", "expected true or false")),
+        Some("true") => Err(invalid_header_error(
+            "Kvd-Retry",
+            "a retry requires the Kvd-Request-Id of the first attempt",
+        )),
+        Some(_) => Err(invalid_header_error("Kvd-Retry", "expected true or false")),
     }
 }
 
-fn ttl_ms(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
-    let refused = || invalid_header("Kvd-Ttl", format!("expected {}", ttl::WANTED));
-    single_header_value(headers, &TTL)?.map(|text| ttl::parse(text).ok_or_else(refused)).transpose()
+fn parse_ttl_header(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
+    let refused = || invalid_header_error("Kvd-Ttl", format!("expected {}", ttl::WANTED));
+    get_single_header_value(headers, &TTL)?
+        .map(|text| ttl::parse(text).ok_or_else(refused))
+        .transpose()
 }
 
 #[cfg(test)]
@@ -211,7 +222,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn headers(lines: &[(&'static str, &str)]) -> HeaderMap {
+    fn make_headers(lines: &[(&'static str, &str)]) -> HeaderMap {
         let line = |(name, value): &(&'static str, &str)| {
             (HeaderName::from_static(name), value.parse().unwrap())
         };
@@ -220,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_repeated_option_is_rejected() {
-        let twice = headers(&[("kvd-ttl", "1s"), ("kvd-ttl", "2s")]);
+        let twice = make_headers(&[("kvd-ttl", "1s"), ("kvd-ttl", "2s")]);
         assert!(
             Options::from_headers(&twice, Operation::Put)
                 .unwrap_err()
@@ -231,12 +242,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_listed_context_is_found(contexts: Vec<(Vec<u8>, bool)>, junk in "[a-j\"W/ ]{0,9}") {
+        fn all_contexts_in_entity_tag_list_are_parsed(contexts: Vec<(Vec<u8>, bool)>, junk in "[a-j\"W/ ]{0,9}") {
             let tag = |(context, is_weak): &(Vec<u8>, bool)| {
                 format!("{}\"{}\"", if *is_weak { "W/" } else { "" }, context::to_text(context))
             };
             let list = contexts.iter().map(tag).collect::<Vec<_>>().join(" , ");
-            let found = tags(&headers(&[("if-match", &junk), ("if-match", &list)]), &IF_MATCH);
+            let found = parse_entity_tags(&make_headers(&[("if-match", &junk), ("if-match", &list)]), &IF_MATCH);
             let expected = contexts.into_iter().map(|(context, _)| context.into()).collect();
             prop_assert_eq!(found, Some(EntityTags::Contexts(expected)));
         }

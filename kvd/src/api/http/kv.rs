@@ -1,9 +1,9 @@
 //! The HTTP key-value endpoints under `/v1/kv/KEYSPACE/KEY`.
 
 use super::headers::{EntityTags, Operation, Options};
-use super::query::{Parameters, Target};
-use super::{batch, method_not_allowed};
-use crate::api::caller::check_http;
+use super::query::{PathTarget, QueryParameters};
+use super::{batch, build_method_not_allowed_response};
+use crate::api::caller::check_http_right;
 use crate::api::daemon::Daemon;
 use crate::api::kv::traced;
 use base64::Engine;
@@ -14,14 +14,14 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use kvd_cluster::node::Node;
-use kvd_coordinator::register::union_of_contexts;
+use kvd_coordinator::register::merge_contexts;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::version::vector::Clock;
-use kvd_net::access::Right;
+use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure, format_key};
 use kvd_net::listener::memory::ResponseBytes;
-use kvd_net::listener::protocol::{CONTEXT, KV_PATH, Protocol, json_response};
+use kvd_net::listener::protocol::{CONTEXT, KV_PATH, Protocol, build_json_response};
 use kvd_net::listener::slow::RequestSummary;
 use proto::v1::{
     AddRequest, DeleteRequest, GetRequest, OnlyIf, PutRequest, ScanItem, ScanRequest, Sibling,
@@ -50,55 +50,68 @@ const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 /// Response header with the value's expiry time, in Unix milliseconds.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("kvd-expires-at-ms");
 
-pub(super) async fn handle(
+pub(super) async fn handle_kv_request(
     daemon: &Arc<Daemon>,
     request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
     let (mut head, body) = request.into_parts();
-    let target = Target::from_path(head.uri.path().strip_prefix(KV_PATH).unwrap_or_default())?;
+    let target = PathTarget::from_path(head.uri.path().strip_prefix(KV_PATH).unwrap_or_default())?;
     match (&head.method, target.key) {
         (&(Method::GET | Method::HEAD), Some(key)) => {
-            get(daemon, &head, target.keyspace, key).await
+            handle_get(daemon, &head, target.keyspace, key).await
         }
-        (&Method::PUT, Some(key)) => put(daemon, &mut head, body, target.keyspace, key).await,
-        (&Method::DELETE, Some(key)) => delete(daemon, &mut head, body, target.keyspace, key).await,
-        (&Method::PATCH, Some(key)) => touch(daemon, &mut head, body, target.keyspace, key).await,
-        (&Method::POST, Some(key)) => add(daemon, &mut head, body, target.keyspace, key).await,
-        (_, Some(_)) => Ok(method_not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
-        (&(Method::GET | Method::HEAD), None) => list(daemon, &head, target.keyspace).await,
+        (&Method::PUT, Some(key)) => {
+            handle_put(daemon, &mut head, body, target.keyspace, key).await
+        }
+        (&Method::DELETE, Some(key)) => {
+            handle_delete(daemon, &mut head, body, target.keyspace, key).await
+        }
+        (&Method::PATCH, Some(key)) => {
+            handle_touch(daemon, &mut head, body, target.keyspace, key).await
+        }
+        (&Method::POST, Some(key)) => {
+            handle_add(daemon, &mut head, body, target.keyspace, key).await
+        }
+        (_, Some(_)) => {
+            Ok(build_method_not_allowed_response("GET, HEAD, PUT, POST, PATCH, DELETE"))
+        }
+        (&(Method::GET | Method::HEAD), None) => handle_scan(daemon, &head, target.keyspace).await,
         (&Method::POST, None) => {
-            let (trace, keyspace) = (traced::trace(&head.extensions), target.keyspace.clone());
+            let (trace, keyspace) = (traced::get_trace(&head.extensions), target.keyspace.clone());
             let params = RequestSummary { verb: "batch", keyspace, key: Bytes::new() };
-            let work = Box::pin(batch::handle(daemon, head, body, target.keyspace));
+            let work = Box::pin(batch::handle_batch_request(daemon, head, body, target.keyspace));
             traced::instrument(daemon, trace, params, work, traced::no_participants).await
         }
-        (_, None) => Ok(method_not_allowed("GET, HEAD, POST")),
+        (_, None) => Ok(build_method_not_allowed_response("GET, HEAD, POST")),
     }
 }
 
-async fn get(
+async fn handle_get(
     daemon: &Daemon,
     head: &Parts,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let params = Parameters::from_query(head.uri.query(), &["r", "timeout"])?;
+    let params = QueryParameters::from_query(head.uri.query(), &["r", "timeout"])?;
     let options = Options::from_headers(&head.headers, Operation::Get)?;
     let request = GetRequest {
-        r: params.number("r")?,
-        timeout_ms: params.timeout_ms()?,
+        r: params.parse_number("r")?,
+        timeout_ms: params.parse_timeout_ms()?,
         keyspace: keyspace.clone(),
         key: key.clone(),
         explain: false,
         without_values: head.method == Method::HEAD,
     };
-    let reply = traced::read(daemon, &head.extensions, request).await?;
+    let reply = traced::handle_get(daemon, &head.extensions, request).await?;
     let is_head = head.method == Method::HEAD;
     let mut response = match &reply.siblings[..] {
         [] => {
-            let what =
-                format!("key {} not found in {}", format_key(&key), keyspace_label(&keyspace));
-            json_response(404, &json!({ "code": "NOT_FOUND", "what": what }))
+            let summary = format!(
+                "key {} not found in {}",
+                format_key(&key),
+                format_keyspace_label(&keyspace)
+            );
+            build_json_response(404, &json!({ "code": "NOT_FOUND", "what": summary }))
         }
         // Conditions apply only to a response that would otherwise succeed (RFC 9110, 13.2.1).
         [_] if options.if_match.is_some_and(|tags| !tags.matches(&reply.context)) => {
@@ -106,7 +119,7 @@ async fn get(
         }
         [only] => {
             let is_cached = options.if_none_match.is_some_and(|tags| tags.matches(&reply.context));
-            let mut response = bytes_response(
+            let mut response = build_bytes_response(
                 only.value.clone(),
                 "application/octet-stream",
                 is_head || is_cached,
@@ -126,7 +139,7 @@ async fn get(
             response
         }
         several => {
-            let what = format!("{} has {} values", format_key(&key), several.len());
+            let summary = format!("{} has {} values", format_key(&key), several.len());
             let is_integer = |text: &str| text.trim().parse::<i64>().is_ok();
             let may_be_counter = several.iter().any(|it| !it.is_from_put)
                 && several.iter().all(|it| str::from_utf8(&it.value).is_ok_and(is_integer));
@@ -136,11 +149,11 @@ async fn get(
                 }
                 true => "add 0 if the key is a counter; otherwise put one value with this context",
             };
-            let mut found = json!({ "code": "SEVERAL_VALUES", "what": what, "advice": advice });
+            let mut found = json!({ "code": "SEVERAL_VALUES", "what": summary, "advice": advice });
             found["context"] = json!(context::to_text(&reply.context));
             found["values"] = several.iter().map(|it| sibling_to_json(it, false)).collect();
             let mut response =
-                bytes_response(format!("{found}\n").into(), "application/json", is_head);
+                build_bytes_response(format!("{found}\n").into(), "application/json", is_head);
             *response.status_mut() = StatusCode::CONFLICT;
             if is_head {
                 response.headers_mut().remove(CONTENT_LENGTH); // the values were not read
@@ -148,27 +161,27 @@ async fn get(
             response
         }
     };
-    add_context(&mut response, &reply.context);
+    set_context_headers(&mut response, &reply.context);
     Ok(response)
 }
 
-async fn put(
+async fn handle_put(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let params = Parameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
+    let params = QueryParameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
     let options = Options::from_headers(&head.headers, Operation::Put)?;
-    let (only_if, context) = condition(daemon, head, &options, (&keyspace, &key))?;
+    let (only_if, context) = resolve_write_condition(daemon, head, &options, (&keyspace, &key))?;
     let request = PutRequest {
         only_if: only_if.into(),
         retry: options.is_retry,
         adds: None,
-        w: params.number("w")?,
-        strict: params.flag("strict")?,
-        timeout_ms: params.timeout_ms()?,
+        w: params.parse_number("w")?,
+        strict: params.parse_flag("strict")?,
+        timeout_ms: params.parse_timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
         request_id: options.request_id,
@@ -178,26 +191,26 @@ async fn put(
         key,
         explain: false,
     };
-    Ok(write_response(traced::store(daemon, take(&mut head.extensions), request).await?))
+    Ok(build_write_response(traced::handle_put(daemon, take(&mut head.extensions), request).await?))
 }
 
-async fn delete(
+async fn handle_delete(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let params = Parameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
+    let params = QueryParameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
     let options = Options::from_headers(&head.headers, Operation::Delete)?;
-    let (only_if, context) = condition(daemon, head, &options, (&keyspace, &key))?;
+    let (only_if, context) = resolve_write_condition(daemon, head, &options, (&keyspace, &key))?;
     require_no_body(head, body, "a DELETE request must have an empty body").await?;
     let request = DeleteRequest {
         only_if: only_if.into(),
         retry: options.is_retry,
-        w: params.number("w")?,
-        strict: params.flag("strict")?,
-        timeout_ms: params.timeout_ms()?,
+        w: params.parse_number("w")?,
+        strict: params.parse_flag("strict")?,
+        timeout_ms: params.parse_timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
         request_id: options.request_id,
@@ -205,89 +218,98 @@ async fn delete(
         key,
         explain: false,
     };
-    Ok(write_response(traced::remove(daemon, take(&mut head.extensions), request).await?))
+    Ok(build_write_response(
+        traced::handle_delete(daemon, take(&mut head.extensions), request).await?,
+    ))
 }
 
 /// Increments a counter and responds with its new value.
-async fn add(
+async fn handle_add(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let params = Parameters::from_query(head.uri.query(), &["add", "timeout"])?;
+    let params = QueryParameters::from_query(head.uri.query(), &["add", "timeout"])?;
     let Options { request_id, is_retry, ttl_ms, .. } =
         Options::from_headers(&head.headers, Operation::Add)?;
-    let by = params.number::<i64>("add")?.ok_or_else(|| {
+    let by = params.parse_number::<i64>("add")?.ok_or_else(|| {
         errors::invalid_argument(
             "missing query parameter add",
             "specify the increment in the query, for example ?add=1",
         )
     })?;
-    require_no_body(head, body, "specify the increment in the query string, for example ?add=1").await?;
-    let timeout_ms = params.timeout_ms()?;
+    require_no_body(head, body, "specify the increment in the query string, for example ?add=1")
+        .await?;
+    let timeout_ms = params.parse_timeout_ms()?;
     let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry, ttl_ms };
-    let reply = traced::add(daemon, take(&mut head.extensions), request).await?;
-    let mut response = bytes_response(reply.number.to_string().into(), "text/plain", false);
+    let reply = traced::handle_add(daemon, take(&mut head.extensions), request).await?;
+    let mut response = build_bytes_response(reply.number.to_string().into(), "text/plain", false);
     if reply.revision > 0 {
         response.headers_mut().insert(REVISION, reply.revision.into());
     }
-    add_context(&mut response, &reply.context);
+    set_context_headers(&mut response, &reply.context);
     Ok(response)
 }
 
 /// Handles a `PATCH` request, which changes the TTL of a value.
-async fn touch(
+async fn handle_touch(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
-    let params = Parameters::from_query(head.uri.query(), &["timeout"])?;
+    let params = QueryParameters::from_query(head.uri.query(), &["timeout"])?;
     let Options { ttl_ms, .. } = Options::from_headers(&head.headers, Operation::Touch)?;
     if ttl_ms.is_none() {
-        let why = format!("PATCH sets the TTL of a value, which must be {}", ttl::WANTED);
-        return Err(errors::invalid_argument("missing Kvd-Ttl header", why));
+        let reason = format!("PATCH sets the TTL of a value, which must be {}", ttl::WANTED);
+        return Err(errors::invalid_argument("missing Kvd-Ttl header", reason));
     }
     require_no_body(head, body, "PATCH changes only the TTL; use PUT to change the value").await?;
-    let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms: params.timeout_ms()? };
-    Ok(write_response(traced::touch(daemon, take(&mut head.extensions), request).await?))
+    let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms: params.parse_timeout_ms()? };
+    Ok(build_write_response(
+        traced::handle_touch(daemon, take(&mut head.extensions), request).await?,
+    ))
 }
 
 /// Responds with one page of a scan, as one JSON line per key.
-async fn list(daemon: &Daemon, head: &Parts, keyspace: String) -> Result<Response<Body>, Failure> {
+async fn handle_scan(
+    daemon: &Daemon,
+    head: &Parts,
+    keyspace: String,
+) -> Result<Response<Body>, Failure> {
     const KNOWN: [&str; 9] =
         ["prefix", "from", "to", "reverse", "after", "limit", "keys_only", "complete", "timeout"];
-    let params = Parameters::from_query(head.uri.query(), &KNOWN)?;
+    let params = QueryParameters::from_query(head.uri.query(), &KNOWN)?;
     Options::from_headers(&head.headers, Operation::List)?;
-    let cursor = URL_SAFE_NO_PAD.decode(params.bytes("after")).map_err(|_| {
+    let cursor = URL_SAFE_NO_PAD.decode(params.get_bytes("after")).map_err(|_| {
         errors::invalid_argument(
             "invalid query parameter after",
             "expected the value of the previous page's Kvd-Next header",
         )
     })?;
-    let keys_only = params.flag("keys_only")?.unwrap_or(false);
+    let keys_only = params.parse_flag("keys_only")?.unwrap_or(false);
     let request = ScanRequest {
         without_values: keys_only,
         keyspace,
         cursor: cursor.into(),
-        limit: params.number("limit")?.unwrap_or(0),
-        prefix: params.bytes("prefix"),
+        limit: params.parse_number("limit")?.unwrap_or(0),
+        prefix: params.get_bytes("prefix"),
         partition: None,
-        timeout_ms: params.timeout_ms()?,
-        require_complete: params.flag("complete")?.unwrap_or(false),
-        from: params.bytes("from"),
-        to: params.bytes("to"),
-        reverse: params.flag("reverse")?.unwrap_or(false),
+        timeout_ms: params.parse_timeout_ms()?,
+        require_complete: params.parse_flag("complete")?.unwrap_or(false),
+        from: params.get_bytes("from"),
+        to: params.get_bytes("to"),
+        reverse: params.parse_flag("reverse")?.unwrap_or(false),
     };
-    let page = traced::list(daemon, &head.extensions, request).await?;
+    let page = traced::handle_scan(daemon, &head.extensions, request).await?;
     let live_items = page.items.iter().filter(|item| !item.siblings.is_empty());
     let lines: String =
         live_items.map(|item| format!("{}\n", item_to_json(item, keys_only))).collect();
     let mut response =
-        bytes_response(lines.into(), "application/jsonl", head.method == Method::HEAD);
+        build_bytes_response(lines.into(), "application/jsonl", head.method == Method::HEAD);
     let mut add = |name, text: String| {
         if let (false, Ok(value)) = (text.is_empty(), text.parse()) {
             response.headers_mut().insert(name, value);
@@ -330,7 +352,7 @@ fn sibling_to_json(sibling: &Sibling, as_text: bool) -> Value {
     fields
 }
 
-fn keyspace_label(keyspace: &str) -> String {
+fn format_keyspace_label(keyspace: &str) -> String {
     format!("keyspace {keyspace}")
 }
 
@@ -376,15 +398,15 @@ pub(super) async fn read_body(
     Ok(value.freeze())
 }
 
-async fn require_no_body(head: &Parts, body: Body, why: &str) -> Result<(), Failure> {
-    let refused = |_| errors::invalid_argument("a request body is not allowed", why);
+async fn require_no_body(head: &Parts, body: Body, reason: &str) -> Result<(), Failure> {
+    let refused = |_| errors::invalid_argument("a request body is not allowed", reason);
     read_body(head, body, 0, refused).await.map(drop)
 }
 
 /// Returns the precondition and the causal context for a put or a delete. `If-Match` and
 /// `If-None-Match` take precedence over `Kvd-Context`, because clients copy that header from a 504
 /// response into every retry.
-fn condition(
+fn resolve_write_condition(
     daemon: &Daemon,
     head: &Parts,
     options: &Options,
@@ -393,24 +415,28 @@ fn condition(
     let node = &daemon.node;
     // Check access first, because the errors below and those from reading the value reveal keyspace
     // details.
-    check_http(node, &head.extensions, Right::Write, keyspace)?;
-    let refused =
-        |name: &str, why: &str| errors::invalid_argument(&format!("invalid {name} header"), why);
+    check_http_right(node, &head.extensions, Permission::Write, keyspace)?;
+    let refused = |name: &str, reason: &str| {
+        errors::invalid_argument(&format!("invalid {name} header"), reason)
+    };
     match (&options.if_match, &options.if_none_match) {
-        (Some(_), Some(_)) => Err(refused("If-Match", "the header cannot be combined with If-None-Match")),
+        (Some(_), Some(_)) => {
+            Err(refused("If-Match", "the header cannot be combined with If-None-Match"))
+        }
         (None, Some(EntityTags::Any)) => Ok((OnlyIf::Absent, None)),
-        (None, Some(_)) => Err(refused("If-None-Match", "expected *, which is the only value supported for writes")),
+        (None, Some(_)) => Err(refused(
+            "If-None-Match",
+            "expected *, which is the only value supported for writes",
+        )),
         (Some(EntityTags::Any), None) => Ok((OnlyIf::Present, None)),
         (Some(EntityTags::Contexts(contexts)), None) => match &contexts[..] {
             [] => Err(refused("If-Match", "expected * or the ETag from an earlier response")),
             [only] => Ok((OnlyIf::Unchanged, Some(only.clone()))),
-            several => {
-                Ok((OnlyIf::Unchanged, Some(union_of_contexts(node, keyspace, key, several)?)))
-            }
+            several => Ok((OnlyIf::Unchanged, Some(merge_contexts(node, keyspace, key, several)?))),
         },
         (None, None) if options.context.as_ref().is_some_and(Bytes::is_empty) => {
             let is_delete = head.method == Method::DELETE;
-            Ok((OnlyIf::Unspecified, Some(empty_context(node, keyspace, key, is_delete))))
+            Ok((OnlyIf::Unspecified, Some(translate_empty_context(node, keyspace, key, is_delete))))
         }
         (None, None) => Ok((OnlyIf::Unspecified, options.context.clone())),
     }
@@ -421,7 +447,12 @@ fn condition(
 /// Over HTTP, an empty context means that the client has seen no value, so the write must not
 /// replace any. Over gRPC, it means that the client sent no context. This function ignores an
 /// invalid keyspace or key, because the write reports that error.
-pub(super) fn empty_context(node: &Node, keyspace: &str, key: &Bytes, is_delete: bool) -> Bytes {
+pub(super) fn translate_empty_context(
+    node: &Node,
+    keyspace: &str,
+    key: &Bytes,
+    is_delete: bool,
+) -> Bytes {
     let sealed = || {
         let cluster = node.cluster().ok()?;
         let keyspace = cluster.keyspace(keyspace).ok()?;
@@ -436,10 +467,10 @@ pub(super) fn empty_context(node: &Node, keyspace: &str, key: &Bytes, is_delete:
     sealed().unwrap_or_default()
 }
 
-fn write_response(reply: WriteReply) -> Response<Body> {
+fn build_write_response(reply: WriteReply) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
-    add_context(&mut response, &reply.context);
+    set_context_headers(&mut response, &reply.context);
     if reply.revision > 0 {
         response.headers_mut().insert(REVISION, reply.revision.into());
     }
@@ -449,7 +480,7 @@ fn write_response(reply: WriteReply) -> Response<Body> {
     response
 }
 
-fn add_context(response: &mut Response<Body>, context: &[u8]) {
+fn set_context_headers(response: &mut Response<Body>, context: &[u8]) {
     let tag = Bytes::from(["\"", &context::to_text(context), "\""].concat());
     let text = tag.slice(1..tag.len() - 1);
     if let [Ok(text), Ok(tag)] = [text, tag].map(HeaderValue::from_maybe_shared) {
@@ -460,7 +491,11 @@ fn add_context(response: &mut Response<Body>, context: &[u8]) {
 
 /// Builds a response whose body may be large. The body counts against the client memory budget, and
 /// the request is rejected if the budget would be exceeded.
-pub(super) fn bytes_response(bytes: Bytes, kind: &'static str, is_head: bool) -> Response<Body> {
+pub(super) fn build_bytes_response(
+    bytes: Bytes,
+    content_type: &'static str,
+    is_head: bool,
+) -> Response<Body> {
     let length = bytes.len();
     let body = if is_head { Bytes::new() } else { bytes };
     let held = ResponseBytes(body.len());
@@ -468,7 +503,7 @@ pub(super) fn bytes_response(bytes: Bytes, kind: &'static str, is_head: bool) ->
     response.extensions_mut().insert(held);
     let headers = response.headers_mut();
     headers.insert(CONTENT_LENGTH, length.into());
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

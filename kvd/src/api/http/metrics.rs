@@ -3,7 +3,7 @@
 use crate::api::daemon::Daemon;
 use crate::health;
 use kvd_core::id::Uid;
-use kvd_maintenance::admin::view::cluster_view;
+use kvd_maintenance::admin::view::build_cluster_view;
 use kvd_net::stats::requests::{OutcomeStats, RequestKind};
 use kvd_runtime::metrics::LatencyHistogram;
 use kvd_runtime::{clock, panics, platform};
@@ -30,24 +30,24 @@ const EXPONENTS: std::ops::RangeInclusive<u32> = 7..=25;
 type EncodeResult = fmt::Result;
 
 /// Renders the current values of all metrics in the OpenMetrics text format.
-pub(super) fn render(daemon: &Arc<Daemon>) -> String {
+pub(super) fn render_metrics(daemon: &Arc<Daemon>) -> String {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Metrics(Arc::clone(daemon))));
+    registry.register_collector(Box::new(MetricsCollector(Arc::clone(daemon))));
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = encode(&mut text, &registry);
     text
 }
 
-struct Metrics(Arc<Daemon>);
+struct MetricsCollector(Arc<Daemon>);
 
-impl fmt::Debug for Metrics {
+impl fmt::Debug for MetricsCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Metrics").finish_non_exhaustive()
     }
 }
 
-impl Collector for Metrics {
+impl Collector for MetricsCollector {
     fn encode(&self, encoder: DescriptorEncoder) -> EncodeResult {
         let mut writer = MetricWriter(encoder);
         self.encode_requests(&mut writer)?;
@@ -57,7 +57,7 @@ impl Collector for Metrics {
     }
 }
 
-impl Metrics {
+impl MetricsCollector {
     fn encode_requests(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let node = &self.0.node;
         let stats = &node.stats;
@@ -77,7 +77,7 @@ impl Metrics {
                 ([("keyspace", *keyspace), ("kind", kind.name()), ("code", code)], count)
             })
         });
-        writer.counters(
+        writer.write_counters(
             "kvd_requests",
             "Client requests by keyspace, kind and result code",
             outcomes,
@@ -89,24 +89,28 @@ impl Metrics {
             ([("keyspace", *keyspace), ("kind", kind.name())], &tally.latency)
         });
         let help = "Latency of successful client requests";
-        writer.histograms("kvd_request_duration_seconds", help, latencies)?;
-        writer.counter(
+        writer.write_histograms("kvd_request_duration_seconds", help, latencies)?;
+        writer.write_counter(
             "kvd_requests_refused",
             "Client requests rejected before being read because the node was overloaded or drained",
             stats.refused.get(),
         )?;
         let help = "Panics in request handling that did not stop the node";
-        writer.counter("kvd_request_panics", help, panics::contained_count())?;
+        writer.write_counter("kvd_request_panics", help, panics::contained_count())?;
         let in_flight = f64::from(node.admission.in_flight());
-        writer.gauge("kvd_requests_under_way", "Client requests currently in flight", in_flight)?;
+        writer.write_gauge(
+            "kvd_requests_under_way",
+            "Client requests currently in flight",
+            in_flight,
+        )?;
         let ready = f64::from(u8::from(health::check_ready(node).is_ok()));
-        writer.gauge("kvd_ready", "Whether the node accepts client requests", ready)?;
-        writer.counter(
+        writer.write_gauge("kvd_ready", "Whether the node accepts client requests", ready)?;
+        writer.write_counter(
             "kvd_read_repairs",
             "Read repairs sent to stale replicas",
             stats.read_repairs.get(),
         )?;
-        writer.counter(
+        writer.write_counter(
             "kvd_gets_with_several_values",
             "Gets that returned multiple siblings",
             stats.siblings_seen.get(),
@@ -116,43 +120,59 @@ impl Metrics {
     fn encode_storage(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let store = &self.0.node.store;
         let (facts, space, activity) = (store.stats(), store.disk_space(), store.metrics());
-        writer.gauge("kvd_records", "Records stored, tombstones included", facts.keys as f64)?;
-        writer.gauge(
+        writer.write_gauge(
+            "kvd_records",
+            "Records stored, tombstones included",
+            facts.keys as f64,
+        )?;
+        writer.write_gauge(
             "kvd_data_bytes",
             "Disk space used by the node's data files",
             facts.data_bytes as f64,
         )?;
-        writer.gauge("kvd_disk_bytes", "Capacity of the data disk", space.usable_bytes() as f64)?;
-        writer.gauge(
+        writer.write_gauge(
+            "kvd_disk_bytes",
+            "Capacity of the data disk",
+            space.usable_bytes() as f64,
+        )?;
+        writer.write_gauge(
             "kvd_disk_free_bytes",
             "Free space on the data disk",
             space.free_bytes as f64,
         )?;
         let is_full = f64::from(u8::from(self.0.node.admission.is_disk_full()));
-        writer.gauge(
+        writer.write_gauge(
             "kvd_disk_full",
             "Whether puts are rejected because the disk is full",
             is_full,
         )?;
-        writer.counter("kvd_damaged_records", "Corrupt records detected", facts.bad_records)?;
-        writer.counter(
+        writer.write_counter(
+            "kvd_damaged_records",
+            "Corrupt records detected",
+            facts.bad_records,
+        )?;
+        writer.write_counter(
             "kvd_log_writes",
             "Writes appended to the write-ahead log",
             activity.writes.get(),
         )?;
-        writer.histograms(
+        writer.write_histograms(
             "kvd_log_group_duration_seconds",
             "Time to write and sync one commit group to the write-ahead log",
             [([("disk", "log")], &activity.log)],
         )?;
-        writer.histograms(
+        writer.write_histograms(
             "kvd_checkpoint_duration_seconds",
             "Time to flush a memtable to the database",
             [([("disk", "database")], &activity.checkpoints)],
         )?;
-        let gc = self.0.gc.handle_local(GcCall::default());
-        writer.gauge("kvd_tombstones", "Tombstones stored on this node", gc.tombstones as f64)?;
-        writer.counter(
+        let gc = self.0.gc.handle_local_call(GcCall::default());
+        writer.write_gauge(
+            "kvd_tombstones",
+            "Tombstones stored on this node",
+            gc.tombstones as f64,
+        )?;
+        writer.write_counter(
             "kvd_tombstones_removed",
             "Tombstones collected for keys that this node is responsible for",
             gc.reaped,
@@ -162,18 +182,18 @@ impl Metrics {
     fn encode_cluster(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let node = &self.0.node;
         let Ok(cluster) = node.cluster() else { return Ok(()) };
-        let view = cluster_view(node, u64::MAX);
+        let view = build_cluster_view(node, u64::MAX);
         let level = view.verdict.as_ref().map_or(Level::Unspecified, |verdict| verdict.level());
         let help = "Cluster health as seen by this node: 1 healthy, 2 degraded, 3 critical";
-        writer.gauge("kvd_cluster_level", help, f64::from(level as i32))?;
+        writer.write_gauge("kvd_cluster_level", help, f64::from(level as i32))?;
         let depth = view.layout.as_ref().map_or(0, |layout| layout.depth);
-        writer.gauge(
+        writer.write_gauge(
             "kvd_ring_version",
             "Version of the newest layout known to this node",
             depth as f64,
         )?;
         let is_settled = f64::from(u8::from(cluster.history.is_settled()));
-        writer.gauge(
+        writer.write_gauge(
             "kvd_ring_settled",
             "Whether the layout is settled, with no rebalancing pending",
             is_settled,
@@ -182,10 +202,14 @@ impl Metrics {
             view.nodes.iter().partition(|it| Uid::from_slice(&it.uid) == Some(node.uid));
         let up = |it: &&NodeView| f64::from(u8::from(it.state() == NodeState::Up));
         let peers = others.iter().map(|it| ([("peer", it.name.as_str())], up(it)));
-        writer.gauges("kvd_peer_up", "Whether this node considers the peer to be up", peers)?;
+        writer.write_gauges(
+            "kvd_peer_up",
+            "Whether this node considers the peer to be up",
+            peers,
+        )?;
         let trips = others.iter().filter(|it| it.latency_us > 0);
         let trips = trips.map(|it| ([("peer", it.name.as_str())], it.latency_us as f64 / 1e6));
-        writer.gauges(
+        writer.write_gauges(
             "kvd_peer_round_trip_seconds",
             "Recent round-trip time of requests to the peer",
             trips,
@@ -197,9 +221,13 @@ impl Metrics {
             |uid: &[u8]| Uid::from_slice(uid).map_or_else(String::new, |uid| cluster.name_of(uid));
         encode_hints_and_repair(writer, &stats, name)?;
         let is_stuck = f64::from(u8::from(stats.stuck.is_some()));
-        writer.gauge("kvd_moves_stuck", "Whether rebalancing on this node is stalled", is_stuck)?;
+        writer.write_gauge(
+            "kvd_moves_stuck",
+            "Whether rebalancing on this node is stalled",
+            is_stuck,
+        )?;
         let votes = f64::from(u8::from(!stats.lost_data));
-        writer.gauge(
+        writer.write_gauge(
             "kvd_has_vote",
             "Whether this node counts toward read quorums; 0 after data loss until it is in sync",
             votes,
@@ -208,12 +236,12 @@ impl Metrics {
         if let Some(lag) = me.lag.as_ref().filter(|lag| lag.unheard.is_empty()) {
             let behind = |since| clock::now_ms().saturating_sub(since) as f64 / 1e3;
             let seconds = if lag.since_ms == 0 { 0.0 } else { behind(lag.since_ms) };
-            writer.gauge(
+            writer.write_gauge(
                 "kvd_lag_seconds",
                 "Age of the oldest write that this node is known to be missing",
                 seconds,
             )?;
-            writer.gauge(
+            writer.write_gauge(
                 "kvd_lag_keys",
                 "Keys for which other nodes hold hints for this node",
                 lag.keys as f64,
@@ -222,7 +250,7 @@ impl Metrics {
         if let Some(tls) = &node.security.tls {
             let expires_at = tls.current().facts.not_after as f64;
             let help = "Expiry time of the node's TLS certificate, in Unix seconds";
-            writer.gauge("kvd_certificate_expiry_timestamp_seconds", help, expires_at)?;
+            writer.write_gauge("kvd_certificate_expiry_timestamp_seconds", help, expires_at)?;
         }
         Ok(())
     }
@@ -236,9 +264,9 @@ fn encode_hints_and_repair(
     let hints: Vec<(String, u64, u64)> =
         stats.hints.iter().map(|it| (name(&it.target_uid), it.keys, it.bytes)).collect();
     let keys = hints.iter().map(|(peer, keys, _)| ([("peer", peer.as_str())], *keys as f64));
-    writer.gauges("kvd_hint_keys", "Keys with pending hints for the peer", keys)?;
+    writer.write_gauges("kvd_hint_keys", "Keys with pending hints for the peer", keys)?;
     let bytes = hints.iter().map(|(peer, _, bytes)| ([("peer", peer.as_str())], *bytes as f64));
-    writer.gauges("kvd_hint_bytes", "Size of the pending hints for the peer", bytes)?;
+    writer.write_gauges("kvd_hint_bytes", "Size of the pending hints for the peer", bytes)?;
     let checks: Vec<(String, u64, u64)> = stats
         .checks
         .iter()
@@ -247,9 +275,9 @@ fn encode_hints_and_repair(
         .collect();
     let ages = checks.iter().map(|(peer, ago, _)| ([("peer", peer.as_str())], *ago as f64 / 1e3));
     let help = "Time since anti-entropy last verified that this node and the peer are in sync";
-    writer.gauges("kvd_compared_age_seconds", help, ages)?;
+    writer.write_gauges("kvd_compared_age_seconds", help, ages)?;
     let differing = checks.iter().map(|(peer, _, keys)| ([("peer", peer.as_str())], *keys as f64));
-    writer.gauges(
+    writer.write_gauges(
         "kvd_differing_keys",
         "Keys that the last anti-entropy round with the peer could not reconcile",
         differing,
@@ -258,31 +286,39 @@ fn encode_hints_and_repair(
 
 fn encode_process(writer: &mut MetricWriter<'_>) -> EncodeResult {
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1.0)];
-    writer.gauges("kvd_build", "Build information in labels; the value is always 1", version)?;
+    writer.write_gauges(
+        "kvd_build",
+        "Build information in labels; the value is always 1",
+        version,
+    )?;
     let runtime = tokio::runtime::Handle::current().metrics();
     let tasks = runtime.num_alive_tasks() as f64;
-    writer.gauge(
+    writer.write_gauge(
         "kvd_runtime_tasks",
         "Live tasks in the async runtime that served this scrape",
         tasks,
     )?;
-    writer.counter(
+    writer.write_counter(
         "process_cpu_seconds",
         "Total CPU time used by the process",
         platform::cpu_time().as_secs_f64(),
     )?;
     if let Some(bytes) = platform::resident_bytes() {
-        writer.gauge("process_resident_memory_bytes", "Resident memory size", bytes as f64)?;
+        writer.write_gauge(
+            "process_resident_memory_bytes",
+            "Resident memory size",
+            bytes as f64,
+        )?;
     }
     if let Some(files) = platform::open_files() {
-        writer.gauge(
+        writer.write_gauge(
             "process_open_fds",
             "Open file descriptors, including sockets",
             files as f64,
         )?;
     }
     let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    writer.gauge(
+    writer.write_gauge(
         "process_max_fds",
         "Maximum number of open file descriptors",
         max_files.unwrap_or(u64::MAX) as f64,
@@ -293,11 +329,11 @@ fn encode_process(writer: &mut MetricWriter<'_>) -> EncodeResult {
 struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
 impl MetricWriter<'_> {
-    fn gauge(&mut self, name: &str, help: &str, value: f64) -> EncodeResult {
+    fn write_gauge(&mut self, name: &str, help: &str, value: f64) -> EncodeResult {
         self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
     }
 
-    fn gauges<L: EncodeLabelSet>(
+    fn write_gauges<L: EncodeLabelSet>(
         &mut self,
         name: &str,
         help: &str,
@@ -309,7 +345,7 @@ impl MetricWriter<'_> {
             .try_for_each(|(labels, value)| metric.encode_family(&labels)?.encode_gauge(&value))
     }
 
-    fn counter(
+    fn write_counter(
         &mut self,
         name: &str,
         help: &str,
@@ -319,7 +355,7 @@ impl MetricWriter<'_> {
         metric.encode_counter(&value, None::<&Exemplar<NoLabelSet, f64>>)
     }
 
-    fn counters<L: EncodeLabelSet>(
+    fn write_counters<L: EncodeLabelSet>(
         &mut self,
         name: &str,
         help: &str,
@@ -332,7 +368,7 @@ impl MetricWriter<'_> {
         })
     }
 
-    fn histograms<'l, L: EncodeLabelSet>(
+    fn write_histograms<'l, L: EncodeLabelSet>(
         &mut self,
         name: &str,
         help: &str,
@@ -340,7 +376,7 @@ impl MetricWriter<'_> {
     ) -> EncodeResult {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         values.into_iter().try_for_each(|(labels, latencies)| {
-            let buckets = buckets(&latencies.bucket_counts());
+            let buckets = aggregate_buckets(&latencies.bucket_counts());
             let count = buckets.iter().map(|(_, count)| count).sum();
             let none = None::<&HashMap<usize, Exemplar<NoLabelSet, f64>>>;
             let mut one = metric.encode_family(&labels)?;
@@ -351,7 +387,7 @@ impl MetricWriter<'_> {
 
 /// Merges the fine-grained internal histogram buckets into the coarser buckets that are exported to
 /// Prometheus. Returns each bucket's upper bound in seconds and its non-cumulative count.
-fn buckets(counts: &[u64; BUCKETS]) -> Vec<(f64, u64)> {
+fn aggregate_buckets(counts: &[u64; BUCKETS]) -> Vec<(f64, u64)> {
     let mut buckets: Vec<(f64, u64)> =
         EXPONENTS.map(|exponent| (f64::from(1_u32 << exponent) / 1e6, 0)).collect();
     buckets.push((f64::MAX, 0));
@@ -369,12 +405,12 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_latency_is_counted_below_the_next_power_of_two() {
+    fn latency_falls_in_bucket_bounded_by_next_power_of_two() {
         let latencies = LatencyHistogram::default();
         for micros in [0, 127, 128, 1_000, 33_000_000, 34_000_000, 90_000_000] {
             latencies.record(Duration::from_micros(micros));
         }
-        let buckets = buckets(&latencies.bucket_counts());
+        let buckets = aggregate_buckets(&latencies.bucket_counts());
         let counted: Vec<(f64, u64)> =
             buckets.into_iter().filter(|(_, count)| *count > 0).collect();
         let expected =

@@ -7,7 +7,7 @@ mod kv;
 mod metrics;
 mod query;
 
-use super::caller::session;
+use super::caller::get_session;
 use super::daemon::Daemon;
 use crate::health;
 use futures_util::future::{BoxFuture, Either};
@@ -24,7 +24,7 @@ use tower::{Layer, Service};
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The list of available endpoints, included in 404 responses.
-const PATHS: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /healthz, /readyz, /metrics, /openapi.json";
+const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /healthz, /readyz, /metrics, /openapi.json";
 
 /// A tower layer that handles plain HTTP requests and passes gRPC requests to the inner service.
 #[derive(Clone)]
@@ -45,21 +45,21 @@ pub enum EndpointSet {
 }
 
 impl<S> Layer<S> for HttpLayer {
-    type Service = WithHttp<S>;
+    type Service = HttpGrpcService<S>;
 
-    fn layer(&self, grpc: S) -> WithHttp<S> {
-        WithHttp { grpc, http: self.clone() }
+    fn layer(&self, grpc: S) -> HttpGrpcService<S> {
+        HttpGrpcService { grpc, http: self.clone() }
     }
 }
 
 /// A gRPC service that also handles plain HTTP requests.
 #[derive(Clone)]
-pub struct WithHttp<S> {
+pub struct HttpGrpcService<S> {
     grpc: S,
     http: HttpLayer,
 }
 
-impl<S> Service<Request<Body>> for WithHttp<S>
+impl<S> Service<Request<Body>> for HttpGrpcService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
@@ -76,16 +76,16 @@ where
             return Either::Left(self.grpc.call(request));
         }
         let http = self.http.clone();
-        Either::Right(Box::pin(async move { Ok(handle(&http, request).await) }))
+        Either::Right(Box::pin(async move { Ok(route_request(&http, request).await) }))
     }
 }
 
-async fn handle(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
+async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
     let HttpLayer { daemon, endpoints: serves } = http;
     let (path, serves_all) = (request.uri().path(), *serves == EndpointSet::All);
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if serves_all && path.starts_with(KV_PATH) {
-        let outcome = kv::handle(daemon, request).await;
+        let outcome = kv::handle_kv_request(daemon, request).await;
         return outcome.unwrap_or_else(|failure| {
             Protocol::Http.error_response(&if is_read {
                 errors::into_read_failure(failure)
@@ -96,60 +96,63 @@ async fn handle(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
     }
     match path {
         "/healthz" | "/readyz" | "/metrics" | "/openapi.json" if !is_read => {
-            method_not_allowed("GET, HEAD")
+            build_method_not_allowed_response("GET, HEAD")
         }
         // Liveness only means that the process is running and responding.
-        "/healthz" => text_response("text/plain", "ok\n"),
+        "/healthz" => build_text_response("text/plain", "ok\n"),
         "/readyz" => match health::check_ready(&daemon.node) {
-            Ok(()) => text_response("text/plain", "ok\n"),
-            Err(why) => Protocol::Http.error_response(&errors::into_read_failure(why)),
+            Ok(()) => build_text_response("text/plain", "ok\n"),
+            Err(reason) => Protocol::Http.error_response(&errors::into_read_failure(reason)),
         },
         "/metrics" => match check_metrics_access(daemon, &request) {
             Err(refused) if serves_all => Protocol::Http.error_response(&refused),
-            _ => text_response(metrics::CONTENT_TYPE, metrics::render(daemon)),
+            _ => build_text_response(metrics::CONTENT_TYPE, metrics::render_metrics(daemon)),
         },
-        "/openapi.json" if serves_all => text_response("application/json", OPENAPI),
+        "/openapi.json" if serves_all => build_text_response("application/json", OPENAPI),
         _ if serves_all && is_grpc_path(path) => match *request.method() {
-            Method::POST => grpc_content_type_required(path),
-            _ => method_not_allowed("POST"),
+            Method::POST => build_unsupported_media_type_response(path),
+            _ => build_method_not_allowed_response("POST"),
         },
-        _ => not_found(&errors::invalid_argument(&format!("no endpoint at {path}"), PATHS)),
+        _ => build_not_found_response(&errors::invalid_argument(
+            &format!("no endpoint at {path}"),
+            ENDPOINT_LIST,
+        )),
     }
 }
 
 /// Checks that the client may read metrics, which requires the same access as viewing cluster
 /// status.
 fn check_metrics_access(daemon: &Daemon, request: &Request<Body>) -> Result<(), Failure> {
-    let name = session(request.extensions()).and_then(|session| session.name());
+    let name = get_session(request.extensions()).and_then(|session| session.name());
     daemon.node.security.access.load().check_status_access(name)
 }
 
-fn text_response(kind: &'static str, text: impl Into<String>) -> Response<Body> {
+fn build_text_response(content_type: &'static str, text: impl Into<String>) -> Response<Body> {
     let mut response = Response::new(Body::new(text.into()));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
-fn not_found(failure: &Failure) -> Response<Body> {
+fn build_not_found_response(failure: &Failure) -> Response<Body> {
     let mut response = Protocol::Http.error_response(failure);
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }
 
-fn grpc_content_type_required(path: &str) -> Response<Body> {
-    let why = format!("{path} is a gRPC path and requires Content-Type: application/grpc");
-    let mut failure = errors::invalid_argument("unsupported content type", why);
+fn build_unsupported_media_type_response(path: &str) -> Response<Body> {
+    let reason = format!("{path} is a gRPC path and requires Content-Type: application/grpc");
+    let mut failure = errors::invalid_argument("unsupported content type", reason);
     failure.advice = format!("use a gRPC client, or the HTTP API under {KV_PATH}");
     let mut response = Protocol::Http.error_response(&failure);
     *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
     response
 }
 
-fn method_not_allowed(methods: &'static str) -> Response<Body> {
-    let why = format!("allowed methods: {methods}");
+fn build_method_not_allowed_response(methods: &'static str) -> Response<Body> {
+    let reason = format!("allowed methods: {methods}");
     let mut response =
-        Protocol::Http.error_response(&errors::invalid_argument("method not allowed", why));
+        Protocol::Http.error_response(&errors::invalid_argument("method not allowed", reason));
     *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
     response

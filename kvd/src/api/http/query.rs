@@ -10,13 +10,13 @@ use std::str::FromStr;
 
 /// The keyspace and key named by a path under `/v1/kv/`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Target {
+pub(super) struct PathTarget {
     pub(super) keyspace: String,
     /// The key, or `None` if the path names the whole keyspace.
     pub(super) key: Option<Bytes>,
 }
 
-impl Target {
+impl PathTarget {
     /// Parses a path. The key may contain slashes, either literal or percent-encoded.
     pub(super) fn from_path(path: &str) -> Result<Self, Failure> {
         let (keyspace, key) = match path.split_once('/') {
@@ -25,8 +25,8 @@ impl Target {
         };
         let key = key.map(|key| percent_decode(key, "the key")).transpose()?.map(Bytes::from);
         if keyspace.is_empty() {
-            let why = "expected /v1/kv/KEYSPACE or /v1/kv/KEYSPACE/KEY";
-            return Err(errors::invalid_argument("missing keyspace in the path", why));
+            let reason = "expected /v1/kv/KEYSPACE or /v1/kv/KEYSPACE/KEY";
+            return Err(errors::invalid_argument("missing keyspace in the path", reason));
         }
         let keyspace = String::from_utf8(percent_decode(keyspace, "the keyspace")?);
         let keyspace = keyspace.map_err(|_| {
@@ -38,9 +38,9 @@ impl Target {
 
 /// The query parameters of a URL. Each parameter may appear at most once.
 #[derive(Debug)]
-pub(super) struct Parameters(BTreeMap<String, Vec<u8>>);
+pub(super) struct QueryParameters(BTreeMap<String, Vec<u8>>);
 
-impl Parameters {
+impl QueryParameters {
     /// Parses a query string, rejecting any parameter that is not in `known`.
     pub(super) fn from_query(query: Option<&str>, known: &[&str]) -> Result<Self, Failure> {
         let mut found = BTreeMap::new();
@@ -48,9 +48,9 @@ impl Parameters {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = String::from_utf8_lossy(&percent_decode(name, "a parameter")?).into_owned();
             if !known.contains(&name.as_str()) {
-                let what = format!("unknown query parameter {name:?}");
+                let description = format!("unknown query parameter {name:?}");
                 return Err(errors::invalid_argument(
-                    &what,
+                    &description,
                     format!("the supported parameters are {}", known.join(", ")),
                 ));
             }
@@ -67,40 +67,40 @@ impl Parameters {
     }
 
     /// Returns the value of a parameter, or empty bytes if it is absent.
-    pub(super) fn bytes(&self, name: &str) -> Bytes {
+    pub(super) fn get_bytes(&self, name: &str) -> Bytes {
         self.0.get(name).cloned().unwrap_or_default().into()
     }
 
-    fn text(&self, name: &str) -> Result<Option<&str>, Failure> {
+    fn get_text(&self, name: &str) -> Result<Option<&str>, Failure> {
         let Some(bytes) = self.0.get(name) else { return Ok(None) };
-        str::from_utf8(bytes).map(Some).map_err(|_| invalid_parameter(name, "UTF-8"))
+        str::from_utf8(bytes).map(Some).map_err(|_| invalid_parameter_error(name, "UTF-8"))
     }
 
-    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Failure> {
-        let parsed = self.text(name)?.map(str::parse).transpose();
-        parsed.map_err(|_| invalid_parameter(name, "an integer within the supported range"))
+    pub(super) fn parse_number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Failure> {
+        let parsed = self.get_text(name)?.map(str::parse).transpose();
+        parsed.map_err(|_| invalid_parameter_error(name, "an integer within the supported range"))
     }
 
     /// Parses a boolean parameter. A parameter without a value is true.
-    pub(super) fn flag(&self, name: &str) -> Result<Option<bool>, Failure> {
-        match self.text(name)? {
+    pub(super) fn parse_flag(&self, name: &str) -> Result<Option<bool>, Failure> {
+        match self.get_text(name)? {
             None => Ok(None),
             Some("" | "true" | "1") => Ok(Some(true)),
             Some("false" | "0") => Ok(Some(false)),
-            Some(_) => Err(invalid_parameter(name, "true or false")),
+            Some(_) => Err(invalid_parameter_error(name, "true or false")),
         }
     }
 
     /// Returns the `timeout` parameter in milliseconds, or 0 if it is absent.
-    pub(super) fn timeout_ms(&self) -> Result<u32, Failure> {
-        let Some(text) = self.text("timeout")? else { return Ok(0) };
-        let expected = || invalid_parameter("timeout", "a duration such as 500ms or 2s");
+    pub(super) fn parse_timeout_ms(&self) -> Result<u32, Failure> {
+        let Some(text) = self.get_text("timeout")? else { return Ok(0) };
+        let expected = || invalid_parameter_error("timeout", "a duration such as 500ms or 2s");
         let ms = u32::try_from(duration::parse_ms(text).ok_or_else(expected)?).unwrap_or(u32::MAX);
         if ms == 0 { Err(expected()) } else { Ok(ms) }
     }
 }
 
-fn invalid_parameter(name: &str, expected: &str) -> Failure {
+fn invalid_parameter_error(name: &str, expected: &str) -> Failure {
     errors::invalid_argument(
         &format!("invalid query parameter {name}"),
         format!("expected {expected}"),
@@ -108,7 +108,7 @@ fn invalid_parameter(name: &str, expected: &str) -> Failure {
 }
 
 /// Percent-decodes a URL component.
-fn percent_decode(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
+fn percent_decode(text: &str, description: &str) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
@@ -118,10 +118,10 @@ fn percent_decode(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
                 after
             }
             (b'%', _) => {
-                let why = "% must be followed by two hex digits; write a literal % as %25";
+                let reason = "% must be followed by two hex digits; write a literal % as %25";
                 return Err(errors::invalid_argument(
-                    &format!("invalid percent-encoding in {what}"),
-                    why,
+                    &format!("invalid percent-encoding in {description}"),
+                    reason,
                 ));
             }
             (byte, after) => {
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn path_is_split_into_keyspace_and_key() {
-        let target = |path| Target::from_path(path).ok().map(|it| (it.keyspace, it.key));
+        let target = |path| PathTarget::from_path(path).ok().map(|it| (it.keyspace, it.key));
         let key = |key: &'static [u8]| Some(("ks".to_owned(), Some(Bytes::from_static(key))));
         assert_eq!(target("ks"), Some(("ks".into(), None)));
         assert_eq!(target("ks/a/b"), key(b"a/b"));
@@ -154,37 +154,37 @@ mod tests {
     #[test]
     fn valid_parameters_parse_and_invalid_ones_are_rejected() {
         const KNOWN: [&str; 4] = ["r", "timeout", "strict", "prefix"];
-        let parse = |query| Parameters::from_query(Some(query), &KNOWN);
+        let parse = |query| QueryParameters::from_query(Some(query), &KNOWN);
         let all = parse("r=2&timeout=500ms&strict&prefix=a+b%2B").unwrap();
-        assert_eq!(all.number::<u32>("r").unwrap(), Some(2));
-        assert_eq!(all.timeout_ms().unwrap(), 500);
-        assert_eq!(all.flag("strict").unwrap(), Some(true));
-        assert_eq!(all.bytes("prefix"), "a b+");
-        assert_eq!(parse("timeout=2s").unwrap().timeout_ms().unwrap(), 2000);
-        assert_eq!(parse("timeout=1m30s").unwrap().timeout_ms().unwrap(), 90_000);
-        assert!(parse("").unwrap().number::<u32>("r").unwrap().is_none());
+        assert_eq!(all.parse_number::<u32>("r").unwrap(), Some(2));
+        assert_eq!(all.parse_timeout_ms().unwrap(), 500);
+        assert_eq!(all.parse_flag("strict").unwrap(), Some(true));
+        assert_eq!(all.get_bytes("prefix"), "a b+");
+        assert_eq!(parse("timeout=2s").unwrap().parse_timeout_ms().unwrap(), 2000);
+        assert_eq!(parse("timeout=1m30s").unwrap().parse_timeout_ms().unwrap(), 90_000);
+        assert!(parse("").unwrap().parse_number::<u32>("r").unwrap().is_none());
         for refused in ["R=2", "r=1&r=2", "prefix=%g0"] {
             assert!(parse(refused).is_err(), "{refused}");
         }
         for refused in ["timeout=", "timeout=5", "timeout=0s", "timeout=-1s", "timeout=1w"] {
-            assert!(parse(refused).unwrap().timeout_ms().is_err(), "{refused}");
+            assert!(parse(refused).unwrap().parse_timeout_ms().is_err(), "{refused}");
         }
-        assert!(parse("r=-1").unwrap().number::<u32>("r").is_err());
-        assert!(parse("strict=maybe").unwrap().flag("strict").is_err());
+        assert!(parse("r=-1").unwrap().parse_number::<u32>("r").is_err());
+        assert!(parse("strict=maybe").unwrap().parse_flag("strict").is_err());
     }
 
     proptest! {
         #[test]
         fn percent_encoded_key_round_trips(key: Vec<u8>) {
             let encoded: String = key.iter().map(|byte| format!("%{byte:02X}")).collect();
-            let target = Target::from_path(&format!("ks/{encoded}")).unwrap();
+            let target = PathTarget::from_path(&format!("ks/{encoded}")).unwrap();
             prop_assert_eq!(target.key.unwrap(), key);
         }
 
         #[test]
         fn arbitrary_text_never_panics(text: String) {
-            let _ = Target::from_path(&text);
-            let _ = Parameters::from_query(Some(&text), &["r"]);
+            let _ = PathTarget::from_path(&text);
+            let _ = QueryParameters::from_query(Some(&text), &["r"]);
         }
     }
 }

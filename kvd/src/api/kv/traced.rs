@@ -13,66 +13,68 @@ use proto::v1::{
 };
 use tonic::Extensions;
 
-pub(in crate::api) async fn read(
+pub(in crate::api) async fn handle_get(
     daemon: &Daemon,
     extensions: &Extensions,
     request: GetRequest,
 ) -> Result<GetReply, Failure> {
     let summary = describe_request("get", &request.keyspace, &request.key);
     let explain = request.explain;
-    let work = Box::pin(client::read(daemon, extensions, request));
-    let mut reply = instrument(daemon, trace(extensions), summary, work, read_participants).await?;
+    let work = Box::pin(client::handle_get(daemon, extensions, request));
+    let mut reply =
+        instrument(daemon, get_trace(extensions), summary, work, get_read_participants).await?;
     reply.replicas.retain(|_| explain);
     Ok(reply)
 }
 
-pub(in crate::api) async fn store(
+pub(in crate::api) async fn handle_put(
     daemon: &Daemon,
     extensions: Extensions,
     request: PutRequest,
 ) -> Result<WriteReply, Failure> {
     let summary = describe_request("put", &request.keyspace, &request.key);
     let explain = request.explain;
-    let (trace, work) = (trace(&extensions), client::store(daemon, extensions, request));
-    let mut reply = instrument(daemon, trace, summary, work, write_participants).await?;
+    let (trace, work) = (get_trace(&extensions), client::handle_put(daemon, extensions, request));
+    let mut reply = instrument(daemon, trace, summary, work, get_write_participants).await?;
     reply.replicas.retain(|_| explain);
     Ok(reply)
 }
 
-pub(in crate::api) async fn remove(
+pub(in crate::api) async fn handle_delete(
     daemon: &Daemon,
     extensions: Extensions,
     request: DeleteRequest,
 ) -> Result<WriteReply, Failure> {
     let summary = describe_request("delete", &request.keyspace, &request.key);
     let explain = request.explain;
-    let (trace, work) = (trace(&extensions), client::remove(daemon, extensions, request));
-    let mut reply = instrument(daemon, trace, summary, work, write_participants).await?;
+    let (trace, work) =
+        (get_trace(&extensions), client::handle_delete(daemon, extensions, request));
+    let mut reply = instrument(daemon, trace, summary, work, get_write_participants).await?;
     reply.replicas.retain(|_| explain);
     Ok(reply)
 }
 
-pub(in crate::api) async fn add(
+pub(in crate::api) async fn handle_add(
     daemon: &Daemon,
     extensions: Extensions,
     request: AddRequest,
 ) -> Result<AddReply, Failure> {
     let summary = describe_request("add", &request.keyspace, &request.key);
-    let (trace, work) = (trace(&extensions), client::add(daemon, extensions, request));
+    let (trace, work) = (get_trace(&extensions), client::handle_add(daemon, extensions, request));
     instrument(daemon, trace, summary, work, no_participants).await
 }
 
-pub(in crate::api) async fn touch(
+pub(in crate::api) async fn handle_touch(
     daemon: &Daemon,
     extensions: Extensions,
     request: TouchRequest,
 ) -> Result<WriteReply, Failure> {
     let summary = describe_request("touch", &request.keyspace, &request.key);
-    let (trace, work) = (trace(&extensions), client::touch(daemon, extensions, request));
+    let (trace, work) = (get_trace(&extensions), client::handle_touch(daemon, extensions, request));
     instrument(daemon, trace, summary, work, no_participants).await
 }
 
-pub(in crate::api) async fn list(
+pub(in crate::api) async fn handle_scan(
     daemon: &Daemon,
     extensions: &Extensions,
     request: ScanRequest,
@@ -80,15 +82,15 @@ pub(in crate::api) async fn list(
     let summary = describe_request("scan", &request.keyspace, &request.prefix);
     instrument(
         daemon,
-        trace(extensions),
+        get_trace(extensions),
         summary,
-        Box::pin(client::list(daemon, extensions, request)),
+        Box::pin(client::handle_scan(daemon, extensions, request)),
         no_participants,
     )
     .await
 }
 
-pub(in crate::api) async fn read_many(
+pub(in crate::api) async fn handle_get_many(
     daemon: &Daemon,
     extensions: &Extensions,
     request: GetManyRequest,
@@ -96,22 +98,23 @@ pub(in crate::api) async fn read_many(
     let summary = describe_request("batch of gets", &request.keyspace, &Bytes::new());
     instrument(
         daemon,
-        trace(extensions),
+        get_trace(extensions),
         summary,
-        Box::pin(client::read_many(daemon, extensions, request)),
+        Box::pin(client::handle_get_many(daemon, extensions, request)),
         no_participants,
     )
     .await
 }
 
-pub(in crate::api) async fn store_many(
+pub(in crate::api) async fn handle_put_many(
     daemon: &Daemon,
     extensions: Extensions,
     request: PutManyRequest,
 ) -> Result<PutManyReply, Failure> {
     let keyspace = request.puts.first().map_or("", |put| &put.keyspace);
     let summary = describe_request("batch of puts", keyspace, &Bytes::new());
-    let (trace, work) = (trace(&extensions), client::store_many(daemon, extensions, request));
+    let (trace, work) =
+        (get_trace(&extensions), client::handle_put_many(daemon, extensions, request));
     instrument(daemon, trace, summary, work, no_participants).await
 }
 
@@ -119,7 +122,7 @@ fn describe_request(verb: &'static str, keyspace: &str, key: &Bytes) -> RequestS
     RequestSummary { verb, keyspace: keyspace.to_owned(), key: key.clone() }
 }
 
-pub(in crate::api) fn trace(extensions: &Extensions) -> Option<Trace> {
+pub(in crate::api) fn get_trace(extensions: &Extensions) -> Option<Trace> {
     extensions.get().copied()
 }
 
@@ -130,21 +133,21 @@ pub(in crate::api) async fn instrument<T>(
     trace: Option<Trace>,
     summary: RequestSummary,
     work: impl Future<Output = Result<T, Failure>>,
-    parts: impl Fn(&T) -> Participants<'_>,
+    get_participants: impl Fn(&T) -> Participants<'_>,
 ) -> Result<T, Failure> {
     let own_name = || daemon.node.name();
-    let work = daemon.node.admission.slow.track(summary, own_name, work, parts);
+    let work = daemon.node.admission.slow.track(summary, own_name, work, get_participants);
     match trace {
         None => work.await,
-        Some(trace) => trace.begin(Box::pin(work)).await, // boxed so that it does not enlarge the futures of untraced requests
+        Some(trace) => trace.run_traced(Box::pin(work)).await, // boxed so that it does not enlarge the futures of untraced requests
     }
 }
 
-fn read_participants(reply: &GetReply) -> Participants<'_> {
+fn get_read_participants(reply: &GetReply) -> Participants<'_> {
     (&reply.replicas, &reply.coordinator)
 }
 
-fn write_participants(reply: &WriteReply) -> Participants<'_> {
+fn get_write_participants(reply: &WriteReply) -> Participants<'_> {
     (&reply.replicas, &reply.coordinator)
 }
 

@@ -5,8 +5,8 @@ use crate::change::AdminAction;
 use crate::event::ClickTarget;
 use crate::state::Severity;
 use crate::view::canvas::Canvas;
-use crate::view::text::{put, shorten, width, wrap};
-use crate::view::theme::{Theme, symbol};
+use crate::view::text::{draw_text, truncate_to_width, width, wrap};
+use crate::view::theme::{Theme, severity_symbol};
 use crate::view::widgets::chrome::TextLines;
 use crate::view::widgets::frame::{self, PaneRow};
 use crate::view::widgets::plan;
@@ -23,8 +23,8 @@ const WRAPPED_MAX: usize = 8;
 pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let framed = area.width >= 24 && area.height >= 6;
     let columns = if framed { area.width.min(COLUMNS_MAX) } else { area.width };
-    let room = usize::from(columns).saturating_sub(if framed { 4 } else { 0 }).max(1);
-    let body = wrap_lines(&body_lines(app, dialog), room);
+    let available = usize::from(columns).saturating_sub(if framed { 4 } else { 0 }).max(1);
+    let body = wrap_lines(&build_body_lines(app, dialog), available);
     // Leave room for the button row, a blank line and two borders.
     let around = if framed { 4 } else { 1 };
     let height = (body.len() as u16).saturating_add(around).clamp(1, area.height);
@@ -37,7 +37,7 @@ pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf:
     buf.clear_for_overlay(place);
     let inside = match framed {
         true => {
-            let bands = [PaneRow::one(title(dialog), height - 2)];
+            let bands = [PaneRow::single(format_title(dialog), height - 2)];
             let foot = if matches!(dialog.step, DialogStep::Finished { .. }) {
                 "Esc close"
             } else {
@@ -57,46 +57,53 @@ pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf:
             draw_menu(&words, *row, theme, above, buf);
             let command = choices.get(*row).map_or_else(String::new, |choice| match &choice.next {
                 NextStep::Prompt(form) => format!("prompts for {}", form.prompt()),
-                NextStep::Perform(action) => action.command(),
+                NextStep::Perform(action) => action.equivalent_command(),
             });
-            put(buf, last, last.x, last.y, &shorten(&command, room), theme.dim());
+            draw_text(
+                buf,
+                last,
+                last.x,
+                last.y,
+                &truncate_to_width(&command, available),
+                theme.dim(),
+            );
         }
         _ => {
             let overflow = body.len().saturating_sub(usize::from(above.height));
             let visible = body.iter().skip(dialog.scroll_offset.min(overflow));
             for (y, (text, level)) in (above.y..above.bottom()).zip(visible) {
-                put(buf, above, above.x, y, text, theme.severity_style(*level));
+                draw_text(buf, above, above.x, y, text, theme.severity_style(*level));
             }
             draw_controls(app, dialog, overflow > 0, theme, last, buf);
         }
     }
 }
 
-fn title(dialog: &Dialog) -> String {
+fn format_title(dialog: &Dialog) -> String {
     match &dialog.step {
         DialogStep::Choose { .. } | DialogStep::Input { .. } => {
             format!("Actions for {}", dialog.subject)
         }
-        _ => dialog.command().unwrap_or_default(),
+        _ => dialog.equivalent_command().unwrap_or_default(),
     }
 }
 
 /// Returns the dialog's body text, without the button row.
-fn body_lines(app: &App, dialog: &Dialog) -> TextLines {
+fn build_body_lines(app: &App, dialog: &Dialog) -> TextLines {
     let plain = |text: &str| (text.to_owned(), Severity::Ok);
     match &dialog.step {
         DialogStep::Choose { choices, .. } => choices.iter().map(|it| plain(&it.label)).collect(),
-        DialogStep::Input { form, error: wrong, .. } => {
+        DialogStep::Input { form, error: error_text, .. } => {
             let mut body = vec![plain(&form.prompt())];
-            if !wrong.is_empty() {
-                body.push((wrong.clone(), Severity::Warn));
+            if !error_text.is_empty() {
+                body.push((error_text.clone(), Severity::Warn));
             }
             body
         }
         DialogStep::Wait { applying: false, .. } => vec![plain("computing the plan")],
         DialogStep::Wait { applying: true, .. } => vec![plain("applying the change")],
-        DialogStep::Finished { messages: body, succeeded: well, .. } => {
-            let level = if *well { Severity::Ok } else { Severity::Warn };
+        DialogStep::Finished { messages: body, succeeded: is_success, .. } => {
+            let level = if *is_success { Severity::Ok } else { Severity::Warn };
             body.iter().map(|line| (line.clone(), level)).collect()
         }
         DialogStep::Confirm(confirmation) => {
@@ -106,10 +113,10 @@ fn body_lines(app: &App, dialog: &Dialog) -> TextLines {
                 body.push((text.into(), Severity::Warn));
             }
             match &confirmation.plan {
-                Some(plan) => body.extend(plan::lines(plan)),
+                Some(plan) => body.extend(plan::format_plan_lines(plan)),
                 None => {
                     body.extend(confirmation.action.effects().iter().map(|line| plain(line)));
-                    body.extend(stop_impact(app, &confirmation.action));
+                    body.extend(describe_stop_impact(app, &confirmation.action));
                 }
             }
             body
@@ -119,9 +126,9 @@ fn body_lines(app: &App, dialog: &Dialog) -> TextLines {
 
 /// For a drain action, describes how stopping the node would affect requests. This is shown because
 /// a drain usually precedes a shutdown.
-fn stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
+fn describe_stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
     let AdminAction::SetServing { node, on: false } = action else { return None };
-    let safety = app.cluster()?.safety(node, app.displayed_time())?;
+    let safety = app.cluster()?.stop_safety(node, app.displayed_time())?;
     Some(match safety.safe {
         true => {
             ("stopping the node afterward will not cause requests to fail".into(), Severity::Ok)
@@ -129,7 +136,7 @@ fn stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
         false => {
             let text = format!(
                 "{} stopping the node afterward will make requests fail in {} partitions",
-                symbol(Severity::Warn),
+                severity_symbol(Severity::Warn),
                 safety.partitions
             );
             (text, Severity::Warn)
@@ -137,11 +144,11 @@ fn stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
     })
 }
 
-fn wrap_lines(body: &TextLines, room: usize) -> TextLines {
+fn wrap_lines(body: &TextLines, available: usize) -> TextLines {
     let lines = |(text, level): &(String, Severity)| {
         let lines = match text.as_str() {
             "" => vec![String::new()],
-            text => wrap(text, room, WRAPPED_MAX),
+            text => wrap(text, available, WRAPPED_MAX),
         };
         lines.into_iter().map(|line| (line, *level)).collect::<Vec<_>>()
     };
@@ -150,13 +157,13 @@ fn wrap_lines(body: &TextLines, room: usize) -> TextLines {
 
 /// Draws the menu, scrolled so that the focused row is visible.
 fn draw_menu(rows: &[&str], row: usize, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let room = usize::from(area.height);
-    let from = (row + 1).saturating_sub(room);
+    let available = usize::from(area.height);
+    let from = (row + 1).saturating_sub(available);
     for (y, (at, text)) in (area.y..area.bottom()).zip(rows.iter().enumerate().skip(from)) {
         let line = Rect { y, height: 1, ..area };
         let mark = if at == row { ">" } else { " " };
-        let text = shorten(&format!("{mark} {text}"), usize::from(area.width));
-        put(buf, line, line.x, y, &text, Style::new());
+        let text = truncate_to_width(&format!("{mark} {text}"), usize::from(area.width));
+        draw_text(buf, line, line.x, y, &text, Style::new());
         if at == row {
             buf.set_style(line, theme.reversed());
         }
@@ -177,7 +184,7 @@ fn draw_controls(
     let mut button = |text: &str, place: usize, focus: bool, buf: &mut Canvas<'_>| {
         let mark = if focus { ">" } else { " " };
         let style = if focus { theme.reversed() } else { Style::new() };
-        let end = put(buf, area, x, area.y, &format!("{mark}{text} "), style);
+        let end = draw_text(buf, area, x, area.y, &format!("{mark}{text} "), style);
         buf.add_click_region(
             Rect { x, width: end.saturating_sub(x), ..area },
             ClickTarget::DialogItem(place),
@@ -186,8 +193,15 @@ fn draw_controls(
     };
     match &dialog.step {
         DialogStep::Input { typed, .. } => {
-            let room = usize::from(area.width).saturating_sub(2);
-            put(buf, area, x, area.y, &format!("{}_", tail(typed, room)), theme.reversed());
+            let available = usize::from(area.width).saturating_sub(2);
+            draw_text(
+                buf,
+                area,
+                x,
+                area.y,
+                &format!("{}_", truncate_start(typed, available)),
+                theme.reversed(),
+            );
         }
         DialogStep::Confirm(Confirmation {
             required_text: name,
@@ -195,15 +209,20 @@ fn draw_controls(
             apply_focused: false,
             ..
         }) if !name.is_empty() => {
-            let text = format!("type {name} to apply: {}_", tail(typed, 24));
-            put(buf, area, x, area.y, &text, theme.bold());
+            let text = format!("type {name} to apply: {}_", truncate_start(typed, 24));
+            draw_text(buf, area, x, area.y, &text, theme.bold());
         }
         DialogStep::Confirm(confirmation) => {
             button("Cancel", 0, !confirmation.apply_focused, buf);
             let name = app.cluster().map_or("", |cluster| &cluster.view.name);
-            button(&format!("Apply to {}", shorten(name, 24)), 1, confirmation.apply_focused, buf);
+            button(
+                &format!("Apply to {}", truncate_to_width(name, 24)),
+                1,
+                confirmation.apply_focused,
+                buf,
+            );
             let scroll = if scrolls { ", ↑ ↓ scroll" } else { "" };
-            put(buf, area, x, area.y, &format!("← → choose{scroll}, Enter"), theme.dim());
+            draw_text(buf, area, x, area.y, &format!("← → choose{scroll}, Enter"), theme.dim());
         }
         DialogStep::Finished { .. } => button("Close", 0, true, buf),
         DialogStep::Wait { .. } | DialogStep::Choose { .. } => {}
@@ -211,9 +230,9 @@ fn draw_controls(
 }
 
 /// Returns the longest suffix of `text` that fits in `available` columns.
-fn tail(text: &str, room: usize) -> String {
+fn truncate_start(text: &str, available: usize) -> String {
     let mut rest = text;
-    while width(rest) > room {
+    while width(rest) > available {
         let mut chars = rest.chars();
         chars.next();
         rest = chars.as_str();

@@ -6,19 +6,19 @@ use crate::state::{
     CHECKED_WARN_AGE, DISK_WARN_PERCENT, LAG_THRESHOLDS, SHARE_THRESHOLDS, STATS_AGE_MAX, Severity,
 };
 use crate::view::canvas::Canvas;
-use crate::view::number::percent;
-use crate::view::text::{put, shorten};
-use crate::view::theme::{Theme, symbol};
+use crate::view::number::format_percentage;
+use crate::view::text::{draw_text, truncate_to_width};
+use crate::view::theme::{Theme, severity_symbol};
 use crate::view::widgets::frame;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
 /// Draws the full-screen help, scrolled to line `from` if it is longer than the screen.
 pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let lines = lines(app);
+    let lines = build_help_lines(app);
     let framed = area.height >= 10 && area.width >= 30;
     let inside = if framed {
-        let band = [frame::PaneRow::one(
+        let band = [frame::PaneRow::single(
             format!("kvtop {} help", env!("CARGO_PKG_VERSION")),
             area.height - 2,
         )];
@@ -30,11 +30,18 @@ pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut 
     let visible = lines.iter().skip(usize::from(from).min(overflow));
     for (y, line) in (inside.y..inside.bottom()).zip(visible) {
         let style = if line.starts_with(' ') { Style::new() } else { theme.bold() };
-        put(buf, inside, inside.x, y, &shorten(line, usize::from(inside.width)), style);
+        draw_text(
+            buf,
+            inside,
+            inside.x,
+            y,
+            &truncate_to_width(line, usize::from(inside.width)),
+            style,
+        );
     }
 }
 
-fn lines(app: &App) -> Vec<String> {
+fn build_help_lines(app: &App) -> Vec<String> {
     let mut lines = vec!["Keys".to_owned()];
     lines.extend(
         BINDINGS.iter().map(|binding| format!("  {:<10} {}", binding.keys, binding.description)),
@@ -42,9 +49,9 @@ fn lines(app: &App) -> Vec<String> {
     lines.push("Symbols".into());
     lines.push(format!(
         "  {} ok   {} warning   {} critical   ? unknown (never shown as 0)",
-        symbol(Severity::Ok),
-        symbol(Severity::Warn),
-        symbol(Severity::Critical)
+        severity_symbol(Severity::Ok),
+        severity_symbol(Severity::Warn),
+        severity_symbol(Severity::Critical)
     ));
     lines.push("  » in progress: the node is joining, leaving or transferring replicas".into());
     lines
@@ -59,19 +66,19 @@ fn lines(app: &App) -> Vec<String> {
     );
     lines.push(format!(
         "  disk     disk usage; {} from {DISK_WARN_PERCENT}%, or when the node rejects writes",
-        symbol(Severity::Warn)
+        severity_symbol(Severity::Warn)
     ));
     lines.push(format!(
         "  lag      age of the oldest write known to be missing; {} from {} s, {} {} s",
-        symbol(Severity::Warn),
+        severity_symbol(Severity::Warn),
         LAG_THRESHOLDS.0 / 1000,
-        symbol(Severity::Critical),
+        severity_symbol(Severity::Critical),
         LAG_THRESHOLDS.1 / 1000
     ));
     lines.push("           3m12s+ is a lower bound: other missing writes may be older".into());
     lines.push(format!(
         "  checked  time since last verified in sync (worst peer); {} from {} min",
-        symbol(Severity::Warn),
+        severity_symbol(Severity::Warn),
         CHECKED_WARN_AGE / 60_000
     ));
     lines.push("  drain    change in missing keys per second, over the last 4 s".into());
@@ -93,18 +100,18 @@ fn lines(app: &App) -> Vec<String> {
     ));
     lines.push(format!(
         "  samples  taken every {}; all times are in UTC",
-        crate::view::number::interval(app.interval)
+        crate::view::number::format_interval(app.interval)
     ));
     lines
 }
 
 fn format_thresholds((warn, critical): (f64, f64)) -> String {
-    let whole = |ratio: f64| percent(ratio).replace(".0%", "%");
+    let whole = |ratio: f64| format_percentage(ratio).replace(".0%", "%");
     format!(
         "{} from {}, {} from {}",
-        symbol(Severity::Warn),
+        severity_symbol(Severity::Warn),
         whole(warn),
-        symbol(Severity::Critical),
+        severity_symbol(Severity::Critical),
         whole(critical)
     )
 }

@@ -3,10 +3,10 @@
 
 use crate::state::{Node, Ring, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::{self, UNKNOWN, deviation};
-use crate::view::text::shorten;
-use crate::view::theme::{MOVING, Theme, symbol};
-use crate::view::widgets::cells::state;
+use crate::view::number::{self, UNKNOWN, format_deviation};
+use crate::view::text::truncate_to_width;
+use crate::view::theme::{MOVING, Theme, severity_symbol};
+use crate::view::widgets::cells::format_state_cell;
 use crate::view::widgets::chrome::TextLines;
 use crate::view::widgets::table::{Column, RenderContext, RowTable};
 use proto::v1::{Membership, MoveNode, NodeState};
@@ -43,45 +43,51 @@ const PARTITIONS: [Column<PartitionRow>; 4] = [
         rank: 0,
         min_width: 5,
         align_right: false,
-        cell: |it, _| it.live_cell(),
+        cell: |it, _| it.format_live_replicas_cell(),
     },
 ];
 
 /// Builds the lines that summarize a node's state, its replicas and its share of the data.
-pub(crate) fn node_summary(
+pub(crate) fn build_node_summary(
     node: &Node,
     ring: &Ring,
     positions: &[Option<usize>],
-    at: &RenderContext<'_>,
-    room: usize,
+    context: &RenderContext<'_>,
+    max_width: usize,
 ) -> TextLines {
-    let (state, level) = state(node, at.now);
+    let (state, level) = format_state_cell(node, context.now);
     let seen = &node.view;
-    let name = shorten(&seen.name, 16);
-    let mut summary = vec![(format!("{name}  zone {}   {state}", shorten(&seen.zone, 12)), level)];
-    if let Some(change) = at.cluster.share_change(&seen.name, at.local_now) {
-        summary.push((describe_change(change, at), Severity::Ok));
+    let name = truncate_to_width(&seen.name, 16);
+    let mut summary =
+        vec![(format!("{name}  zone {}   {state}", truncate_to_width(&seen.zone, 12)), level)];
+    if let Some(change) = context.cluster.share_change(&seen.name, context.local_now) {
+        summary.push((describe_share_change(change, context), Severity::Ok));
     }
-    if let Some(slot) = ring.slot(&node.uid) {
+    if let Some(slot) = ring.find_slot(&node.uid) {
         // The layout describes the placement after the current change.
-        let holds = if at.cluster.is_moving(node, at.local_now) { "will hold" } else { "holds" };
-        summary.push((format!("{holds:<10}{}", describe_positions(ring, positions)), Severity::Ok));
-        let names = ring.shared_with(slot);
+        let holds =
+            if context.cluster.is_moving(node, context.local_now) { "will hold" } else { "holds" };
+        summary.push((
+            format!("{holds:<10}{}", describe_replica_positions(ring, positions)),
+            Severity::Ok,
+        ));
+        let names = ring.shared_partition_counts(slot);
         let names: Vec<String> =
             names.iter().map(|(name, count)| format!("{name} {count}")).collect();
         if !names.is_empty() {
-            let room = room.saturating_sub(10);
-            summary.push((super::lag::join_to_fit("peers     ", &names, room), Severity::Ok));
+            let max_width = max_width.saturating_sub(10);
+            summary.push((super::lag::join_to_fit("peers     ", &names, max_width), Severity::Ok));
         }
     }
-    let by = node.deviation().map_or_else(|| UNKNOWN.into(), deviation);
-    let (share, fair) = (format_share(seen.share_ratio, at), format_share(seen.fair_ratio, at));
+    let by = node.share_deviation().map_or_else(|| UNKNOWN.into(), format_deviation);
+    let (share, fair) =
+        (format_share(seen.share_ratio, context), format_share(seen.fair_ratio, context));
     let text = format!("share     {share}   fair {fair}   dev {by}");
     summary.push((text, node.share_severity()));
     summary
 }
 
-fn describe_positions(ring: &Ring, positions: &[Option<usize>]) -> String {
+fn describe_replica_positions(ring: &Ring, positions: &[Option<usize>]) -> String {
     let held = positions.iter().flatten().count();
     let ordinal = |order: usize| match order {
         0 => "1st".to_owned(),
@@ -92,41 +98,41 @@ fn describe_positions(ring: &Ring, positions: &[Option<usize>]) -> String {
     let count = |order: usize| positions.iter().filter(|it| **it == Some(order)).count();
     let by_order = (0..ring.n).map(|order| format!("{} {}", ordinal(order), count(order)));
     let by_order: Vec<String> = by_order.collect();
-    format!("{held} of {}: {}", ring.partitions(), by_order.join("  "))
+    format!("{held} of {}: {}", ring.partition_count(), by_order.join("  "))
 }
 
 /// Formats a node's share before, during and after an operation, such as `9.4% → 7.6% → 6.8%`,
 /// followed by the number of replicas that it has yet to receive.
-fn describe_change(change: &MoveNode, at: &RenderContext<'_>) -> String {
+fn describe_share_change(change: &MoveNode, context: &RenderContext<'_>) -> String {
     let waits = match change.waiting {
         0 => String::new(),
         waiting => format!("   {MOVING} {waiting} pending"),
     };
-    format!("change    {}{waits}", format_share_change(change, at))
+    format!("change    {}{waits}", format_share_change(change, context))
 }
 
 /// Formats a node's share of the data before, during and after an operation.
-pub(crate) fn format_share_change(change: &MoveNode, at: &RenderContext<'_>) -> String {
+pub(crate) fn format_share_change(change: &MoveNode, context: &RenderContext<'_>) -> String {
     let shares = [change.share_before, change.share_now, change.share_after];
-    shares.map(|share| format_share(share, at)).join(" → ")
+    shares.map(|share| format_share(share, context)).join(" → ")
 }
 
-pub(crate) fn format_share(ratio: f64, at: &RenderContext<'_>) -> String {
-    number::share(ratio, at.cluster.nodes.len()) + "%"
+pub(crate) fn format_share(ratio: f64, context: &RenderContext<'_>) -> String {
+    number::format_share_value(ratio, context.cluster.nodes.len()) + "%"
 }
 
 /// Draws the table of a node's partitions, with their replicas and live replica counts.
 pub(crate) fn draw_partitions(
     node: &Node,
     ring: &Ring,
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let Some(slot) = ring.slot(&node.uid) else { return };
+    let Some(slot) = ring.find_slot(&node.uid) else { return };
     let by_uid: BTreeMap<&[u8], &Node> =
-        at.cluster.nodes.iter().map(|node| (&node.uid[..], node)).collect();
+        context.cluster.nodes.iter().map(|node| (&node.uid[..], node)).collect();
     let member = |slot: &usize| by_uid.get(&ring.members[*slot].uid[..]).copied();
     let joins =
         |slot: &usize| member(slot).is_some_and(|node| node.membership() == Membership::Joining);
@@ -134,17 +140,20 @@ pub(crate) fn draw_partitions(
     // The layout describes the placement after the current change. A joining node may have almost
     // no data yet, while the previous replicas still serve. Prefer the connected node's counts,
     // which cover the replicas that serve now.
-    let live_counts = &at.cluster.view.live_copies;
+    let live_counts = &context.cluster.view.live_copies;
     let live_counts =
-        Some(live_counts).filter(|live_counts| live_counts.len() == ring.partitions());
+        Some(live_counts).filter(|live_counts| live_counts.len() == ring.partition_count());
     let holder = |slot: &usize| {
         let mark = match member(slot).map(Node::state) {
             Some(NodeState::Up) if joins(slot) => MOVING,
             Some(NodeState::Up) => "",
-            Some(NodeState::Down) => symbol(Severity::Critical),
+            Some(NodeState::Down) => severity_symbol(Severity::Critical),
             _ => UNKNOWN,
         };
-        format!("{:<5}", format!("{}{mark}", shorten(&ring.members[*slot].name, NAME_MAX)))
+        format!(
+            "{:<5}",
+            format!("{}{mark}", truncate_to_width(&ring.members[*slot].name, NAME_MAX))
+        )
     };
     let held =
         ring.replica_positions(slot).into_iter().enumerate().filter(|(_, order)| order.is_some());
@@ -166,7 +175,7 @@ pub(crate) fn draw_partitions(
         .collect();
     proto::sort::by_key(&mut rows, |held| (held.live, held.partition));
     RowTable { rows: &rows, from: 0, selected: None, noun: "partitions", columns: &PARTITIONS }
-        .draw(at, theme, area, buf);
+        .draw(context, theme, area, buf);
 }
 
 /// A row in the table of a node's partitions.
@@ -183,14 +192,14 @@ impl PartitionRow {
         self.partition.to_string()
     }
 
-    fn live_cell(&self) -> (String, Severity) {
+    fn format_live_replicas_cell(&self) -> (String, Severity) {
         // Quorums differ between keyspaces, so only zero live replicas is critical for all of them.
         let level = match self.live {
             0 => Severity::Critical,
             live if live < self.replicas => Severity::Warn,
             _ => Severity::Ok,
         };
-        let mark = if level == Severity::Ok { "" } else { symbol(level) };
+        let mark = if level == Severity::Ok { "" } else { severity_symbol(level) };
         (format!("{}/{} {mark}", self.live, self.replicas), level)
     }
 }

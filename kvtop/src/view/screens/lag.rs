@@ -4,18 +4,18 @@
 use crate::app::App;
 use crate::state::{
     Cluster, LAG_THRESHOLDS, Lag, LagHistory, Millis, Node, RepairSummary, Severity,
-    worst_replica_lag as worst_of,
+    find_worst_replica_lag as worst_of,
 };
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, bytes, count, duration, rate};
-use crate::view::text::{below, put, shorten, width};
-use crate::view::theme::{Theme, symbol};
-use crate::view::widgets::cells::{checked_cell, lag_cell};
+use crate::view::number::{UNKNOWN, bytes, count, format_millis, rate};
+use crate::view::text::{area_below, draw_text, truncate_to_width, width};
+use crate::view::theme::{Theme, severity_symbol};
+use crate::view::widgets::cells::{format_lag_cell, format_last_verified_cell};
 use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_lines, draw_panes, draw_top,
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
 };
 use crate::view::widgets::frame::PaneRow;
-use crate::view::widgets::request_rates::sparkline;
+use crate::view::widgets::request_rates::format_sparkline;
 use crate::view::widgets::ring_health;
 use crate::view::widgets::table::{self, Column, RenderContext};
 use crate::view::widgets::trends::Trends;
@@ -35,35 +35,65 @@ const COLUMNS: [Column; 10] = [
         rank: 0,
         min_width: 4,
         align_right: false,
-        cell: |node, _| (shorten(&node.view.name, 20), Severity::Ok),
+        cell: |node, _| (truncate_to_width(&node.view.name, 20), Severity::Ok),
     },
     Column {
         title: "zone",
         rank: 7,
         min_width: 4,
         align_right: false,
-        cell: |node, _| (shorten(&node.view.zone, 20), Severity::Ok),
+        cell: |node, _| (truncate_to_width(&node.view.zone, 20), Severity::Ok),
     },
-    Column { title: "state", rank: 3, min_width: 6, align_right: false, cell: state },
+    Column {
+        title: "state",
+        rank: 3,
+        min_width: 6,
+        align_right: false,
+        cell: format_node_state_cell,
+    },
     Column {
         title: "lag",
         rank: 0,
         min_width: 6,
         align_right: true,
-        cell: |node, at| lag_cell(node.lag(), at.now),
+        cell: |node, at| format_lag_cell(node.lag(), at.now),
     },
-    Column { title: "missing", rank: 1, min_width: 7, align_right: true, cell: missing_keys_cell },
-    Column { title: "bytes", rank: 5, min_width: 6, align_right: true, cell: missing_bytes_cell },
+    Column {
+        title: "missing",
+        rank: 1,
+        min_width: 7,
+        align_right: true,
+        cell: format_missing_keys_cell,
+    },
+    Column {
+        title: "bytes",
+        rank: 5,
+        min_width: 6,
+        align_right: true,
+        cell: format_missing_bytes_cell,
+    },
     Column {
         title: "last 15 min",
         rank: 6,
         min_width: SPARKLINE_CELLS,
         align_right: false,
-        cell: sparkline_cell,
+        cell: format_sparkline_cell,
     },
-    Column { title: "drain", rank: 2, min_width: 6, align_right: true, cell: drain_cell },
-    Column { title: "ETA", rank: 8, min_width: 6, align_right: true, cell: eta_cell },
-    Column { title: "checked", rank: 4, min_width: 7, align_right: true, cell: checked_cell },
+    Column {
+        title: "drain",
+        rank: 2,
+        min_width: 6,
+        align_right: true,
+        cell: format_drain_rate_cell,
+    },
+    Column { title: "ETA", rank: 8, min_width: 6, align_right: true, cell: format_eta_cell },
+    Column {
+        title: "checked",
+        rank: 4,
+        min_width: 7,
+        align_right: true,
+        cell: format_last_verified_cell,
+    },
 ];
 
 /// Draws the lag view.
@@ -72,14 +102,14 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         table::render(app, at.cluster, &COLUMNS, theme, inside, buf);
     };
     match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| tiny_lines(app, at)),
+        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| build_tiny_lines(app, at)),
         SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, table),
         SizeClass::Pane => {
             chrome::draw_single_pane(
                 app,
                 theme,
                 area,
-                &chrome::list_title(app, "Lag by node", "worst first"),
+                &chrome::format_list_title(app, "Lag by node", "worst first"),
                 buf,
                 table,
             );
@@ -88,16 +118,17 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-fn tiny_lines(app: &App, at: &RenderContext<'_>) -> TextLines {
+fn build_tiny_lines(app: &App, at: &RenderContext<'_>) -> TextLines {
     let line = |node: &Node| {
-        let (text, level) = lag_cell(node.lag(), at.now);
+        let (text, level) = format_lag_cell(node.lag(), at.now);
         (format!("{} lag {text}", node.view.name), level)
     };
-    app.nodes().into_iter().map(line).collect()
+    app.visible_nodes().into_iter().map(line).collect()
 }
 
 fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    else {
         return;
     };
     let body = draw_legend(theme, body, buf);
@@ -109,31 +140,32 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let strip = ring_health::rows_needed(partitions, inner).min(1 + free - table).min(8);
     let table = free + 1 - strip;
     let now = cluster.connected_node_time(app.displayed_time());
-    let subject = app.node().or_else(|| app.nodes().into_iter().next());
-    let each = ring_health::partitions_per_cell(partitions, inner, strip);
+    let subject = app.selected_node().or_else(|| app.visible_nodes().into_iter().next());
+    let partitions_per_cell = ring_health::partitions_per_cell(partitions, inner, strip);
     // Charts use the lines that the table does not need.
     let trends = Trends::for_lag(app, cluster);
-    let charts = trends.pane_rows(body.width, table.saturating_sub(table::preferred_height(app)));
+    let charts =
+        trends.build_pane_rows(body.width, table.saturating_sub(table::preferred_height(app)));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
-    let mut bands = vec![PaneRow::one(
-        chrome::list_title(app, "Replica lag by node", "worst first"),
+    let mut bands = vec![PaneRow::single(
+        chrome::format_list_title(app, "Replica lag by node", "worst first"),
         table - taken,
     )];
     bands.extend(charts);
-    bands.push(PaneRow::two(hints_title(subject), "Anti-entropy", PANE_HEIGHT));
-    let title = strip_title(each, usize::from(body.width).saturating_sub(6));
-    bands.push(PaneRow::one(title, strip + 1));
+    bands.push(PaneRow::pair(format_hints_title(subject), "Anti-entropy", PANE_HEIGHT));
+    let title = format_strip_title(partitions_per_cell, usize::from(body.width).saturating_sub(6));
+    bands.push(PaneRow::single(title, strip + 1));
     let inside = draw_panes(app, &bands, true, body, theme, buf);
     let [rows, charts @ .., kept, rounds, strip] = &inside[..] else { return };
     trends.draw(theme, charts, buf);
     table::render(app, cluster, &COLUMNS, theme, *rows, buf);
     if let Some(node) = subject {
-        let waits = hint_lines(cluster, node, kept.width);
+        let waits = build_hint_lines(cluster, node, kept.width);
         let rows_of_text: Vec<_> =
-            oldest_missing_line(node, now).into_iter().chain(waits).collect();
+            describe_oldest_missing_write(node, now).into_iter().chain(waits).collect();
         draw_lines(&rows_of_text, theme, *kept, buf);
     }
-    draw_lines(&anti_entropy_lines(app, cluster, now, rounds.width), theme, *rounds, buf);
+    draw_lines(&build_anti_entropy_lines(app, cluster, now, rounds.width), theme, *rounds, buf);
     draw_lag_strip(app, cluster, theme, *strip, buf);
     dim_if_stale(app, body, buf);
 }
@@ -145,42 +177,51 @@ fn draw_legend(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) -> Rect {
         "checked = time since last verified in sync (worst peer)",
     ];
     for (y, text) in (area.y..).zip(words) {
-        put(buf, area, area.x, y, &shorten(text, usize::from(area.width)), theme.dim());
+        draw_text(
+            buf,
+            area,
+            area.x,
+            y,
+            &truncate_to_width(text, usize::from(area.width)),
+            theme.dim(),
+        );
     }
-    below(area, words.len() as u16)
+    area_below(area, words.len() as u16)
 }
 
-fn hints_title(node: Option<&Node>) -> String {
+fn format_hints_title(node: Option<&Node>) -> String {
     let Some(node) = node else { return "Hints".into() };
     let keys = match (node.lag(), node.view.lag.as_ref()) {
         (Lag::Unknown, _) | (_, None) => UNKNOWN.into(),
         (_, Some(lag)) => count(lag.keys) + lower_bound_suffix(node.lag()),
     };
-    format!("Pending hints for {}: {keys}", shorten(&node.view.name, 16))
+    format!("Pending hints for {}: {keys}", truncate_to_width(&node.view.name, 16))
 }
 
 /// Describes the age of the oldest missing write and the total size of the missing writes.
-fn oldest_missing_line(node: &Node, now: Millis) -> Option<(String, Severity)> {
+fn describe_oldest_missing_write(node: &Node, now: Millis) -> Option<(String, Severity)> {
     let lag @ Lag::Since { .. } = node.lag() else { return None };
-    let (age, level) = lag_cell(lag, now);
+    let (age, level) = format_lag_cell(lag, now);
     let bytes = bytes(node.view.lag.as_ref()?.bytes);
     Some((format!("oldest   {age}, {bytes} total"), level))
 }
 
 /// Builds the lines that describe the pending hints for `node`: which nodes hold them, how fast
 /// they are draining, and whether this information is incomplete.
-pub(crate) fn hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> TextLines {
+pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> TextLines {
     let mut rows_of_text = Vec::new();
     let lag = node.lag();
     let reported = node.view.lag.clone().unwrap_or_default();
-    let room = usize::from(area_width).saturating_sub(2);
-    match hint_holders(cluster, node)[..] {
+    let max_width = usize::from(area_width).saturating_sub(2);
+    match format_hint_holders(cluster, node)[..] {
         [] if lag == Lag::InSync => rows_of_text.push(("no pending hints".into(), Severity::Ok)),
         [] => {}
-        ref holders => rows_of_text.push((join_to_fit("held by  ", holders, room), Severity::Ok)),
+        ref holders => {
+            rows_of_text.push((join_to_fit("held by  ", holders, max_width), Severity::Ok))
+        }
     }
-    if let Some(track) = cluster.lag_history(node) {
-        let (rate, eta) = (drain_text(track, lag), eta_text(track, node));
+    if let Some(history) = cluster.lag_history(node) {
+        let (rate, eta) = (format_drain_rate(history, lag), format_catch_up_eta(history, node));
         match (rate, eta) {
             (Some(rate), Some(eta)) => {
                 let to_go = if rate.starts_with('-') { " left" } else { "" };
@@ -191,18 +232,21 @@ pub(crate) fn hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> Tex
         }
     }
     if !reported.unheard.is_empty() {
-        let names = shorten(&reported.unheard.join(" "), room.saturating_sub(10));
+        let names = truncate_to_width(&reported.unheard.join(" "), max_width.saturating_sub(10));
         rows_of_text.push((format!("? no reply from {names}"), Severity::Unknown));
     }
     if reported.more {
         rows_of_text.push((
-            format!("{} some missing writes have no hint", symbol(Severity::Warn)),
+            format!("{} some missing writes have no hint", severity_symbol(Severity::Warn)),
             Severity::Warn,
         ));
     }
     if reported.differing > 0 {
-        let text =
-            format!("{} {} keys still divergent", symbol(Severity::Warn), reported.differing);
+        let text = format!(
+            "{} {} keys still divergent",
+            severity_symbol(Severity::Warn),
+            reported.differing
+        );
         rows_of_text.push((text, Severity::Warn));
     }
     rows_of_text
@@ -210,7 +254,7 @@ pub(crate) fn hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> Tex
 
 /// Formats one label, such as `n12 2.2k`, for each node that holds hints for `node`, sorted by
 /// descending hint count. If a holder is not up, its last known count is marked with `?`.
-fn hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
+fn format_hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
     let kept = |holder: &Node| -> Option<(u64, String)> {
         let stats = holder.view.stats.as_ref()?;
         let kept = stats.hints.iter().filter(|kept| kept.target_uid[..] == node.uid[..]);
@@ -225,13 +269,13 @@ fn hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
 
 /// Returns `label` followed by as many `items` as fit in `max_width` columns, and then the number
 /// of items omitted.
-pub(crate) fn join_to_fit(label: &str, items: &[String], room: usize) -> String {
+pub(crate) fn join_to_fit(label: &str, items: &[String], max_width: usize) -> String {
     let mut text = label.to_owned();
     for (at, item) in items.iter().enumerate() {
         let gap = if at == 0 { "" } else { "  " };
         let rest = items.len() - at - 1;
         let tail = if rest > 0 { width("  +999 more") } else { 0 };
-        if at > 0 && width(&text) + width(gap) + width(item) + tail > room {
+        if at > 0 && width(&text) + width(gap) + width(item) + tail > max_width {
             return format!("{text}  +{} more", rest + 1);
         }
         text = text + gap + item;
@@ -241,17 +285,23 @@ pub(crate) fn join_to_fit(label: &str, items: &[String], room: usize) -> String 
 
 /// Builds the lines that describe the anti-entropy status: the least recently verified node, the
 /// rounds in progress and the results of earlier rounds.
-fn anti_entropy_lines(app: &App, cluster: &Cluster, now: Millis, area_width: u16) -> TextLines {
-    let room = usize::from(area_width).saturating_sub(2);
-    let oldest = cluster.nodes.iter().filter_map(|node| Some((node.checked_at()?, node)));
+fn build_anti_entropy_lines(
+    app: &App,
+    cluster: &Cluster,
+    now: Millis,
+    area_width: u16,
+) -> TextLines {
+    let max_width = usize::from(area_width).saturating_sub(2);
+    let oldest = cluster.nodes.iter().filter_map(|node| Some((node.last_verified_at()?, node)));
     let matched = match oldest.min_by_key(|(at, _)| *at) {
         Some((at, node)) => {
-            let age = duration(now.saturating_sub(at));
+            let age = format_millis(now.saturating_sub(at));
             format!("oldest check  {} {age} ago", node.view.name)
         }
         None => "oldest check  ?".into(),
     };
-    let never: Vec<&Node> = cluster.nodes.iter().filter(|it| it.checked_at().is_none()).collect();
+    let never: Vec<&Node> =
+        cluster.nodes.iter().filter(|it| it.last_verified_at().is_none()).collect();
     let matched = match never[..] {
         [] => matched,
         [node] => format!("{matched}; {} ?", node.view.name),
@@ -259,22 +309,23 @@ fn anti_entropy_lines(app: &App, cluster: &Cluster, now: Millis, area_width: u16
         _ => format!("{matched}; {} unknown", never.len()),
     };
     let mut rows_of_text = vec![(matched, Severity::Ok)];
-    let Some(rounds) = cluster.repair(app.displayed_time()).map(RepairSummary::from_reply) else {
+    let Some(rounds) = cluster.repair_status(app.displayed_time()).map(RepairSummary::from_reply)
+    else {
         rows_of_text.push(("running       ? waiting for status".into(), Severity::Unknown));
         return rows_of_text;
     };
     let running: Vec<String> = rounds.running.iter().map(|(a, b)| format!("{a}~{b}")).collect();
     rows_of_text.push(match running[..] {
         [] => ("running       none".into(), Severity::Ok),
-        ref running => (join_to_fit("running       ", running, room), Severity::Ok),
+        ref running => (join_to_fit("running       ", running, max_width), Severity::Ok),
     });
     rows_of_text.push((
         format!("last rounds   {} keys repaired", count(rounds.repaired_last)),
         Severity::Ok,
     ));
     rows_of_text.push(match rounds.failed {
-        Some((source, why)) => {
-            (format!("{} {source}: {why}", symbol(Severity::Warn)), Severity::Warn)
+        Some((source, reason)) => {
+            (format!("{} {source}: {reason}", severity_symbol(Severity::Warn)), Severity::Warn)
         }
         None => (
             format!(
@@ -288,14 +339,14 @@ fn anti_entropy_lines(app: &App, cluster: &Cluster, now: Millis, area_width: u16
     rows_of_text
 }
 
-fn strip_title(each: usize, room: usize) -> String {
-    let what = match each {
+fn format_strip_title(partitions_per_cell: usize, max_width: usize) -> String {
+    let description = match partitions_per_cell {
         0 | 1 => "Lag on the ring 00..ff".to_owned(),
-        each => format!("Lag, cell = worst of {each}"),
+        partitions_per_cell => format!("Lag, cell = worst of {partitions_per_cell}"),
     };
     let (warn, critical) = (LAG_THRESHOLDS.0 / 1000, LAG_THRESHOLDS.1 / 1000);
-    let full = format!("{what}   · 0  o <{warn}s  ! <{critical}s  X more  ? unknown");
-    if width(&full) <= room { full } else { what }
+    let full = format!("{description}   · 0  o <{warn}s  ! <{critical}s  X more  ? unknown");
+    if width(&full) <= max_width { full } else { description }
 }
 
 /// Draws the lag of all partitions as a strip of cells, followed by a summary line. Each cell
@@ -305,13 +356,13 @@ fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: 
     let shown = app.displayed_time();
     let (Some(reply), Some(lags)) = (cluster.partitions(shown), cluster.partition_lags(shown))
     else {
-        put(buf, area, area.x + 1, area.y, "? waiting for per-partition lag", theme.dim());
+        draw_text(buf, area, area.x + 1, area.y, "? waiting for per-partition lag", theme.dim());
         return;
     };
     let cells = Rect { height: area.height.saturating_sub(1), ..area };
     ring_health::draw_cells(lags.len(), theme, cells, buf, |part| {
         let worst = lags[part].iter().max_by_key(|lag| lag.rank(now)).copied();
-        glyph(worst.unwrap_or(Lag::Unknown), now, theme)
+        select_lag_glyph(worst.unwrap_or(Lag::Unknown), now, theme)
     });
     let (behind, unknown) = lags.iter().fold((0, 0), |(behind, unknown), lag| match lag {
         Lag::Since { .. } => (behind + 1, unknown),
@@ -326,16 +377,16 @@ fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: 
     let worst = reply.partitions.iter().zip(lags).rev().max_by_key(|(_, lag)| lag.rank(now));
     let worst = worst.and_then(|(it, _)| Some((it.partition, worst_of(it, now)?)));
     if let Some((partition, (lag @ Lag::Since { .. }, node))) = worst {
-        let worst = format!("   worst #{partition} {node} {}", lag_cell(lag, now).0);
+        let worst = format!("   worst #{partition} {node} {}", format_lag_cell(lag, now).0);
         if width(&text) + width(&worst) + 2 <= usize::from(area.width) {
             text += &worst;
         }
     }
     let y = area.bottom().saturating_sub(1);
-    put(buf, area, area.x + 1, y, &text, Style::new());
+    draw_text(buf, area, area.x + 1, y, &text, Style::new());
 }
 
-fn glyph(lag: Lag, now: Millis, theme: &Theme) -> (&'static str, Style) {
+fn select_lag_glyph(lag: Lag, now: Millis, theme: &Theme) -> (&'static str, Style) {
     let level = lag.severity(now);
     let sign = match (lag, level) {
         (Lag::InSync, _) => "·",
@@ -350,7 +401,7 @@ fn glyph(lag: Lag, now: Millis, theme: &Theme) -> (&'static str, Style) {
 
 // === cells ===
 
-fn state(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_node_state_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     let (word, level) = match node.state() {
         NodeState::Up if node.has_lost_data() => ("up, syncing", Severity::Warn),
         NodeState::Up => ("up", Severity::Ok),
@@ -358,7 +409,7 @@ fn state(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
         NodeState::Suspect => ("suspect", Severity::Warn),
         NodeState::Unknown | NodeState::Unspecified => ("unknown", Severity::Unknown),
     };
-    (format!("{} {word}", symbol(level)), level)
+    (format!("{} {word}", severity_symbol(level)), level)
 }
 
 /// Returns `+` if the reported lag is only a lower bound, and an empty string otherwise.
@@ -366,7 +417,7 @@ fn lower_bound_suffix(lag: Lag) -> &'static str {
     if matches!(lag, Lag::Since { more: true, .. }) { "+" } else { "" }
 }
 
-fn missing_keys_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_missing_keys_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     let text = match (node.lag(), node.view.lag.as_ref()) {
         (Lag::Unknown, _) | (_, None) => UNKNOWN.into(),
         (lag, Some(reported)) => count(reported.keys) + lower_bound_suffix(lag),
@@ -374,7 +425,7 @@ fn missing_keys_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     (text, Severity::Ok)
 }
 
-fn missing_bytes_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_missing_bytes_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     let text = match (node.lag(), node.view.lag.as_ref()) {
         (Lag::Unknown, _) | (_, None) => UNKNOWN.into(),
         (Lag::InSync, _) => "0".into(),
@@ -385,46 +436,51 @@ fn missing_bytes_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) 
 
 /// Formats a sparkline of the node's recent lag, scaled to the highest value. Periods without data
 /// are left blank.
-pub(crate) fn sparkline_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
+pub(crate) fn format_sparkline_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     let end = at.cluster.view.observed_at_ms;
-    let slices = at.cluster.lag_history(node).map(|track| track.slices(end, SPARKLINE_CELLS));
-    (slices.map(|slices| sparkline(&slices)).unwrap_or_default(), Severity::Ok)
+    let slices = at
+        .cluster
+        .lag_history(node)
+        .map(|history| history.worst_lag_per_slice(end, SPARKLINE_CELLS));
+    (slices.map(|slices| format_sparkline(&slices)).unwrap_or_default(), Severity::Ok)
 }
 
-fn drain_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
+fn format_drain_rate_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     let text = match node.lag() {
         Lag::InSync => String::new(),
         lag => {
-            let track = at.cluster.lag_history(node);
-            track.and_then(|track| drain_text(track, lag)).unwrap_or_else(|| UNKNOWN.into())
+            let history = at.cluster.lag_history(node);
+            history
+                .and_then(|history| format_drain_rate(history, lag))
+                .unwrap_or_else(|| UNKNOWN.into())
         }
     };
     (text, Severity::Ok)
 }
 
-fn eta_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
-    let eta = at.cluster.lag_history(node).and_then(|track| eta_text(track, node));
+fn format_eta_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
+    let eta = at.cluster.lag_history(node).and_then(|history| format_catch_up_eta(history, node));
     (eta.unwrap_or_default(), Severity::Ok)
 }
 
 /// Formats the rate at which the backlog of missing writes changes, such as `-40/s`. A `+` sign
 /// means that the backlog is growing.
-fn drain_text(track: &LagHistory, lag: Lag) -> Option<String> {
+fn format_drain_rate(history: &LagHistory, lag: Lag) -> Option<String> {
     let Lag::Since { .. } = lag else { return None };
-    let by = track.drain_rate()?;
+    let by = history.drain_rate()?;
     let sign = if by > 0.0 { "+" } else { "-" };
     Some(if by == 0.0 { "0/s".into() } else { format!("{sign}{}/s", rate(by.abs())) })
 }
 
 /// Formats the estimated time until the node catches up at the current drain rate. Returns
 /// `growing` or `stalled` if the backlog is not shrinking.
-fn eta_text(track: &LagHistory, node: &Node) -> Option<String> {
+fn format_catch_up_eta(history: &LagHistory, node: &Node) -> Option<String> {
     let Lag::Since { .. } = node.lag() else { return None };
-    let by = track.drain_rate()?;
+    let by = history.drain_rate()?;
     let keys = node.view.lag.as_ref()?.keys as f64;
     Some(match by {
         by if by > 0.0 => "growing".into(),
-        by if by < 0.0 => duration((keys / -by * 1000.0) as Millis),
+        by if by < 0.0 => format_millis((keys / -by * 1000.0) as Millis),
         _ => "stalled".into(),
     })
 }

@@ -4,14 +4,15 @@
 use super::holdings::format_share_change;
 use crate::app::App;
 use crate::state::{
-    Cluster, Millis, Operations, Severity, is_changing, is_moving, is_transfer_complete,
+    Cluster, Millis, Operations, Severity, is_affected_by_operation, is_moving,
+    is_transfer_complete,
 };
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, byte_progress, bytes, clock, duration};
-use crate::view::text::{below, put, shorten, width};
-use crate::view::theme::{MOVING, Theme, symbol};
+use crate::view::number::{UNKNOWN, bytes, clock, format_byte_progress, format_millis};
+use crate::view::text::{area_below, draw_text, truncate_to_width, width};
+use crate::view::theme::{MOVING, Theme, severity_symbol};
 use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_lines, draw_panes, draw_top,
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
 };
 use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::table::{Column, RenderContext, RowTable};
@@ -31,12 +32,30 @@ const STATE_WIDTH_MAX: usize = 25;
 const DESCRIPTION_WIDTH_MIN: usize = 16;
 
 const PAIR_COLUMNS: [Column<PairRow>; 6] = [
-    Column { title: "from → to", rank: 0, min_width: 9, align_right: false, cell: nodes_cell },
-    Column { title: "moved", rank: 1, min_width: 6, align_right: true, cell: replicas_cell },
-    Column { title: "done/total", rank: 4, min_width: 10, align_right: true, cell: bytes_cell },
-    Column { title: "rate", rank: 2, min_width: 8, align_right: true, cell: rate_cell },
-    Column { title: "ETA", rank: 3, min_width: 6, align_right: true, cell: eta_cell },
-    Column { title: "state", rank: 0, min_width: 16, align_right: false, cell: state },
+    Column {
+        title: "from → to",
+        rank: 0,
+        min_width: 9,
+        align_right: false,
+        cell: format_node_pair_cell,
+    },
+    Column { title: "moved", rank: 1, min_width: 6, align_right: true, cell: format_replicas_cell },
+    Column {
+        title: "done/total",
+        rank: 4,
+        min_width: 10,
+        align_right: true,
+        cell: format_bytes_cell,
+    },
+    Column { title: "rate", rank: 2, min_width: 8, align_right: true, cell: format_rate_cell },
+    Column { title: "ETA", rank: 3, min_width: 6, align_right: true, cell: format_eta_cell },
+    Column {
+        title: "state",
+        rank: 0,
+        min_width: 16,
+        align_right: false,
+        cell: format_transfer_state_cell,
+    },
 ];
 
 const FINISHED_COLUMNS: [Column<Op>; 6] = [
@@ -61,41 +80,53 @@ const FINISHED_COLUMNS: [Column<Op>; 6] = [
         align_right: false,
         cell: |op, _| (op_state_name(op.state()).into(), Severity::Ok),
     },
-    Column { title: "ended", rank: 1, min_width: 8, align_right: false, cell: end_time_cell },
-    Column { title: "took", rank: 2, min_width: 6, align_right: true, cell: duration_cell },
+    Column {
+        title: "ended",
+        rank: 1,
+        min_width: 8,
+        align_right: false,
+        cell: format_end_time_cell,
+    },
+    Column { title: "took", rank: 2, min_width: 6, align_right: true, cell: format_duration_cell },
     Column {
         title: "by",
         rank: 3,
         min_width: 4,
         align_right: false,
-        cell: |op, _| (shorten(&op.by, 20), Severity::Ok),
+        cell: |op, _| (truncate_to_width(&op.by, 20), Severity::Ok),
     },
 ];
 
 /// Draws the moves view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, tiny_lines),
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, |at, rest, buf| {
-            draw_compact(at, theme, rest, buf);
-        }),
+        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
+        SizeClass::Brief => {
+            chrome::draw_brief(app, theme, area, true, buf, |context, rest, buf| {
+                draw_compact(context, theme, rest, buf);
+            })
+        }
         SizeClass::Pane => {
-            chrome::draw_single_pane(app, theme, area, "Moves", buf, |at, inside, buf| {
-                draw_compact(at, theme, inside, buf);
+            chrome::draw_single_pane(app, theme, area, "Moves", buf, |context, inside, buf| {
+                draw_compact(context, theme, inside, buf);
             })
         }
         SizeClass::Full => {
-            let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
+            let Some((cluster, body)) =
+                draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+            else {
                 return;
             };
-            let at = RenderContext::new(app, cluster);
-            match at
+            let context = RenderContext::new(app, cluster);
+            match context
                 .cluster
-                .operations(at.local_now)
-                .and_then(|moves| Some((moves, moves.in_progress().next()?)))
+                .operations(context.local_now)
+                .and_then(|operations| Some((operations, operations.in_progress().next()?)))
             {
-                Some((moves, op)) => draw_running(app, moves, op, &at, theme, body, buf),
-                None => draw_idle(app, &at, theme, body, buf),
+                Some((operations, op)) => {
+                    draw_running_operation(app, operations, op, &context, theme, body, buf)
+                }
+                None => draw_idle(app, &context, theme, body, buf),
             }
             dim_if_stale(app, body, buf);
         }
@@ -104,17 +135,21 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
 
 /// Formats a one-line summary of the running operations in the latest cluster sample. Returns
 /// `None` if no operation is running.
-pub(crate) fn summary(cluster: &Cluster, now: Millis, room: usize) -> Option<String> {
+pub(crate) fn format_operations_summary(
+    cluster: &Cluster,
+    now: Millis,
+    max_width: usize,
+) -> Option<String> {
     let op = cluster.view.ops.first()?;
-    let mut parts = vec![format!("{MOVING} {}", op.id), summary_amount(op)];
+    let mut parts = vec![format!("{MOVING} {}", op.id), format_summary_progress(op)];
     let more = match op.more_lines {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    parts.insert(1, shorten(&op.line, 32) + &more);
+    parts.insert(1, truncate_to_width(&op.line, 32) + &more);
     parts.push(match op.paused {
         true => "paused".into(),
-        false => format!("running {}", duration(now.saturating_sub(op.at_ms))),
+        false => format!("running {}", format_millis(now.saturating_sub(op.at_ms))),
     });
     if cluster.view.ops.len() > 1 {
         parts.push(format!("+{} more", cluster.view.ops.len() - 1));
@@ -122,14 +157,14 @@ pub(crate) fn summary(cluster: &Cluster, now: Millis, room: usize) -> Option<Str
     let mut text = String::new();
     for part in parts {
         let longer = if text.is_empty() { part } else { format!("{text}  {part}") };
-        if width(&longer) <= room || text.is_empty() {
+        if width(&longer) <= max_width || text.is_empty() {
             text = longer;
         }
     }
-    Some(shorten(&text, room))
+    Some(truncate_to_width(&text, max_width))
 }
 
-fn summary_amount(op: &OpSummary) -> String {
+fn format_summary_progress(op: &OpSummary) -> String {
     let percent = (summary_progress(op).unwrap_or(0.0) * 100.0) as u64;
     format!("{percent}% {}/{} replicas", op.copies_done, op.copies_total)
 }
@@ -146,59 +181,76 @@ pub fn op_state_name(state: OpState) -> &'static str {
 }
 
 /// Returns the summary lines for a tiny terminal.
-fn tiny_lines(at: &RenderContext<'_>) -> TextLines {
-    let Some(moves) = at.cluster.operations(at.local_now) else {
-        return match at.cluster.view.ops.first() {
-            Some(op) => vec![(summary_amount(op), Severity::Ok)],
+fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
+    let Some(operations) = context.cluster.operations(context.local_now) else {
+        return match context.cluster.view.ops.first() {
+            Some(op) => vec![(format_summary_progress(op), Severity::Ok)],
             None => vec![("no transfers".into(), Severity::Ok)],
         };
     };
-    let Some(op) = moves.in_progress().next() else {
+    let Some(op) = operations.in_progress().next() else {
         return vec![("no transfers".into(), Severity::Ok)];
     };
     let mut text_lines = vec![
         (format!("{MOVING} {}", op.id), Severity::Ok),
-        (format!("{} {}/{} replicas", percent(op), op.copies_done, op.copies_total), Severity::Ok),
+        (
+            format!(
+                "{} {}/{} replicas",
+                format_percent_complete(op),
+                op.copies_done,
+                op.copies_total
+            ),
+            Severity::Ok,
+        ),
     ];
-    text_lines.extend(stuck_summary(op));
-    text_lines.push((eta(op), Severity::Ok));
+    text_lines.extend(format_stuck_summary(op));
+    text_lines.push((format_eta(op), Severity::Ok));
     text_lines
 }
 
 /// Draws the view as plain lines, for terminals that are too small for panes.
-fn draw_compact(at: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((moves, op)) = at
+fn draw_compact(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some((operations, op)) = context
         .cluster
-        .operations(at.local_now)
-        .and_then(|moves| Some((moves, moves.in_progress().next()?)))
+        .operations(context.local_now)
+        .and_then(|operations| Some((operations, operations.in_progress().next()?)))
     else {
-        let text_lines = idle_lines(at);
+        let text_lines = build_idle_lines(context);
         draw_lines(&text_lines, theme, area, buf);
-        return draw_finished_ops(at, theme, below(area, text_lines.len() as u16 + 1), buf);
+        return draw_finished_ops(
+            context,
+            theme,
+            area_below(area, text_lines.len() as u16 + 1),
+            buf,
+        );
     };
-    let room = usize::from(area.width).saturating_sub(2);
-    let mut text_lines = title(op, at, room);
-    text_lines.push((format!("{}  {}", percent(op), format_progress(op)), Severity::Ok));
-    text_lines.push((rate_line(op, room), Severity::Ok));
-    text_lines.extend(blocker_lines(op, at).into_iter().take(2));
+    let max_width = usize::from(area.width).saturating_sub(2);
+    let mut text_lines = format_op_title(op, context, max_width);
+    text_lines
+        .push((format!("{}  {}", format_percent_complete(op), format_progress(op)), Severity::Ok));
+    text_lines.push((format_rate_line(op, max_width), Severity::Ok));
+    text_lines.extend(build_blocker_lines(op, context).into_iter().take(2));
     draw_lines(&text_lines, theme, area, buf);
-    let rows = pair_rows(moves, op);
-    let rest = below(area, text_lines.len() as u16);
+    let rows = build_pair_rows(operations, op);
+    let rest = area_below(area, text_lines.len() as u16);
     RowTable { rows: &rows, from: 0, selected: None, noun: "pairs", columns: &PAIR_COLUMNS }
-        .draw(at, theme, rest, buf);
+        .draw(context, theme, rest, buf);
 }
 
 /// Builds the lines shown when no operation is running, or when the details of the running
 /// operation have not arrived yet.
-fn idle_lines(at: &RenderContext<'_>) -> TextLines {
-    match (at.cluster.operations(at.local_now), at.cluster.view.ops.is_empty()) {
+fn build_idle_lines(context: &RenderContext<'_>) -> TextLines {
+    match (context.cluster.operations(context.local_now), context.cluster.view.ops.is_empty()) {
         (Some(_), _) => {
-            vec![(format!("{} no operation in progress", symbol(Severity::Ok)), Severity::Ok)]
+            vec![(
+                format!("{} no operation in progress", severity_symbol(Severity::Ok)),
+                Severity::Ok,
+            )]
         }
         (None, true) => vec![("no known operation in progress".into(), Severity::Ok)],
         (None, false) => {
-            let now = at.now;
-            let headline = summary(at.cluster, now, 200).unwrap_or_default();
+            let now = context.now;
+            let headline = format_operations_summary(context.cluster, now, 200).unwrap_or_default();
             vec![
                 (headline, Severity::Ok),
                 ("? waiting for progress details".into(), Severity::Unknown),
@@ -207,34 +259,41 @@ fn idle_lines(at: &RenderContext<'_>) -> TextLines {
     }
 }
 
-fn draw_idle(app: &App, at: &RenderContext<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
-    let mut text_lines = idle_lines(at);
+fn draw_idle(
+    app: &App,
+    context: &RenderContext<'_>,
+    theme: &Theme,
+    body: Rect,
+    buf: &mut Canvas<'_>,
+) {
+    let mut text_lines = build_idle_lines(context);
     text_lines.push(("to start an operation, see: kvctl help".into(), Severity::Ok));
     let shown = text_lines.len() as u16;
     for (y, (text, level)) in (body.y..).zip(&text_lines) {
-        put(
+        draw_text(
             buf,
             body,
             body.x,
             y,
-            &shorten(text, usize::from(body.width)),
+            &truncate_to_width(text, usize::from(body.width)),
             theme.severity_style(*level),
         );
     }
-    let rest = below(body, shown);
-    let bands = [PaneRow::one("Finished operations, newest first", rest.height.saturating_sub(2))];
+    let rest = area_below(body, shown);
+    let bands =
+        [PaneRow::single("Finished operations, newest first", rest.height.saturating_sub(2))];
     let inside = draw_panes(app, &bands, true, rest, theme, buf);
-    draw_finished_ops(at, theme, inside[0], buf);
+    draw_finished_ops(context, theme, inside[0], buf);
 }
 
-fn draw_finished_ops(at: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some(moves) = at.cluster.operations(at.local_now) else {
-        put(buf, area, area.x + 1, area.y, "? waiting for operation history", theme.dim());
+fn draw_finished_ops(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some(operations) = context.cluster.operations(context.local_now) else {
+        draw_text(buf, area, area.x + 1, area.y, "? waiting for operation history", theme.dim());
         return;
     };
-    let ended: Vec<Op> = moves.ended().into_iter().take(64).cloned().collect();
+    let ended: Vec<Op> = operations.finished().into_iter().take(64).cloned().collect();
     if ended.is_empty() {
-        put(buf, area, area.x + 1, area.y, "no finished operations on record", theme.dim());
+        draw_text(buf, area, area.x + 1, area.y, "no finished operations on record", theme.dim());
         return;
     }
     RowTable {
@@ -244,33 +303,41 @@ fn draw_finished_ops(at: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mu
         noun: "operations",
         columns: &FINISHED_COLUMNS,
     }
-    .draw(at, theme, area, buf);
+    .draw(context, theme, area, buf);
 }
 
-fn draw_running(
+fn draw_running_operation(
     app: &App,
-    moves: &Operations,
+    operations: &Operations,
     op: &Op,
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let room = usize::from(body.width);
-    let rest = draw_progress(moves, op, at, theme, body, buf);
-    let rows = pair_rows(moves, op);
-    let (shares, blockers) = (share_lines(op, at, room.saturating_sub(4)), blocker_lines(op, at));
+    let max_width = usize::from(body.width);
+    let rest = draw_progress(operations, op, context, theme, body, buf);
+    let rows = build_pair_rows(operations, op);
+    let (shares, blockers) = (
+        build_share_lines(op, context, max_width.saturating_sub(4)),
+        build_blocker_lines(op, context),
+    );
     let waiting: u64 = op.nodes.iter().map(|node| node.waiting).fold(0, u64::saturating_add);
-    let queue = [queue_lines(op), blockers].concat();
-    let heights =
-        pane_heights(rest.height, rows.len(), shares.len(), queue.len(), moves.ended().len());
+    let queue = [build_queue_lines(op), blockers].concat();
+    let heights = allocate_pane_heights(
+        rest.height,
+        rows.len(),
+        shares.len(),
+        queue.len(),
+        operations.finished().len(),
+    );
     let mut bands = vec![
-        PaneRow::one("Transfers by node pair", heights[0]),
-        PaneRow::one("Share of replicas: before, now, after", heights[1]),
-        PaneRow::one(format!("Queue: {waiting} replicas pending"), heights[2]),
+        PaneRow::single("Transfers by node pair", heights[0]),
+        PaneRow::single("Share of replicas: before, now, after", heights[1]),
+        PaneRow::single(format!("Queue: {waiting} replicas pending"), heights[2]),
     ];
     if heights[3] > 0 {
-        bands.push(PaneRow::one("Finished operations, newest first", heights[3]));
+        bands.push(PaneRow::single("Finished operations, newest first", heights[3]));
     }
     let inside = draw_panes(app, &bands, true, rest, theme, buf);
     RowTable {
@@ -280,17 +347,23 @@ fn draw_running(
         noun: "pairs",
         columns: &PAIR_COLUMNS,
     }
-    .draw(at, theme, inside[0], buf);
+    .draw(context, theme, inside[0], buf);
     draw_lines(&truncate_share_lines(shares, heights[1]), theme, inside[1], buf);
     draw_lines(&queue, theme, inside[2], buf);
     if heights[3] > 0 {
-        draw_finished_ops(at, theme, inside[3], buf);
+        draw_finished_ops(context, theme, inside[3], buf);
     }
 }
 
 /// Divides the available height, which includes borders, among the transfer, share, queue and
 /// history panes.
-fn pane_heights(all: u16, pairs: usize, shares: usize, queue: usize, ended: usize) -> [u16; 4] {
+fn allocate_pane_heights(
+    all: u16,
+    pairs: usize,
+    shares: usize,
+    queue: usize,
+    ended: usize,
+) -> [u16; 4] {
     let to_height = |lines: usize| u16::try_from(lines).unwrap_or(u16::MAX);
     let with_ended = ended > 0 && all >= 28;
     let free = all.saturating_sub(if with_ended { 5 } else { 4 });
@@ -307,45 +380,45 @@ fn pane_heights(all: u16, pairs: usize, shares: usize, queue: usize, ended: usiz
 
 /// Draws the operation's title, progress bar and rate, and returns the remaining area.
 fn draw_progress(
-    moves: &Operations,
+    operations: &Operations,
     op: &Op,
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
     body: Rect,
     buf: &mut Canvas<'_>,
 ) -> Rect {
-    let room = usize::from(body.width);
+    let max_width = usize::from(body.width);
     let mut y = body.y;
-    for (text, level) in title(op, at, room) {
-        put(buf, body, body.x, y, &text, theme.severity_style(level).patch(theme.bold()));
+    for (text, level) in format_op_title(op, context, max_width) {
+        draw_text(buf, body, body.x, y, &text, theme.severity_style(level).patch(theme.bold()));
         y += 1;
     }
-    let amounts = format!(" {:>4}  {}", percent(op), format_progress(op));
-    let columns = room.saturating_sub(width(&amounts)).min(60);
+    let amounts = format!(" {:>4}  {}", format_percent_complete(op), format_progress(op));
+    let columns = max_width.saturating_sub(width(&amounts)).min(60);
     let full = (progress(op) * columns as f64) as usize;
-    let x = put(buf, body, body.x, y, &"█".repeat(full), Style::new());
-    let x = put(buf, body, x, y, &"░".repeat(columns - full), theme.dim());
-    put(buf, body, x, y, &amounts, Style::new());
-    let others = moves.in_progress().count() - 1;
+    let x = draw_text(buf, body, body.x, y, &"█".repeat(full), Style::new());
+    let x = draw_text(buf, body, x, y, &"░".repeat(columns - full), theme.dim());
+    draw_text(buf, body, x, y, &amounts, Style::new());
+    let others = operations.in_progress().count() - 1;
     let others = match others {
         0 => String::new(),
         others => format!("   {others} more in progress"),
     };
-    let room = room.saturating_sub(width(&others));
-    put(buf, body, body.x, y + 1, &(rate_line(op, room) + &others), Style::new());
-    below(body, y + 2 - body.y)
+    let max_width = max_width.saturating_sub(width(&others));
+    draw_text(buf, body, body.x, y + 1, &(format_rate_line(op, max_width) + &others), Style::new());
+    area_below(body, y + 2 - body.y)
 }
 
 /// Formats an operation's title line, such as `op-7f3a  + n13 zone a, ..  by alice  running 16m48s
 /// 1 stuck`. If the line is too long, the description is truncated before any other part.
-fn title(op: &Op, at: &RenderContext<'_>, room: usize) -> TextLines {
-    let age = duration(at.now.saturating_sub(op.at_ms));
+fn format_op_title(op: &Op, context: &RenderContext<'_>, max_width: usize) -> TextLines {
+    let age = format_millis(context.now.saturating_sub(op.at_ms));
     let mut tail = format!("  {} {age}", op_state_name(op.state()));
-    let stuck = stuck_summary(op);
+    let stuck = format_stuck_summary(op);
     let level = stuck.as_ref().map_or(Severity::Ok, |(_, level)| *level);
     tail += &stuck.map(|(text, _)| format!("  {text}")).unwrap_or_default();
-    let by = format!("  by {}", shorten(&op.by, 16));
-    let left = room.saturating_sub(width(&op.id) + 2 + width(&tail));
+    let by = format!("  by {}", truncate_to_width(&op.by, 16));
+    let left = max_width.saturating_sub(width(&op.id) + 2 + width(&tail));
     let (left, tail) = match left.saturating_sub(width(&by)) {
         rest @ DESCRIPTION_WIDTH_MIN.. if !op.by.is_empty() => (rest, by + &tail),
         _ => (left, tail),
@@ -354,25 +427,27 @@ fn title(op: &Op, at: &RenderContext<'_>, room: usize) -> TextLines {
         ..8 => format!("{}{tail}", op.id),
         left => format!("{}  {}{tail}", op.id, describe_op(op, left)),
     };
-    vec![(shorten(&text, room), level)]
+    vec![(truncate_to_width(&text, max_width), level)]
 }
 
-fn describe_op(op: &Op, room: usize) -> String {
+fn describe_op(op: &Op, max_width: usize) -> String {
     match op.lines[..] {
         [] => "?".into(),
-        [ref line] => shorten(line, room),
+        [ref line] => truncate_to_width(line, max_width),
         [ref first, ref more @ ..] => {
             let all = op.lines.join(", ");
             let counted = format!(" and {} more", more.len());
-            match width(&all) <= room {
+            match width(&all) <= max_width {
                 true => all,
-                false => shorten(first, room.saturating_sub(width(&counted))) + &counted,
+                false => {
+                    truncate_to_width(first, max_width.saturating_sub(width(&counted))) + &counted
+                }
             }
         }
     }
 }
 
-fn stuck_summary(op: &Op) -> Option<(String, Severity)> {
+fn format_stuck_summary(op: &Op) -> Option<(String, Severity)> {
     let words = match (op.needs_attention, stuck_count(op)) {
         (false, 0) => return None,
         (true, 0) => "stalled".to_owned(),
@@ -380,10 +455,10 @@ fn stuck_summary(op: &Op) -> Option<(String, Severity)> {
         (false, stuck) => format!("{stuck} stuck"),
     };
     let level = if op.needs_attention { Severity::Critical } else { Severity::Warn };
-    Some((format!("{} {words}", symbol(level)), level))
+    Some((format!("{} {words}", severity_symbol(level)), level))
 }
 
-fn percent(op: &Op) -> String {
+fn format_percent_complete(op: &Op) -> String {
     format!("{}%", (progress(op) * 100.0) as u64)
 }
 
@@ -396,7 +471,7 @@ fn format_progress(op: &Op) -> String {
             format!(
                 "{}/{total} replicas  {}",
                 op.copies_done,
-                byte_progress(op.bytes_done, op.bytes_total)
+                format_byte_progress(op.bytes_done, op.bytes_total)
             )
         }
     }
@@ -404,14 +479,14 @@ fn format_progress(op: &Op) -> String {
 
 /// Formats an operation's transfer rate, rate limit, ETA and layout transition counts on one line.
 /// Parts that do not fit are omitted.
-fn rate_line(op: &Op, room: usize) -> String {
+fn format_rate_line(op: &Op, max_width: usize) -> String {
     let bound = match op.throttle {
         0 => "no limit".to_owned(),
         throttle => format!("limit {}/s per node", bytes(throttle)),
     };
     let parts = [
         format!("{}/s, {bound}", bytes(op.bytes_per_second)),
-        eta(op),
+        format_eta(op),
         match op.transitions_total {
             0 => String::new(),
             total => format!("switched {}/{total}", op.transitions_flipped),
@@ -424,25 +499,26 @@ fn rate_line(op: &Op, room: usize) -> String {
     let mut text = String::new();
     for part in parts.into_iter().filter(|part| !part.is_empty()) {
         let longer = if text.is_empty() { part } else { format!("{text}   {part}") };
-        if width(&longer) <= room {
+        if width(&longer) <= max_width {
             text = longer;
         }
     }
     text
 }
 
-fn eta(op: &Op) -> String {
+fn format_eta(op: &Op) -> String {
     match (op.state(), op.eta_ms) {
         (OpState::Paused, _) => "paused".into(),
         (_, 0) => format!("ETA {UNKNOWN}"),
-        (_, eta) => format!("ETA {}", duration(eta)),
+        (_, eta) => format!("ETA {}", format_millis(eta)),
     }
 }
 
 /// Builds the lines that list the nodes whose share of the data is changing, largest change first.
 /// Each line holds as many nodes as fit.
-fn share_lines(op: &Op, at: &RenderContext<'_>, room: usize) -> TextLines {
-    let mut changing: Vec<&MoveNode> = op.nodes.iter().filter(|node| is_changing(node)).collect();
+fn build_share_lines(op: &Op, context: &RenderContext<'_>, max_width: usize) -> TextLines {
+    let mut changing: Vec<&MoveNode> =
+        op.nodes.iter().filter(|node| is_affected_by_operation(node)).collect();
     let by = |node: &MoveNode| (node.share_after - node.share_before).abs();
     proto::sort::by(&mut changing, |a, b| by(b).total_cmp(&by(a)));
     if changing.is_empty() {
@@ -450,11 +526,15 @@ fn share_lines(op: &Op, at: &RenderContext<'_>, room: usize) -> TextLines {
     }
     let cell = |node: &&MoveNode| {
         let mark = if is_moving(node) { MOVING } else { " " };
-        format!("{:<5} {}{mark}", shorten(&node.node, 16), format_share_change(node, at))
+        format!(
+            "{:<5} {}{mark}",
+            truncate_to_width(&node.node, 16),
+            format_share_change(node, context)
+        )
     };
     let cells: Vec<String> = changing.iter().map(cell).collect();
     let widest = cells.iter().map(|cell| width(cell)).max().unwrap_or(0) + 2;
-    let per_line = ((room + 2) / widest).max(1);
+    let per_line = ((max_width + 2) / widest).max(1);
     let line = |cells: &[String]| {
         let pad = |cell: &String| cell.clone() + &" ".repeat(widest - width(cell));
         (cells.iter().map(pad).collect::<String>().trim_end().to_owned(), Severity::Ok)
@@ -476,7 +556,7 @@ fn truncate_share_lines(mut shares: TextLines, height: u16) -> TextLines {
 
 /// Builds the first line of the queue pane, which shows the number of active transfers and a
 /// suggested kvctl command.
-fn queue_lines(op: &Op) -> TextLines {
+fn build_queue_lines(op: &Op) -> TextLines {
     let begun: usize = op.pairs.iter().map(|pair| pair.moving.len()).sum();
     let command = match op.state() {
         OpState::Paused => format!("kvctl ops resume {}", op.id),
@@ -486,19 +566,26 @@ fn queue_lines(op: &Op) -> TextLines {
 }
 
 /// Returns one line for each condition that blocks the operation.
-fn blocker_lines(op: &Op, at: &RenderContext<'_>) -> TextLines {
+fn build_blocker_lines(op: &Op, context: &RenderContext<'_>) -> TextLines {
     let mut text_lines: TextLines = Vec::new();
     if op.state() == OpState::Paused {
         text_lines.push((
             format!(
                 "{} paused: no data is transferred until the operation is resumed",
-                symbol(Severity::Warn)
+                severity_symbol(Severity::Warn)
             ),
             Severity::Warn,
         ));
     }
     let line = |it: &Stuck| {
-        (format!("{} {}", symbol(Severity::Warn), describe_stuck(it, at.now)), Severity::Warn)
+        (
+            format!(
+                "{} {}",
+                severity_symbol(Severity::Warn),
+                describe_stuck_transfer(it, context.now)
+            ),
+            Severity::Warn,
+        )
     };
     text_lines.extend(op.stuck.iter().map(line));
     if !op.unheard.is_empty() {
@@ -509,21 +596,21 @@ fn blocker_lines(op: &Op, at: &RenderContext<'_>) -> TextLines {
 
 /// Formats a stuck transfer, such as `stuck 1m40s default #30 n12 → n15 sync: disk queue full, and
 /// 2 more`.
-fn describe_stuck(it: &Stuck, now: Millis) -> String {
+fn describe_stuck_transfer(it: &Stuck, now: Millis) -> String {
     let since = match it.since_ms {
         0 => String::new(),
-        since => format!(" {}", duration(now.saturating_sub(since))),
+        since => format!(" {}", format_millis(now.saturating_sub(since))),
     };
     let nodes = match it.from.as_str() {
         "" => it.node.clone(),
         from => format!("{from} → {}", it.node),
     };
-    let why = if it.why.is_empty() { "reason unknown" } else { &it.why };
+    let reason = if it.why.is_empty() { "reason unknown" } else { &it.why };
     let more = match it.more {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
-    format!("stuck{since} {} #{} {nodes} {}: {why}{more}", it.keyspace, it.partition, it.step)
+    format!("stuck{since} {} #{} {nodes} {}: {reason}{more}", it.keyspace, it.partition, it.step)
 }
 
 // === pairs ===
@@ -546,7 +633,7 @@ impl PairRow {
 
 /// Builds one table row per node pair. Stuck pairs come first, followed by active, queued and
 /// finished pairs.
-fn pair_rows(moves: &Operations, op: &Op) -> Vec<PairRow> {
+fn build_pair_rows(operations: &Operations, op: &Op) -> Vec<PairRow> {
     let stuck_since = |pair: &MovePair| {
         let stuck = op.stuck.iter().find(|it| it.node == pair.to && it.from == pair.from);
         stuck.map(|it| it.since_ms)
@@ -556,7 +643,7 @@ fn pair_rows(moves: &Operations, op: &Op) -> Vec<PairRow> {
         .iter()
         .map(|pair| PairRow {
             pair: pair.clone(),
-            rate: moves.rate(pair),
+            rate: operations.transfer_rate(pair),
             stuck_since: stuck_since(pair),
         })
         .collect();
@@ -569,20 +656,21 @@ fn pair_rows(moves: &Operations, op: &Op) -> Vec<PairRow> {
     rows
 }
 
-fn nodes_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
-    let name = |name: &str| if name.is_empty() { UNKNOWN.into() } else { shorten(name, 16) };
+fn format_node_pair_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
+    let name =
+        |name: &str| if name.is_empty() { UNKNOWN.into() } else { truncate_to_width(name, 16) };
     (format!("{:<4} → {}", name(&row.pair.from), name(&row.pair.to)), Severity::Ok)
 }
 
-fn replicas_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_replicas_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
     (format!("{}/{}", row.pair.copies_done, row.pair.copies_total), Severity::Ok)
 }
 
-fn bytes_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
-    (byte_progress(row.pair.bytes_done, row.pair.bytes_total), Severity::Ok)
+fn format_bytes_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
+    (format_byte_progress(row.pair.bytes_done, row.pair.bytes_total), Severity::Ok)
 }
 
-fn rate_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_rate_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
     let text = match row.rate {
         _ if row.is_idle() => String::new(),
         Some(per_second) => format!("{}/s", bytes(per_second as u64)),
@@ -591,25 +679,26 @@ fn rate_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
     (text, Severity::Ok)
 }
 
-fn eta_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_eta_cell(row: &PairRow, _: &RenderContext<'_>) -> (String, Severity) {
     let text = match row.pair.eta_ms {
         _ if row.is_idle() => String::new(),
         0 => UNKNOWN.into(),
-        eta => duration(eta),
+        eta => format_millis(eta),
     };
     (text, Severity::Ok)
 }
 
-fn state(row: &PairRow, at: &RenderContext<'_>) -> (String, Severity) {
+fn format_transfer_state_cell(row: &PairRow, context: &RenderContext<'_>) -> (String, Severity) {
     if is_transfer_complete(&row.pair) {
         return ("done".into(), Severity::Ok);
     }
     if !row.pair.why.is_empty() {
         let since = row.stuck_since.filter(|since| *since > 0);
-        let since = since
-            .map_or_else(String::new, |it| format!(" {}", duration(at.now.saturating_sub(it))));
-        let text = format!("{} stuck{since}: {}", symbol(Severity::Warn), row.pair.why);
-        return (shorten(&text, STATE_WIDTH_MAX), Severity::Warn);
+        let since = since.map_or_else(String::new, |it| {
+            format!(" {}", format_millis(context.now.saturating_sub(it)))
+        });
+        let text = format!("{} stuck{since}: {}", severity_symbol(Severity::Warn), row.pair.why);
+        return (truncate_to_width(&text, STATE_WIDTH_MAX), Severity::Warn);
     }
     let text = match row.pair.moving[..] {
         [] => "queued".into(),
@@ -626,26 +715,26 @@ fn describe_transfer(moving: &Moving) -> String {
     let bar = "█".repeat(full) + &"░".repeat(BAR_WIDTH - full);
     match moving.state.as_str() {
         "copying" | "" => format!("#{} {bar} {:.0}%", moving.partition, ratio * 100.0),
-        state => format!("#{} {}", moving.partition, shorten(state, 12)),
+        state => format!("#{} {}", moving.partition, truncate_to_width(state, 12)),
     }
 }
 
 // === finished operations ===
 
-fn end_time_cell(op: &Op, at: &RenderContext<'_>) -> (String, Severity) {
+fn format_end_time_cell(op: &Op, context: &RenderContext<'_>) -> (String, Severity) {
     const DAY: Millis = 86_400_000;
     let text = match op.ended_at_ms {
         0 => UNKNOWN.into(),
-        then if at.now.saturating_sub(then) < DAY => clock(then),
-        then => format!("{} ago", duration(at.now.saturating_sub(then))),
+        then if context.now.saturating_sub(then) < DAY => clock(then),
+        then => format!("{} ago", format_millis(context.now.saturating_sub(then))),
     };
     (text, Severity::Ok)
 }
 
-fn duration_cell(op: &Op, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_duration_cell(op: &Op, _: &RenderContext<'_>) -> (String, Severity) {
     let text = match op.ended_at_ms {
         0 => UNKNOWN.into(),
-        ended => duration(ended.saturating_sub(op.at_ms)),
+        ended => format_millis(ended.saturating_sub(op.at_ms)),
     };
     (text, Severity::Ok)
 }

@@ -1,18 +1,22 @@
 //! The node screen: state, liveness as seen by peers, load, lag and events.
 
-use super::lag::{hint_lines, join_to_fit, sparkline_cell};
+use super::lag::{build_hint_lines, format_sparkline_cell, join_to_fit};
 use crate::app::App;
 use crate::state::{
     Cluster, Millis, Node, STATS_AGE_MAX, Severity, count_by_other_live_replicas,
-    partitions_below_quorum_without,
+    partitions_below_quorum_if_stopped,
 };
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, bytes, clock, count, duration, latency, percent, rate};
-use crate::view::text::{below, put, shorten, width, wrap};
-use crate::view::theme::{Theme, symbol};
-use crate::view::widgets::cells::{checked_cell, hint_count, lag_cell, state};
+use crate::view::number::{
+    UNKNOWN, bytes, clock, count, format_millis, format_percentage, latency, rate,
+};
+use crate::view::text::{area_below, draw_text, truncate_to_width, width, wrap};
+use crate::view::theme::{Theme, severity_symbol};
+use crate::view::widgets::cells::{
+    count_hints, format_lag_cell, format_last_verified_cell, format_state_cell,
+};
 use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_lines, draw_panes, draw_top,
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
 };
 use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::table::RenderContext;
@@ -31,20 +35,20 @@ const LOG_LINES_MIN: u16 = 4;
 
 /// Draws the detail view of the selected node.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let node = app.node();
+    let node = app.selected_node();
     let title = node.map_or_else(|| "Nodes".into(), |node| format!("Nodes > {}", node.view.name));
     match SizeClass::from_area(area) {
         SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| {
-            node.map(|node| tiny_lines(node, at, area.width)).unwrap_or_default()
+            node.map(|node| build_tiny_lines(node, at, area.width)).unwrap_or_default()
         }),
         SizeClass::Brief => chrome::draw_brief(app, theme, area, false, buf, |at, rest, buf| {
             let text_lines = node.map(|node| {
-                let stopped = stop_impact_lines(node, at, rest.width);
+                let stopped = build_stop_impact_lines(node, at, rest.width);
                 [
-                    title_line(node, rest.width),
-                    state_line(node, at.now),
+                    build_title_line(node, rest.width),
+                    build_state_line(node, at.now),
                     stopped,
-                    key_figures(node, at),
+                    build_metric_lines(node, at),
                 ]
                 .concat()
             });
@@ -56,11 +60,17 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         SizeClass::Pane => {
             chrome::draw_single_pane(app, theme, area, &title, buf, |at, inside, buf| {
                 let text_lines = node.map(|node| {
-                    let seen_by = peer_state_lines(node, inside.width);
-                    let stopped = stop_impact_lines(node, at, inside.width);
-                    let log = event_lines(at.cluster, node);
-                    [state_line(node, at.now), stopped, key_figures(node, at), seen_by, log]
-                        .concat()
+                    let seen_by = build_peer_state_lines(node, inside.width);
+                    let stopped = build_stop_impact_lines(node, at, inside.width);
+                    let log = build_event_lines(at.cluster, node);
+                    [
+                        build_state_line(node, at.now),
+                        stopped,
+                        build_metric_lines(node, at),
+                        seen_by,
+                        log,
+                    ]
+                    .concat()
                 });
                 draw_lines(&text_lines.unwrap_or_default(), theme, inside, buf);
             })
@@ -70,64 +80,67 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
 }
 
 /// Returns one line for the node's state and one for its lag.
-fn tiny_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
-    let (state, level) = state(node, at.now);
-    let (lag, lag_level) = lag_cell(node.lag(), at.now);
+fn build_tiny_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
+    let (state, level) = format_state_cell(node, at.now);
+    let (lag, lag_level) = format_lag_cell(node.lag(), at.now);
     let text_lines =
         [(format!("{} {state}", node.view.name), level), (format!("lag {lag}"), lag_level)];
-    text_lines.map(|(text, level)| (shorten(&text, usize::from(area_width)), level)).into()
+    text_lines
+        .map(|(text, level)| (truncate_to_width(&text, usize::from(area_width)), level))
+        .into()
 }
 
 fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    else {
         return;
     };
-    let Some(node) = app.node() else { return };
+    let Some(node) = app.selected_node() else { return };
     let now = cluster.connected_node_time(app.displayed_time());
     let mut rest = body;
     let at = RenderContext::new(app, cluster);
     let text_lines = [
-        title_line(node, body.width),
-        state_line(node, now),
-        stop_impact_lines(node, &at, body.width),
+        build_title_line(node, body.width),
+        build_state_line(node, now),
+        build_stop_impact_lines(node, &at, body.width),
     ];
     for (text, level) in text_lines.concat() {
-        let room = usize::from(rest.width);
+        let max_width = usize::from(rest.width);
         let style = if level == Severity::Ok { Style::new() } else { theme.severity_style(level) };
-        put(buf, rest, rest.x, rest.y, &shorten(&text, room), style);
-        rest = below(rest, 1);
+        draw_text(buf, rest, rest.x, rest.y, &truncate_to_width(&text, max_width), style);
+        rest = area_below(rest, 1);
     }
-    let copies = other_replica_counts(app, cluster, node);
+    let copies = count_partitions_by_other_replicas(app, cluster, node);
     let free = rest.height.saturating_sub(4 + PANE_HEIGHT);
     let below_panes = PANE_HEIGHT.max(copies.len().min(8) as u16).min(free);
     let events = free - below_panes;
     // Charts use the space that remains after reserving a few lines for the log.
     let trends = Trends::for_node(app, cluster, node);
     let charts = match rest.width >= CHARTS_WIDTH_MIN {
-        true => trends.pane_rows(rest.width, events.saturating_sub(LOG_LINES_MIN)),
+        true => trends.build_pane_rows(rest.width, events.saturating_sub(LOG_LINES_MIN)),
         false => Vec::new(),
     };
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let mut bands = vec![
-        PaneRow::two("State as seen by peers", load_title(node, now), PANE_HEIGHT),
-        PaneRow::two(replicas_title(node), "Lag", below_panes),
+        PaneRow::pair("State as seen by peers", format_load_title(node, now), PANE_HEIGHT),
+        PaneRow::pair(format_replicas_title(node), "Lag", below_panes),
     ];
     bands.extend(charts);
-    bands.push(PaneRow::one(format!("Events that mention {}", node.view.name), events - taken));
+    bands.push(PaneRow::single(format!("Events that mention {}", node.view.name), events - taken));
     let inside = draw_panes(app, &bands, true, rest, theme, buf);
-    draw_lines(&peer_state_lines(node, inside[0].width), theme, inside[0], buf);
-    draw_lines(&load_lines(node, now), theme, inside[1], buf);
+    draw_lines(&build_peer_state_lines(node, inside[0].width), theme, inside[0], buf);
+    draw_lines(&build_load_lines(node, now), theme, inside[1], buf);
     draw_replica_counts(&copies, theme, inside[2], buf);
-    draw_lines(&lag_lines(node, &at, inside[3].width), theme, inside[3], buf);
+    draw_lines(&build_lag_lines(node, &at, inside[3].width), theme, inside[3], buf);
     let last = inside.len() - 1;
     trends.draw(theme, &inside[4..last], buf);
-    draw_lines(&event_lines(cluster, node), theme, inside[last], buf);
+    draw_lines(&build_event_lines(cluster, node), theme, inside[last], buf);
     dim_if_stale(app, body, buf);
 }
 
 /// Builds the title line, which contains the node's name and as many of its address, zone, weight,
 /// version and ID as fit.
-fn title_line(node: &Node, room: u16) -> TextLines {
+fn build_title_line(node: &Node, max_width: u16) -> TextLines {
     let seen = &node.view;
     let uid = proto::format::hex(node.uid.get(..4).unwrap_or(&node.uid));
     let parts = [
@@ -137,9 +150,9 @@ fn title_line(node: &Node, room: u16) -> TextLines {
         format!("kvd {}", if seen.version.is_empty() { UNKNOWN } else { &seen.version }),
         format!("id {uid}"),
     ];
-    let mut text = format!("Nodes > {}", shorten(&seen.name, 20));
+    let mut text = format!("Nodes > {}", truncate_to_width(&seen.name, 20));
     for part in parts.iter().filter(|part| !part.is_empty()) {
-        if width(&text) + 3 + width(part) <= usize::from(room) {
+        if width(&text) + 3 + width(part) <= usize::from(max_width) {
             text = text + "   " + part;
         }
     }
@@ -148,15 +161,15 @@ fn title_line(node: &Node, room: u16) -> TextLines {
 
 /// Builds the line that shows the node's state, how long it has been in that state and why, and
 /// whether the node is excluded from read quorums.
-fn state_line(node: &Node, now: Millis) -> TextLines {
-    let (text, level) = state(node, now);
+fn build_state_line(node: &Node, now: Millis) -> TextLines {
+    let (text, level) = format_state_cell(node, now);
     let since = match node.state() {
-        NodeState::Up => duration(now.saturating_sub(node.view.since_ms)),
+        NodeState::Up => format_millis(now.saturating_sub(node.view.since_ms)),
         _ => clock(node.view.since_ms),
     };
     let text = match node.state() {
         NodeState::Up if node.has_lost_data() => {
-            let sign = symbol(level);
+            let sign = severity_symbol(level);
             format!("{sign} up for {since}; lost data, excluded from read quorums until in sync")
         }
         NodeState::Up if !node.is_joining_or_leaving() && !node.view.draining => {
@@ -171,9 +184,9 @@ fn state_line(node: &Node, now: Millis) -> TextLines {
 }
 
 /// Builds the lines that describe how stopping the node would affect requests.
-fn stop_impact_lines(node: &Node, at: &RenderContext<'_>, room: u16) -> TextLines {
-    let room = usize::from(room).saturating_sub(2);
-    let Some(safety) = at.cluster.safety(&node.view.name, at.local_now) else {
+fn build_stop_impact_lines(node: &Node, at: &RenderContext<'_>, max_width: u16) -> TextLines {
+    let max_width = usize::from(max_width).saturating_sub(2);
+    let Some(safety) = at.cluster.stop_safety(&node.view.name, at.local_now) else {
         return vec![("safe to stop?  ? waiting for data".into(), Severity::Unknown)];
     };
     if safety.down {
@@ -181,7 +194,7 @@ fn stop_impact_lines(node: &Node, at: &RenderContext<'_>, room: u16) -> TextLine
     }
     if safety.safe {
         let text = "safe to stop?  yes, quorums are kept";
-        return vec![(shorten(text, room), Severity::Ok)];
+        return vec![(truncate_to_width(text, max_width), Severity::Ok)];
     }
     let count = match safety.partitions {
         1 => "1 partition".to_owned(),
@@ -189,42 +202,46 @@ fn stop_impact_lines(node: &Node, at: &RenderContext<'_>, room: u16) -> TextLine
     };
     let text = format!(
         "safe to stop?  {} no, {count} would fall below R or W in {}",
-        symbol(Severity::Warn),
+        severity_symbol(Severity::Warn),
         safety.keyspaces.join(" ")
     );
-    let mut text_lines = vec![(shorten(&text, room), Severity::Warn)];
-    let at_risk = partitions_at_risk(node, at);
+    let mut text_lines = vec![(truncate_to_width(&text, max_width), Severity::Warn)];
+    let at_risk = list_partitions_at_risk(node, at);
     if !at_risk.is_empty() {
-        text_lines.push((join_to_fit("   partitions  ", &at_risk, room), Severity::Ok));
+        text_lines.push((join_to_fit("   partitions  ", &at_risk, max_width), Severity::Ok));
     }
     text_lines
 }
 
 /// Returns labels for the partitions of the `default` keyspace that would lose quorum if the node
 /// stopped. The list is empty if the replica status has not been fetched.
-fn partitions_at_risk(node: &Node, at: &RenderContext<'_>) -> Vec<String> {
-    let quorum = at.cluster.quorum();
+fn list_partitions_at_risk(node: &Node, at: &RenderContext<'_>) -> Vec<String> {
+    let quorum = at.cluster.default_quorum_size();
     let reply_data = at.cluster.partitions(at.local_now).zip(quorum);
     let at_risk = reply_data
-        .map(|(reply, quorum)| partitions_below_quorum_without(reply, &node.view.name, quorum));
+        .map(|(reply, quorum)| partitions_below_quorum_if_stopped(reply, &node.view.name, quorum));
     at_risk.into_iter().flatten().map(|partition| format!("#{partition}")).collect()
 }
 
 /// Builds a list of the node's main metrics, one per line, for terminals that are too small for
 /// panes.
-fn key_figures(node: &Node, at: &RenderContext<'_>) -> TextLines {
+fn build_metric_lines(node: &Node, at: &RenderContext<'_>) -> TextLines {
     let now = at.now;
     let ((lag, level), (checked, checked_level)) =
-        (lag_cell(node.lag(), now), checked_cell(node, at));
+        (format_lag_cell(node.lag(), now), format_last_verified_cell(node, at));
     let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
     let missing = keys.map(|lag| format!(", {} keys, {}", count(lag.keys), bytes(lag.bytes)));
-    let copies = format!("replicas {}, share {}", node.view.copies, percent(node.view.share_ratio));
+    let copies = format!(
+        "replicas {}, share {}",
+        node.view.copies,
+        format_percentage(node.view.share_ratio)
+    );
     let mut text_lines = vec![
         (format!("lag      {lag}{}", missing.unwrap_or_default()), level),
         (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
         (copies, Severity::Ok),
     ];
-    text_lines.extend(load_lines(node, now));
+    text_lines.extend(build_load_lines(node, now));
     text_lines
 }
 
@@ -234,7 +251,7 @@ fn ago_suffix(age: &str) -> &'static str {
 
 /// Builds the lines that list the node's peers, grouped by the liveness state that each peer
 /// reports for the node.
-fn peer_state_lines(node: &Node, area_width: u16) -> TextLines {
+fn build_peer_state_lines(node: &Node, area_width: u16) -> TextLines {
     if node.view.seen_by.is_empty() {
         return vec![("(no reports)".into(), Severity::Unknown)];
     }
@@ -244,19 +261,19 @@ fn peer_state_lines(node: &Node, area_width: u16) -> TextLines {
         (NodeState::Up, "up", Severity::Ok),
         (NodeState::Unknown, "unknown", Severity::Unknown),
     ];
-    let room = usize::from(area_width).saturating_sub(2);
+    let max_width = usize::from(area_width).saturating_sub(2);
     let mut text_lines = Vec::new();
     for (state, word, level) in words {
         let of = node.view.seen_by.iter().filter(|seen| seen.state() == state);
         let names: Vec<String> = of.map(|seen| seen.node.clone()).collect();
-        let mark = if level == Severity::Ok { "" } else { symbol(level) };
+        let mark = if level == Severity::Ok { "" } else { severity_symbol(level) };
         let label = format!("{word} {mark}");
         let gap = " ".repeat(10_usize.saturating_sub(width(&label)));
         let text = match names[..] {
             [] => continue,
             ref names => names.join(" "),
         };
-        let lines = wrap(&text, room.saturating_sub(10), 3);
+        let lines = wrap(&text, max_width.saturating_sub(10), 3);
         for (at, line) in lines.into_iter().enumerate() {
             let lead = if at == 0 { format!("{label}{gap}") } else { " ".repeat(10) };
             text_lines.push((lead + &line, level));
@@ -265,23 +282,23 @@ fn peer_state_lines(node: &Node, area_width: u16) -> TextLines {
     let unlinked = node.view.seen_by.iter().filter(|seen| !seen.linked);
     let unlinked: Vec<String> = unlinked.map(|seen| seen.node.clone()).collect();
     if !unlinked.is_empty() {
-        text_lines.push((join_to_fit("no link   ", &unlinked, room), Severity::Ok));
+        text_lines.push((join_to_fit("no link   ", &unlinked, max_width), Severity::Ok));
     }
     text_lines
 }
 
-fn load_title(node: &Node, now: Millis) -> String {
+fn format_load_title(node: &Node, now: Millis) -> String {
     let age = now.saturating_sub(node.view.stats_at_ms);
     match &node.view.stats {
         None => "Load: never reported".into(),
-        Some(_) if age > STATS_AGE_MAX => format!("Load as of {} ago", duration(age)),
+        Some(_) if age > STATS_AGE_MAX => format!("Load as of {} ago", format_millis(age)),
         Some(_) => "Load".into(),
     }
 }
 
 /// Builds the lines that describe the node's load. Outdated request rates are shown as unknown,
 /// whereas sizes always show the last reported value.
-fn load_lines(node: &Node, now: Millis) -> TextLines {
+fn build_load_lines(node: &Node, now: Millis) -> TextLines {
     let old = now.saturating_sub(node.view.stats_at_ms) > STATS_AGE_MAX;
     let p99 = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
     let mut text_lines = match &node.load {
@@ -289,8 +306,8 @@ fn load_lines(node: &Node, now: Millis) -> TextLines {
         Some(load) => {
             let rates = load.rates;
             let failing = if rates.failures > 0.0 { Severity::Warn } else { Severity::Ok };
-            let line = |what: &str, per_s: f64, micros| {
-                format!("{what}  {:>7}  p99 {:>6}", rate(per_s) + "/s", p99(micros))
+            let line = |label_text: &str, per_s: f64, micros| {
+                format!("{label_text}  {:>7}  p99 {:>6}", rate(per_s) + "/s", p99(micros))
             };
             let fails = format!("   fail {}/s", rate(rates.failures));
             vec![
@@ -316,24 +333,24 @@ fn load_lines(node: &Node, now: Millis) -> TextLines {
     let level = if bad.is_empty() { Severity::Ok } else { Severity::Warn };
     let ring = node.view.layout.as_ref().map_or_else(|| UNKNOWN.into(), |it| it.depth.to_string());
     let differs = if node.ring_differs {
-        format!(" {} differs", symbol(Severity::Warn))
+        format!(" {} differs", severity_symbol(Severity::Warn))
     } else {
         String::new()
     };
     text_lines.push((
-        format!("hints {}{mark}  ring {ring}{differs}{bad}", count(hint_count(stats))),
+        format!("hints {}{mark}  ring {ring}{differs}{bad}", count(count_hints(stats))),
         level,
     ));
     text_lines
 }
 
-fn replicas_title(node: &Node) -> String {
-    format!("Replicas: {}, {} of total", node.view.copies, percent(node.view.share_ratio))
+fn format_replicas_title(node: &Node) -> String {
+    format!("Replicas: {}, {} of total", node.view.copies, format_percentage(node.view.share_ratio))
 }
 
 /// Counts the node's partitions, grouped by how many live replicas they have on other nodes. The
 /// result is empty if the replica status has not been fetched.
-fn other_replica_counts(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
+fn count_partitions_by_other_replicas(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
     let reply_data = cluster.partitions(app.displayed_time());
     reply_data.map(|reply| count_by_other_live_replicas(reply, &node.view.name)).unwrap_or_default()
 }
@@ -341,7 +358,7 @@ fn other_replica_counts(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize>
 fn draw_replica_counts(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     if count.is_empty() {
         let text = "? waiting for replica status";
-        put(buf, area, area.x + 1, area.y, text, theme.dim());
+        draw_text(buf, area, area.x + 1, area.y, text, theme.dim());
         return;
     }
     let (n, all) = (count.len(), count.iter().sum::<usize>().max(1));
@@ -349,8 +366,8 @@ fn draw_replica_counts(count: &[usize], theme: &Theme, area: Rect, buf: &mut Can
     for (y, (live, partitions)) in (area.y..area.bottom()).zip(count.iter().enumerate().rev()) {
         let head = format!(" {live}/{n} live elsewhere ");
         let tail = format!(" {partitions:>digits$}");
-        let room = usize::from(area.width).saturating_sub(width(&head) + width(&tail) + 1);
-        let full = (partitions * room).div_ceil(all).min(room);
+        let max_width = usize::from(area.width).saturating_sub(width(&head) + width(&tail) + 1);
+        let full = (partitions * max_width).div_ceil(all).min(max_width);
         // Without this node, only these replicas remain.
         let level = match (partitions, live) {
             (0, _) => Severity::Ok,
@@ -359,37 +376,38 @@ fn draw_replica_counts(count: &[usize], theme: &Theme, area: Rect, buf: &mut Can
             _ => Severity::Ok,
         };
         let style = theme.severity_style(level);
-        let x = put(buf, area, area.x, y, &head, style);
-        let x = put(buf, area, x, y, &"█".repeat(full), style);
-        let x = put(buf, area, x, y, &"░".repeat(room - full), theme.dim());
-        put(buf, area, x, y, &tail, style);
+        let x = draw_text(buf, area, area.x, y, &head, style);
+        let x = draw_text(buf, area, x, y, &"█".repeat(full), style);
+        let x = draw_text(buf, area, x, y, &"░".repeat(max_width - full), theme.dim());
+        draw_text(buf, area, x, y, &tail, style);
     }
 }
 
-fn lag_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
+fn build_lag_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
     let (cluster, now) = (at.cluster, at.now);
     let ((lag, level), (checked, checked_level)) =
-        (lag_cell(node.lag(), now), checked_cell(node, at));
+        (format_lag_cell(node.lag(), now), format_last_verified_cell(node, at));
     let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
     let missing = keys.map(|lag| format!(", {} keys", count(lag.keys))).unwrap_or_default();
     let in_words = format!("lag      {lag}{missing}");
-    let with_sparks = format!("{in_words}  {}", sparkline_cell(node, at).0);
+    let with_sparks = format!("{in_words}  {}", format_sparkline_cell(node, at).0);
     let fits = width(&with_sparks) + 2 <= usize::from(area_width);
     let with_sparks = if fits { with_sparks } else { in_words };
     let mut text_lines = vec![
         (with_sparks, level),
         (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
     ];
-    text_lines.extend(hint_lines(cluster, node, area_width));
+    text_lines.extend(build_hint_lines(cluster, node, area_width));
     text_lines
 }
 
 /// Returns the log entries that mention the node, newest first.
-fn event_lines(cluster: &Cluster, node: &Node) -> TextLines {
+fn build_event_lines(cluster: &Cluster, node: &Node) -> TextLines {
     let entries =
         cluster.log.newest_first().filter(|entry| mentions_node(&entry.text, &node.view.name));
     let line = |entry: &crate::state::LogEntry| {
-        let text = format!("{}  {}  {}", clock(entry.at_ms), symbol(entry.severity), entry.text);
+        let text =
+            format!("{}  {}  {}", clock(entry.at_ms), severity_symbol(entry.severity), entry.text);
         (text, entry.severity)
     };
     let text_lines: TextLines = entries.take(64).map(line).collect();

@@ -4,12 +4,12 @@ use super::compact;
 use crate::app::App;
 use crate::state::{Cluster, Load, Millis, Node, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, bytes, count, duration, latency, percent, rate};
-use crate::view::text::{put, shorten, width};
+use crate::view::number::{UNKNOWN, bytes, count, format_millis, format_percentage, latency, rate};
+use crate::view::text::{draw_text, truncate_to_width, width};
 use crate::view::theme::Theme;
 use crate::view::widgets::cells::{
-    BAR_HALF, STOP_COLUMN, checked_cell, deviation_bar, deviation_cell, hint_count, lag_cell,
-    state, with_symbol,
+    BAR_HALF, STOP_COLUMN, append_severity_symbol, count_hints, format_deviation_bar,
+    format_deviation_cell, format_lag_cell, format_last_verified_cell, format_state_cell,
 };
 use crate::view::widgets::chrome;
 use crate::view::widgets::frame::PaneRow;
@@ -29,21 +29,21 @@ const COLUMNS: [Column; 23] = [
         rank: 0,
         min_width: 4,
         align_right: false,
-        cell: |node, _| (shorten(&node.view.name, NAME_MAX), Severity::Ok),
+        cell: |node, _| (truncate_to_width(&node.view.name, NAME_MAX), Severity::Ok),
     },
     Column {
         title: "zone",
         rank: 10,
         min_width: 4,
         align_right: false,
-        cell: |node, _| (shorten(&node.view.zone, NAME_MAX), Severity::Ok),
+        cell: |node, _| (truncate_to_width(&node.view.zone, NAME_MAX), Severity::Ok),
     },
     Column {
         title: "state",
         rank: 0,
         min_width: 4,
         align_right: false,
-        cell: |node, at| state(node, at.now),
+        cell: |node, at| format_state_cell(node, at.now),
     },
     STOP_COLUMN,
     Column {
@@ -51,75 +51,93 @@ const COLUMNS: [Column; 23] = [
         rank: 4,
         min_width: 5,
         align_right: true,
-        cell: |node, _| (percent(node.view.share_ratio), Severity::Ok),
+        cell: |node, _| (format_percentage(node.view.share_ratio), Severity::Ok),
     },
-    Column { title: "dev  ", rank: 5, min_width: 6, align_right: true, cell: deviation_cell },
+    Column {
+        title: "dev  ",
+        rank: 5,
+        min_width: 6,
+        align_right: true,
+        cell: format_deviation_cell,
+    },
     Column {
         title: "vs fair",
         rank: 9,
         min_width: 2 * BAR_HALF + 1,
         align_right: false,
-        cell: |node, _| (deviation_bar(node), node.share_severity()),
+        cell: |node, _| (format_deviation_bar(node), node.share_severity()),
     },
     Column {
         title: "lag",
         rank: 3,
         min_width: 6,
         align_right: true,
-        cell: |node, at| lag_cell(node.lag(), at.now),
+        cell: |node, at| format_lag_cell(node.lag(), at.now),
     },
-    Column { title: "checked", rank: 7, min_width: 7, align_right: true, cell: checked_cell },
-    Column { title: "rtt", rank: 8, min_width: 6, align_right: true, cell: rtt },
+    Column {
+        title: "checked",
+        rank: 7,
+        min_width: 7,
+        align_right: true,
+        cell: format_last_verified_cell,
+    },
+    Column { title: "rtt", rank: 8, min_width: 6, align_right: true, cell: format_rtt_cell },
     Column {
         title: "get/s",
         rank: 1,
         min_width: 5,
         align_right: true,
-        cell: |node, _| load_cell(node, |load| rate(load.rates.gets)),
+        cell: |node, _| format_load_cell(node, |load| rate(load.rates.gets)),
     },
     Column {
         title: "put/s",
         rank: 2,
         min_width: 5,
         align_right: true,
-        cell: |node, _| load_cell(node, |load| rate(load.rates.puts)),
+        cell: |node, _| format_load_cell(node, |load| rate(load.rates.puts)),
     },
     Column {
         title: "p99get",
         rank: 12,
         min_width: 6,
         align_right: true,
-        cell: |node, _| load_cell(node, |load| latency_or_dash(load.get_p99())),
+        cell: |node, _| format_load_cell(node, |load| format_latency_or_dash(load.get_p99())),
     },
     Column {
         title: "p99put",
         rank: 13,
         min_width: 6,
         align_right: true,
-        cell: |node, _| load_cell(node, |load| latency_or_dash(load.put_p99())),
+        cell: |node, _| format_load_cell(node, |load| format_latency_or_dash(load.put_p99())),
     },
-    Column { title: "fail/s", rank: 11, min_width: 6, align_right: true, cell: failures },
-    Column { title: "disk  ", rank: 6, min_width: 6, align_right: true, cell: disk },
+    Column {
+        title: "fail/s",
+        rank: 11,
+        min_width: 6,
+        align_right: true,
+        cell: format_failures_cell,
+    },
+    Column { title: "disk  ", rank: 6, min_width: 6, align_right: true, cell: format_disk_cell },
     Column {
         title: "data",
         rank: 14,
         min_width: 6,
         align_right: true,
-        cell: |node, _| stats_cell(node, |stats| bytes(stats.data_bytes)),
+        cell: |node, _| format_stats_cell(node, |stats| bytes(stats.data_bytes)),
     },
     Column {
         title: "keys",
         rank: 15,
         min_width: 5,
         align_right: true,
-        cell: |node, _| stats_cell(node, |stats| count(stats.keys)),
+        cell: |node, _| format_stats_cell(node, |stats| count(stats.keys)),
     },
     Column {
         title: "hints",
         rank: 16,
         min_width: 5,
         align_right: true,
-        cell: |node, _| stats_cell(node, |stats| count(hint_count(stats))),
+        cell: |node, _| format_stats_cell(node, |stats| count(count_hints(stats))),
     },
     Column {
         title: "replicas",
@@ -140,7 +158,7 @@ const COLUMNS: [Column; 23] = [
         rank: 19,
         min_width: 7,
         align_right: false,
-        cell: |node, _| (shorten(&node.view.address, NAME_MAX), Severity::Ok),
+        cell: |node, _| (truncate_to_width(&node.view.address, NAME_MAX), Severity::Ok),
     },
     Column {
         title: "kvd",
@@ -149,7 +167,7 @@ const COLUMNS: [Column; 23] = [
         align_right: false,
         cell: |node, _| match node.view.version.as_str() {
             "" => (UNKNOWN.into(), Severity::Ok),
-            version => (shorten(version, NAME_MAX), Severity::Ok),
+            version => (truncate_to_width(version, NAME_MAX), Severity::Ok),
         },
     },
 ];
@@ -173,8 +191,12 @@ pub(crate) fn render(
     let mut rows = area;
     if let (Some(row), 4..) = (app.selected_row(), area.height) {
         rows.height -= 1;
-        let text = detail_line(app.nodes()[row], now, usize::from(area.width).saturating_sub(2));
-        put(buf, area, area.x + 1, area.bottom() - 1, &text, theme.note());
+        let text = format_detail_line(
+            app.visible_nodes()[row],
+            now,
+            usize::from(area.width).saturating_sub(2),
+        );
+        draw_text(buf, area, area.x + 1, area.bottom() - 1, &text, theme.note_style());
     }
     let columns = if all { &COLUMNS[..] } else { &COLUMNS[..OVERVIEW_COLUMNS] };
     table::render(app, cluster, columns, theme, rows, buf);
@@ -189,20 +211,21 @@ pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas
     }
     let roomy = area.width >= 72 && area.height >= 20;
     let lines = if roomy { [2, 3, 2] } else { [1, 0, 0] };
-    let Some((cluster, body)) = chrome::draw_top(app, theme, area, roomy, lines, buf) else {
+    let Some((cluster, body)) = chrome::draw_header_and_health(app, theme, area, roomy, lines, buf)
+    else {
         return;
     };
-    let title = chrome::list_title(app, "Nodes", "problems first");
-    let bands = [PaneRow::one(title, body.height.saturating_sub(2))];
+    let title = chrome::format_list_title(app, "Nodes", "problems first");
+    let bands = [PaneRow::single(title, body.height.saturating_sub(2))];
     let inside = chrome::draw_panes(app, &bands, roomy, body, theme, buf);
     render(app, cluster, theme, inside[0], true, buf);
     chrome::dim_if_stale(app, body, buf);
 }
 
 /// Formats the line of details shown for the selected node, truncated to `max_width` columns.
-fn detail_line(node: &Node, now: Millis, room: usize) -> String {
+fn format_detail_line(node: &Node, now: Millis, max_width: usize) -> String {
     let seen = &node.view;
-    let since = duration(now.saturating_sub(seen.since_ms));
+    let since = format_millis(now.saturating_sub(seen.since_ms));
     let up = node.state() == NodeState::Up;
     let parts = [
         if up { format!("up for {since}") } else { seen.why.clone() },
@@ -213,20 +236,20 @@ fn detail_line(node: &Node, now: Millis, room: usize) -> String {
     ];
     let mut text = format!("{}  {}", seen.name, seen.address);
     for part in parts.iter().filter(|part| !part.is_empty()) {
-        if width(&text) + 2 + width(part) <= room {
+        if width(&text) + 2 + width(part) <= max_width {
             text = text + "  " + part;
         }
     }
-    shorten(&text, room)
+    truncate_to_width(&text, max_width)
 }
 
-fn disk(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_disk_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     let old = if node.state() == NodeState::Up { "" } else { UNKNOWN };
     let text = node.disk_percent().map_or_else(|| UNKNOWN.into(), |used| format!("{used}%{old}"));
-    with_symbol(text, node.disk_severity())
+    append_severity_symbol(text, node.disk_severity())
 }
 
-fn rtt(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+fn format_rtt_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     let text = match node.view.latency_us {
         _ if node.is_connected => "self".into(),
         0 => UNKNOWN.into(),
@@ -236,23 +259,23 @@ fn rtt(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     (text, Severity::Ok)
 }
 
-fn failures(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    let (text, _) = load_cell(node, |load| rate(load.rates.failures));
+fn format_failures_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    let (text, _) = format_load_cell(node, |load| rate(load.rates.failures));
     let failing = node.load.as_ref().is_some_and(|load| load.rates.failures > 0.0);
     (text, if failing { Severity::Warn } else { Severity::Ok })
 }
 
-fn load_cell(node: &Node, text: fn(&Load) -> String) -> (String, Severity) {
+fn format_load_cell(node: &Node, text: fn(&Load) -> String) -> (String, Severity) {
     (node.load.as_ref().map_or_else(|| UNKNOWN.into(), text), Severity::Ok)
 }
 
-fn stats_cell(node: &Node, text: fn(&proto::v1::NodeStats) -> String) -> (String, Severity) {
+fn format_stats_cell(node: &Node, text: fn(&proto::v1::NodeStats) -> String) -> (String, Severity) {
     let fresh = node.view.stats.as_ref().filter(|_| node.state() == NodeState::Up);
     (fresh.map_or_else(|| UNKNOWN.into(), text), Severity::Ok)
 }
 
 /// Formats a latency, or returns `-` if there were no requests to measure. This differs from `?`,
 /// which marks an unknown value.
-fn latency_or_dash(micros: Option<u64>) -> String {
+fn format_latency_or_dash(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }

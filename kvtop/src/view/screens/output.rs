@@ -3,7 +3,7 @@
 use crate::app::CommandOutput;
 use crate::view::canvas::Canvas;
 use crate::view::draw_status_line;
-use crate::view::text::{put, width};
+use crate::view::text::{draw_text, width};
 use crate::view::theme::Theme;
 use crate::view::widgets::frame::{self, PaneRow};
 use ratatui_core::layout::Rect;
@@ -15,7 +15,7 @@ pub(crate) fn render(output: &CommandOutput, theme: &Theme, area: Rect, buf: &mu
     let framed = area.height >= 6 && area.width >= 30;
     let inside = if framed {
         let status = output.exit_status.as_deref().unwrap_or("running");
-        let band = [PaneRow::one(format!("{}  {status}", output.command), area.height - 2)];
+        let band = [PaneRow::single(format!("{}  {status}", output.command), area.height - 2)];
         let keys = if output.exit_status.is_some() { "Esc close" } else { "Esc stop" };
         let foot = format!("{keys}  ↑↓ ←→ scroll  G end  : new command  y copy");
         frame::draw(area, &band, &foot, theme, buf)[0]
@@ -25,11 +25,11 @@ pub(crate) fn render(output: &CommandOutput, theme: &Theme, area: Rect, buf: &mu
     let from = output.scroll.first_visible_line(output.lines.len(), usize::from(inside.height));
     for (y, line) in (inside.y..inside.bottom()).zip(output.lines.iter().skip(from)) {
         let shown: String = line.chars().skip(output.column).collect();
-        put(buf, inside, inside.x, y, &shown, Style::new());
+        draw_text(buf, inside, inside.x, y, &shown, Style::new());
     }
     if output.lines.is_empty() {
         let text = if output.exit_status.is_some() { "no output" } else { "waiting for output" };
-        put(buf, inside, inside.x, inside.y, text, theme.dim());
+        draw_text(buf, inside, inside.x, inside.y, text, theme.dim());
     }
 }
 
@@ -41,15 +41,15 @@ pub(crate) fn draw_prompt(
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let room = usize::from(area.width);
+    let max_width = usize::from(area.width);
     let mut typed = format!(" :{line}_");
     // Keep the end of the line visible, because that is where the user is typing.
-    while width(&typed) > room && !typed.is_empty() {
+    while width(&typed) > max_width && !typed.is_empty() {
         typed.remove(0);
     }
     let mut more = String::new();
     for candidate in candidates {
-        if width(&typed) + width(&more) + width(candidate) + 4 <= room {
+        if width(&typed) + width(&more) + width(candidate) + 4 <= max_width {
             more = format!("{more}  {candidate}");
         }
     }

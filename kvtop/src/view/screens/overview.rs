@@ -5,9 +5,11 @@ use super::{compact, moves, nodes};
 use crate::app::App;
 use crate::state::Cluster;
 use crate::view::canvas::Canvas;
-use crate::view::text::{below, put};
+use crate::view::text::{area_below, draw_text};
 use crate::view::theme::Theme;
-use crate::view::widgets::chrome::{self, dim_if_stale, draw_panes, draw_top, key_hints};
+use crate::view::widgets::chrome::{
+    self, dim_if_stale, draw_header_and_health, draw_panes, format_key_hints,
+};
 use crate::view::widgets::frame::{self, PaneRow};
 use crate::view::widgets::trends::Trends;
 use crate::view::widgets::{event_log, request_rates, ring_health};
@@ -44,15 +46,16 @@ fn draw_operations_line(
     buf: &mut Canvas<'_>,
 ) -> Rect {
     const LABEL: &str = "  moves   ";
-    let room = usize::from(body.width).saturating_sub(LABEL.len());
+    let max_width = usize::from(body.width).saturating_sub(LABEL.len());
     let now = cluster.connected_node_time(app.displayed_time());
-    let Some(text) = moves::summary(cluster, now, room) else { return body };
-    put(buf, body, body.x, body.y, &format!("{LABEL}{text}"), theme.note());
-    below(body, 1)
+    let Some(text) = moves::format_operations_summary(cluster, now, max_width) else { return body };
+    draw_text(buf, body, body.x, body.y, &format!("{LABEL}{text}"), theme.note_style());
+    area_below(body, 1)
 }
 
 fn draw_single_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_top(app, theme, area, false, [1, 3, 2], buf) else {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, false, [1, 3, 2], buf)
+    else {
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
@@ -68,23 +71,39 @@ fn draw_summary_and_table(
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let room = usize::from(body.width);
-    put(buf, body, body.x, body.y, &request_rates::summary_line(app, cluster, room), Style::new());
-    put(buf, body, body.x, body.y + 1, &ring_health::summary_line(cluster), Style::new());
+    let max_width = usize::from(body.width);
+    draw_text(
+        buf,
+        body,
+        body.x,
+        body.y,
+        &request_rates::format_summary_line(app, cluster, max_width),
+        Style::new(),
+    );
+    draw_text(
+        buf,
+        body,
+        body.x,
+        body.y + 1,
+        &ring_health::format_summary_line(cluster),
+        Style::new(),
+    );
     let table = Rect { y: body.y + 2, height: body.height.saturating_sub(2), ..body };
-    let title = chrome::list_title(app, "Nodes", "problems first");
-    let bands = [PaneRow::one(title, table.height.saturating_sub(2))];
-    let inside = frame::draw(table, &bands, &key_hints(app, room, with_tabs), theme, buf);
+    let title = chrome::format_list_title(app, "Nodes", "problems first");
+    let bands = [PaneRow::single(title, table.height.saturating_sub(2))];
+    let inside =
+        frame::draw(table, &bands, &format_key_hints(app, max_width, with_tabs), theme, buf);
     nodes::render(app, cluster, theme, inside[0], false, buf);
     dim_if_stale(app, body, buf);
 }
 
 fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_top(app, theme, area, true, [2, 3, 2], buf) else {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [2, 3, 2], buf)
+    else {
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
-    let copies = ring_health::replicas_height(cluster).clamp(4, 6);
+    let copies = ring_health::replicas_pane_height(cluster).clamp(4, 6);
     let strip = 1;
     if body.height < 5 + copies + strip + TABLE_MIN {
         return draw_summary_and_table(app, cluster, theme, true, body, buf);
@@ -93,17 +112,17 @@ fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table = nodes::preferred_height(app).min(free.saturating_sub(2)).max(TABLE_MIN);
     let events = free.saturating_sub(table);
     let bands = [
-        PaneRow::two(
-            ring_health::replicas_title(cluster),
-            request_rates::title(app, cluster),
+        PaneRow::pair(
+            ring_health::format_replicas_title(cluster),
+            request_rates::format_title(app, cluster),
             copies,
         ),
-        PaneRow::one(chrome::list_title(app, "Nodes", "problems first"), table),
-        PaneRow::one(strip_title(cluster, body, strip), strip),
-        PaneRow::one("Log, newest first", events),
+        PaneRow::single(chrome::format_list_title(app, "Nodes", "problems first"), table),
+        PaneRow::single(format_strip_title(cluster, body, strip), strip),
+        PaneRow::single("Log, newest first", events),
     ];
     let inside = draw_panes(app, &bands, true, body, theme, buf);
-    ring_health::draw_replicas(cluster, theme, inside[0], buf);
+    ring_health::draw_replica_histogram(cluster, theme, inside[0], buf);
     request_rates::render(app, cluster, theme, inside[1], buf);
     nodes::render(app, cluster, theme, inside[2], false, buf);
     ring_health::draw_strip(cluster, theme, inside[3], buf);
@@ -112,35 +131,41 @@ fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
 }
 
 fn draw_with_charts(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_top(app, theme, area, true, [2, 3, 2], buf) else {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [2, 3, 2], buf)
+    else {
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
-    let copies = ring_health::replicas_height(cluster).clamp(4, 8);
+    let copies = ring_health::replicas_pane_height(cluster).clamp(4, 8);
     let strip = ring_health::strip_height(cluster, body.width.saturating_sub(2)).min(8);
     // Subtract the borders of all panes except the charts.
     let free = body.height.saturating_sub(4 + copies + strip);
     let table = nodes::preferred_height(app).min(free.saturating_sub(CHARTS_MIN)).max(TABLE_MIN);
     let trends = Trends::for_cluster(app, cluster);
-    let charts = trends.pane_rows(body.width, free.saturating_sub(table));
+    let charts = trends.build_pane_rows(body.width, free.saturating_sub(table));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let copies = copies + free.saturating_sub(table + taken);
-    let mut bands = vec![PaneRow::one(chrome::list_title(app, "Nodes", "problems first"), table)];
+    let mut bands =
+        vec![PaneRow::single(chrome::format_list_title(app, "Nodes", "problems first"), table)];
     bands.extend(charts);
-    bands.push(PaneRow::one(strip_title(cluster, body, strip), strip));
-    bands.push(PaneRow::two(ring_health::replicas_title(cluster), "Log, newest first", copies));
+    bands.push(PaneRow::single(format_strip_title(cluster, body, strip), strip));
+    bands.push(PaneRow::pair(
+        ring_health::format_replicas_title(cluster),
+        "Log, newest first",
+        copies,
+    ));
     let inside = draw_panes(app, &bands, true, body, theme, buf);
     let wide = body.width >= ALL_COLUMNS_WIDTH;
     nodes::render(app, cluster, theme, inside[0], wide, buf);
     let [charts @ .., strip, copies, events] = &inside[1..] else { return };
     trends.draw(theme, charts, buf);
     ring_health::draw_strip(cluster, theme, *strip, buf);
-    ring_health::draw_replicas(cluster, theme, *copies, buf);
+    ring_health::draw_replica_histogram(cluster, theme, *copies, buf);
     event_log::render(cluster, theme, *events, buf);
     dim_if_stale(app, body, buf);
 }
 
-fn strip_title(cluster: &Cluster, body: Rect, rows: u16) -> String {
-    let room = usize::from(body.width).saturating_sub(6);
-    ring_health::strip_title(cluster, body.width.saturating_sub(2), rows, room)
+fn format_strip_title(cluster: &Cluster, body: Rect, rows: u16) -> String {
+    let max_width = usize::from(body.width).saturating_sub(6);
+    ring_health::format_strip_title(cluster, body.width.saturating_sub(2), rows, max_width)
 }

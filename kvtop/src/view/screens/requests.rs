@@ -5,10 +5,12 @@ use crate::app::App;
 use crate::state::{Load, Node, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, latency, rate};
-use crate::view::text::shorten;
-use crate::view::theme::{Theme, symbol};
-use crate::view::widgets::chart::window_label;
-use crate::view::widgets::chrome::{self, SizeClass, dim_if_stale, draw_panes, draw_top};
+use crate::view::text::truncate_to_width;
+use crate::view::theme::{Theme, severity_symbol};
+use crate::view::widgets::chart::format_window_label;
+use crate::view::widgets::chrome::{
+    self, SizeClass, dim_if_stale, draw_header_and_health, draw_panes,
+};
 use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::heatmap;
 use crate::view::widgets::table::{self, Column, RenderContext};
@@ -24,79 +26,85 @@ const COLUMNS: [Column; 11] = [
         rank: 0,
         min_width: 4,
         align_right: false,
-        cell: |node, _| (shorten(&node.view.name, 20), Severity::Ok),
+        cell: |node, _| (truncate_to_width(&node.view.name, 20), Severity::Ok),
     },
     Column {
         title: "get/s",
         rank: 0,
         min_width: 6,
         align_right: true,
-        cell: |it, _| load_cell(it, gets),
+        cell: |it, _| format_load_cell(it, format_get_rate),
     },
     Column {
         title: "p50get",
         rank: 4,
         min_width: 6,
         align_right: true,
-        cell: |it, _| load_cell(it, get_p50),
+        cell: |it, _| format_load_cell(it, format_get_p50),
     },
     Column {
         title: "p99get",
         rank: 2,
         min_width: 6,
         align_right: true,
-        cell: |it, _| load_cell(it, get_p99),
+        cell: |it, _| format_load_cell(it, format_get_p99),
     },
     Column {
         title: "put/s",
         rank: 0,
         min_width: 6,
         align_right: true,
-        cell: |it, _| load_cell(it, puts),
+        cell: |it, _| format_load_cell(it, format_put_rate),
     },
     Column {
         title: "p50put",
         rank: 5,
         min_width: 6,
         align_right: true,
-        cell: |it, _| load_cell(it, put_p50),
+        cell: |it, _| format_load_cell(it, format_put_p50),
     },
     Column {
         title: "p99put",
         rank: 3,
         min_width: 6,
         align_right: true,
-        cell: |it, _| load_cell(it, put_p99),
+        cell: |it, _| format_load_cell(it, format_put_p99),
     },
-    Column { title: "fail/s", rank: 1, min_width: 6, align_right: true, cell: failures },
+    Column {
+        title: "fail/s",
+        rank: 1,
+        min_width: 6,
+        align_right: true,
+        cell: format_failures_cell,
+    },
     Column {
         title: "siblings/s",
         rank: 7,
         min_width: 8,
         align_right: true,
-        cell: |it, _| load_cell(it, siblings),
+        cell: |it, _| format_load_cell(it, format_sibling_rate),
     },
     Column {
         title: "repairs/s",
         rank: 6,
         min_width: 8,
         align_right: true,
-        cell: |it, _| load_cell(it, repairs),
+        cell: |it, _| format_load_cell(it, format_read_repair_rate),
     },
     Column {
         title: "zone",
         rank: 8,
         min_width: 4,
         align_right: false,
-        cell: |node, _| (shorten(&node.view.zone, 20), Severity::Ok),
+        cell: |node, _| (truncate_to_width(&node.view.zone, 20), Severity::Ok),
     },
 ];
 
 /// Draws the requests view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let title = chrome::list_title(app, "Requests by node", "failing first");
-    let table = |at: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        table::render(app, at.cluster, &COLUMNS, theme, inside, buf);
+    let title = chrome::format_list_title(app, "Requests by node", "failing first");
+    let table = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
+        table::render(app, context.cluster, &COLUMNS, theme, inside, buf);
     };
     match SizeClass::from_area(area) {
         SizeClass::Tiny => compact::draw_tiny(app, theme, area, buf),
@@ -107,7 +115,8 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
 }
 
 fn draw_full(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_top(app, theme, area, true, [1, 0, 0], buf) else {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    else {
         return;
     };
     // Subtract the borders above the heatmaps, above the table and below the table.
@@ -116,15 +125,16 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas
     let rest = free - heat;
     let table = table::preferred_height(app).min(rest.saturating_sub(6)).max(rest.min(5));
     let trends = Trends::for_requests(app, cluster);
-    let charts = trends.pane_rows(body.width, rest.saturating_sub(table));
+    let charts = trends.build_pane_rows(body.width, rest.saturating_sub(table));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
-    let when = window_label(app);
+    let when = format_window_label(app);
     let of = |what: &str| format!("{what} latency, {when}");
-    let mut bands = vec![PaneRow::two(of("Get"), of("Put"), heat)];
+    let mut bands = vec![PaneRow::pair(of("Get"), of("Put"), heat)];
     bands.extend(charts);
-    bands.push(PaneRow::one(title, rest - taken));
+    bands.push(PaneRow::single(title, rest - taken));
     let inside = draw_panes(app, &bands, true, body, theme, buf);
-    let window = app.window(cluster.history.end().unwrap_or(cluster.received_at));
+    let window =
+        app.chart_window(cluster.history.last_sample_time().unwrap_or(cluster.received_at));
     heatmap::render(cluster, window, false, theme, inside[0], buf);
     heatmap::render(cluster, window, true, theme, inside[1], buf);
     let last = inside.len() - 1;
@@ -135,55 +145,55 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas
 
 // === cells ===
 
-fn load_cell(node: &Node, text: fn(&Load) -> String) -> (String, Severity) {
+fn format_load_cell(node: &Node, text: fn(&Load) -> String) -> (String, Severity) {
     match &node.load {
         Some(load) => (text(load), Severity::Ok),
         None => (UNKNOWN.into(), Severity::Unknown),
     }
 }
 
-fn gets(load: &Load) -> String {
+fn format_get_rate(load: &Load) -> String {
     rate(load.rates.gets)
 }
 
-fn puts(load: &Load) -> String {
+fn format_put_rate(load: &Load) -> String {
     rate(load.rates.puts)
 }
 
-fn siblings(load: &Load) -> String {
+fn format_sibling_rate(load: &Load) -> String {
     rate(load.rates.siblings)
 }
 
-fn repairs(load: &Load) -> String {
+fn format_read_repair_rate(load: &Load) -> String {
     rate(load.rates.read_repairs)
 }
 
-fn get_p50(load: &Load) -> String {
-    latency_or_dash(load.get_quantile(0.5))
+fn format_get_p50(load: &Load) -> String {
+    format_latency_or_dash(load.get_quantile(0.5))
 }
 
-fn get_p99(load: &Load) -> String {
-    latency_or_dash(load.get_p99())
+fn format_get_p99(load: &Load) -> String {
+    format_latency_or_dash(load.get_p99())
 }
 
-fn put_p50(load: &Load) -> String {
-    latency_or_dash(load.put_quantile(0.5))
+fn format_put_p50(load: &Load) -> String {
+    format_latency_or_dash(load.put_quantile(0.5))
 }
 
-fn put_p99(load: &Load) -> String {
-    latency_or_dash(load.put_p99())
+fn format_put_p99(load: &Load) -> String {
+    format_latency_or_dash(load.put_p99())
 }
 
 /// Formats a latency, or `-` if there were no requests to measure.
-fn latency_or_dash(micros: Option<u64>) -> String {
+fn format_latency_or_dash(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }
 
-fn failures(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    let (text, level) = load_cell(node, |load| rate(load.rates.failures));
+fn format_failures_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    let (text, level) = format_load_cell(node, |load| rate(load.rates.failures));
     match &node.load {
         Some(load) if load.rates.failures > 0.0 => {
-            (format!("{} {text}", symbol(Severity::Warn)), Severity::Warn)
+            (format!("{} {text}", severity_symbol(Severity::Warn)), Severity::Warn)
         }
         _ => (text, level),
     }

@@ -6,10 +6,12 @@ use crate::app::App;
 use crate::state::{Node, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number;
-use crate::view::text::shorten;
-use crate::view::theme::{MOVING, Theme, symbol};
-use crate::view::widgets::cells::{BAR_HALF, STOP_COLUMN, deviation_bar, deviation_cell, lag_cell};
-use crate::view::widgets::ring_diagram::hue;
+use crate::view::text::truncate_to_width;
+use crate::view::theme::{MOVING, Theme, severity_symbol};
+use crate::view::widgets::cells::{
+    BAR_HALF, STOP_COLUMN, format_deviation_bar, format_deviation_cell, format_lag_cell,
+};
+use crate::view::widgets::ring_diagram::color_for_node;
 use crate::view::widgets::table::{self, Column, RenderContext};
 use proto::v1::{MoveNode, NodeState};
 use ratatui_core::layout::Rect;
@@ -20,7 +22,7 @@ use ratatui_core::style::{Modifier, Style};
 const COLUMNS: [Column; 9] = [
     SWATCH,
     NAME,
-    Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: zone },
+    Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: format_zone_cell },
     Column {
         title: "share",
         rank: 1,
@@ -28,13 +30,19 @@ const COLUMNS: [Column; 9] = [
         align_right: true,
         cell: |node, at| (format_share(node.view.share_ratio, at), Severity::Ok),
     },
-    Column { title: "dev  ", rank: 0, min_width: 6, align_right: true, cell: deviation_cell },
+    Column {
+        title: "dev  ",
+        rank: 0,
+        min_width: 6,
+        align_right: true,
+        cell: format_deviation_cell,
+    },
     Column {
         title: "vs fair",
         rank: 6,
         min_width: 2 * BAR_HALF + 1,
         align_right: false,
-        cell: |node, _| (deviation_bar(node), node.share_severity()),
+        cell: |node, _| (format_deviation_bar(node), node.share_severity()),
     },
     Column {
         title: "replicas",
@@ -48,7 +56,7 @@ const COLUMNS: [Column; 9] = [
         rank: 4,
         min_width: 6,
         align_right: true,
-        cell: |node, at| lag_cell(node.lag(), at.now),
+        cell: |node, at| format_lag_cell(node.lag(), at.now),
     },
     Column { rank: 3, ..STOP_COLUMN },
 ];
@@ -63,25 +71,37 @@ const CHANGE_COLUMNS: [Column; 8] = [
         rank: 1,
         min_width: 3,
         align_right: true,
-        cell: |node, at| share_cell(node, at, |it| it.share_before),
+        cell: |node, at| format_share_cell(node, at, |it| it.share_before),
     },
     Column {
         title: "now",
         rank: 0,
         min_width: 3,
         align_right: true,
-        cell: |node, at| share_cell(node, at, |it| it.share_now),
+        cell: |node, at| format_share_cell(node, at, |it| it.share_now),
     },
     Column {
         title: "new",
         rank: 0,
         min_width: 4,
         align_right: true,
-        cell: |node, at| share_cell(node, at, |it| it.share_after),
+        cell: |node, at| format_share_cell(node, at, |it| it.share_after),
     },
-    Column { title: "pending", rank: 3, min_width: 7, align_right: true, cell: pending_cell },
-    Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: zone },
-    Column { title: "dev  ", rank: 4, min_width: 6, align_right: true, cell: deviation_cell },
+    Column {
+        title: "pending",
+        rank: 3,
+        min_width: 7,
+        align_right: true,
+        cell: format_pending_replicas_cell,
+    },
+    Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: format_zone_cell },
+    Column {
+        title: "dev  ",
+        rank: 4,
+        min_width: 6,
+        align_right: true,
+        cell: format_deviation_cell,
+    },
 ];
 
 /// The column that shows a node's color in the ring diagram.
@@ -103,8 +123,8 @@ const NAME: Column = Column {
     min_width: 4,
     align_right: false,
     cell: |node, at| {
-        let (mark, level) = status_symbol(node, at, Severity::Ok);
-        let text = format!("{} {mark}", shorten(&node.view.name, NAME_MAX));
+        let (mark, level) = select_status_symbol(node, at, Severity::Ok);
+        let text = format!("{} {mark}", truncate_to_width(&node.view.name, NAME_MAX));
         (text.trim_end().to_owned(), level)
     },
 };
@@ -112,28 +132,33 @@ const NAME: Column = Column {
 /// Draws the share table, with columns that depend on whether a change is in progress.
 pub(crate) fn draw_share_table(
     app: &App,
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let columns = if is_changing(at) { &CHANGE_COLUMNS[1..] } else { &COLUMNS[1..] };
-    table::render(app, at.cluster, columns, theme, area, buf);
+    let columns = if is_rebalancing(context) { &CHANGE_COLUMNS[1..] } else { &COLUMNS[1..] };
+    table::render(app, context.cluster, columns, theme, area, buf);
 }
 
 /// Draws the share table, with a swatch of each node's diagram color before its name.
 pub(crate) fn draw_share_table_with_colors(
     app: &App,
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let columns = if is_changing(at) { &CHANGE_COLUMNS[..] } else { &COLUMNS[..] };
-    table::render(app, at.cluster, columns, theme, area, buf);
-    for (row, uid) in buf.nodes_in(area) {
-        let up = at.cluster.nodes.iter().any(|it| it.uid == uid && it.state() == NodeState::Up);
-        let color = if up { hue(at.cluster, &uid, theme, 1.0) } else { theme.critical_color(1.0) };
+    let columns = if is_rebalancing(context) { &CHANGE_COLUMNS[..] } else { &COLUMNS[..] };
+    table::render(app, context.cluster, columns, theme, area, buf);
+    for (row, uid) in buf.node_regions_in(area) {
+        let up =
+            context.cluster.nodes.iter().any(|it| it.uid == uid && it.state() == NodeState::Up);
+        let color = if up {
+            color_for_node(context.cluster, &uid, theme, 1.0)
+        } else {
+            theme.critical_color(1.0)
+        };
         let swatch = Rect { x: row.x + 1, width: 2, ..row }.intersection(row);
         // Keep the color on the selected row, which is otherwise drawn in reverse video.
         buf.set_style(swatch, Style::new().fg(color).remove_modifier(Modifier::REVERSED));
@@ -141,19 +166,19 @@ pub(crate) fn draw_share_table_with_colors(
 }
 
 /// Returns whether a running operation is changing any node's share of the data.
-pub(crate) fn is_changing(at: &RenderContext<'_>) -> bool {
-    let moves = at.cluster.operations(at.local_now);
-    moves.is_some_and(|moves| moves.in_progress().any(|op| !op.nodes.is_empty()))
+pub(crate) fn is_rebalancing(context: &RenderContext<'_>) -> bool {
+    let operations = context.cluster.operations(context.local_now);
+    operations.is_some_and(|operations| operations.in_progress().any(|op| !op.nodes.is_empty()))
 }
 
-fn zone(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    (shorten(&node.view.zone, NAME_MAX), Severity::Ok)
+fn format_zone_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    (truncate_to_width(&node.view.zone, NAME_MAX), Severity::Ok)
 }
 
 /// Returns the symbol for a node's most important condition, or a space if there is none.
-pub(crate) fn status_symbol(
+pub(crate) fn select_status_symbol(
     node: &Node,
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     share: Severity,
 ) -> (&'static str, Severity) {
     let state = match node.state() {
@@ -163,23 +188,29 @@ pub(crate) fn status_symbol(
         NodeState::Unknown | NodeState::Unspecified => Severity::Unknown,
     };
     match state.max(share) {
-        Severity::Ok if at.cluster.is_moving(node, at.local_now) => (MOVING, Severity::Ok),
+        Severity::Ok if context.cluster.is_moving(node, context.local_now) => {
+            (MOVING, Severity::Ok)
+        }
         Severity::Ok => (" ", Severity::Ok),
-        level if state > Severity::Ok => (symbol(state), level),
-        level if at.cluster.is_moving(node, at.local_now) => (MOVING, level),
-        level => (symbol(level), level),
+        level if state > Severity::Ok => (severity_symbol(state), level),
+        level if context.cluster.is_moving(node, context.local_now) => (MOVING, level),
+        level => (severity_symbol(level), level),
     }
 }
 
 /// Formats a node's share of the data as a percentage. The `%` sign is omitted to keep the column
 /// narrow.
-fn share_cell(node: &Node, at: &RenderContext<'_>, of: fn(&MoveNode) -> f64) -> (String, Severity) {
-    let change = at.cluster.share_change(&node.view.name, at.local_now);
-    let ratio = change.map_or(node.view.share_ratio, of);
-    (number::share(ratio, at.cluster.nodes.len()), Severity::Ok)
+fn format_share_cell(
+    node: &Node,
+    context: &RenderContext<'_>,
+    select: fn(&MoveNode) -> f64,
+) -> (String, Severity) {
+    let change = context.cluster.share_change(&node.view.name, context.local_now);
+    let ratio = change.map_or(node.view.share_ratio, select);
+    (number::format_share_value(ratio, context.cluster.nodes.len()), Severity::Ok)
 }
 
-fn pending_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
-    let change = at.cluster.share_change(&node.view.name, at.local_now);
+fn format_pending_replicas_cell(node: &Node, context: &RenderContext<'_>) -> (String, Severity) {
+    let change = context.cluster.share_change(&node.view.name, context.local_now);
     (change.map_or_else(String::new, |it| it.waiting.to_string()), Severity::Ok)
 }

@@ -1,15 +1,15 @@
 //! The ring screen's layout for large clusters. It shows a grid with one symbol per node, a
 //! histogram of the deviations from the fair share, and a table of the outliers.
 
-use super::holdings::{draw_partitions, node_summary};
-use super::ring::{draw_layout_pending, focused_node, strip_title};
-use super::share_table::{draw_share_table, status_symbol};
+use super::holdings::{build_node_summary, draw_partitions};
+use super::ring::{draw_layout_pending, focused_node, format_strip_title};
+use super::share_table::{draw_share_table, select_status_symbol};
 use crate::app::App;
 use crate::state::{Node, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::percent;
-use crate::view::text::{below, put, shorten, width};
-use crate::view::theme::{MOVING, SPARKS, Theme, symbol};
+use crate::view::number::format_percentage;
+use crate::view::text::{area_below, draw_text, truncate_to_width, width};
+use crate::view::theme::{MOVING, SPARKS, Theme, severity_symbol};
 use crate::view::widgets::chrome::{draw_lines, draw_panes};
 use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::ring_health;
@@ -39,48 +39,48 @@ const GROUP_SIZE: usize = 10;
 /// Draws the large-cluster ring view below the summary line.
 pub(crate) fn render(
     app: &App,
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
     let tall = body.height >= 28;
     let inner = body.width.saturating_sub(2);
-    let strip = if tall { ring_health::strip_height(at.cluster, inner).min(8) } else { 0 };
+    let strip = if tall { ring_health::strip_height(context.cluster, inner).min(8) } else { 0 };
     let free = body.height.saturating_sub(if tall { 5 } else { 4 } + strip);
-    let grid = NodeGrid::fit(at, usize::from(inner), if tall { 8 } else { 4 });
-    let rows = (grid.rows() as u16).min(free.saturating_sub(HISTOGRAM_HEIGHT + 2));
+    let grid = NodeGrid::fit(context, usize::from(inner), if tall { 8 } else { 4 });
+    let rows = (grid.row_count() as u16).min(free.saturating_sub(HISTOGRAM_HEIGHT + 2));
     let list =
         if tall { HISTOGRAM_HEIGHT + 2 } else { HISTOGRAM_HEIGHT }.min(free.saturating_sub(rows));
     let subject = focused_node(app);
     let name = subject.map_or("", |node| node.view.name.as_str());
     let held = format!("Partitions on {name}, fewest live replicas first");
     let mut bands = vec![
-        PaneRow::one(grid.title(usize::from(inner).saturating_sub(4)), rows),
-        PaneRow::two("Nodes by deviation from fair", "Down and most unbalanced nodes", list),
+        PaneRow::single(grid.format_title(usize::from(inner).saturating_sub(4)), rows),
+        PaneRow::pair("Nodes by deviation from fair", "Down and most unbalanced nodes", list),
     ];
     if strip > 0 {
-        bands.push(PaneRow::one(strip_title(at, body.width, strip), strip));
+        bands.push(PaneRow::single(format_strip_title(context, body.width, strip), strip));
     }
-    bands.push(PaneRow::one(held, free.saturating_sub(rows + list)));
+    bands.push(PaneRow::single(held, free.saturating_sub(rows + list)));
     let inside = draw_panes(app, &bands, true, body, theme, buf);
-    grid.draw(app, at, theme, inside[0], buf);
-    draw_histogram(at, theme, inside[1], buf);
-    draw_share_table(app, at, theme, inside[2], buf);
+    grid.draw(app, context, theme, inside[0], buf);
+    draw_histogram(context, theme, inside[1], buf);
+    draw_share_table(app, context, theme, inside[2], buf);
     let last = inside[inside.len() - 1];
     if strip > 0 {
-        ring_health::draw_strip(at.cluster, theme, inside[3], buf);
+        ring_health::draw_strip(context.cluster, theme, inside[3], buf);
     }
-    let (Some(ring), Some(node)) = (at.cluster.ring(), subject) else {
+    let (Some(ring), Some(node)) = (context.cluster.ring(), subject) else {
         return draw_layout_pending(theme, last, buf);
     };
     let positions =
-        ring.slot(&node.uid).map(|slot| ring.replica_positions(slot)).unwrap_or_default();
-    let facts = node_summary(node, ring, &positions, at, usize::from(last.width));
+        ring.find_slot(&node.uid).map(|slot| ring.replica_positions(slot)).unwrap_or_default();
+    let facts = build_node_summary(node, ring, &positions, context, usize::from(last.width));
     // Space is tight here, so the partition list has priority over the node summary.
     let summary_lines = usize::from(last.height.saturating_sub(4)).clamp(1, facts.len());
     draw_lines(&facts[..summary_lines], theme, last, buf);
-    draw_partitions(node, ring, at, theme, below(last, summary_lines as u16), buf);
+    draw_partitions(node, ring, context, theme, area_below(last, summary_lines as u16), buf);
 }
 
 /// A grid with one symbol per node or group of nodes. Each zone starts on a new line.
@@ -97,67 +97,80 @@ struct NodeGrid<'a> {
 impl<'a> NodeGrid<'a> {
     /// Builds the most detailed grid that fits in `lines` lines, by putting as few nodes as
     /// possible into each cell.
-    fn fit(at: &RenderContext<'a>, room: usize, lines: usize) -> Self {
+    fn fit(context: &RenderContext<'a>, max_width: usize, lines: usize) -> Self {
         let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
-        for node in &at.cluster.nodes {
+        for node in &context.cluster.nodes {
             zones.entry(&node.view.zone).or_default().push(node);
         }
         let mut grid = Self { zones, nodes_per_cell: 1, per_line: GROUP_SIZE, label: 0 };
-        let labels = grid.zones.iter().map(|(zone, nodes)| width(&Self::label(zone, nodes)));
+        let labels =
+            grid.zones.iter().map(|(zone, nodes)| width(&Self::format_zone_label(zone, nodes)));
         grid.label = labels.max().unwrap_or(0) + 2;
         grid.per_line =
-            ((room.saturating_sub(grid.label + 2) + 1) / (GROUP_SIZE + 1)).max(1) * GROUP_SIZE;
-        while grid.rows() > lines.max(grid.zones.len()) {
+            ((max_width.saturating_sub(grid.label + 2) + 1) / (GROUP_SIZE + 1)).max(1) * GROUP_SIZE;
+        while grid.row_count() > lines.max(grid.zones.len()) {
             grid.nodes_per_cell += 1;
         }
         grid
     }
 
-    fn rows(&self) -> usize {
+    fn row_count(&self) -> usize {
         let lines =
             |nodes: &Vec<&Node>| nodes.len().div_ceil(self.nodes_per_cell).div_ceil(self.per_line);
         self.zones.values().map(lines).sum()
     }
 
-    fn label(zone: &str, nodes: &[&Node]) -> String {
+    fn format_zone_label(zone: &str, nodes: &[&Node]) -> String {
         let share: f64 = nodes.iter().map(|node| node.view.share_ratio).sum();
         let up = nodes.iter().filter(|node| node.state() == NodeState::Up).count();
-        format!("{} {:>5} {up}/{} up", shorten(zone, 12), percent(share), nodes.len())
+        format!(
+            "{} {:>5} {up}/{} up",
+            truncate_to_width(zone, 12),
+            format_percentage(share),
+            nodes.len()
+        )
     }
 
-    fn title(&self, room: usize) -> String {
-        let what = match self.nodes_per_cell {
+    fn format_title(&self, max_width: usize) -> String {
+        let description = match self.nodes_per_cell {
             1 => "Nodes by zone".to_owned(),
             each => format!("Nodes by zone, cell = worst of {each}"),
         };
-        let full = format!("{what}   · fair  ▁ -15%  █ +20%  ✖ down  » receiving");
-        if width(&full) <= room { full } else { what }
+        let full = format!("{description}   · fair  ▁ -15%  █ +20%  ✖ down  » receiving");
+        if width(&full) <= max_width { full } else { description }
     }
 
     fn draw(
         &self,
         app: &App,
-        at: &RenderContext<'_>,
+        context: &RenderContext<'_>,
         theme: &Theme,
         area: Rect,
         buf: &mut Canvas<'_>,
     ) {
         let mut y = area.y;
-        let fits = self.rows() <= usize::from(area.height);
+        let fits = self.row_count() <= usize::from(area.height);
         for (at_zone, (zone, nodes)) in self.zones.iter().enumerate() {
             if !fits && y + 1 >= area.bottom() {
                 let text = format!("… {} more zones", self.zones.len() - at_zone);
-                put(buf, area, area.x + 1, y, &text, theme.dim());
+                draw_text(buf, area, area.x + 1, y, &text, theme.dim());
                 return;
             }
-            put(buf, area, area.x + 1, y, &Self::label(zone, nodes), Style::new());
+            draw_text(
+                buf,
+                area,
+                area.x + 1,
+                y,
+                &Self::format_zone_label(zone, nodes),
+                Style::new(),
+            );
             let cells: Vec<&[&Node]> = nodes.chunks(self.nodes_per_cell).collect();
             for line in cells.chunks(self.per_line) {
                 let start = area.x + 1 + self.label as u16;
                 for (place, cell) in line.iter().enumerate() {
                     let x = start + (place + place / GROUP_SIZE) as u16;
-                    let (sign, style) = cell_symbol(app, cell, at, theme);
-                    put(buf, area, x, y, sign, style);
+                    let (sign, style) = select_cell_symbol(app, cell, context, theme);
+                    draw_text(buf, area, x, y, sign, style);
                 }
                 y += 1;
             }
@@ -167,25 +180,25 @@ impl<'a> NodeGrid<'a> {
 
 /// Returns the symbol and style for a grid cell, based on the node in `nodes` with the worst
 /// condition. The style is reverse video if the cell contains the selected node.
-fn cell_symbol(
+fn select_cell_symbol(
     app: &App,
     nodes: &[&Node],
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
 ) -> (&'static str, Style) {
     let Some(worst) = nodes.iter().max_by_key(|node| node.imbalance_rank()) else {
         return (" ", Style::new());
     };
-    let (special, level) = status_symbol(worst, at, Severity::Ok);
+    let (special, level) = select_status_symbol(worst, context, Severity::Ok);
     let level = level.max(worst.share_severity());
     // Almost every node sends data to a joining node, so only receivers are marked.
     let is_receiving = |node: &&Node| {
-        let change = at.cluster.share_change(&node.view.name, at.local_now);
+        let change = context.cluster.share_change(&node.view.name, context.local_now);
         node.is_joining_or_leaving() || change.is_some_and(|change| change.waiting > 0)
     };
     let sign = match special {
         " " | MOVING if nodes.iter().any(is_receiving) => MOVING,
-        " " | MOVING => deviation_symbol(worst),
+        " " | MOVING => select_deviation_symbol(worst),
         special => special,
     };
     let style = if sign == "·" { theme.dim() } else { theme.severity_style(level) };
@@ -193,28 +206,28 @@ fn cell_symbol(
     (sign, if selected { style.patch(theme.reversed()) } else { style })
 }
 
-fn deviation_symbol(node: &Node) -> &'static str {
-    match node.deviation() {
-        None => symbol(Severity::Unknown),
+fn select_deviation_symbol(node: &Node) -> &'static str {
+    match node.share_deviation() {
+        None => severity_symbol(Severity::Unknown),
         Some(by) if by.abs() < FAIR_TOLERANCE => "·",
         // The lowest bar is three steps below the fair share.
         Some(by) => SPARKS[((by / STEP).round() + 3.0).clamp(0.0, 7.0) as usize],
     }
 }
 
-fn draw_histogram(at: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn draw_histogram(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let mut count = [0; LABELS.len()];
-    for by in at.cluster.nodes.iter().filter_map(Node::deviation) {
+    for by in context.cluster.nodes.iter().filter_map(Node::share_deviation) {
         count[BUCKET_EDGES.iter().filter(|edge| by >= **edge).count()] += 1;
     }
     let most = count.iter().copied().max().unwrap_or(0).max(1);
     let digits = most.to_string().len();
-    let room = usize::from(area.width).saturating_sub(10 + digits + 1);
+    let max_width = usize::from(area.width).saturating_sub(10 + digits + 1);
     for (y, (label, count)) in (area.y..area.bottom()).zip(LABELS.iter().zip(count)) {
-        let bar = (count * room).div_ceil(most).min(room);
-        put(buf, area, area.x + 1, y, label, theme.dim());
-        let x = put(buf, area, area.x + 9, y, &"█".repeat(bar), Style::new());
+        let bar = (count * max_width).div_ceil(most).min(max_width);
+        draw_text(buf, area, area.x + 1, y, label, theme.dim());
+        let x = draw_text(buf, area, area.x + 9, y, &"█".repeat(bar), Style::new());
         let gap = if bar > 0 { 1 } else { 0 };
-        put(buf, area, x.max(area.x + 9) + gap, y, &count.to_string(), Style::new());
+        draw_text(buf, area, x.max(area.x + 9) + gap, y, &count.to_string(), Style::new());
     }
 }

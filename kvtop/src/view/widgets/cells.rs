@@ -2,8 +2,8 @@
 
 use super::table::RenderContext;
 use crate::state::{Lag, Millis, Node, Severity};
-use crate::view::number::{UNKNOWN, count, deviation, duration};
-use crate::view::theme::{MOVING, symbol};
+use crate::view::number::{UNKNOWN, count, format_deviation, format_millis};
+use crate::view::theme::{MOVING, severity_symbol};
 use proto::v1::{Membership, NodeState};
 
 /// Width of each half of the deviation bar, in columns. A full half represents a deviation of 25%
@@ -11,8 +11,8 @@ use proto::v1::{Membership, NodeState};
 pub(crate) const BAR_HALF: usize = 4;
 
 /// Formats a node's state, including how long it has been down or suspect.
-pub(crate) fn state(node: &Node, now: Millis) -> (String, Severity) {
-    let since = || duration(now.saturating_sub(node.view.since_ms));
+pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) {
+    let since = || format_millis(now.saturating_sub(node.view.since_ms));
     let (text, level) = match node.state() {
         NodeState::Down => (format!("down {}", since()), Severity::Critical),
         NodeState::Unknown | NodeState::Unspecified => ("never seen".to_owned(), Severity::Unknown),
@@ -23,18 +23,21 @@ pub(crate) fn state(node: &Node, now: Millis) -> (String, Severity) {
             let depth = node.view.layout.as_ref().map_or(0, |layout| layout.depth);
             (format!("up, ring {depth}"), Severity::Warn)
         }
-        NodeState::Up if bad_records(node) > 0 => {
-            (format!("up, {} corrupt records", count(bad_records(node))), Severity::Warn)
+        NodeState::Up if corrupt_record_count(node) > 0 => {
+            (format!("up, {} corrupt records", count(corrupt_record_count(node))), Severity::Warn)
         }
-        NodeState::Up => (format!("up{}", membership_suffix(node)), Severity::Ok),
+        NodeState::Up => (format!("up{}", format_membership_suffix(node)), Severity::Ok),
     };
-    let mark =
-        if text.starts_with("up, ") && level == Severity::Ok { MOVING } else { symbol(level) };
+    let mark = if text.starts_with("up, ") && level == Severity::Ok {
+        MOVING
+    } else {
+        severity_symbol(level)
+    };
     (format!("{mark} {text}"), level)
 }
 
 /// Returns the suffix for a node that is joining, leaving or draining.
-fn membership_suffix(node: &Node) -> String {
+fn format_membership_suffix(node: &Node) -> String {
     let word = match node.membership() {
         Membership::Joining => ", joining",
         Membership::Leaving => ", leaving",
@@ -44,19 +47,19 @@ fn membership_suffix(node: &Node) -> String {
     format!("{word}{draining}")
 }
 
-pub(crate) fn deviation_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    let text = node.deviation().map_or_else(|| UNKNOWN.into(), deviation);
-    with_symbol(text, node.share_severity())
+pub(crate) fn format_deviation_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
+    let text = node.share_deviation().map_or_else(|| UNKNOWN.into(), format_deviation);
+    append_severity_symbol(text, node.share_severity())
 }
 
 /// Formats a lag as `0`, `3m12s`, `3m12s+` for a lower bound, or `?`.
-pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
+pub(crate) fn format_lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
     let text = match lag {
         Lag::Unknown => UNKNOWN.into(),
         Lag::InSync => "0".into(),
         Lag::Since { at_ms, more } => {
             let more = if more { "+" } else { "" };
-            duration(now.saturating_sub(at_ms)) + more
+            format_millis(now.saturating_sub(at_ms)) + more
         }
     };
     (text, lag.severity(now))
@@ -64,8 +67,11 @@ pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
 
 /// Formats the table cell that shows whether the node is safe to stop. If it is not, the cell shows
 /// how many partitions would lose quorum.
-pub(crate) fn safe_to_stop_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
-    match at.cluster.safety(&node.view.name, at.local_now) {
+pub(crate) fn format_safe_to_stop_cell(
+    node: &Node,
+    context: &RenderContext<'_>,
+) -> (String, Severity) {
+    match context.cluster.stop_safety(&node.view.name, context.local_now) {
         None => (UNKNOWN.into(), Severity::Unknown),
         Some(safety) if safety.down => ("-".into(), Severity::Ok),
         Some(safety) if safety.safe => ("yes".into(), Severity::Ok),
@@ -75,13 +81,16 @@ pub(crate) fn safe_to_stop_cell(node: &Node, at: &RenderContext<'_>) -> (String,
 
 /// Formats the time since anti-entropy last verified that the node was in sync, using the least
 /// recently verified peer.
-pub(crate) fn checked_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
-    let age = node.checked_at().map(|then| duration(at.now.saturating_sub(then)));
-    (age.unwrap_or_else(|| UNKNOWN.into()), node.checked_severity(at.now))
+pub(crate) fn format_last_verified_cell(
+    node: &Node,
+    context: &RenderContext<'_>,
+) -> (String, Severity) {
+    let age = node.last_verified_at().map(|then| format_millis(context.now.saturating_sub(then)));
+    (age.unwrap_or_else(|| UNKNOWN.into()), node.verification_age_severity(context.now))
 }
 
 /// Returns the number of hints that a node holds for other nodes.
-pub(crate) fn hint_count(stats: &proto::v1::NodeStats) -> u64 {
+pub(crate) fn count_hints(stats: &proto::v1::NodeStats) -> u64 {
     stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add)
 }
 
@@ -91,20 +100,20 @@ pub(crate) const STOP_COLUMN: super::table::Column = super::table::Column {
     rank: 2,
     min_width: 5,
     align_right: false,
-    cell: safe_to_stop_cell,
+    cell: format_safe_to_stop_cell,
 };
 
 /// Appends the severity symbol to `text`. For [`Severity::Ok`] a space is appended instead, so that
 /// numbers stay aligned.
-pub(crate) fn with_symbol(text: String, level: Severity) -> (String, Severity) {
-    let mark = if level == Severity::Ok { " " } else { symbol(level) };
+pub(crate) fn append_severity_symbol(text: String, level: Severity) -> (String, Severity) {
+    let mark = if level == Severity::Ok { " " } else { severity_symbol(level) };
     (format!("{text} {mark}"), level)
 }
 
 /// Formats a horizontal bar that shows the node's deviation from its fair share, such as `██▌┊
 /// `.
-pub(crate) fn deviation_bar(node: &Node) -> String {
-    let Some(deviation) = node.deviation() else {
+pub(crate) fn format_deviation_bar(node: &Node) -> String {
+    let Some(deviation) = node.share_deviation() else {
         return UNKNOWN.into();
     };
     let halves = (deviation.abs() / 0.25 * (2 * BAR_HALF) as f64).round();
@@ -120,6 +129,6 @@ pub(crate) fn deviation_bar(node: &Node) -> String {
     }
 }
 
-fn bad_records(node: &Node) -> u64 {
+fn corrupt_record_count(node: &Node) -> u64 {
     node.view.stats.as_ref().map_or(0, |stats| stats.bad_records)
 }

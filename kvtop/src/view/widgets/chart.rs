@@ -6,7 +6,7 @@ use crate::event::ClickTarget;
 use crate::state::{Millis, Severity, Slices, Window};
 use crate::view::canvas::Canvas;
 use crate::view::number::clock;
-use crate::view::text::{put, shorten, width};
+use crate::view::text::{draw_text, truncate_to_width, width};
 use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 
@@ -36,15 +36,15 @@ pub(crate) struct Chart {
 }
 
 /// Divides a time window into one slice per data point, for a chart that is `columns` cells wide.
-pub(crate) fn slices(Window { end, span }: Window, columns: u16) -> Slices {
+pub(crate) fn slice_window(Window { end, span }: Window, columns: u16) -> Slices {
     Slices { end, span, columns: usize::from(columns) * VALUES_PER_CELL }
 }
 
 /// Describes the time window that charts show.
-pub(crate) fn window_label(app: &App) -> String {
-    match app.range() {
+pub(crate) fn format_window_label(app: &App) -> String {
+    match app.zoomed_range() {
         Some((from, to)) => format!("{} to {}", clock(from), clock(to)),
-        None => format!("last {} min", app.span() / 60_000),
+        None => format!("last {} min", app.chart_span() / 60_000),
     }
 }
 
@@ -68,7 +68,7 @@ impl Chart {
             return;
         }
         let steps = usize::from(area.height) * LEVELS_PER_CELL;
-        let top = self.y_max.or(self.max_value().map(|most| most * HEADROOM));
+        let top = self.y_max.or(self.max_value().map(|maximum| maximum * HEADROOM));
         let top = top.filter(|top| *top > 0.0).unwrap_or(1.0);
         let height = |value: &Option<f64>| {
             let known = value.filter(|value| value.is_finite());
@@ -84,20 +84,21 @@ impl Chart {
             let here = marked.0 < slices.end && next > marked.0 && moment <= marked.1;
             for row in 0..usize::from(area.height) {
                 let below = LEVELS_PER_CELL * (usize::from(area.height) - row - 1);
-                let sign =
-                    braille(pair.map(|height| height.saturating_sub(below).min(LEVELS_PER_CELL)));
+                let sign = encode_braille(
+                    pair.map(|height| height.saturating_sub(below).min(LEVELS_PER_CELL)),
+                );
                 let bright =
                     self.inner_values.is_empty() || within.iter().any(|height| *height > below);
-                let style = theme.chart(self.severity, bright);
+                let style = theme.chart_style(self.severity, bright);
                 let y = area.y + row as u16;
                 match (sign, here) {
                     (None, false) => {}
                     (None, true) => {
-                        put(buf, area, x, y, "│", theme.dim());
+                        draw_text(buf, area, x, y, "│", theme.dim());
                     }
                     (Some(sign), here) => {
                         let style = if here { style.patch(theme.reversed()) } else { style };
-                        put(buf, area, x, y, &sign.to_string(), style);
+                        draw_text(buf, area, x, y, &sign.to_string(), style);
                     }
                 }
             }
@@ -114,18 +115,27 @@ impl Chart {
 
 /// Returns the braille character whose left and right dot columns are filled to the given heights,
 /// or `None` if both heights are zero.
-fn braille(heights: [usize; VALUES_PER_CELL]) -> Option<char> {
+fn encode_braille(heights: [usize; VALUES_PER_CELL]) -> Option<char> {
     let dots = heights.iter().zip(DOTS).flat_map(|(height, dots)| dots.into_iter().take(*height));
     let dots = dots.fold(0, |all, dot| all | dot);
     (dots > 0).then(|| char::from_u32(0x2800 + dots)).flatten()
 }
 
 /// Formats a chart title, such as `Gets  1.52k/s`, and appends the maximum if it fits.
-pub(crate) fn title(name: &str, now: &str, most: Option<String>, room: u16) -> String {
-    let room = usize::from(room);
+pub(crate) fn format_chart_title(
+    name: &str,
+    now: &str,
+    maximum: Option<String>,
+    max_width: u16,
+) -> String {
+    let max_width = usize::from(max_width);
     let short = format!("{name}  {now}");
-    let long = most.map(|most| format!("{short}  max {most}")).unwrap_or_default();
-    if !long.is_empty() && width(&long) <= room { long } else { shorten(&short, room) }
+    let long = maximum.map(|maximum| format!("{short}  max {maximum}")).unwrap_or_default();
+    if !long.is_empty() && width(&long) <= max_width {
+        long
+    } else {
+        truncate_to_width(&short, max_width)
+    }
 }
 
 #[cfg(test)]
@@ -134,15 +144,15 @@ mod tests {
 
     #[test]
     fn braille_dots_match_value_heights() {
-        assert_eq!(braille([0, 0]), None);
-        assert_eq!(braille([1, 0]), Some('⡀'));
-        assert_eq!(braille([4, 4]), Some('⣿'));
-        assert_eq!(braille([2, 1]), Some('⣄'));
+        assert_eq!(encode_braille([0, 0]), None);
+        assert_eq!(encode_braille([1, 0]), Some('⡀'));
+        assert_eq!(encode_braille([4, 4]), Some('⣿'));
+        assert_eq!(encode_braille([2, 1]), Some('⣄'));
     }
 
     #[test]
     fn columns_map_to_times_from_oldest_to_newest() {
-        let slices = slices(Window { end: 100_000, span: 50_000 }, 10);
+        let slices = slice_window(Window { end: 100_000, span: 50_000 }, 10);
         assert_eq!(slices.columns, 20);
         let moments = [0, 5, 10].map(|column| Chart::column_time(slices, column));
         assert_eq!(moments, [50_000, 75_000, 100_000]);

@@ -9,8 +9,8 @@ use crate::event::ClickTarget;
 use crate::keymap::{Action, BINDINGS};
 use crate::state::{Cluster, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::interval;
-use crate::view::text::{below, fade, put, shorten, width};
+use crate::view::number::format_interval;
+use crate::view::text::{area_below, dim_area, draw_text, truncate_to_width, width};
 use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 
@@ -49,16 +49,16 @@ pub(crate) fn draw_tiny(
     buf: &mut Canvas<'_>,
     content: impl FnOnce(&RenderContext<'_>) -> TextLines,
 ) {
-    let room = usize::from(area.width);
-    let (level, glance) = health_summary::short_summary(app, room);
-    put(buf, area, area.x, area.y, &glance, theme.severity_style(level).patch(theme.bold()));
+    let max_width = usize::from(area.width);
+    let (level, glance) = health_summary::format_short_summary(app, max_width);
+    draw_text(buf, area, area.x, area.y, &glance, theme.severity_style(level).patch(theme.bold()));
     let Some(cluster) = app.cluster() else { return };
-    let rest = below(area, 1);
+    let rest = area_below(area, 1);
     let text_lines = content(&RenderContext::new(app, cluster));
     for (y, (text, level)) in
-        (rest.y..rest.bottom()).zip(text_lines.iter().filter(|(text, _)| width(text) <= room))
+        (rest.y..rest.bottom()).zip(text_lines.iter().filter(|(text, _)| width(text) <= max_width))
     {
-        put(buf, rest, rest.x, y, text, theme.severity_style(*level));
+        draw_text(buf, rest, rest.x, y, text, theme.severity_style(*level));
     }
     dim_if_stale(app, rest, buf);
 }
@@ -74,14 +74,14 @@ pub(crate) fn draw_brief(
     paint: impl FnOnce(&RenderContext<'_>, Rect, &mut Canvas<'_>),
 ) {
     header::render(app, theme, area, buf);
-    let text_lines = health_summary::lines(
+    let text_lines = health_summary::build_lines(
         app,
         theme,
         usize::from(area.width),
         [usize::from(with_health), 0, 0],
     );
-    let rest = below(area, 1);
-    let rest = below(rest, health_summary::draw(&text_lines, rest, buf));
+    let rest = area_below(area, 1);
+    let rest = area_below(rest, health_summary::draw(&text_lines, rest, buf));
     let Some(cluster) = app.cluster() else { return };
     paint(&RenderContext::new(app, cluster), rest, buf);
     dim_if_stale(app, rest, buf);
@@ -97,18 +97,19 @@ pub(crate) fn draw_single_pane(
     buf: &mut Canvas<'_>,
     paint: impl FnOnce(&RenderContext<'_>, Rect, &mut Canvas<'_>),
 ) {
-    let Some((cluster, body)) = draw_top(app, theme, area, false, [1, 0, 0], buf) else {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, false, [1, 0, 0], buf)
+    else {
         return;
     };
-    let bands = [PaneRow::one(title, body.height.saturating_sub(2))];
-    let inside = draw_panes(app, &bands, false, body, theme, buf);
+    let pane_rows = [PaneRow::single(title, body.height.saturating_sub(2))];
+    let inside = draw_panes(app, &pane_rows, false, body, theme, buf);
     paint(&RenderContext::new(app, cluster), inside[0], buf);
     dim_if_stale(app, body, buf);
 }
 
 /// Returns the title of a node list, including its sort order and active filter. `default_order`
 /// describes the order used when the user has not chosen one.
-pub(crate) fn list_title(app: &App, what: &str, default_order: &str) -> String {
+pub(crate) fn format_list_title(app: &App, subject: &str, default_order: &str) -> String {
     let order = match (app.sort, app.reversed) {
         (None, false) => default_order.to_owned(),
         (None, true) => format!("{default_order} (reversed)"),
@@ -116,9 +117,13 @@ pub(crate) fn list_title(app: &App, what: &str, default_order: &str) -> String {
     };
     let all = app.cluster().map_or(0, |cluster| cluster.nodes.len());
     match app.filter.is_empty() {
-        true => format!("{what}, {order}"),
+        true => format!("{subject}, {order}"),
         false => {
-            format!("{what}, {order}: {} of {all} match /{}", app.nodes().len(), app.filter.text())
+            format!(
+                "{subject}, {order}: {} of {all} match /{}",
+                app.visible_nodes().len(),
+                app.filter.text()
+            )
         }
     }
 }
@@ -130,15 +135,22 @@ pub(crate) fn draw_lines(
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let room = usize::from(area.width).saturating_sub(2);
+    let max_width = usize::from(area.width).saturating_sub(2);
     for (y, (text, level)) in (area.y..area.bottom()).zip(lines) {
-        put(buf, area, area.x + 1, y, &shorten(text, room), theme.severity_style(*level));
+        draw_text(
+            buf,
+            area,
+            area.x + 1,
+            y,
+            &truncate_to_width(text, max_width),
+            theme.severity_style(*level),
+        );
     }
 }
 
 /// Draws the header and the health summary. Returns the cluster and the remaining area, or `None`
 /// if no sample has arrived yet.
-pub(crate) fn draw_top<'a>(
+pub(crate) fn draw_header_and_health<'a>(
     app: &'a App,
     theme: &Theme,
     area: Rect,
@@ -147,16 +159,16 @@ pub(crate) fn draw_top<'a>(
     buf: &mut Canvas<'_>,
 ) -> Option<(&'a Cluster, Rect)> {
     header::render(app, theme, area, buf);
-    let mut rest = below(area, 1);
+    let mut rest = area_below(area, 1);
     if with_tabs {
         draw_tabs(app, theme, rest, buf);
-        rest = below(rest, 1);
+        rest = area_below(rest, 1);
     }
-    let text_lines = health_summary::lines(app, theme, usize::from(area.width), lines);
-    let rest = below(rest, health_summary::draw(&text_lines, rest, buf));
+    let text_lines = health_summary::build_lines(app, theme, usize::from(area.width), lines);
+    let rest = area_below(rest, health_summary::draw(&text_lines, rest, buf));
     let Some(cluster) = app.cluster() else {
-        let keys = key_hints(app, usize::from(area.width), with_tabs);
-        put(buf, area, area.x, area.bottom() - 1, &keys, theme.dim());
+        let keys = format_key_hints(app, usize::from(area.width), with_tabs);
+        draw_text(buf, area, area.x, area.bottom() - 1, &keys, theme.dim());
         return None;
     };
     Some((cluster, rest))
@@ -164,17 +176,23 @@ pub(crate) fn draw_top<'a>(
 
 pub(crate) fn draw_panes(
     app: &App,
-    bands: &[PaneRow],
+    pane_rows: &[PaneRow],
     with_tabs: bool,
     body: Rect,
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) -> Vec<Rect> {
     debug_assert!(
-        frame::height(bands) <= body.height,
+        frame::total_height(pane_rows) <= body.height,
         "the panes must fit in the available height"
     );
-    frame::draw(body, bands, &key_hints(app, usize::from(body.width), with_tabs), theme, buf)
+    frame::draw(
+        body,
+        pane_rows,
+        &format_key_hints(app, usize::from(body.width), with_tabs),
+        theme,
+        buf,
+    )
 }
 
 /// Draws the view tabs in the first line of `area`, with the active tab in brackets.
@@ -197,7 +215,7 @@ pub(crate) fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'
             true => (format!("[{name}]"), theme.bold()),
             false => (format!(" {name} "), theme.dim()),
         };
-        let end = put(buf, area, x, area.y, &text, style);
+        let end = draw_text(buf, area, x, area.y, &text, style);
         buf.add_click_region(Rect::new(x, area.y, end - x, 1), ClickTarget::Key(action));
         x = end + 1;
     }
@@ -206,13 +224,13 @@ pub(crate) fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'
 /// Dims the body if the data is stale. The header and the health summary stay undimmed.
 pub(crate) fn dim_if_stale(app: &App, body: Rect, buf: &mut Canvas<'_>) {
     if app.is_stale() {
-        fade(body, buf);
+        dim_area(body, buf);
     }
 }
 
 /// Formats the footer's key hints, keeping the most important ones that fit in `max_width` columns.
 /// The keys that switch views are included only if there is no tab bar.
-pub(crate) fn key_hints(app: &App, room: usize, with_tabs: bool) -> String {
+pub(crate) fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> String {
     let is_open = |action| {
         let views = [
             (Action::Overview, Screen::Overview),
@@ -238,7 +256,7 @@ pub(crate) fn key_hints(app: &App, room: usize, with_tabs: bool) -> String {
                 continue;
             }
             Action::Pause if app.paused_since().is_some() => "Space resume".to_owned(),
-            Action::Slower => format!("{} {}", binding.hint, interval(app.interval)),
+            Action::Slower => format!("{} {}", binding.hint, format_interval(app.interval)),
             _ => binding.hint.to_owned(),
         };
         candidates.push((index, hint));
@@ -256,7 +274,7 @@ pub(crate) fn key_hints(app: &App, room: usize, with_tabs: bool) -> String {
     let mut length = 0;
     for (index, hint) in candidates {
         let longer = length + width(&hint) + 2;
-        if longer + 4 <= room {
+        if longer + 4 <= max_width {
             length = longer;
             taken.push((index, hint));
         }

@@ -2,7 +2,7 @@
 //! ──┤`.
 
 use crate::view::canvas::Canvas;
-use crate::view::text::{put, shorten};
+use crate::view::text::{draw_text, truncate_to_width};
 use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
@@ -17,16 +17,16 @@ pub(crate) struct PaneRow {
 }
 
 impl PaneRow {
-    pub(crate) fn one(title: impl Into<String>, height: u16) -> Self {
+    pub(crate) fn single(title: impl Into<String>, height: u16) -> Self {
         Self { titles: vec![title.into()], height, left: None }
     }
 
     /// Creates a row of panes of equal width.
-    pub(crate) fn row(titles: Vec<String>, height: u16) -> Self {
+    pub(crate) fn with_equal_widths(titles: Vec<String>, height: u16) -> Self {
         Self { titles, height, left: None }
     }
 
-    pub(crate) fn two(left: impl Into<String>, right: impl Into<String>, height: u16) -> Self {
+    pub(crate) fn pair(left: impl Into<String>, right: impl Into<String>, height: u16) -> Self {
         Self { titles: vec![left.into(), right.into()], height, left: None }
     }
 
@@ -36,7 +36,7 @@ impl PaneRow {
     }
 
     /// Returns the x positions of the borders between the panes.
-    fn dividers(&self, area: Rect) -> Vec<u16> {
+    fn divider_positions(&self, area: Rect) -> Vec<u16> {
         let boxes = self.titles.len().max(1) as u16;
         let middle = |at: u16| match self.left {
             Some(columns) if boxes == 2 => columns.saturating_add(1),
@@ -47,51 +47,64 @@ impl PaneRow {
 }
 
 /// Returns the total height of the given pane rows, including borders.
-pub(crate) fn height(bands: &[PaneRow]) -> u16 {
-    bands.iter().map(|band| band.height + 1).sum::<u16>() + 1
+pub(crate) fn total_height(pane_rows: &[PaneRow]) -> u16 {
+    pane_rows.iter().map(|pane_row| pane_row.height + 1).sum::<u16>() + 1
 }
 
 /// Draws the borders and titles of the panes, with `footer` in the bottom border. Returns the inner
 /// area of each pane, ordered from left to right and top to bottom.
 pub(crate) fn draw(
     area: Rect,
-    bands: &[PaneRow],
-    foot: &str,
+    pane_rows: &[PaneRow],
+    footer: &str,
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) -> Vec<Rect> {
     let mut inside = Vec::new();
     let mut y = area.y;
     let mut above: Option<&PaneRow> = None;
-    for band in bands {
-        draw_horizontal_border(area, y, above, Some(band), theme, buf);
-        draw_titles(area, y, &band.titles, &band.dividers(area), theme.bold(), buf);
-        draw_vertical_borders(area, y + 1, band, theme, buf);
-        inside.extend(inner_areas(area, y + 1, band));
-        y += band.height + 1;
-        above = Some(band);
+    for pane_row in pane_rows {
+        draw_horizontal_border(area, y, above, Some(pane_row), theme, buf);
+        draw_titles(
+            area,
+            y,
+            &pane_row.titles,
+            &pane_row.divider_positions(area),
+            theme.bold(),
+            buf,
+        );
+        draw_vertical_borders(area, y + 1, pane_row, theme, buf);
+        inside.extend(compute_inner_areas(area, y + 1, pane_row));
+        y += pane_row.height + 1;
+        above = Some(pane_row);
     }
     draw_horizontal_border(area, y, above, None, theme, buf);
-    draw_titles(area, y, &[foot.to_owned()], &[], theme.dim(), buf);
+    draw_titles(area, y, &[footer.to_owned()], &[], theme.dim(), buf);
     inside
 }
 
-fn inner_areas(area: Rect, y: u16, band: &PaneRow) -> Vec<Rect> {
+fn compute_inner_areas(area: Rect, y: u16, pane_row: &PaneRow) -> Vec<Rect> {
     let boxed = |from: u16, to: u16| {
-        Rect::new(from, y, to.saturating_sub(from), band.height).intersection(area)
+        Rect::new(from, y, to.saturating_sub(from), pane_row.height).intersection(area)
     };
-    let middles = band.dividers(area);
-    let starts = [area.x].into_iter().chain(middles.iter().copied());
-    let ends = middles.iter().copied().chain([area.right().saturating_sub(1)]);
+    let dividers = pane_row.divider_positions(area);
+    let starts = [area.x].into_iter().chain(dividers.iter().copied());
+    let ends = dividers.iter().copied().chain([area.right().saturating_sub(1)]);
     starts.zip(ends).map(|(from, to)| boxed(from + 1, to)).collect()
 }
 
-fn draw_vertical_borders(area: Rect, y: u16, band: &PaneRow, theme: &Theme, buf: &mut Canvas<'_>) {
-    for y in y..y + band.height {
-        put(buf, area, area.x, y, "│", theme.dim());
-        put(buf, area, area.right().saturating_sub(1), y, "│", theme.dim());
-        for middle in band.dividers(area) {
-            put(buf, area, middle, y, "│", theme.dim());
+fn draw_vertical_borders(
+    area: Rect,
+    y: u16,
+    pane_row: &PaneRow,
+    theme: &Theme,
+    buf: &mut Canvas<'_>,
+) {
+    for y in y..y + pane_row.height {
+        draw_text(buf, area, area.x, y, "│", theme.dim());
+        draw_text(buf, area, area.right().saturating_sub(1), y, "│", theme.dim());
+        for middle in pane_row.divider_positions(area) {
+            draw_text(buf, area, middle, y, "│", theme.dim());
         }
     }
 }
@@ -109,38 +122,40 @@ fn draw_horizontal_border(
         (_, None) => ("└", "┘"),
         _ => ("├", "┤"),
     };
-    put(buf, area, area.x, y, &"─".repeat(usize::from(area.width)), theme.dim());
-    put(buf, area, area.x, y, left, theme.dim());
-    let middles = |band: Option<&PaneRow>| band.map(|band| band.dividers(area)).unwrap_or_default();
-    let (above, below) = (middles(above), middles(below));
+    draw_text(buf, area, area.x, y, &"─".repeat(usize::from(area.width)), theme.dim());
+    draw_text(buf, area, area.x, y, left, theme.dim());
+    let dividers = |pane_row: Option<&PaneRow>| {
+        pane_row.map(|pane_row| pane_row.divider_positions(area)).unwrap_or_default()
+    };
+    let (above, below) = (dividers(above), dividers(below));
     for x in above.iter().chain(&below) {
         let joint = match (above.contains(x), below.contains(x)) {
             (true, true) => "┼",
             (true, false) => "┴",
             _ => "┬",
         };
-        put(buf, area, *x, y, joint, theme.dim());
+        draw_text(buf, area, *x, y, joint, theme.dim());
     }
-    put(buf, area, area.right().saturating_sub(1), y, right, theme.dim());
+    draw_text(buf, area, area.right().saturating_sub(1), y, right, theme.dim());
 }
 
 fn draw_titles(
     area: Rect,
     y: u16,
     titles: &[String],
-    middles: &[u16],
+    dividers: &[u16],
     style: Style,
     buf: &mut Canvas<'_>,
 ) {
     let right = area.right().saturating_sub(1);
-    let starts = [area.x].into_iter().chain(middles.iter().copied());
-    let ends = middles.iter().copied().chain([right]);
+    let starts = [area.x].into_iter().chain(dividers.iter().copied());
+    let ends = dividers.iter().copied().chain([right]);
     for ((title, start), to) in titles.iter().zip(starts).zip(ends) {
         let from = start + 2;
         let room = Rect::new(from, y, to.saturating_sub(from), 1).intersection(area);
         if !title.is_empty() {
-            let title = shorten(&format!(" {title} "), usize::from(room.width));
-            put(buf, room, from, y, &title, style);
+            let title = truncate_to_width(&format!(" {title} "), usize::from(room.width));
+            draw_text(buf, room, from, y, &title, style);
         }
     }
 }

@@ -3,9 +3,9 @@
 use crate::app::{App, ConnectionState, Permissions};
 use crate::state::{Cluster, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::{clock, duration};
-use crate::view::text::{put, width};
-use crate::view::theme::{Theme, symbol};
+use crate::view::number::{clock, format_millis};
+use crate::view::text::{draw_text, width};
+use crate::view::theme::{Theme, severity_symbol};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
@@ -19,58 +19,61 @@ struct Segment {
 
 /// Draws the header into the first line of `area`.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let (mut left, mut right) =
-        (left_segments(app, theme), right_segments(app, theme, usize::from(area.width)));
-    let room = usize::from(area.width);
-    while total_width(&left, &right) > room && drop_lowest_priority(&mut left, &mut right) {}
+    let (mut left, mut right) = (
+        build_left_segments(app, theme),
+        build_right_segments(app, theme, usize::from(area.width)),
+    );
+    let max_width = usize::from(area.width);
+    while total_width(&left, &right) > max_width && drop_lowest_priority(&mut left, &mut right) {}
     let mut x = area.x;
-    for piece in &left {
-        x = put(buf, area, x, area.y, &piece.text, piece.style) + 2;
+    for segment in &left {
+        x = draw_text(buf, area, x, area.y, &segment.text, segment.style) + 2;
     }
-    let mut x = area.right().saturating_sub(length(&right) as u16).max(area.x);
-    for piece in &right {
-        x = put(buf, area, x, area.y, &piece.text, piece.style) + 2;
+    let mut x = area.right().saturating_sub(segments_width(&right) as u16).max(area.x);
+    for segment in &right {
+        x = draw_text(buf, area, x, area.y, &segment.text, segment.style) + 2;
     }
 }
 
-fn left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
+fn build_left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
     let plain = Style::new();
-    let mut pieces = vec![Segment { text: "kvtop".into(), rank: 6, style: theme.bold() }];
+    let mut segments = vec![Segment { text: "kvtop".into(), rank: 6, style: theme.bold() }];
     let Some(cluster) = app.cluster() else {
-        return pieces;
+        return segments;
     };
     let name = if cluster.view.name.is_empty() { "(no cluster)" } else { &cluster.view.name };
     let nodes = match cluster.nodes.len() {
         1 => "1 node".to_owned(),
         n => format!("{n} nodes"),
     };
-    let (ring, agreed) = ring(cluster);
-    pieces.push(Segment { text: name.to_owned(), rank: 1, style: theme.bold() });
-    pieces.push(Segment { text: nodes, rank: 4, style: plain });
-    pieces.push(Segment { text: ring, rank: 3, style: theme.severity_style(agreed) });
+    let (ring, agreed) = format_layout_agreement(cluster);
+    segments.push(Segment { text: name.to_owned(), rank: 1, style: theme.bold() });
+    segments.push(Segment { text: nodes, rank: 4, style: plain });
+    segments.push(Segment { text: ring, rank: 3, style: theme.severity_style(agreed) });
     if !cluster.view.viewpoint.is_empty() {
-        pieces.push(Segment {
+        segments.push(Segment {
             text: format!("via {}", cluster.view.viewpoint),
             rank: 5,
             style: plain,
         });
     }
-    pieces
+    segments
 }
 
-fn ring(cluster: &Cluster) -> (String, Severity) {
+fn format_layout_agreement(cluster: &Cluster) -> (String, Severity) {
     let Some(layout) = &cluster.view.layout else {
         return ("ring ?".into(), Severity::Unknown);
     };
     let (agreed, up) = (cluster.view.layout_agreed as usize, cluster.up_count());
     let level = if agreed < up { Severity::Warn } else { Severity::Ok };
-    let mark = if level == Severity::Ok { String::new() } else { format!(" {}", symbol(level)) };
+    let mark =
+        if level == Severity::Ok { String::new() } else { format!(" {}", severity_symbol(level)) };
     (format!("ring {} agreed {agreed}/{up}{mark}", layout.depth), level)
 }
 
-fn right_segments(app: &App, theme: &Theme, room: usize) -> Vec<Segment> {
+fn build_right_segments(app: &App, theme: &Theme, max_width: usize) -> Vec<Segment> {
     let style = Style::new();
-    let (text, highlighted) = status(app, room);
+    let (text, highlighted) = format_connection_status(app, max_width);
     // While paused, the clock shows the time of the frozen display.
     let shown = app.paused_since().unwrap_or(app.now);
     let state = if highlighted { theme.reversed().add_modifier(Modifier::BOLD) } else { style };
@@ -89,13 +92,15 @@ fn right_segments(app: &App, theme: &Theme, room: usize) -> Vec<Segment> {
 
 /// Formats the connection status (LIVE, PAUSED, STALE or connecting) in the longest form that fits
 /// in `max_width` columns. Also returns whether the status should be highlighted.
-fn status(app: &App, room: usize) -> (String, bool) {
-    let age = duration(app.age().unwrap_or(0));
+fn format_connection_status(app: &App, max_width: usize) -> (String, bool) {
+    let age = format_millis(app.last_sample_age().unwrap_or(0));
     let trying = |brief: bool| match &app.attempt {
-        Some(attempt) if brief => format!(", trying {}", app.name_of(&attempt.endpoint)),
+        Some(attempt) if brief => {
+            format!(", trying {}", app.endpoint_display_name(&attempt.endpoint))
+        }
         Some(attempt) => format!(
             ", trying {} ({} of {})",
-            app.name_of(&attempt.endpoint),
+            app.endpoint_display_name(&attempt.endpoint),
             attempt.position,
             attempt.total
         ),
@@ -103,57 +108,59 @@ fn status(app: &App, room: usize) -> (String, bool) {
     };
     match &app.connection {
         ConnectionState::Live => match app.paused_since() {
-            Some(since) => (format!("PAUSED {}", duration(app.now.saturating_sub(since))), true),
+            Some(since) => {
+                (format!("PAUSED {}", format_millis(app.now.saturating_sub(since))), true)
+            }
             None => (format!("LIVE {age}"), false),
         },
         ConnectionState::Connecting => {
-            let waited = duration(app.now.saturating_sub(app.started_at));
-            longest_fitting(
+            let waited = format_millis(app.now.saturating_sub(app.started_at));
+            select_longest_fitting(
                 [format!("connecting {waited}{}", trying(false)), format!("connecting {waited}")],
-                room,
+                max_width,
                 false,
             )
         }
         ConnectionState::Lost { endpoint, .. } => {
-            let name = app.name_of(endpoint);
+            let name = app.endpoint_display_name(endpoint);
             let forms = [
                 format!("STALE {age}, {name} unreachable{}", trying(false)),
                 format!("STALE {age}{}", trying(false)),
                 format!("STALE {age}{}", trying(true)),
                 format!("STALE {age}"),
             ];
-            longest_fitting(forms, room, true)
+            select_longest_fitting(forms, max_width, true)
         }
     }
 }
 
-fn longest_fitting<const N: usize>(
+fn select_longest_fitting<const N: usize>(
     forms: [String; N],
-    room: usize,
+    max_width: usize,
     highlighted: bool,
 ) -> (String, bool) {
     let shortest = forms[N - 1].clone();
-    let fits = forms.into_iter().find(|form| width(form) + 8 <= room);
+    let fits = forms.into_iter().find(|form| width(form) + 8 <= max_width);
     (fits.unwrap_or(shortest), highlighted)
 }
 
-fn length(pieces: &[Segment]) -> usize {
-    let gaps = 2 * pieces.len().saturating_sub(1);
-    pieces.iter().map(|piece| width(&piece.text)).sum::<usize>() + gaps
+fn segments_width(segments: &[Segment]) -> usize {
+    let gaps = 2 * segments.len().saturating_sub(1);
+    segments.iter().map(|segment| width(&segment.text)).sum::<usize>() + gaps
 }
 
 fn total_width(left: &[Segment], right: &[Segment]) -> usize {
     let gap = if left.is_empty() || right.is_empty() { 0 } else { 2 };
-    length(left) + gap + length(right)
+    segments_width(left) + gap + segments_width(right)
 }
 
 /// Removes the segments with the lowest priority from both sides of the header. Returns false if
 /// there were no segments to remove.
 fn drop_lowest_priority(left: &mut Vec<Segment>, right: &mut Vec<Segment>) -> bool {
-    let Some(worst) = left.iter().chain(right.iter()).map(|piece| piece.rank).max() else {
+    let Some(worst) = left.iter().chain(right.iter()).map(|segment| segment.rank).max() else {
         return false;
     };
-    left.retain(|piece| piece.rank != worst);
-    right.retain(|piece| piece.rank != worst);
+    left.retain(|segment| segment.rank != worst);
+    right.retain(|segment| segment.rank != worst);
     true
 }

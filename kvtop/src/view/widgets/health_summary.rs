@@ -3,9 +3,9 @@
 use crate::app::{App, ConnectionState};
 use crate::state::{Cluster, Node, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, duration, duration_short};
-use crate::view::text::{put, width, wrap};
-use crate::view::theme::{Theme, symbol};
+use crate::view::number::{UNKNOWN, format_millis, format_millis_short};
+use crate::view::text::{draw_text, width, wrap};
+use crate::view::theme::{Theme, severity_symbol};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
@@ -21,15 +21,20 @@ pub(crate) struct StyledLine {
 
 /// Builds the lines of the health summary, wrapped to `max_width` columns. `lines` holds the line
 /// limits for the headline, the impact and the suggested next step.
-pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) -> Vec<StyledLine> {
-    let health = health_text(app);
-    let head = format!("{} {}", symbol(health.severity), health.headline);
+pub(crate) fn build_lines(
+    app: &App,
+    theme: &Theme,
+    max_width: usize,
+    lines: [usize; 3],
+) -> Vec<StyledLine> {
+    let health = build_health_text(app);
+    let head = format!("{} {}", severity_symbol(health.severity), health.headline);
     let mut out = Vec::new();
     let mut add = |text: &str, label: &str, most: usize, style: Style| {
-        let label = if room >= 50 { label } else { "" };
+        let label = if max_width >= 50 { label } else { "" };
         let indent = " ".repeat(label.len());
         for (position, part) in
-            wrap(text, room.saturating_sub(label.len()), most).into_iter().enumerate()
+            wrap(text, max_width.saturating_sub(label.len()), most).into_iter().enumerate()
         {
             let lead = if position == 0 { label } else { &indent };
             out.push(StyledLine { text: format!("{lead}{part}"), style });
@@ -46,7 +51,7 @@ pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) ->
 pub(crate) fn draw(lines: &[StyledLine], area: Rect, buf: &mut Canvas<'_>) -> u16 {
     let mut drawn = 0;
     for line in lines.iter().take(usize::from(area.height)) {
-        put(buf, area, area.x, area.y + drawn, &line.text, line.style);
+        draw_text(buf, area, area.x, area.y + drawn, &line.text, line.style);
         drawn += 1;
     }
     drawn
@@ -62,20 +67,20 @@ struct HealthText {
     next: String,
 }
 
-fn health_text(app: &App) -> HealthText {
+fn build_health_text(app: &App) -> HealthText {
     match (app.cluster(), &app.connection) {
-        (None, _) => connecting_text(app),
+        (None, _) => build_connecting_text(app),
         (Some(cluster), ConnectionState::Lost { endpoint, reason: why }) => {
-            disconnected_text(app, cluster, endpoint, why)
+            build_disconnected_text(app, cluster, endpoint, why)
         }
-        (Some(cluster), _) => connected_text(cluster),
+        (Some(cluster), _) => build_connected_text(cluster),
     }
 }
 
-fn connected_text(cluster: &Cluster) -> HealthText {
+fn build_connected_text(cluster: &Cluster) -> HealthText {
     let verdict = cluster.view.verdict.clone().unwrap_or_default();
     let level = cluster.severity();
-    let headline = format!("{}  {}", health_name(level), or_unknown(&verdict.headline));
+    let headline = format!("{}  {}", health_name(level), text_or_unknown(&verdict.headline));
     HealthText {
         severity: level,
         headline,
@@ -87,23 +92,28 @@ fn connected_text(cluster: &Cluster) -> HealthText {
 
 /// Builds the health summary shown after the connection is lost. It presents the last known health
 /// as outdated.
-fn disconnected_text(app: &App, cluster: &Cluster, endpoint: &str, why: &str) -> HealthText {
+fn build_disconnected_text(
+    app: &App,
+    cluster: &Cluster,
+    endpoint: &str,
+    reason: &str,
+) -> HealthText {
     let was = cluster.view.verdict.clone().unwrap_or_default();
-    let age = duration(app.age().unwrap_or(0));
+    let age = format_millis(app.last_sample_age().unwrap_or(0));
     HealthText {
         severity: Severity::Unknown,
         headline: format!(
             "UNKNOWN  no data for {age}; last status {}, {}",
             health_name(cluster.severity()),
-            or_unknown(&was.headline)
+            text_or_unknown(&was.headline)
         ),
         label: WHY,
-        impact: format!("lost connection to {}: {why}", app.name_of(endpoint)),
+        impact: format!("lost connection to {}: {reason}", app.endpoint_display_name(endpoint)),
         next: "kvtop keeps retrying all known nodes".into(),
     }
 }
 
-fn connecting_text(app: &App) -> HealthText {
+fn build_connecting_text(app: &App) -> HealthText {
     let at = |endpoint: &str| format!("connecting to {endpoint}");
     let headline = match (&app.attempt, &app.failure) {
         (Some(attempt), _) => {
@@ -113,8 +123,8 @@ fn connecting_text(app: &App) -> HealthText {
         (None, None) => "connecting".into(),
     };
     let (impact, next) = match &app.failure {
-        Some((endpoint, why)) => {
-            (format!("{endpoint}: {why}"), "kvtop --endpoint HOST:PORT".into())
+        Some((endpoint, reason)) => {
+            (format!("{endpoint}: {reason}"), "kvtop --endpoint HOST:PORT".into())
         }
         None => (String::new(), String::new()),
     };
@@ -131,29 +141,29 @@ pub fn health_name(level: Severity) -> &'static str {
     }
 }
 
-fn or_unknown(text: &str) -> &str {
+fn text_or_unknown(text: &str) -> &str {
     if text.is_empty() { UNKNOWN } else { text }
 }
 
 /// Formats a minimal health summary that fits in `max_width` columns. It consists of the health
 /// symbol and the main problem, such as `▲ n7 3m`.
-pub(crate) fn short_summary(app: &App, room: usize) -> (Severity, String) {
-    let (level, forms) = short_summary_forms(app);
-    let forms = forms.into_iter().map(|form| format!("{} {form}", symbol(level)));
-    let fits = forms.into_iter().find(|form| width(form) <= room);
-    (level, fits.unwrap_or_else(|| symbol(level).to_owned()))
+pub(crate) fn format_short_summary(app: &App, max_width: usize) -> (Severity, String) {
+    let (level, forms) = build_short_summary_candidates(app);
+    let forms = forms.into_iter().map(|form| format!("{} {form}", severity_symbol(level)));
+    let fits = forms.into_iter().find(|form| width(form) <= max_width);
+    (level, fits.unwrap_or_else(|| severity_symbol(level).to_owned()))
 }
 
-fn short_summary_forms(app: &App) -> (Severity, Vec<String>) {
+fn build_short_summary_candidates(app: &App) -> (Severity, Vec<String>) {
     let Some(cluster) = app.cluster() else {
         return (Severity::Unknown, vec!["connecting".into(), "connect".into()]);
     };
     if app.is_stale() {
-        let age = app.age().unwrap_or(0);
-        let short = duration_short(age);
+        let age = app.last_sample_age().unwrap_or(0);
+        let short = format_millis_short(age);
         return (
             Severity::Unknown,
-            vec![format!("STALE {}", duration(age)), format!("STALE {short}"), short],
+            vec![format!("STALE {}", format_millis(age)), format!("STALE {short}"), short],
         );
     }
     let level = cluster.severity();
@@ -168,11 +178,16 @@ fn short_summary_forms(app: &App) -> (Severity, Vec<String>) {
         [node] => {
             let (name, age) = (&node.view.name, now.saturating_sub(node.view.since_ms));
             let long = match node.state() {
-                NodeState::Down => format!("{name} down {}", duration(age)),
+                NodeState::Down => format!("{name} down {}", format_millis(age)),
                 NodeState::Suspect => format!("{name} suspect"),
                 _ => format!("{name} unknown"),
             };
-            vec![long, format!("{name} {}", duration_short(age)), name.clone(), "1 down".into()]
+            vec![
+                long,
+                format!("{name} {}", format_millis_short(age)),
+                name.clone(),
+                "1 down".into(),
+            ]
         }
         _ => vec![
             format!("{} of {} down", not_up.len(), cluster.nodes.len()),

@@ -5,7 +5,7 @@ use crate::event::ClickTarget;
 use crate::state::{Cluster, Severity, Slices, Window};
 use crate::view::canvas::Canvas;
 use crate::view::number::latency;
-use crate::view::text::{put, width};
+use crate::view::text::{draw_text, width};
 use crate::view::theme::Theme;
 use proto::histogram::lower_bound;
 use ratatui_core::layout::Rect;
@@ -32,7 +32,7 @@ pub(crate) fn render(
     let seen = |bucket: &usize| counted.iter().any(|column| column[*bucket] > 0);
     let buckets = 0..counted.first().map_or(0, |column| column.len());
     let (Some(first), Some(last)) = (buckets.clone().find(seen), buckets.rev().find(seen)) else {
-        put(buf, area, area.x + 1, area.y, "no requests in this period", theme.dim());
+        draw_text(buf, area, area.x + 1, area.y, "no requests in this period", theme.dim());
         return;
     };
     let rows = usize::from(area.height).max(1);
@@ -45,7 +45,7 @@ pub(crate) fn render(
         }
         let label = latency(lower_bound(from));
         let gap = usize::from(AXIS_WIDTH).saturating_sub(width(&label) + 1);
-        put(buf, area, area.x + gap as u16, y, &label, theme.dim());
+        draw_text(buf, area, area.x + gap as u16, y, &label, theme.dim());
         for (column, counts) in (0..).zip(&counted) {
             let all: u64 = counts.iter().fold(0, |sum, count| sum.saturating_add(*count));
             let within = counts.iter().skip(from).take(each);
@@ -54,8 +54,8 @@ pub(crate) fn render(
                 let part = here as f64 / all as f64;
                 let shade = SHADES.iter().find(|(least, _)| part >= *least);
                 let sign = shade.map_or("░", |(_, sign)| sign);
-                let style = theme.chart(Severity::Ok, true);
-                put(buf, area, area.x + AXIS_WIDTH + column, y, sign, style);
+                let style = theme.chart_style(Severity::Ok, true);
+                draw_text(buf, area, area.x + AXIS_WIDTH + column, y, sign, style);
             }
         }
     }

@@ -2,33 +2,36 @@
 
 use super::chrome::TextLines;
 use crate::state::Severity;
-use crate::view::theme::symbol;
+use crate::view::theme::severity_symbol;
 use proto::plan::{facts, losses, node_row, nodes_by_change};
 use proto::v1::Plan;
 
 /// Formats a plan as lines of text. They cover the changes, the data transfers, the safety checks,
 /// any data loss and the resulting shares.
-pub(crate) fn lines(plan: &Plan) -> TextLines {
+pub(crate) fn format_plan_lines(plan: &Plan) -> TextLines {
     let plain = |text: String| (text, Severity::Ok);
     let mut text_lines: TextLines = plan.lines.iter().cloned().map(plain).collect();
     text_lines.extend(
         facts(plan, false).into_iter().map(|(name, text)| plain(format!("{name:<7} {text}"))),
     );
     let warnings = plan.warnings.iter();
-    text_lines
-        .extend(warnings.map(|it| (format!("{} {it}", symbol(Severity::Warn)), Severity::Warn)));
+    text_lines.extend(
+        warnings.map(|it| (format!("{} {it}", severity_symbol(Severity::Warn)), Severity::Warn)),
+    );
     let losses = losses(plan).into_iter();
     text_lines.extend(
-        losses.map(|it| (format!("{} {it}", symbol(Severity::Critical)), Severity::Critical)),
+        losses.map(|it| {
+            (format!("{} {it}", severity_symbol(Severity::Critical)), Severity::Critical)
+        }),
     );
     text_lines.push(plain(String::new()));
-    text_lines.extend(node_rows(plan).into_iter().map(plain));
+    text_lines.extend(format_node_rows(plan).into_iter().map(plain));
     text_lines
 }
 
 /// Formats the plan's node table: a header, followed by one row per node with the largest change
 /// first.
-fn node_rows(plan: &Plan) -> Vec<String> {
+fn format_node_rows(plan: &Plan) -> Vec<String> {
     let head = ["node", "share", "copies", "data after", "disk after"].map(str::to_owned);
     let nodes = nodes_by_change(plan).into_iter().map(|node| node_row(node, false));
     let rows: Vec<_> = [head].into_iter().chain(nodes).collect();

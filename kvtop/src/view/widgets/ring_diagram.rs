@@ -57,15 +57,15 @@ impl<'a> RingDiagram<'a> {
         subject: &Uid,
         now: Millis,
         theme: &'a Theme,
-        room: Rect,
+        bounds: Rect,
     ) -> Option<Self> {
-        let columns = room.width.min(room.height.saturating_mul(2)) / 2 * 2;
-        if columns < COLUMNS_MIN || !theme.has_hues() || ring.n > REPLICAS_MAX {
+        let columns = bounds.width.min(bounds.height.saturating_mul(2)) / 2 * 2;
+        if columns < COLUMNS_MIN || !theme.can_color_nodes() || ring.n > REPLICAS_MAX {
             return None;
         }
         let area = Rect {
-            x: room.x + (room.width - columns) / 2,
-            y: room.y + (room.height - columns / 2) / 2,
+            x: bounds.x + (bounds.width - columns) / 2,
+            y: bounds.y + (bounds.height - columns / 2) / 2,
             width: columns,
             height: columns / 2,
         };
@@ -84,10 +84,10 @@ impl<'a> RingDiagram<'a> {
                     .map(move |moving| (slot, moving.partition as usize)),
             )
         });
-        let selected = ring.slot(subject);
+        let selected = ring.find_slot(subject);
         let color = |(slot, member): (usize, &Member)| {
             let strength = if selected == Some(slot) { 1.0 } else { DIMMED };
-            hue(cluster, &member.uid, theme, strength)
+            color_for_node(cluster, &member.uid, theme, strength)
         };
         Some(Self {
             ring,
@@ -105,7 +105,7 @@ impl<'a> RingDiagram<'a> {
     pub(crate) fn draw(&self, buf: &mut Canvas<'_>) {
         for row in 0..self.area.height {
             for column in 0..self.area.width {
-                let dots = [0, 1].map(|half| self.pixel(column, 2 * row + half));
+                let dots = [0, 1].map(|half| self.compute_pixel(column, 2 * row + half));
                 let colors = dots.map(|dot| dot.map(|(color, _)| color));
                 let (sign, style) = match colors {
                     [None, None] => continue,
@@ -114,7 +114,7 @@ impl<'a> RingDiagram<'a> {
                     [None, Some(below)] => ("▄", Style::new().fg(below)),
                 };
                 let (x, y) = (self.area.x + column, self.area.y + row);
-                crate::view::text::put(buf, self.area, x, y, sign, style);
+                crate::view::text::draw_text(buf, self.area, x, y, sign, style);
                 let here = dots.into_iter().flatten().map(|(_, slot)| slot).next();
                 if let Some(node) = here.and_then(|slot| self.nodes[slot]) {
                     buf.add_click_region(
@@ -140,20 +140,21 @@ impl<'a> RingDiagram<'a> {
 
     /// Returns the color of a pixel and the member slot of the node that it represents, or `None`
     /// if the pixel is outside the circles.
-    fn pixel(&self, x: u16, y: u16) -> Option<(Color, usize)> {
+    fn compute_pixel(&self, x: u16, y: u16) -> Option<(Color, usize)> {
         let radius = f64::from(self.area.width) / 2.0;
         let (dx, dy) = (f64::from(x) + 0.5 - radius, f64::from(y) + 0.5 - radius);
         let distance = dx.hypot(dy) / radius;
         let each = (1.0 - HOLE + GAP) / self.ring.n as f64;
         let place = (distance - HOLE) / each;
-        let copy = place.floor();
-        if distance >= 1.0 || copy < 0.0 || (place - copy) * each > each - GAP {
+        let replica_index = place.floor();
+        if distance >= 1.0 || replica_index < 0.0 || (place - replica_index) * each > each - GAP {
             return None;
         }
         // Clockwise from the top.
         let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
-        let (slot, partition) = self.replica_at(turn, 0.5 / (TAU * dx.hypot(dy)), copy as usize)?;
-        Some((self.color(slot, partition, x + y), slot))
+        let (slot, partition) =
+            self.replica_at(turn, 0.5 / (TAU * dx.hypot(dy)), replica_index as usize)?;
+        Some((self.replica_color(slot, partition, x + y), slot))
     }
 
     /// Returns the member slot and the partition that a pixel represents.
@@ -161,11 +162,12 @@ impl<'a> RingDiagram<'a> {
     /// The pixel covers the angles within `reach` of `turn`, both given as fractions of a full
     /// circle. If it covers several partitions, a replica that is being transferred takes
     /// precedence, followed by a replica on the selected node, so that neither is hidden.
-    fn replica_at(&self, turn: f64, reach: f64, copy: usize) -> Option<(usize, usize)> {
-        let all = self.ring.partitions();
+    fn replica_at(&self, turn: f64, reach: f64, replica_index: usize) -> Option<(usize, usize)> {
+        let all = self.ring.partition_count();
         let at = |turn: f64| (turn.rem_euclid(1.0) * all as f64) as usize % all;
-        let holder =
-            |partition: usize| Some((*self.ring.replica_slots(partition).get(copy)?, partition));
+        let holder = |partition: usize| {
+            Some((*self.ring.replica_slots(partition).get(replica_index)?, partition))
+        };
         let (first, middle) = (at(turn - reach), at(turn));
         let count = (at(turn + reach) + all - first) % all + 1;
         if count > PARTITIONS_PER_PIXEL_MAX {
@@ -178,7 +180,7 @@ impl<'a> RingDiagram<'a> {
         moves.or(selected).or_else(|| holder(middle))
     }
 
-    fn color(&self, slot: usize, partition: usize, diagonal: u16) -> Color {
+    fn replica_color(&self, slot: usize, partition: usize, diagonal: u16) -> Color {
         let selected = self.selected == Some(slot);
         if self.moving.contains(&(slot, partition)) {
             // Animated stripes mark a transfer.
@@ -200,9 +202,9 @@ impl<'a> RingDiagram<'a> {
 
 /// Returns a node's color. The color is derived from the node's position in name order, so it does
 /// not change when the table is sorted differently.
-pub(crate) fn hue(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
+pub(crate) fn color_for_node(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
     let place = cluster.nodes.iter().position(|node| node.uid == *uid).unwrap_or(0);
-    theme.hue(place, cluster.nodes.len(), strength)
+    theme.node_color(place, cluster.nodes.len(), strength)
 }
 
 #[cfg(test)]
@@ -213,7 +215,7 @@ mod tests {
 
     const UIDS: [&[u8]; 4] = [b"1", b"2", b"3", b"4"];
 
-    fn cluster() -> Cluster {
+    fn make_cluster() -> Cluster {
         let node = |uid: &&'static [u8]| NodeView {
             uid: (*uid).into(),
             name: format!("n{}", uid[0] - b'0'),
@@ -226,7 +228,7 @@ mod tests {
 
     /// Builds a ring with 256 partitions and two replicas per partition. The first replica rotates
     /// through nodes 1, 2 and 3, except for a single partition whose first replica is on node 4.
-    fn ring() -> Ring {
+    fn make_ring() -> Ring {
         let member =
             |uid: &&'static [u8]| proto::v1::Member { uid: (*uid).into(), ..Default::default() };
         let first = |partition: u32| if partition == 77 { 3 } else { partition % 3 };
@@ -246,14 +248,14 @@ mod tests {
     #[test]
     fn selected_replica_is_visible_in_the_correct_circle() {
         let theme = Theme { palette: Palette::Rgb, background: Background::Dark, ascii: false };
-        let (ring, cluster) = (ring(), cluster());
-        let room = Rect::new(0, 0, 64, 32);
-        let diagram = RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &theme, room);
+        let (ring, cluster) = (make_ring(), make_cluster());
+        let bounds = Rect::new(0, 0, 64, 32);
+        let diagram = RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &theme, bounds);
         let diagram = diagram.expect("the diagram fits");
-        let full = hue(&cluster, &b"4".to_vec(), &theme, 1.0);
+        let full = color_for_node(&cluster, &b"4".to_vec(), &theme, 1.0);
         let dots = (0..64).flat_map(|y| (0..64).map(move |x| (x, y)));
         let lit: Vec<(u16, u16)> = dots
-            .filter(|(x, y)| diagram.pixel(*x, *y).is_some_and(|(color, _)| color == full))
+            .filter(|(x, y)| diagram.compute_pixel(*x, *y).is_some_and(|(color, _)| color == full))
             .collect();
         assert!(!lit.is_empty(), "the selected node's only replica must be visible");
         for (x, y) in lit {
@@ -262,9 +264,9 @@ mod tests {
             let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
             assert!((turn - 77.5 / 256.0).abs() < 0.02, "{turn}");
         }
-        assert!(diagram.pixel(31, 31).is_none() && diagram.pixel(0, 0).is_none());
+        assert!(diagram.compute_pixel(31, 31).is_none() && diagram.compute_pixel(0, 0).is_none());
         let mono = Theme { palette: Palette::Mono, ..theme };
-        assert!(RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &mono, room).is_none());
+        assert!(RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &mono, bounds).is_none());
         let small = Rect::new(0, 0, 64, 12);
         assert!(RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &theme, small).is_none());
     }

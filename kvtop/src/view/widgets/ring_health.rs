@@ -3,36 +3,41 @@
 
 use crate::state::{Cluster, LiveReplicas, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::percent;
-use crate::view::text::{put, width};
-use crate::view::theme::{Theme, symbol};
+use crate::view::number::format_percentage;
+use crate::view::text::{draw_text, width};
+use crate::view::theme::{Theme, severity_symbol};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 use std::ops::Range;
 
 /// Returns the title of the live replicas pane.
-pub(crate) fn replicas_title(cluster: &Cluster) -> String {
+pub(crate) fn format_replicas_title(cluster: &Cluster) -> String {
     match cluster.live_replicas() {
-        Some(copies) => format!("Live replicas of {} partitions", copies.partitions()),
+        Some(replicas) => format!("Live replicas of {} partitions", replicas.partition_count()),
         None => "Live replicas".into(),
     }
 }
 
 /// Returns the preferred height of the live replicas pane.
-pub(crate) fn replicas_height(cluster: &Cluster) -> u16 {
-    cluster.live_replicas().map_or(1, |copies| copies.n as u16 + 1)
+pub(crate) fn replicas_pane_height(cluster: &Cluster) -> u16 {
+    cluster.live_replicas().map_or(1, |replicas| replicas.n as u16 + 1)
 }
 
 /// Draws a histogram of the partitions by number of live replicas, starting with the fully
 /// replicated ones.
-pub(crate) fn draw_replicas(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some(copies) = cluster.live_replicas() else {
-        put(buf, area, area.x + 1, area.y, "? no partitions", theme.dim());
+pub(crate) fn draw_replica_histogram(
+    cluster: &Cluster,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
+    let Some(replicas) = cluster.live_replicas() else {
+        draw_text(buf, area, area.x + 1, area.y, "? no partitions", theme.dim());
         return;
     };
-    for (y, group) in (area.y..).zip(count_ranges(&copies, usize::from(area.height))) {
+    for (y, group) in (area.y..).zip(group_replica_counts(&replicas, usize::from(area.height))) {
         draw_replica_bar(
-            &copies,
+            &replicas,
             &group,
             theme,
             Rect { y, height: 1, ..area }.intersection(area),
@@ -43,17 +48,17 @@ pub(crate) fn draw_replicas(cluster: &Cluster, theme: &Theme, area: Rect, buf: &
 
 /// Formats the number of partitions at each live replica count on one line, such as `replicas 3/3
 /// 96  2/3▲ 32`. Counts with no partitions are omitted.
-pub(crate) fn summary_line(cluster: &Cluster) -> String {
-    let Some(copies) = cluster.live_replicas() else {
+pub(crate) fn format_summary_line(cluster: &Cluster) -> String {
+    let Some(replicas) = cluster.live_replicas() else {
         return "replicas ?".into();
     };
-    let counted: Vec<String> = (0..=copies.n)
+    let counted: Vec<String> = (0..=replicas.n)
         .rev()
-        .filter(|live| copies.count[*live] > 0)
+        .filter(|live| replicas.count[*live] > 0)
         .map(|live| {
-            let level = copies.severity(live);
-            let mark = if level == Severity::Ok { "" } else { symbol(level) };
-            format!("{live}/{}{mark} {}", copies.n, copies.count[live])
+            let level = replicas.severity(live);
+            let mark = if level == Severity::Ok { "" } else { severity_symbol(level) };
+            format!("{live}/{}{mark} {}", replicas.n, replicas.count[live])
         })
         .collect();
     format!("replicas {}", counted.join("  "))
@@ -61,16 +66,21 @@ pub(crate) fn summary_line(cluster: &Cluster) -> String {
 
 /// Formats the title of the partition strip. A legend is included if it fits in `max_width`
 /// columns.
-pub(crate) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: usize) -> String {
-    let Some(copies) = cluster.live_replicas() else {
+pub(crate) fn format_strip_title(
+    cluster: &Cluster,
+    area_width: u16,
+    rows: u16,
+    max_width: usize,
+) -> String {
+    let Some(replicas) = cluster.live_replicas() else {
         return "Ring".into();
     };
-    let what = match partitions_per_cell(copies.partitions(), area_width, rows) {
+    let description = match partitions_per_cell(replicas.partition_count(), area_width, rows) {
         0 | 1 => "Ring 00..ff".to_owned(),
         each => format!("Ring 00..ff, cell = worst of {each}"),
     };
-    let full = format!("{what}   {}", legend(&copies));
-    if width(&full) <= room { full } else { what }
+    let full = format!("{description}   {}", format_legend(&replicas));
+    if width(&full) <= max_width { full } else { description }
 }
 
 /// Returns the number of rows needed to give each of the cluster's partitions its own cell.
@@ -91,13 +101,13 @@ pub(crate) fn partitions_per_cell(partitions: usize, width: u16, rows: u16) -> u
 /// Draws the ring as rows of cells. Each cell shows the lowest live replica count among the
 /// partitions that it covers.
 pub(crate) fn draw_strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let (Some(copies), false) = (cluster.live_replicas(), area.is_empty()) else {
+    let (Some(replicas), false) = (cluster.live_replicas(), area.is_empty()) else {
         return;
     };
     let live = &cluster.view.live_copies;
     draw_cells(live.len(), theme, area, buf, |part| {
-        let worst = usize::from(live[part].iter().copied().min().unwrap_or(0)).min(copies.n);
-        (glyph(&copies, worst), theme.severity_style(copies.severity(worst)))
+        let worst = usize::from(live[part].iter().copied().min().unwrap_or(0)).min(replicas.n);
+        (select_glyph(&replicas, worst), theme.severity_style(replicas.severity(worst)))
     });
 }
 
@@ -115,19 +125,19 @@ pub(crate) fn draw_cells(
     for at in 0..cells {
         let (x, y) = ((at % per_row) as u16, (at / per_row) as u16);
         let (sign, style) = cell(at * partitions / cells..(at + 1) * partitions / cells);
-        put(buf, area, area.x + 4 + x, area.y + y, sign, style);
+        draw_text(buf, area, area.x + 4 + x, area.y + y, sign, style);
     }
     for row in 0..cells.div_ceil(per_row) {
         let y = area.y + row as u16;
         let byte = |cell: usize| format!("{:02x}", (cell * 256 / cells).min(255));
         let last = (((row + 1) * per_row).min(cells) * 256 / cells).saturating_sub(1);
-        put(buf, area, area.x + 1, y, &byte(row * per_row), theme.dim());
-        put(buf, area, area.x + 5 + per_row as u16, y, &format!("{last:02x}"), theme.dim());
+        draw_text(buf, area, area.x + 1, y, &byte(row * per_row), theme.dim());
+        draw_text(buf, area, area.x + 5 + per_row as u16, y, &format!("{last:02x}"), theme.dim());
     }
 }
 
 /// A range of live replica counts that is shown as one bar.
-struct CountRange {
+struct ReplicaCountRange {
     from: usize,
     to: usize,
     count: usize,
@@ -135,68 +145,68 @@ struct CountRange {
 
 /// Groups the live replica counts into at most `lines` histogram bars. Each count gets its own bar
 /// if there is space, and otherwise the last bar combines the lowest counts.
-fn count_ranges(copies: &LiveReplicas, lines: usize) -> Vec<CountRange> {
+fn group_replica_counts(replicas: &LiveReplicas, lines: usize) -> Vec<ReplicaCountRange> {
     if lines == 0 {
         return Vec::new();
     }
-    let single = if copies.n < lines { copies.n + 1 } else { lines - 1 };
-    let mut groups: Vec<CountRange> = (0..=copies.n)
+    let single = if replicas.n < lines { replicas.n + 1 } else { lines - 1 };
+    let mut groups: Vec<ReplicaCountRange> = (0..=replicas.n)
         .rev()
         .take(single)
-        .map(|live| CountRange { from: live, to: live, count: copies.count[live] })
+        .map(|live| ReplicaCountRange { from: live, to: live, count: replicas.count[live] })
         .collect();
-    if let Some(to) = (copies.n + 1).checked_sub(single + 1) {
-        groups.push(CountRange { from: 0, to, count: copies.count[..=to].iter().sum() });
+    if let Some(to) = (replicas.n + 1).checked_sub(single + 1) {
+        groups.push(ReplicaCountRange { from: 0, to, count: replicas.count[..=to].iter().sum() });
     }
     groups
 }
 
 fn draw_replica_bar(
-    copies: &LiveReplicas,
-    group: &CountRange,
+    replicas: &LiveReplicas,
+    group: &ReplicaCountRange,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
     let level = match group.count {
         0 => Severity::Ok,
-        _ => copies
-            .severity((group.from..=group.to).find(|live| copies.count[*live] > 0).unwrap_or(0)),
+        _ => replicas
+            .severity((group.from..=group.to).find(|live| replicas.count[*live] > 0).unwrap_or(0)),
     };
-    let mark = if level == Severity::Ok { " " } else { symbol(level) };
+    let mark = if level == Severity::Ok { " " } else { severity_symbol(level) };
     let label = if group.from == group.to {
         group.to.to_string()
     } else {
         format!("{}-{}", group.from, group.to)
     };
-    let head = format!(" {label}/{} {mark} ", copies.n);
-    let share = group.count as f64 / copies.partitions().max(1) as f64;
-    let digits = copies.partitions().to_string().len();
-    let tail = format!(" {:>digits$} {:>6}", group.count, percent(share));
-    let room = usize::from(area.width).saturating_sub(width(&head) + width(&tail) + 1);
-    let full = ((share * room as f64).round() as usize)
-        .clamp(usize::from(group.count > 0), room.max(1))
-        .min(room);
+    let head = format!(" {label}/{} {mark} ", replicas.n);
+    let share = group.count as f64 / replicas.partition_count().max(1) as f64;
+    let digits = replicas.partition_count().to_string().len();
+    let tail = format!(" {:>digits$} {:>6}", group.count, format_percentage(share));
+    let max_width = usize::from(area.width).saturating_sub(width(&head) + width(&tail) + 1);
+    let full = ((share * max_width as f64).round() as usize)
+        .clamp(usize::from(group.count > 0), max_width.max(1))
+        .min(max_width);
     let style = theme.severity_style(level);
-    let x = put(buf, area, area.x, area.y, &head, style);
-    let x = put(buf, area, x, area.y, &"█".repeat(full), style);
-    let x = put(buf, area, x, area.y, &"░".repeat(room - full), theme.dim());
-    put(buf, area, x, area.y, &tail, if group.count > 0 { style } else { Style::new() });
+    let x = draw_text(buf, area, area.x, area.y, &head, style);
+    let x = draw_text(buf, area, x, area.y, &"█".repeat(full), style);
+    let x = draw_text(buf, area, x, area.y, &"░".repeat(max_width - full), theme.dim());
+    draw_text(buf, area, x, area.y, &tail, if group.count > 0 { style } else { Style::new() });
 }
 
 /// Returns the number of cells per row. It is a power of two, so that a cell's position corresponds
 /// to a token prefix.
 fn cells_per_row(width: u16) -> usize {
-    let room = usize::from(width).saturating_sub(8);
-    if room == 0 { 1 } else { 1 << room.ilog2() }
+    let max_width = usize::from(width).saturating_sub(8);
+    if max_width == 0 { 1 } else { 1 << max_width.ilog2() }
 }
 
 fn cell_count(partitions: usize, width: u16, rows: u16) -> usize {
     partitions.min(cells_per_row(width) * usize::from(rows))
 }
 
-fn glyph(copies: &LiveReplicas, live: usize) -> &'static str {
-    match copies.severity(live) {
+fn select_glyph(replicas: &LiveReplicas, live: usize) -> &'static str {
+    match replicas.severity(live) {
         Severity::Ok => "·",
         Severity::Warn => "o",
         _ if live > 0 => "!",
@@ -204,12 +214,12 @@ fn glyph(copies: &LiveReplicas, live: usize) -> &'static str {
     }
 }
 
-fn legend(copies: &LiveReplicas) -> String {
-    let n = copies.n;
+fn format_legend(replicas: &LiveReplicas) -> String {
+    let n = replicas.n;
     let span = |from: usize, to: usize| {
         if from == to { format!("{to}/{n}") } else { format!("{from}-{to}/{n}") }
     };
-    let quorum = copies.quorum.clamp(1, n);
+    let quorum = replicas.default_quorum_size.clamp(1, n);
     let mut parts = vec![format!("· {n}/{n}")];
     if quorum < n {
         parts.push(format!("o {}", span(quorum, n - 1)));
@@ -225,23 +235,25 @@ fn legend(copies: &LiveReplicas) -> String {
 mod tests {
     use super::*;
 
-    fn live_replicas(n: usize, quorum: usize) -> LiveReplicas {
-        LiveReplicas { n, quorum, count: vec![1; n + 1] }
+    fn make_live_replicas(n: usize, quorum: usize) -> LiveReplicas {
+        LiveReplicas { n, default_quorum_size: quorum, count: vec![1; n + 1] }
     }
 
     #[test]
     fn legend_lists_each_replica_count_once() {
-        assert_eq!(legend(&live_replicas(3, 2)), "· 3/3  o 2/3  ! 1/3  X 0/3");
-        assert_eq!(legend(&live_replicas(1, 1)), "· 1/1  X 0/1");
-        assert_eq!(legend(&live_replicas(2, 2)), "· 2/2  ! 1/2  X 0/2");
-        assert_eq!(legend(&live_replicas(5, 3)), "· 5/5  o 3-4/5  ! 1-2/5  X 0/5");
+        assert_eq!(format_legend(&make_live_replicas(3, 2)), "· 3/3  o 2/3  ! 1/3  X 0/3");
+        assert_eq!(format_legend(&make_live_replicas(1, 1)), "· 1/1  X 0/1");
+        assert_eq!(format_legend(&make_live_replicas(2, 2)), "· 2/2  ! 1/2  X 0/2");
+        assert_eq!(format_legend(&make_live_replicas(5, 3)), "· 5/5  o 3-4/5  ! 1-2/5  X 0/5");
     }
 
     #[test]
-    fn every_partition_is_counted_at_any_height() {
+    fn histogram_counts_every_partition_at_any_pane_height() {
         for lines in 1..8 {
-            let counted: usize =
-                count_ranges(&live_replicas(5, 3), lines).iter().map(|group| group.count).sum();
+            let counted: usize = group_replica_counts(&make_live_replicas(5, 3), lines)
+                .iter()
+                .map(|group| group.count)
+                .sum();
             assert_eq!(counted, 6, "{lines} lines");
         }
     }

@@ -4,7 +4,7 @@ use crate::app::App;
 use crate::event::ClickTarget;
 use crate::state::{Cluster, Millis, Node, Severity, SortColumn};
 use crate::view::canvas::Canvas;
-use crate::view::text::{put, width};
+use crate::view::text::{draw_text, width};
 use crate::view::theme::Theme;
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
@@ -26,9 +26,9 @@ pub(crate) struct RenderContext<'a> {
 
 impl<'a> RenderContext<'a> {
     pub(crate) fn new(app: &App, cluster: &'a Cluster) -> Self {
-        let shown = app.displayed_time();
+        let displayed = app.displayed_time();
         let sort = app.sort.map(|sort| (sort, app.reversed));
-        Self { now: cluster.connected_node_time(shown), local_now: shown, cluster, sort }
+        Self { now: cluster.connected_node_time(displayed), local_now: displayed, cluster, sort }
     }
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Column<Row = Node> {
 
 /// Returns the height needed for the header and one row per node.
 pub(crate) fn preferred_height(app: &App) -> u16 {
-    u16::try_from(app.nodes().len()).unwrap_or(u16::MAX - 2) + 1
+    u16::try_from(app.visible_nodes().len()).unwrap_or(u16::MAX - 2) + 1
 }
 
 /// Draws the nodes into `area` in display order.
@@ -61,23 +61,23 @@ pub(crate) fn render(
     if area.is_empty() {
         return;
     }
-    let at = RenderContext::new(app, cluster);
-    let nodes = app.nodes();
+    let context = RenderContext::new(app, cluster);
+    let nodes = app.visible_nodes();
     let selected = app.selected_row();
-    let shown = VisibleRows::new(nodes.len(), usize::from(area.height) - 1, selected);
-    let visible = &nodes[shown.from..shown.from + shown.rows];
-    let here = selected.and_then(|row| row.checked_sub(shown.from));
-    draw(visible, here, columns, &at, theme, area, buf);
+    let displayed = VisibleRows::new(nodes.len(), usize::from(area.height) - 1, selected);
+    let visible = &nodes[displayed.from..displayed.from + displayed.rows];
+    let selected_index = selected.and_then(|row| row.checked_sub(displayed.from));
+    draw_header_and_rows(visible, selected_index, columns, &context, theme, area, buf);
     for (y, node) in (area.y + 1..).zip(visible) {
         buf.add_click_region(Rect { y, height: 1, ..area }, ClickTarget::Node(node.uid.clone()));
     }
     if nodes.is_empty() && !app.filter.is_empty() {
         let text = format!("no nodes match \"{}\"", app.filter.text());
-        put(buf, area, area.x + 1, area.y + 1, &text, theme.dim());
+        draw_text(buf, area, area.x + 1, area.y + 1, &text, theme.dim());
     }
-    if shown.hidden > 0 {
-        let text = hidden_summary(&nodes, &shown);
-        put(buf, area, area.x + 1, area.y + 1 + shown.rows as u16, &text, theme.dim());
+    if displayed.hidden > 0 {
+        let text = format_hidden_nodes_summary(&nodes, &displayed);
+        draw_text(buf, area, area.x + 1, area.y + 1 + displayed.rows as u16, &text, theme.dim());
     }
 }
 
@@ -96,43 +96,43 @@ impl<Row> RowTable<'_, Row> {
     /// Draws as many rows as fit, followed by the number of hidden rows.
     pub(crate) fn draw(
         &self,
-        at: &RenderContext<'_>,
+        context: &RenderContext<'_>,
         theme: &Theme,
         area: Rect,
         buf: &mut Canvas<'_>,
     ) {
-        let room = usize::from(area.height).saturating_sub(1);
-        let fits = self.rows.len() <= room;
-        let taken = if fits { self.rows.len() } else { room.saturating_sub(1) };
+        let available = usize::from(area.height).saturating_sub(1);
+        let fits = self.rows.len() <= available;
+        let taken = if fits { self.rows.len() } else { available.saturating_sub(1) };
         let from = self.selected.map_or(self.from, |row| (row + 1).saturating_sub(taken));
         let from = from.min(self.rows.len() - taken);
-        let here = self.selected.and_then(|row| row.checked_sub(from));
+        let selected_index = self.selected.and_then(|row| row.checked_sub(from));
         let visible: Vec<&Row> = self.rows[from..from + taken].iter().collect();
-        draw(&visible, here, self.columns, at, theme, area, buf);
-        if !fits && room > 0 {
+        draw_header_and_rows(&visible, selected_index, self.columns, context, theme, area, buf);
+        if !fits && available > 0 {
             let above = if from > 0 { format!(", {from} above") } else { String::new() };
             let text = format!("… {} more {}{above}", self.rows.len() - taken, self.noun);
-            put(buf, area, area.x + 1, area.bottom() - 1, &text, theme.dim());
+            draw_text(buf, area, area.x + 1, area.bottom() - 1, &text, theme.dim());
         }
     }
 }
 
 /// Draws the header and the rows, and highlights the row at index `selected_index`.
-fn draw<Row>(
+fn draw_header_and_rows<Row>(
     rows: &[&Row],
-    here: Option<usize>,
+    selected_index: Option<usize>,
     columns: &'static [Column<Row>],
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let columns = fit_columns(columns, rows, at, usize::from(area.width));
-    draw_header(&columns, at, area, theme, buf);
+    let columns = fit_columns(columns, rows, context, usize::from(area.width));
+    draw_header(&columns, context, area, theme, buf);
     for (line, row) in rows.iter().enumerate() {
         let y = area.y + 1 + line as u16;
         let place = Rect { y, height: 1, ..area }.intersection(area);
-        draw_row(*row, &columns, at, here == Some(line), theme, place, buf);
+        draw_row(*row, &columns, context, selected_index == Some(line), theme, place, buf);
     }
 }
 
@@ -155,12 +155,12 @@ impl VisibleRows {
     }
 }
 
-fn hidden_summary(nodes: &[&Node], shown: &VisibleRows) -> String {
-    let hidden = nodes[..shown.from].iter().chain(&nodes[shown.from + shown.rows..]);
+fn format_hidden_nodes_summary(nodes: &[&Node], displayed: &VisibleRows) -> String {
+    let hidden = nodes[..displayed.from].iter().chain(&nodes[displayed.from + displayed.rows..]);
     let up = hidden.filter(|node| node.state() == NodeState::Up).count();
-    match shown.hidden - up {
-        0 => format!("… {} more, all up", shown.hidden),
-        not_up => format!("… {} more, {not_up} not up", shown.hidden),
+    match displayed.hidden - up {
+        0 => format!("… {} more, all up", displayed.hidden),
+        not_up => format!("… {} more, {not_up} not up", displayed.hidden),
     }
 }
 
@@ -168,18 +168,18 @@ fn hidden_summary(nodes: &[&Node], shown: &VisibleRows) -> String {
 fn fit_columns<Row>(
     columns: &'static [Column<Row>],
     rows: &[&Row],
-    at: &RenderContext<'_>,
-    room: usize,
+    context: &RenderContext<'_>,
+    available: usize,
 ) -> Vec<(&'static Column<Row>, usize)> {
     let measured = |column: &Column<Row>| {
-        let cells = rows.iter().map(|row| width(&(column.cell)(row, at).0));
+        let cells = rows.iter().map(|row| width(&(column.cell)(row, context).0));
         cells.max().unwrap_or(0).max(column.min_width).max(width(column.title))
     };
     let mut columns: Vec<_> = columns.iter().map(|column| (column, measured(column))).collect();
     let total = |columns: &[(&Column<Row>, usize)]| {
         columns.iter().map(|(_, width)| width + GAP).sum::<usize>()
     };
-    while total(&columns) > room + GAP - 1 {
+    while total(&columns) > available + GAP - 1 {
         let worst = columns.iter().map(|(column, _)| column.rank).max().unwrap_or(0);
         if worst == 0 {
             break;
@@ -191,23 +191,23 @@ fn fit_columns<Row>(
 
 fn draw_header<Row>(
     columns: &[(&Column<Row>, usize)],
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     area: Rect,
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) {
     let mut x = area.x + 1;
     for (column, width) in columns {
-        let text = aligned(column.title, *width, column.align_right);
-        put(buf, area, x, area.y, &text, theme.dim());
+        let text = pad_to_width(column.title, *width, column.align_right);
+        draw_text(buf, area, x, area.y, &text, theme.dim());
         if let Some(sort) = SortColumn::from_header(column.title) {
             let place = Rect { x, width: *width as u16, height: 1, ..area };
             buf.add_click_region(place.intersection(area), ClickTarget::Sort(sort));
             // Draw the sort marker in the gap before the header so that the column does not widen.
             let start = x + (text.len() - text.trim_start().len()) as u16 - 1;
-            if let Some((_, reversed)) = at.sort.filter(|(by, _)| *by == sort) {
+            if let Some((_, reversed)) = context.sort.filter(|(by, _)| *by == sort) {
                 let mark = if reversed { "↑" } else { "↓" };
-                put(buf, area, start, area.y, mark, theme.bold());
+                draw_text(buf, area, start, area.y, mark, theme.bold());
             }
         }
         x = x.saturating_add((width + GAP) as u16);
@@ -217,7 +217,7 @@ fn draw_header<Row>(
 fn draw_row<Row>(
     row: &Row,
     columns: &[(&Column<Row>, usize)],
-    at: &RenderContext<'_>,
+    context: &RenderContext<'_>,
     selected: bool,
     theme: &Theme,
     area: Rect,
@@ -228,21 +228,21 @@ fn draw_row<Row>(
     }
     let mut x = area.x + 1;
     for (column, width) in columns {
-        let (text, level) = (column.cell)(row, at);
+        let (text, level) = (column.cell)(row, context);
         // Dim unknown values so that known ones stand out.
         let style =
             if level == Severity::Unknown { theme.dim() } else { theme.severity_style(level) };
-        put(buf, area, x, area.y, &aligned(&text, *width, column.align_right), style);
+        draw_text(buf, area, x, area.y, &pad_to_width(&text, *width, column.align_right), style);
         x = x.saturating_add((width + GAP) as u16);
     }
     if selected {
-        put(buf, area, area.x, area.y, ">", Style::new());
+        draw_text(buf, area, area.x, area.y, ">", Style::new());
         // Clear dimming, which in reverse video would give those cells a different background.
         buf.set_style(area, theme.reversed().remove_modifier(Modifier::DIM));
     }
 }
 
-fn aligned(text: &str, room: usize, right: bool) -> String {
-    let gap = " ".repeat(room.saturating_sub(width(text)));
+fn pad_to_width(text: &str, available: usize, right: bool) -> String {
+    let gap = " ".repeat(available.saturating_sub(width(text)));
     if right { gap + text } else { text.to_owned() + &gap }
 }

@@ -1,15 +1,15 @@
 //! A grid of charts of recent metrics. It shows as many charts as fit on the screen.
 
-use super::chart::{Chart, slices, title};
+use super::chart::{Chart, format_chart_title, slice_window};
 use super::frame::PaneRow;
-use super::request_rates::quantile;
+use super::request_rates::format_latency_quantile;
 use crate::app::App;
 use crate::state::{
     Cluster, Gauges, Load, Millis, Node, NodeMetric, NodeSeries, Rates, Severity, Slices, Window,
 };
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, count, duration, latency, rate, rate_per_s};
-use crate::view::theme::{Theme, symbol};
+use crate::view::number::{UNKNOWN, count, format_millis, format_rate_per_s, latency, rate};
+use crate::view::theme::{Theme, severity_symbol};
 use ratatui_core::layout::Rect;
 
 /// Number of charts per row.
@@ -51,23 +51,28 @@ impl<'a> Trends<'a> {
     /// Creates the chart set. Charts end at the latest sample, even while an earlier cluster state
     /// is displayed.
     fn new(app: &App, cluster: &'a Cluster, all: Vec<Trend<'a>>) -> Self {
-        let last = cluster.history.end().unwrap_or(0).max(cluster.received_at);
-        Self { cluster, window: app.window(last), marked: app.highlighted_range(cluster), all }
+        let last = cluster.history.last_sample_time().unwrap_or(0).max(cluster.received_at);
+        Self {
+            cluster,
+            window: app.chart_window(last),
+            marked: app.highlighted_range(cluster),
+            all,
+        }
     }
 
     /// Returns the cluster-wide charts for the overview.
     pub(crate) fn for_cluster(app: &App, cluster: &'a Cluster) -> Self {
-        let slowest = |puts| quantile(app, cluster, puts, 0.99);
+        let slowest = |puts| format_latency_quantile(app, cluster, puts, 0.99);
         let last = cluster.current_gauges();
-        let [gets, puts, failures, _] = requests(cluster);
+        let [gets, puts, failures, _] = build_request_trends(cluster);
         let all = vec![
             gets,
             puts,
             Trend::new("Get p99", slowest(false), DataSource::Latency(false), format_latency),
             Trend::new("Put p99", slowest(true), DataSource::Latency(true), format_latency),
             failures,
-            pending_hints(cluster),
-            worst_lag(cluster),
+            build_pending_hints_trend(cluster),
+            build_worst_lag_trend(cluster),
             match last.transfer_progress {
                 Some(moved) => Trend::new(
                     "Transferred",
@@ -75,7 +80,7 @@ impl<'a> Trends<'a> {
                     DataSource::Percentage(|it| it.transfer_progress),
                     format_percent,
                 ),
-                None => fullest_disk(cluster),
+                None => build_fullest_disk_trend(cluster),
             },
         ];
         Self::new(app, cluster, all)
@@ -83,12 +88,16 @@ impl<'a> Trends<'a> {
 
     /// Returns the charts for the requests view.
     pub(crate) fn for_requests(app: &App, cluster: &'a Cluster) -> Self {
-        Self::new(app, cluster, requests(cluster).into())
+        Self::new(app, cluster, build_request_trends(cluster).into())
     }
 
     /// Returns the charts for the lag view.
     pub(crate) fn for_lag(app: &App, cluster: &'a Cluster) -> Self {
-        Self::new(app, cluster, vec![worst_lag(cluster), pending_hints(cluster)])
+        Self::new(
+            app,
+            cluster,
+            vec![build_worst_lag_trend(cluster), build_pending_hints_trend(cluster)],
+        )
     }
 
     /// Returns the charts for one node.
@@ -101,12 +110,13 @@ impl<'a> Trends<'a> {
             .map(|of| node.load.as_ref().map_or_else(|| UNKNOWN.into(), |load| none_or(of(load))));
         let [get_p99, put_p99] = p99;
         let stats = node.view.stats.as_ref();
-        let hints = stats.map_or_else(|| UNKNOWN.into(), |it| count(super::cells::hint_count(it)));
+        let hints = stats.map_or_else(|| UNKNOWN.into(), |it| count(super::cells::count_hints(it)));
         let disk = node.disk_percent().map_or_else(|| UNKNOWN.into(), |it| format!("{it}%"));
         let now = cluster.view.observed_at_ms;
-        let (lag, lag_level) = super::cells::lag_cell(node.lag(), now);
-        let trend =
-            |name, now, what, words| Trend::new(name, now, DataSource::Node(series, what), words);
+        let (lag, lag_level) = super::cells::format_lag_cell(node.lag(), now);
+        let trend = |name, now, selector, formatter| {
+            Trend::new(name, now, DataSource::Node(series, selector), formatter)
+        };
         let mut all = vec![
             trend(
                 "Gets",
@@ -133,40 +143,47 @@ impl<'a> Trends<'a> {
     }
 
     /// Returns the rows of chart panes that fit in `lines` lines, including borders.
-    pub(crate) fn pane_rows(&self, width: u16, lines: u16) -> Vec<PaneRow> {
+    pub(crate) fn build_pane_rows(&self, width: u16, lines: u16) -> Vec<PaneRow> {
         let columns = self.all.len().clamp(1, COLUMNS);
         let rows = (lines / (LINES.0 + 1)).min(self.all.len().div_ceil(columns) as u16);
         if rows == 0 {
             return Vec::new();
         }
         let height = (lines / rows - 1).min(LINES.1);
-        let room = (width / columns as u16).saturating_sub(6);
-        let slices = slices(self.window, room);
+        let max_width = (width / columns as u16).saturating_sub(6);
+        let slices = slice_window(self.window, max_width);
         let titled = |trend: &Trend<'_>| {
-            let most = trend.chart(self.cluster, slices).max_value().filter(|most| *most > 0.0);
+            let most =
+                trend.build_chart(self.cluster, slices).max_value().filter(|most| *most > 0.0);
             let most = most.map(trend.format_max);
-            title(trend.name, &trend.now, most, room)
+            format_chart_title(trend.name, &trend.now, most, max_width)
         };
         let rows = self.all.chunks(columns).take(usize::from(rows));
-        rows.map(|row| PaneRow::row(row.iter().map(titled).collect(), height)).collect()
+        rows.map(|row| PaneRow::with_equal_widths(row.iter().map(titled).collect(), height))
+            .collect()
     }
 
     /// Draws the charts into the inner areas of their panes.
     pub(crate) fn draw(&self, theme: &Theme, inside: &[Rect], buf: &mut Canvas<'_>) {
         for (trend, area) in self.all.iter().zip(inside) {
-            let slices = slices(self.window, area.width);
-            let chart = trend.chart(self.cluster, slices);
+            let slices = slice_window(self.window, area.width);
+            let chart = trend.build_chart(self.cluster, slices);
             chart.draw(slices, self.marked, theme, *area, buf);
         }
     }
 }
 
 impl<'a> Trend<'a> {
-    fn new(name: &'static str, now: String, shows: DataSource<'a>, words: ValueFormatter) -> Self {
-        Self { name, now, severity: Severity::Ok, source: shows, format_max: words }
+    fn new(
+        name: &'static str,
+        now: String,
+        data_source: DataSource<'a>,
+        formatter: ValueFormatter,
+    ) -> Self {
+        Self { name, now, severity: Severity::Ok, source: data_source, format_max: formatter }
     }
 
-    fn chart(&self, cluster: &Cluster, slices: Slices) -> Chart {
+    fn build_chart(&self, cluster: &Cluster, slices: Slices) -> Chart {
         let history = &cluster.history;
         let mut chart = Chart {
             values: Vec::new(),
@@ -175,35 +192,40 @@ impl<'a> Trend<'a> {
             severity: self.severity,
         };
         chart.values = match self.source {
-            DataSource::Rate(what) => history.rates(slices, what),
+            DataSource::Rate(selector) => history.rates_per_slice(slices, selector),
             DataSource::Latency(puts) => {
                 let [half, most] = history.latencies(slices, puts, [0.5, 0.99]);
                 chart.inner_values = half;
                 most
             }
-            DataSource::Gauge(what) => history.gauges(slices, what),
-            DataSource::Percentage(what) => {
+            DataSource::Gauge(selector) => history.gauges_per_slice(slices, selector),
+            DataSource::Percentage(selector) => {
                 chart.y_max = Some(100.0);
-                history.gauges(slices, what)
+                history.gauges_per_slice(slices, selector)
             }
-            DataSource::Node(series, what) => {
-                chart.y_max = (what == NodeMetric::Disk).then_some(100.0);
-                series.map(|series| series.slices(slices, what)).unwrap_or_default()
+            DataSource::Node(series, selector) => {
+                chart.y_max = (selector == NodeMetric::Disk).then_some(100.0);
+                series.map(|series| series.mean_per_slice(slices, selector)).unwrap_or_default()
             }
         };
         chart
     }
 }
 
-fn requests(cluster: &Cluster) -> [Trend<'_>; COLUMNS] {
+fn build_request_trends(cluster: &Cluster) -> [Trend<'_>; COLUMNS] {
     let rates = cluster.total_rates().0;
-    let trend = |name, what: fn(&Rates) -> f64| {
-        Trend::new(name, rate_per_s(rates.as_ref().map(what)), DataSource::Rate(what), rate)
+    let trend = |name, selector: fn(&Rates) -> f64| {
+        Trend::new(
+            name,
+            format_rate_per_s(rates.as_ref().map(selector)),
+            DataSource::Rate(selector),
+            rate,
+        )
     };
     let mut failures = trend("Failures", |rates| rates.failures);
     if rates.is_some_and(|rates| rates.failures > 0.0) {
         failures.severity = Severity::Warn;
-        failures.now = format!("{} {}", symbol(Severity::Warn), failures.now);
+        failures.now = format!("{} {}", severity_symbol(Severity::Warn), failures.now);
     }
     [
         trend("Gets", |rates| rates.gets),
@@ -213,13 +235,13 @@ fn requests(cluster: &Cluster) -> [Trend<'_>; COLUMNS] {
     ]
 }
 
-fn worst_lag(cluster: &Cluster) -> Trend<'_> {
+fn build_worst_lag_trend(cluster: &Cluster) -> Trend<'_> {
     let now = cluster.view.observed_at_ms;
     let known = cluster.nodes.iter().filter_map(|node| Some((node.lag().age(now)?, node)));
     let (text, level) = match known.max_by_key(|(age, _)| *age) {
         Some((0, _)) => ("none".into(), Severity::Ok),
         Some((age, node)) => {
-            (format!("{} {}", node.view.name, duration(age)), node.lag().severity(now))
+            (format!("{} {}", node.view.name, format_millis(age)), node.lag().severity(now))
         }
         None => (UNKNOWN.into(), Severity::Ok),
     };
@@ -229,12 +251,12 @@ fn worst_lag(cluster: &Cluster) -> Trend<'_> {
     }
 }
 
-fn pending_hints(cluster: &Cluster) -> Trend<'_> {
+fn build_pending_hints_trend(cluster: &Cluster) -> Trend<'_> {
     let hints = cluster.current_gauges().hints.map_or_else(|| UNKNOWN.into(), format_count);
     Trend::new("Pending hints", hints, DataSource::Gauge(|it| it.hints), format_count)
 }
 
-fn fullest_disk(cluster: &Cluster) -> Trend<'_> {
+fn build_fullest_disk_trend(cluster: &Cluster) -> Trend<'_> {
     let used = cluster.nodes.iter().filter_map(|node| Some((node.disk_percent()?, node)));
     let (text, level) = match used.max_by_key(|(used, _)| *used) {
         Some((used, node)) => (format!("{} {used}%", node.view.name), node.disk_severity()),
@@ -263,5 +285,5 @@ fn format_latency(micros: f64) -> String {
 }
 
 fn format_duration(millis: f64) -> String {
-    duration(millis as u64)
+    format_millis(millis as u64)
 }

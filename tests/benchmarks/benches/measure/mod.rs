@@ -12,10 +12,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::process::{Cluster, binary, run_ok};
+use tests::process::{Cluster, binary_path, run_ok};
 use tests::random_bytes;
 
-pub use tests::process::memory_kib;
+pub use tests::process::read_memory_usage_kib;
 
 /// The number of concurrent puts while loading the initial data.
 const FILL_CONCURRENCY: usize = 64;
@@ -76,8 +76,8 @@ impl ResourceUsage {
     pub fn from_cluster(cluster: &Cluster) -> Self {
         let mut sum = Self::default();
         for pid in cluster.nodes.iter().map(tests::process::Node::pid) {
-            let io =
-                std::fs::read_to_string(format!("/proc/{pid}/io")).expect("failed to read the process I/O statistics from /proc");
+            let io = std::fs::read_to_string(format!("/proc/{pid}/io"))
+                .expect("failed to read the process I/O statistics from /proc");
             let bytes = |name: &str| {
                 let bytes =
                     io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
@@ -140,10 +140,10 @@ impl<'a> Measurement<'a> {
 
     /// Prints the rows for the small and the large data set, and the ratio of their CPU time.
     /// Pending background work is completed first, and its cost is included.
-    pub fn print_both([few, many]: [Self; 2], what: &str) {
+    pub fn print_both([few, many]: [Self; 2], label: &str) {
         [few.cluster, many.cluster].into_iter().for_each(settle);
-        let few = few.print(&format!("{what}, 10% of the keys"));
-        println!("    {:.2} times the CPU time", many.print(&format!("{what}, all keys")) / few);
+        let few = few.print(&format!("{label}, 10% of the keys"));
+        println!("    {:.2} times the CPU time", many.print(&format!("{label}, all keys")) / few);
     }
 
     /// Runs one measurement round. `work` must write or read `keys` keys, and return the latency of
@@ -156,15 +156,15 @@ impl<'a> Measurement<'a> {
     }
 
     /// Prints the row, and returns the CPU time per key in microseconds.
-    pub fn print(mut self, what: &str) -> f64 {
+    pub fn print(mut self, label: &str) -> f64 {
         let (before, after, keys) =
             (self.before, ResourceUsage::from_cluster(self.cluster), self.keys);
         let idle_us = self.idle_us_per_second * (self.began.elapsed() - self.took).as_secs_f64();
         let cpu_us = ((after.cpu_us - before.cpu_us) as f64 - idle_us) / keys as f64;
-        let kib = self.cluster.nodes.iter().map(|node| memory_kib(node.pid()).1).max();
+        let kib = self.cluster.nodes.iter().map(|node| read_memory_usage_kib(node.pid()).1).max();
         self.latencies_us.sort_unstable();
         println!(
-            "{what:<28} {:>9.0} {:>9.1} {:>9.1} {cpu_us:>9.1} {:>9} {:>9} {:>9}",
+            "{label:<28} {:>9.0} {:>9.1} {:>9.1} {cpu_us:>9.1} {:>9} {:>9} {:>9}",
             keys as f64 / self.took.as_secs_f64(),
             quantile_ms(&self.latencies_us, 0.99),
             quantile_ms(&self.latencies_us, 1.0),
@@ -199,7 +199,7 @@ pub fn settle(cluster: &Cluster) {
 /// Panics if a file cannot be read.
 pub fn warm(cluster: &Cluster, prefix: &str) {
     let mut piece = vec![0; 2 << 20];
-    for mut file in files(cluster, prefix) {
+    for mut file in open_store_files(cluster, prefix) {
         // Use the same advice as the nodes, or later writes to these pages cost more.
         #[cfg(target_os = "linux")]
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("fadvise failed");
@@ -212,14 +212,14 @@ pub fn warm(cluster: &Cluster, prefix: &str) {
 /// # Panics
 /// If a system call fails.
 pub fn evict(cluster: &Cluster) {
-    for file in files(cluster, "") {
+    for file in open_store_files(cluster, "") {
         file.sync_data().expect("failed to sync a store file"); // dirty pages cannot be evicted
         #[cfg(target_os = "linux")]
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("fadvise failed");
     }
 }
 
-fn files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
+fn open_store_files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
     let stores = cluster.nodes.iter().map(|node| std::fs::read_dir(node.data_dir.join("store")));
     let files =
         stores.flat_map(|store| store.expect("failed to list the store directory").flatten());
@@ -230,7 +230,7 @@ fn files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
 /// Returns the paths of this build of kvd and of the builds listed in `KVD_BENCH_BESIDE`.
 pub fn programs() -> Vec<PathBuf> {
     let beside = std::env::var_os("KVD_BENCH_BESIDE");
-    [binary("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths)).collect()
+    [binary_path("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths)).collect()
 }
 
 /// Returns quantile `q` (0 to 1) of the latencies in `sorted_us`, converted from microseconds to
@@ -244,9 +244,13 @@ pub fn quantile_ms(sorted_us: &[u64], q: f64) -> f64 {
 ///
 /// # Panics
 /// If the value is not a number.
-pub fn number_from_env(name: &str, or: u64) -> u64 {
+pub fn number_from_env(name: &str, default: u64) -> u64 {
     let given = std::env::var(name).ok();
-    given.map_or(or, |given| given.parse().unwrap_or_else(|_| panic!("invalid value for {name}: expected an unsigned integer")))
+    given.map_or(default, |given| {
+        given
+            .parse()
+            .unwrap_or_else(|_| panic!("invalid value for {name}: expected an unsigned integer"))
+    })
 }
 
 /// Pins the nodes to the first core and this process to the remaining cores, and prints whether
@@ -272,10 +276,13 @@ pub fn pin_to_separate_cores(nodes: &[u32]) {
 /// # Panics
 /// If the process has exited.
 pub fn cpu_us(pid: u32) -> u64 {
-    let stat =
-        std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("failed to read the process statistics from /proc");
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
+        .expect("failed to read the process statistics from /proc");
     // Fields 14 and 15, which follow the command name, are user and system time.
-    let after_name = stat.rsplit_once(')').expect("invalid /proc stat line: expected the command name in parentheses").1;
+    let after_name = stat
+        .rsplit_once(')')
+        .expect("invalid /proc stat line: expected the command name in parentheses")
+        .1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     ticks_to_us(fields[11]) + ticks_to_us(fields[12])
 }

@@ -45,19 +45,19 @@ struct EtcdResponse {
 }
 
 /// Opens a gRPC channel.
-pub(crate) async fn channel(address: &str) -> Channel {
+pub(crate) async fn open_grpc_channel(address: &str) -> Channel {
     let endpoint = Channel::from_shared(format!("http://{address}")).expect("invalid address");
     endpoint.connect().await.expect("failed to connect")
 }
 
 impl Connection {
     /// Creates a client that shares a channel to an etcd member.
-    pub(crate) fn etcd(shared: &Channel) -> Self {
+    pub(crate) fn from_etcd_channel(shared: &Channel) -> Self {
         Self::Etcd(Grpc::new(shared.clone()))
     }
 
     /// Connects to all Redis masters.
-    pub(crate) async fn redis(masters: &[String]) -> Self {
+    pub(crate) async fn connect_redis(masters: &[String]) -> Self {
         let connect = async |at: usize| {
             let stream =
                 TcpStream::connect(&masters[at]).await.expect("failed to connect to Redis");
@@ -90,9 +90,13 @@ impl Connection {
                 let head =
                     format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", key.len(), value.len());
                 let wait = b"\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$4\r\n1000\r\n";
-                let ask = [head.as_bytes(), value, wait].concat();
-                let answer =
-                    call_redis(&mut masters[master_index(key)], &ask, b"+OK\r\n:1\r\n".len()).await;
+                let command = [head.as_bytes(), value, wait].concat();
+                let answer = call_redis(
+                    &mut masters[find_master_index(key)],
+                    &command,
+                    b"+OK\r\n:1\r\n".len(),
+                )
+                .await;
                 assert_eq!(answer, b"+OK\r\n:1\r\n", "{}", answer.escape_ascii());
             }
         }
@@ -114,11 +118,12 @@ impl Connection {
                 assert_eq!(call_etcd(grpc, "/etcdserverpb.KV/Range", get).await.count, 1);
             }
             Self::Redis(masters) => {
-                let ask = format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len());
+                let command = format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len());
                 let head = format!("${value_bytes}\r\n");
                 let length = head.len() + value_bytes + 2;
                 let answer =
-                    call_redis(&mut masters[master_index(key)], ask.as_bytes(), length).await;
+                    call_redis(&mut masters[find_master_index(key)], command.as_bytes(), length)
+                        .await;
                 assert!(answer.starts_with(head.as_bytes()), "{}", answer.escape_ascii());
             }
         }
@@ -137,8 +142,8 @@ async fn call_etcd(
 }
 
 /// Sends a command to Redis and reads either `length` bytes of response or an error line.
-async fn call_redis(master: &mut TcpStream, ask: &[u8], length: usize) -> Vec<u8> {
-    master.write_all(ask).await.expect("failed to write to Redis");
+async fn call_redis(master: &mut TcpStream, command: &[u8], length: usize) -> Vec<u8> {
+    master.write_all(command).await.expect("failed to write to Redis");
     let mut answer = Vec::with_capacity(length);
     while answer.len() < length && !(answer.starts_with(b"-") && answer.ends_with(b"\n")) {
         assert!(
@@ -150,8 +155,8 @@ async fn call_redis(master: &mut TcpStream, ask: &[u8], length: usize) -> Vec<u8
 }
 
 /// Returns the index of the master that owns a key. Each master has a third of the slots.
-fn master_index(key: &str) -> usize {
-    match slot(key.as_bytes()) {
+fn find_master_index(key: &str) -> usize {
+    match redis_hash_slot(key.as_bytes()) {
         0..=5460 => 0,
         5461..=10922 => 1,
         _ => 2,
@@ -159,7 +164,7 @@ fn master_index(key: &str) -> usize {
 }
 
 /// Returns a key's hash slot, using CRC-16/XMODEM as the Redis Cluster specification defines.
-fn slot(key: &[u8]) -> u16 {
+fn redis_hash_slot(key: &[u8]) -> u16 {
     let mut crc = 0u16;
     for byte in key {
         crc ^= u16::from(*byte) << 8;

@@ -135,7 +135,7 @@ impl Store {
     }
 }
 
-async fn connect_kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
+async fn connect_kvd(cluster: &Cluster, name: &str, use_http: bool) -> Store {
     let (mut clients, mut shared) = (Vec::new(), Vec::new());
     for node in &cluster.nodes {
         let address = [node.address.clone()];
@@ -145,15 +145,15 @@ async fn connect_kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
     }
     for number in 0..CONCURRENCY {
         let address = &cluster.nodes[number % 3].address;
-        let transport = match by_http {
+        let transport = match use_http {
             true => Transport::open(address, true, &cluster.dial(), CONNECT_TIMEOUT).await.unwrap(),
             false => Transport::Grpc(shared[number % 3].clone()),
         };
         // Use separate keys for each transport.
-        let number = number + if by_http { CONCURRENCY } else { 0 };
+        let number = number + if use_http { CONCURRENCY } else { 0 };
         clients.push(Client::new(number, Connection::Kvd(Box::new(transport))));
     }
-    let name = format!("{name}, {}", if by_http { "HTTP" } else { "gRPC" });
+    let name = format!("{name}, {}", if use_http { "HTTP" } else { "gRPC" });
     Store { name, pids: cluster.nodes.iter().map(Node::pid).collect(), clients }
 }
 
@@ -187,16 +187,16 @@ fn main() {
         if let Some(etcd) = &etcd {
             let mut shared = Vec::new();
             for address in &etcd.addresses {
-                shared.push(connection::channel(address).await);
+                shared.push(connection::open_grpc_channel(address).await);
             }
-            let connection = |number: usize| Connection::etcd(&shared[number % 3]);
+            let connection = |number: usize| Connection::from_etcd_channel(&shared[number % 3]);
             let clients = (0..CONCURRENCY).map(|it| Client::new(it, connection(it))).collect();
             stores.push(Store { name: "etcd".into(), pids: etcd.pids(), clients });
         }
         if let Some(redis) = &redis {
             let mut clients = Vec::new();
             for number in 0..CONCURRENCY {
-                clients.push(Client::new(number, Connection::redis(&redis.addresses).await));
+                clients.push(Client::new(number, Connection::connect_redis(&redis.addresses).await));
             }
             stores.push(Store { name: "Redis".into(), pids: redis.pids(), clients });
         }

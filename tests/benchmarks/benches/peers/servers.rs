@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tests::eventually;
-use tests::process::free_address;
+use tests::process::reserve_address;
 
 /// The server processes of one store, and their data directory.
 pub(crate) struct Servers {
@@ -48,7 +48,7 @@ fn is_installed(name: &str) -> bool {
     std::env::split_paths(&path).any(|dir: PathBuf| dir.join(name).is_file())
 }
 
-fn port(address: &str) -> &str {
+fn extract_port(address: &str) -> &str {
     address.rsplit_once(':').expect("the address has no port").1
 }
 
@@ -58,7 +58,8 @@ pub(crate) fn start_etcd() -> Option<Servers> {
         return None;
     }
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let members: Vec<(String, String)> = (0..3).map(|_| (free_address(), free_address())).collect();
+    let members: Vec<(String, String)> =
+        (0..3).map(|_| (reserve_address(), reserve_address())).collect();
     let all: Vec<String> =
         members.iter().enumerate().map(|(i, (_, peer))| format!("e{i}=http://{peer}")).collect();
     let start = |(i, (client, peer)): (usize, &(String, String))| {
@@ -83,15 +84,15 @@ pub(crate) fn start_redis() -> Option<Servers> {
         return None;
     }
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let addresses: Vec<String> = (0..6).map(|_| free_address()).collect();
+    let addresses: Vec<String> = (0..6).map(|_| reserve_address()).collect();
     let start = |address: &String| {
-        let (port, bus) = (port(address), free_address());
+        let (port, bus) = (extract_port(address), reserve_address());
         let home = dir.path().join(port);
         std::fs::create_dir(&home).expect("failed to create the Redis directory");
         let mut redis = Command::new("redis-server");
         redis
             .args(["--bind", "127.0.0.1", "--port", port, "--cluster-enabled", "yes"])
-            .args(["--cluster-port", self::port(&bus), "--save", "", "--appendonly", "yes"])
+            .args(["--cluster-port", self::extract_port(&bus), "--save", "", "--appendonly", "yes"])
             .args(["--appendfsync", "always", "--dir"])
             .arg(&home);
         spawn_logged(&mut redis, &home.join("log"))

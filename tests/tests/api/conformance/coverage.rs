@@ -2,7 +2,7 @@
 //! and which pairs of features, have not been tested yet.
 
 use super::spec::Spec;
-use super::step::{Keyspace, Kind, Op, Opt, Step, Transport, TtlPolicy};
+use super::step::{Keyspace, KeyspaceKind, Op, RequestOption, Step, Transport, TtlPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -10,17 +10,17 @@ enum Feature {
     Op(Op),
     Transport(Transport),
     AtReplica(bool),
-    Kind(Kind),
+    Kind(KeyspaceKind),
     Strict(bool),
     Ttl(TtlPolicy),
     Groups(bool),
     Compression(bool),
-    Option(Opt),
+    Option(RequestOption),
 }
 
 /// A cell of the specification's tables: a combination of operation, transport, keyspace kind and
 /// at most one option.
-type Cell = (Op, Transport, Kind, Option<Opt>);
+type Cell = (Op, Transport, KeyspaceKind, Option<RequestOption>);
 
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Coverage {
@@ -31,16 +31,21 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    pub(crate) fn required(spec: &Spec, keyspaces: &[Keyspace]) -> Self {
+    pub(crate) fn from_spec(spec: &Spec, keyspaces: &[Keyspace]) -> Self {
         let mut all = Self::default();
         for (keyspace, op) in keyspaces.iter().flat_map(|it| Op::SPECIFIED.map(|op| (it, op))) {
             for transport in spec.transports(op) {
-                let options = Opt::ALL.into_iter().filter(|it| transport.can_send(op, *it));
-                let options: Vec<Opt> = options.collect();
+                let options =
+                    RequestOption::ALL.into_iter().filter(|it| transport.can_send(op, *it));
+                let options: Vec<RequestOption> = options.collect();
                 for at_replica in [false, true] {
-                    all.pairs.extend(pairs(keyspace, (op, transport, at_replica), &options));
+                    all.pairs.extend(list_feature_pairs(
+                        keyspace,
+                        (op, transport, at_replica),
+                        &options,
+                    ));
                 }
-                for cell @ (.., option) in cells(keyspace, (op, transport), &options) {
+                for cell @ (.., option) in list_cells(keyspace, (op, transport), &options) {
                     let accepts = |option| spec.accepts(op, option, transport, keyspace.kind);
                     let is_supported = spec.allows(op, keyspace) && option.is_none_or(accepts);
                     *all.cells.entry(cell).or_default() |= is_supported;
@@ -55,8 +60,8 @@ impl Coverage {
     }
 
     /// Returns the number of untested combinations that `step` would cover.
-    pub(crate) fn gain(&self, keyspace: &Keyspace, step: &Step) -> usize {
-        let (pairs, cells) = combinations(keyspace, step);
+    pub(crate) fn count_newly_covered(&self, keyspace: &Keyspace, step: &Step) -> usize {
+        let (pairs, cells) = list_combinations(keyspace, step);
         pairs.iter().filter(|pair| self.pairs.contains(pair)).count()
             + cells.iter().filter(|cell| self.is_covered_by(cell, step, None)).count()
     }
@@ -64,7 +69,7 @@ impl Coverage {
     /// Marks the combinations in `step` as tested. `has_succeeded` is `None` if the step is only
     /// planned and has not run yet.
     pub(crate) fn record(&mut self, keyspace: &Keyspace, step: &Step, has_succeeded: Option<bool>) {
-        let (pairs, cells) = combinations(keyspace, step);
+        let (pairs, cells) = list_combinations(keyspace, step);
         pairs.iter().for_each(|pair| _ = self.pairs.remove(pair));
         for cell in cells {
             if self.is_covered_by(&cell, step, has_succeeded) {
@@ -84,29 +89,37 @@ impl Coverage {
         })
     }
 
-    pub(crate) fn size(&self) -> String {
+    pub(crate) fn format_size(&self) -> String {
         format!("{} cells and {} pairs of features", self.cells.len(), self.pairs.len())
     }
 }
 
-fn combinations(keyspace: &Keyspace, step: &Step) -> (Vec<(Feature, Feature)>, Vec<Cell>) {
+fn list_combinations(keyspace: &Keyspace, step: &Step) -> (Vec<(Feature, Feature)>, Vec<Cell>) {
     if !Op::SPECIFIED.contains(&step.op) {
         return Default::default();
     }
-    let options: Vec<Opt> = step.settings.iter().map(|setting| setting.option()).collect();
+    let options: Vec<RequestOption> =
+        step.settings.iter().map(|setting| setting.option()).collect();
     let request = (step.op, step.transport, step.at_replica);
-    (pairs(keyspace, request, &options), cells(keyspace, (step.op, step.transport), &options))
+    (
+        list_feature_pairs(keyspace, request, &options),
+        list_cells(keyspace, (step.op, step.transport), &options),
+    )
 }
 
-fn cells(keyspace: &Keyspace, (op, transport): (Op, Transport), options: &[Opt]) -> Vec<Cell> {
+fn list_cells(
+    keyspace: &Keyspace,
+    (op, transport): (Op, Transport),
+    options: &[RequestOption],
+) -> Vec<Cell> {
     let options = options.iter().copied().map(Some).chain([None]);
     options.map(|option| (op, transport, keyspace.kind, option)).collect()
 }
 
-fn pairs(
+fn list_feature_pairs(
     keyspace: &Keyspace,
     (op, transport, at_replica): (Op, Transport, bool),
-    options: &[Opt],
+    options: &[RequestOption],
 ) -> Vec<(Feature, Feature)> {
     let mut features = vec![
         Feature::Op(op),

@@ -3,8 +3,8 @@
 use super::coverage::Coverage;
 use super::spec::Spec;
 use super::step::{
-    ForeignHeader, HOUR_MS, IdForm, KEYS, Keyspace, MAX_TTL_MS, Op, Opt, SHORT_TTL_MS, Setting,
-    Step, Transport,
+    ForeignHeader, HOUR_MS, KEYS, Keyspace, MAX_TTL_MS, Op, RequestIdFormat, RequestOption,
+    SHORT_TTL_MS, Setting, Step, Transport,
 };
 use tests::rng::Rng;
 
@@ -41,12 +41,12 @@ pub(crate) struct Generator<'a> {
 impl Generator<'_> {
     /// Generates a random sequence of steps. Until coverage is complete, some steps are chosen to
     /// cover untested combinations.
-    pub(crate) fn sequence(&mut self, coverage: &Coverage) -> Vec<Step> {
+    pub(crate) fn generate_sequence(&mut self, coverage: &Coverage) -> Vec<Step> {
         let mut planned = coverage.clone();
         let step = |_| {
-            if !planned.is_complete() && self.rng.percent(40) {
-                let candidates: Vec<Step> = (0..30).map(|_| self.any_step()).collect();
-                let gain = |step: &Step| planned.gain(self.keyspace, step);
+            if !planned.is_complete() && self.rng.percent_chance(40) {
+                let candidates: Vec<Step> = (0..30).map(|_| self.generate_uniform_step()).collect();
+                let gain = |step: &Step| planned.count_newly_covered(self.keyspace, step);
                 if let Some(best) =
                     candidates.into_iter().filter(|it| gain(it) > 0).max_by_key(gain)
                 {
@@ -54,24 +54,24 @@ impl Generator<'_> {
                     return best;
                 }
             }
-            self.typical_step()
+            self.generate_weighted_step()
         };
         (0..SEQUENCE_STEPS).map(step).collect()
     }
 
     /// Generates a step by sampling operations, transports and options uniformly.
-    fn any_step(&mut self) -> Step {
+    fn generate_uniform_step(&mut self) -> Step {
         let op = self.pick(&Op::SPECIFIED);
         let transport = self.pick(&self.spec.transports(op));
-        let mut step = self.step(op, transport, 8);
-        let option = self.pick(&Opt::ALL);
-        if transport.can_send(op, option) && self.rng.percent(60) {
-            step.settings = vec![self.setting(op, transport, option)];
+        let mut step = self.generate_step(op, transport, 8);
+        let option = self.pick(&RequestOption::ALL);
+        if transport.can_send(op, option) && self.rng.percent_chance(60) {
+            step.settings = vec![self.generate_setting(op, transport, option)];
         }
         step
     }
 
-    fn typical_step(&mut self) -> Step {
+    fn generate_weighted_step(&mut self) -> Step {
         let total = WEIGHTS.iter().map(|(_, weight)| weight).sum();
         let mut ticket = self.rng.below(total);
         let is_drawn = |(_, weight): &&(Op, usize)| match ticket.checked_sub(*weight) {
@@ -83,61 +83,63 @@ impl Generator<'_> {
         };
         let op = WEIGHTS.iter().find(is_drawn).unwrap().0;
         if matches!(op, Op::Resend | Op::Collect) {
-            return Step { settings: Vec::new(), ..self.step(op, Transport::Http, 0) };
+            return Step { settings: Vec::new(), ..self.generate_step(op, Transport::Http, 0) };
         }
         let mut transports = self.spec.transports(op);
         if transports.len() > 1 && self.rng.below(100) > 0 {
             transports.retain(|transport| *transport != Transport::Kvctl);
         }
         let transport = self.pick(&transports);
-        self.step(op, transport, 1)
+        self.generate_step(op, transport, 1)
     }
 
     /// Generates a step for `op`. Each option that the specification rejects is included with a
     /// probability of `invalid_percent` percent.
-    fn step(&mut self, op: Op, transport: Transport, invalid_percent: u8) -> Step {
+    fn generate_step(&mut self, op: Op, transport: Transport, invalid_percent: u8) -> Step {
         let mut settings = Vec::new();
-        for option in Opt::ALL {
+        for option in RequestOption::ALL {
             let percent = match op {
                 Op::Resend | Op::Collect => 0,
                 _ if !transport.can_send(op, option) => 0,
                 _ if !self.spec.accepts(op, option, transport, self.keyspace.kind) => {
                     invalid_percent
                 }
-                _ if option == Opt::RequestId => 60,
+                _ if option == RequestOption::RequestId => 60,
                 _ => 25,
             };
-            if self.rng.percent(percent) {
-                settings.push(self.setting(op, transport, option));
+            if self.rng.percent_chance(percent) {
+                settings.push(self.generate_setting(op, transport, option));
             }
         }
-        let has_header = transport == Transport::Http && self.rng.percent(2);
+        let has_header = transport == Transport::Http && self.rng.percent_chance(2);
         let header = self.pick(&[ForeignHeader::ContentRange, ForeignHeader::GrpcContentType]);
         Step {
             op,
             transport,
-            at_replica: self.rng.percent(50),
+            at_replica: self.rng.percent_chance(50),
             key: self.rng.below(KEYS),
             variant: self.rng.below(1000),
             settings,
-            is_retry: self.rng.percent(if op == Op::Resend { 60 } else { 10 }),
+            is_retry: self.rng.percent_chance(if op == Op::Resend { 60 } else { 10 }),
             header: has_header.then_some(header),
         }
     }
 
-    fn setting(&mut self, op: Op, transport: Transport, option: Opt) -> Setting {
+    fn generate_setting(&mut self, op: Op, transport: Transport, option: RequestOption) -> Setting {
         use Setting::*;
         let age = self.pick(&[0, 0, 0, 1, 1, 2, 3, 6]);
         let quorum = self.pick(&[1, 1, 2, 3, 3, 3, 4]);
         match option {
             // The empty context is a documented no-op in other operations.
-            Opt::Context if !matches!(op, Op::Put | Op::Delete | Op::Batch) => ContextOfAnotherKey,
-            Opt::Context => match self.rng.below(10) {
+            RequestOption::Context if !matches!(op, Op::Put | Op::Delete | Op::Batch) => {
+                ContextOfAnotherKey
+            }
+            RequestOption::Context => match self.rng.below(10) {
                 0 => ContextOfAnotherKey,
                 1..=3 => EmptyContext,
                 _ => Context(age),
             },
-            Opt::Condition => {
+            RequestOption::Condition => {
                 let all = [IfUnchanged(age), IfAbsent, IfPresent, IfAnyOf(age, 4), IfChanged(age)];
                 let sendable = match transport {
                     Transport::Http => 5,
@@ -147,17 +149,19 @@ impl Generator<'_> {
                 };
                 self.pick(&all[..sendable])
             }
-            Opt::Ttl if matches!(op, Op::Put | Op::Touch | Op::Add) && self.rng.percent(12) => {
+            RequestOption::Ttl
+                if matches!(op, Op::Put | Op::Touch | Op::Add) && self.rng.percent_chance(12) =>
+            {
                 Ttl(SHORT_TTL_MS)
             }
-            Opt::Ttl => Ttl(self.pick(&[0, HOUR_MS / 2, MAX_TTL_MS, MAX_TTL_MS + 1])),
-            Opt::RequestId => {
-                use IdForm::*;
+            RequestOption::Ttl => Ttl(self.pick(&[0, HOUR_MS / 2, MAX_TTL_MS, MAX_TTL_MS + 1])),
+            RequestOption::RequestId => {
+                use RequestIdFormat::*;
                 RequestId(self.pick(&[Random, Random, UuidV7, UuidV7, Sequence, Sequence, Delayed]))
             }
-            Opt::R => R(quorum),
-            Opt::W => W(quorum),
-            Opt::Strict => Strict(self.rng.percent(70)),
+            RequestOption::R => R(quorum),
+            RequestOption::W => W(quorum),
+            RequestOption::Strict => Strict(self.rng.percent_chance(70)),
         }
     }
 

@@ -17,6 +17,6 @@ mod step;
 
 /// Reads the size of a test run from the environment variable `variable`. Returns `default` if the
 /// variable is unset.
-fn run_size(variable: &str, default: usize) -> usize {
+fn run_size_from_env(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |size| size.parse().unwrap())
 }

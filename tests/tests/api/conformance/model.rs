@@ -10,13 +10,14 @@ use super::request::{
 };
 use super::spec::Spec;
 use super::step::{
-    ForeignHeader, GC_AFTER_MS, Keyspace, Kind, MAX_TTL_MS, Op, SHORT_TTL_MS, Transport, TtlPolicy,
+    ForeignHeader, GC_AFTER_MS, Keyspace, KeyspaceKind, MAX_TTL_MS, Op, SHORT_TTL_MS, Transport,
+    TtlPolicy,
 };
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 
 /// The error codes for an unsupported option or operation.
-const UNSUPPORTED: [&str; 2] = ["ARGUMENT_INVALID", "USAGE"];
+const UNSUPPORTED_ERROR_CODES: [&str; 2] = ["ARGUMENT_INVALID", "USAGE"];
 
 /// The maximum length, in characters, of the causal context of a key that has a single value.
 const CONTEXT_CHARS_MAX: usize = 511;
@@ -42,11 +43,11 @@ struct Version {
     may_be_kept: bool,
     /// The parts of a counter in a siblings keyspace: its increments, and any numeric values that
     /// were merged into it. Empty if the value is not such a counter.
-    parts: Vec<Part>,
+    parts: Vec<CounterPart>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
-struct Part {
+struct CounterPart {
     write: WriteId,
     amount: i64,
     /// The request ID of the put that wrote this part, if the part was a numeric value before it
@@ -61,19 +62,19 @@ impl Version {
 
     /// Returns the parts that this value would contribute to a counter, or `None` if the value is
     /// not a number.
-    fn as_parts(&self) -> Option<Vec<Part>> {
+    fn as_parts(&self) -> Option<Vec<CounterPart>> {
         match self.is_counter() {
             true => Some(self.parts.clone()),
-            false => Some(vec![Part {
+            false => Some(vec![CounterPart {
                 write: self.write,
-                amount: number(&self.bytes)?,
+                amount: parse_integer(&self.bytes)?,
                 request: self.request,
             }]),
         }
     }
 
     /// Returns a counter that consists of `parts` and has the same expiry as this value.
-    fn with_parts(&self, parts: Vec<Part>) -> Self {
+    fn with_parts(&self, parts: Vec<CounterPart>) -> Self {
         let bytes = parts.iter().map(|part| part.amount).sum::<i64>().to_string().into();
         Self { bytes, parts, dot: None, request: None, ..self.clone() }
     }
@@ -98,7 +99,7 @@ impl Version {
     }
 
     /// Merges this value with `other`, keeping the later of the two expiry times.
-    fn merged(self, other: Self) -> Self {
+    fn merge_with(self, other: Self) -> Self {
         let later = |a: &RangeInclusive<u64>, b: &RangeInclusive<u64>| match (a.end(), b.end()) {
             (0, _) | (_, 0) => 0..=0,
             _ => *a.start().max(b.start())..=*a.end().max(b.end()),
@@ -117,7 +118,7 @@ enum WriteOutcome {
 
 /// One possible state of a key.
 #[derive(Clone, Default, PartialEq, Debug)]
-pub(crate) struct State {
+pub(crate) struct KeyState {
     values: Vec<Version>,
     last_write: WriteId,
     /// The revision of the last write, or `None` until the cluster has reported it.
@@ -134,18 +135,18 @@ pub(crate) struct State {
 
 /// A response that the specification permits for one request item.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedResponse {
     status: Status,
     /// Whether the response contains the key's values.
     is_read: bool,
     sum: Option<i64>,
-    revision: Revision,
+    revision: ExpectedRevision,
     /// The writes that the response's context covers, or `None` if the model does not track them.
     pub(crate) seen: Option<ObservedWrites>,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-enum Revision {
+enum ExpectedRevision {
     #[default]
     Unspecified,
     OfLastWrite,
@@ -153,7 +154,7 @@ enum Revision {
 }
 
 /// A single item of an executed request, with the information that the model needs to evaluate it.
-pub(crate) struct Call<'a> {
+pub(crate) struct ExecutedItem<'a> {
     pub(crate) spec: &'a Spec,
     pub(crate) keyspace: &'a Keyspace,
     pub(crate) request: &'a Request,
@@ -163,9 +164,9 @@ pub(crate) struct Call<'a> {
     pub(crate) times: RangeInclusive<u64>,
 }
 
-type Transition = (Expected, State);
+type Transition = (ExpectedResponse, KeyState);
 
-impl Call<'_> {
+impl ExecutedItem<'_> {
     fn action(&self) -> &Action {
         &self.request.items[self.index].action
     }
@@ -189,7 +190,7 @@ impl Call<'_> {
         self.request.ttl_ms.unwrap_or(self.keyspace.default_ttl_ms())
     }
 
-    fn version(&self, bytes: &Bytes, ttl_ms: u64) -> Version {
+    fn build_version(&self, bytes: &Bytes, ttl_ms: u64) -> Version {
         let expires_at_ms = match ttl_ms {
             0 => 0..=0,
             _ => self.times.start() + ttl_ms..=self.times.end() + ttl_ms,
@@ -208,7 +209,7 @@ impl Call<'_> {
 
     /// Validates the request without regard to the key's state, and returns the error code of each
     /// violation.
-    fn violations(&self) -> Vec<&'static str> {
+    fn validation_errors(&self) -> Vec<&'static str> {
         let Self { spec, keyspace, request, .. } = self;
         let (op, is_http) = (request.op, request.transport == Transport::Http);
         let is_write = !matches!(self.action(), Action::Read);
@@ -220,11 +221,13 @@ impl Call<'_> {
             || (is_write && matches!(self.condition(), Some(Condition::Changed(_))))
             || (request.header == Some(ForeignHeader::ContentRange)
                 && !matches!(op, Op::Get | Op::Head | Op::List))
-            || (is_write && request.strict == Some(false) && keyspace.kind == Kind::Linearizable)
+            || (is_write
+                && request.strict == Some(false)
+                && keyspace.kind == KeyspaceKind::Linearizable)
             || (is_write
                 && keyspace.ttl == TtlPolicy::Max
                 && !(1..=MAX_TTL_MS).contains(&self.ttl_ms()));
-        let mut codes = if is_unsupported { UNSUPPORTED.to_vec() } else { Vec::new() };
+        let mut codes = if is_unsupported { UNSUPPORTED_ERROR_CODES.to_vec() } else { Vec::new() };
         if (request.r > Some(3) && (is_http || !is_write)) || (request.w > Some(3) && is_write) {
             codes.push("QUORUM_INVALID");
         }
@@ -235,7 +238,7 @@ impl Call<'_> {
     }
 }
 
-impl State {
+impl KeyState {
     pub(crate) fn new(now_ms: u64) -> Self {
         Self { is_blank: true, last_write_ms: now_ms, ..Self::default() }
     }
@@ -252,7 +255,7 @@ impl State {
     fn visible_values(&self) -> Vec<Version> {
         let (empty, others): (Vec<_>, Vec<_>) =
             self.values.iter().cloned().partition(|version| version.bytes.is_empty());
-        others.into_iter().chain(empty.into_iter().reduce(Version::merged)).collect()
+        others.into_iter().chain(empty.into_iter().reduce(Version::merge_with)).collect()
     }
 
     /// Returns the maximum length, in characters, of a causal context for this key.
@@ -269,19 +272,19 @@ impl State {
     }
 
     /// Returns the writes that a client observes by reading the key.
-    pub(crate) fn seen(&self) -> ObservedWrites {
+    pub(crate) fn observed_writes(&self) -> ObservedWrites {
         let values = self.values.iter().flat_map(Version::writes).collect();
         ObservedWrites { values, version: Some(self.last_write) }
     }
 
     /// Removes the values whose TTL is `SHORT_TTL_MS`, to model their expiry.
-    pub(crate) fn expire(&mut self) {
+    pub(crate) fn expire_short_lived_values(&mut self) {
         self.values.retain(|version| *version.ttl_ms.end() != SHORT_TTL_MS);
         (self.last_write, self.revision) = (self.last_write + 1, None);
     }
 
     /// Returns every permitted response to `call`, each paired with the resulting state.
-    pub(crate) fn transitions(&self, call: &Call) -> Vec<Transition> {
+    pub(crate) fn transitions(&self, call: &ExecutedItem) -> Vec<Transition> {
         let mut all = self.apply(call);
         if !self.has_value() && call.times.end() - self.last_write_ms >= GC_AFTER_MS {
             let has_collected_writes = self.has_collected_writes || !self.is_blank;
@@ -292,20 +295,22 @@ impl State {
         all
     }
 
-    fn apply(&self, call: &Call) -> Vec<Transition> {
-        let mut codes = call.violations();
+    fn apply(&self, call: &ExecutedItem) -> Vec<Transition> {
+        let mut codes = call.validation_errors();
         let valid = match call.action() {
             Action::Read => vec![self.read(call)],
             Action::Touch => vec![self.touch(call)],
-            Action::AddMember | Action::RemoveMember => self.change_member(call),
+            Action::AddMember | Action::RemoveMember => self.update_set_member(call),
             Action::Load(bytes) => {
                 let has_same = matches!(&self.visible_values()[..], [only] if only.bytes == bytes);
-                let kept = (has_same && call.request.ttl_ms.is_none()).then(|| self.unchanged());
-                let loaded = self.replace_values(call, vec![call.version(bytes, call.ttl_ms())]);
+                let kept =
+                    (has_same && call.request.ttl_ms.is_none()).then(|| self.no_op_transition());
+                let loaded =
+                    self.replace_values(call, vec![call.build_version(bytes, call.ttl_ms())]);
                 kept.into_iter().chain([loaded]).collect()
             }
             Action::Restore(saved) => self.restore(call, saved),
-            _ if call.keyspace.kind == Kind::Linearizable => self.write_register(call),
+            _ if call.keyspace.kind == KeyspaceKind::Linearizable => self.write_register(call),
             Action::Add(by) => vec![self.add_to_counter(call, *by)],
             Action::Put(_) | Action::Delete => vec![self.write_siblings(call)],
         };
@@ -321,17 +326,19 @@ impl State {
         let may_skip = call.request.transport == Transport::Kvctl
             && (call.request.w.is_some() || call.request.strict.is_some());
         let skipped = valid.iter().any(|(_, next)| may_skip && next.values == self.values);
-        let rejected =
-            (Expected { status: Status::Rejected(codes), ..Expected::default() }, self.clone());
-        skipped.then(|| self.unchanged()).into_iter().chain([rejected]).collect()
+        let rejected = (
+            ExpectedResponse { status: Status::Rejected(codes), ..ExpectedResponse::default() },
+            self.clone(),
+        );
+        skipped.then(|| self.no_op_transition()).into_iter().chain([rejected]).collect()
     }
 
-    fn unchanged(&self) -> Transition {
-        (Expected::default(), self.clone())
+    fn no_op_transition(&self) -> Transition {
+        (ExpectedResponse::default(), self.clone())
     }
 
     fn respond_with(&self, status: Status) -> Transition {
-        (Expected { status, ..Expected::default() }, self.clone())
+        (ExpectedResponse { status, ..ExpectedResponse::default() }, self.clone())
     }
 
     fn reject(&self, code: &'static str) -> Transition {
@@ -339,7 +346,7 @@ impl State {
     }
 
     /// Returns the transition for a write that replaces all of the key's values with `values`.
-    fn replace_values(&self, call: &Call, values: Vec<Version>) -> Transition {
+    fn replace_values(&self, call: &ExecutedItem, values: Vec<Version>) -> Transition {
         let next = Self {
             values,
             last_write: call.write,
@@ -349,13 +356,13 @@ impl State {
             ..self.clone()
         };
         let revision = match call.keyspace.kind {
-            Kind::Linearizable => Revision::OfLastWrite,
-            _ => Revision::None,
+            KeyspaceKind::Linearizable => ExpectedRevision::OfLastWrite,
+            _ => ExpectedRevision::None,
         };
-        (Expected { revision, ..Expected::default() }, next)
+        (ExpectedResponse { revision, ..ExpectedResponse::default() }, next)
     }
 
-    fn read(&self, call: &Call) -> Transition {
+    fn read(&self, call: &ExecutedItem) -> Transition {
         let is_current = |context: &Context| context.bytes == self.etag;
         match call.condition().filter(|_| self.visible_values().len() == 1) {
             Some(Condition::Absent) => self.respond_with(Status::NotModified),
@@ -366,15 +373,19 @@ impl State {
                 self.reject("CONDITION_FAILED")
             }
             _ => {
-                let seen = Some(self.seen());
-                (Expected { is_read: true, seen, ..Expected::default() }, self.clone())
+                let seen = Some(self.observed_writes());
+                (
+                    ExpectedResponse { is_read: true, seen, ..ExpectedResponse::default() },
+                    self.clone(),
+                )
             }
         }
     }
 
     /// Models a touch. A touch changes only the expiry, so earlier contexts still cover the value.
-    fn touch(&self, call: &Call) -> Transition {
-        let Version { expires_at_ms, ttl_ms, .. } = call.version(&Bytes::new(), call.ttl_ms());
+    fn touch(&self, call: &ExecutedItem) -> Transition {
+        let Version { expires_at_ms, ttl_ms, .. } =
+            call.build_version(&Bytes::new(), call.ttl_ms());
         let touched = |version: &Version| Version {
             expires_at_ms: expires_at_ms.clone(),
             ttl_ms: ttl_ms.clone(),
@@ -387,26 +398,26 @@ impl State {
         }
     }
 
-    fn change_member(&self, call: &Call) -> Vec<Transition> {
+    fn update_set_member(&self, call: &ExecutedItem) -> Vec<Transition> {
         match call.action() {
             Action::AddMember if self.values.iter().any(|it| !it.bytes.is_empty()) => {
                 vec![self.reject("VALUE_EXISTS")]
             }
             Action::AddMember => {
-                let added =
-                    self.replace_values(call, vec![call.version(&Bytes::new(), call.ttl_ms())]);
+                let added = self
+                    .replace_values(call, vec![call.build_version(&Bytes::new(), call.ttl_ms())]);
                 let never_expires = |it: &Version| it.expires_at_ms == (0..=0);
                 let is_same = call.ttl_ms() == 0 && self.values.iter().any(never_expires);
-                is_same.then(|| self.unchanged()).into_iter().chain([added]).collect()
+                is_same.then(|| self.no_op_transition()).into_iter().chain([added]).collect()
             }
             _ if self.has_value() => vec![self.replace_values(call, Vec::new())],
-            _ => vec![self.unchanged()],
+            _ => vec![self.no_op_transition()],
         }
     }
 
     /// Models a restore. kvctl sends expiry times as TTLs, so an expiry time may drift by up to the
     /// duration of the command.
-    fn restore(&self, call: &Call, saved: &[(Bytes, u64)]) -> Vec<Transition> {
+    fn restore(&self, call: &ExecutedItem, saved: &[(Bytes, u64)]) -> Vec<Transition> {
         let drift_ms = call.times.end() - call.times.start();
         let version = |(offset, (bytes, at_ms)): (usize, &(Bytes, u64))| Version {
             write: call.write + offset,
@@ -414,22 +425,22 @@ impl State {
             ttl_ms: at_ms.saturating_sub(*call.times.end())
                 ..=at_ms.saturating_sub(*call.times.start()),
             may_be_kept: true,
-            ..call.version(bytes, 0)
+            ..call.build_version(bytes, 0)
         };
         let restored = self.replace_values(call, saved.iter().enumerate().map(version).collect());
         // A value that an earlier restore wrote has already drifted.
         let is_close = |a: u64, b: u64| (a == 0) == (b == 0) && a.abs_diff(b) <= 60_000;
         let is_same = |a: &(Bytes, u64), b: &(Bytes, u64)| a.0 == b.0 && is_close(a.1, b.1);
-        let kept = find_matching(&self.snapshot(), saved, is_same).map(|_| self.unchanged());
+        let kept = find_matching(&self.snapshot(), saved, is_same).map(|_| self.no_op_transition());
         kept.into_iter().chain([restored]).collect()
     }
 
     /// Models a put or delete in a siblings or LWW keyspace.
-    fn write_siblings(&self, call: &Call) -> Transition {
+    fn write_siblings(&self, call: &ExecutedItem) -> Transition {
         let is_put = matches!(call.action(), Action::Put(_));
         let mut seen = match call.context() {
-            _ if call.keyspace.kind == Kind::Newest => self.seen(),
-            None => self.seen(),
+            _ if call.keyspace.kind == KeyspaceKind::Newest => self.observed_writes(),
+            None => self.observed_writes(),
             Some(empty)
                 if empty.bytes.is_empty()
                     && !is_put
@@ -437,7 +448,10 @@ impl State {
             {
                 // A blind delete removes everything, but its client has still seen nothing.
                 let (expected, next) = self.replace_values(call, Vec::new());
-                return (Expected { seen: Some(ObservedWrites::default()), ..expected }, next);
+                return (
+                    ExpectedResponse { seen: Some(ObservedWrites::default()), ..expected },
+                    next,
+                );
             }
             Some(context) => context.seen.clone(),
         };
@@ -445,57 +459,63 @@ impl State {
         let earlier = self.values.iter().find(|it| is_earlier_attempt(it.request));
         let mut parts = self.values.iter().flat_map(|it| &it.parts);
         let is_adopted = parts.any(|part| is_earlier_attempt(part.request));
-        if (earlier.is_some() || is_adopted) && call.keyspace.kind == Kind::Siblings {
+        if (earlier.is_some() || is_adopted) && call.keyspace.kind == KeyspaceKind::Siblings {
             seen.values.extend(earlier.map(|it| it.write));
             // It is unspecified whether the context of a repeated put covers later increments.
             let seen = Some(seen).filter(|_| !self.values.iter().any(Version::is_counter));
-            return (Expected { seen, ..Expected::default() }, self.clone());
+            return (ExpectedResponse { seen, ..ExpectedResponse::default() }, self.clone());
         }
         let mut values: Vec<_> =
             self.values.iter().filter_map(|it| it.remainder_after(&seen)).collect();
         if let Action::Put(bytes) = call.action() {
-            values.push(call.version(bytes, call.ttl_ms()));
+            values.push(call.build_version(bytes, call.ttl_ms()));
             seen.values.insert(call.write);
         } else if !self.has_value() {
-            return (Expected { seen: Some(seen), ..Expected::default() }, self.clone());
+            return (
+                ExpectedResponse { seen: Some(seen), ..ExpectedResponse::default() },
+                self.clone(),
+            );
         }
         let (expected, next) = self.replace_values(call, values);
-        (Expected { seen: Some(seen), ..expected }, next)
+        (ExpectedResponse { seen: Some(seen), ..expected }, next)
     }
 
     fn sum(&self) -> Option<i64> {
-        self.values.iter().map(|version| number(&version.bytes)).sum()
+        self.values.iter().map(|version| parse_integer(&version.bytes)).sum()
     }
 
-    fn recorded_outcome(&self, call: &Call) -> Option<&WriteOutcome> {
-        self.history.iter().find(|(id, _)| Some(*id) == call.id()).map(|(_, verdict)| verdict)
+    fn recorded_outcome(&self, call: &ExecutedItem) -> Option<&WriteOutcome> {
+        self.history.iter().find(|(id, _)| Some(*id) == call.id()).map(|(_, outcome)| outcome)
     }
 
-    fn record(&mut self, call: &Call, verdict: WriteOutcome) {
-        self.history.extend(call.id().map(|id| (id, verdict)));
+    fn record_outcome(&mut self, call: &ExecutedItem, outcome: WriteOutcome) {
+        self.history.extend(call.id().map(|id| (id, outcome)));
     }
 
     /// Models an increment in a siblings keyspace. The increment merges all existing values into
     /// one counter. The request's TTL applies only if the key has no values.
-    fn add_to_counter(&self, call: &Call, by: i64) -> Transition {
+    fn add_to_counter(&self, call: &ExecutedItem, by: i64) -> Transition {
         if self.recorded_outcome(call).is_some() {
-            return (Expected { sum: self.sum(), ..Expected::default() }, self.clone());
+            return (
+                ExpectedResponse { sum: self.sum(), ..ExpectedResponse::default() },
+                self.clone(),
+            );
         }
         let parts: Option<Vec<_>> = self.values.iter().map(Version::as_parts).collect();
         let Some(parts) = parts else { return self.reject("NOT_A_NUMBER") };
-        let existing = self.values.iter().cloned().reduce(Version::merged);
-        let counter = existing.unwrap_or_else(|| call.version(&Bytes::new(), call.ttl_ms()));
-        let increment = Part { write: call.write, amount: by, request: None };
+        let existing = self.values.iter().cloned().reduce(Version::merge_with);
+        let counter = existing.unwrap_or_else(|| call.build_version(&Bytes::new(), call.ttl_ms()));
+        let increment = CounterPart { write: call.write, amount: by, request: None };
         let counter = counter.with_parts([parts.concat(), vec![increment]].concat());
         let (expected, mut next) = self.replace_values(call, vec![counter]);
-        next.record(call, WriteOutcome::Written(call.write, None));
-        (Expected { sum: next.sum(), seen: Some(next.seen()), ..expected }, next)
+        next.record_outcome(call, WriteOutcome::Written(call.write, None));
+        (ExpectedResponse { sum: next.sum(), seen: Some(next.observed_writes()), ..expected }, next)
     }
 
     /// Models a put, delete or increment in a linearizable keyspace.
-    fn write_register(&self, call: &Call) -> Vec<Transition> {
-        if let Some(verdict) = self.recorded_outcome(call) {
-            return vec![self.respond_with_outcome(verdict)];
+    fn write_register(&self, call: &ExecutedItem) -> Vec<Transition> {
+        if let Some(outcome) = self.recorded_outcome(call) {
+            return vec![self.respond_with_outcome(outcome)];
         }
         let unknown = self.respond_with(Status::Unknown);
         let is_retry = call.request.is_retry;
@@ -503,17 +523,17 @@ impl State {
         if is_fenced || (is_retry && self.has_collected_writes) {
             return vec![unknown];
         }
-        let (verdict, mut next) = self.evaluate(call);
-        next.record(call, verdict.clone());
+        let (outcome, mut next) = self.evaluate_register_write(call);
+        next.record_outcome(call, outcome.clone());
         // The server may not be able to rule out that this key's tombstone was collected.
         is_retry
             .then_some(unknown)
             .into_iter()
-            .chain([next.respond_with_outcome(&verdict)])
+            .chain([next.respond_with_outcome(&outcome)])
             .collect()
     }
 
-    fn evaluate(&self, call: &Call) -> (WriteOutcome, Self) {
+    fn evaluate_register_write(&self, call: &ExecutedItem) -> (WriteOutcome, Self) {
         let matches = |context: &Context| match &context.seen {
             _ if context.bytes.is_empty() => self.is_blank,
             ObservedWrites { version: None, .. } => false,
@@ -534,11 +554,13 @@ impl State {
         };
         match (call.action(), self.sum()) {
             _ if !holds => (WriteOutcome::Rejected("CONDITION_FAILED"), self.clone()),
-            (Action::Put(bytes), _) => written(vec![call.version(bytes, call.ttl_ms())], None),
+            (Action::Put(bytes), _) => {
+                written(vec![call.build_version(bytes, call.ttl_ms())], None)
+            }
             (Action::Add(_), None) => (WriteOutcome::Rejected("NOT_A_NUMBER"), self.clone()),
             (Action::Add(by), Some(number)) => {
                 let sum = number + by;
-                let mut counter = call.version(&sum.to_string().into(), call.ttl_ms());
+                let mut counter = call.build_version(&sum.to_string().into(), call.ttl_ms());
                 if let Some(Version { expires_at_ms, ttl_ms, .. }) = self.values.first().cloned() {
                     counter = Version { expires_at_ms, ttl_ms, ..counter };
                 }
@@ -551,24 +573,36 @@ impl State {
 
     /// Returns the transition that reports `outcome` to the client. The same transition applies to
     /// first attempts and to retries.
-    fn respond_with_outcome(&self, verdict: &WriteOutcome) -> Transition {
-        let (sum, revision, seen) = match *verdict {
+    fn respond_with_outcome(&self, outcome: &WriteOutcome) -> Transition {
+        let (sum, revision, seen) = match *outcome {
             WriteOutcome::Rejected(code) => return self.reject(code),
             WriteOutcome::Written(write, sum) if write == self.last_write => {
-                (sum, Revision::OfLastWrite, self.seen())
+                (sum, ExpectedRevision::OfLastWrite, self.observed_writes())
             }
-            WriteOutcome::Written(_, sum) => (sum, Revision::None, ObservedWrites::default()),
+            WriteOutcome::Written(_, sum) => {
+                (sum, ExpectedRevision::None, ObservedWrites::default())
+            }
             WriteOutcome::NothingToDelete if self.has_value() => {
-                (None, Revision::None, ObservedWrites::default())
+                (None, ExpectedRevision::None, ObservedWrites::default())
             }
-            WriteOutcome::NothingToDelete => (None, Revision::Unspecified, self.seen()),
+            WriteOutcome::NothingToDelete => {
+                (None, ExpectedRevision::Unspecified, self.observed_writes())
+            }
         };
-        (Expected { sum, revision, seen: Some(seen), ..Expected::default() }, self.clone())
+        (
+            ExpectedResponse { sum, revision, seen: Some(seen), ..ExpectedResponse::default() },
+            self.clone(),
+        )
     }
 
     /// Returns whether `actual` matches `expected`, and records details that the server chooses,
     /// such as the revision. `self` must be the state after the transition.
-    pub(crate) fn accepts(&mut self, kind: Kind, expected: &Expected, actual: &Response) -> bool {
+    pub(crate) fn accepts(
+        &mut self,
+        kind: KeyspaceKind,
+        expected: &ExpectedResponse,
+        actual: &Response,
+    ) -> bool {
         match (&expected.status, &actual.status) {
             (Status::Rejected(allowed), Status::Rejected(codes)) => {
                 return codes.iter().any(|code| allowed.contains(code));
@@ -577,12 +611,12 @@ impl State {
             (expected, actual) => return expected == actual,
         }
         if expected.is_read {
-            return self.accepts_values(kind, actual).is_some();
+            return self.match_values(kind, actual).is_some();
         }
         let is_revision_right = match (expected.revision, actual.revision) {
-            (Revision::Unspecified, _) | (_, None) => true,
-            (Revision::None, Some(revision)) => revision == 0,
-            (Revision::OfLastWrite, Some(revision)) => self.accepts_revision(revision),
+            (ExpectedRevision::Unspecified, _) | (_, None) => true,
+            (ExpectedRevision::None, Some(revision)) => revision == 0,
+            (ExpectedRevision::OfLastWrite, Some(revision)) => self.accepts_revision(revision),
         };
         is_revision_right
             && expected.sum.is_none_or(|sum| actual.sum == Some(sum))
@@ -599,10 +633,10 @@ impl State {
 
     /// Matches the key's expected values against the values in `actual`. Returns the index of each
     /// expected value in the response, or `None` if the values do not match.
-    fn accepts_values(&mut self, kind: Kind, actual: &Response) -> Option<Vec<usize>> {
-        let shown = self.visible_values();
+    fn match_values(&mut self, kind: KeyspaceKind, actual: &Response) -> Option<Vec<usize>> {
+        let visible = self.visible_values();
         if actual.is_lower_bound {
-            return (shown.len() >= actual.values.len()).then(Vec::new);
+            return (visible.len() >= actual.values.len()).then(Vec::new);
         }
         let fits = |version: &Version, value: &Value| {
             value.bytes.as_ref().is_none_or(|bytes| *bytes == version.bytes)
@@ -614,10 +648,10 @@ impl State {
                     is_counter == version.is_counter() || (version.may_be_kept && version.dot.is_none())
                 })
         };
-        let order = find_matching(&shown, &actual.values, fits)?;
+        let order = find_matching(&visible, &actual.values, fits)?;
         let mut revisions = actual.values.iter().filter_map(|value| value.revision);
         let is_right = |revision| match kind {
-            Kind::Linearizable => self.accepts_revision(revision),
+            KeyspaceKind::Linearizable => self.accepts_revision(revision),
             _ => revision == 0,
         };
         revisions.all(is_right).then_some(order)
@@ -625,12 +659,17 @@ impl State {
 
     /// Returns whether this state matches `actual`, a read from all replicas. On a match, records
     /// the exact expiry times and dots.
-    pub(crate) fn confirm(&mut self, kind: Kind, before: &Self, actual: &Response) -> bool {
-        let Some(order) = self.accepts_values(kind, actual) else { return false };
+    pub(crate) fn verify_against_replicas(
+        &mut self,
+        kind: KeyspaceKind,
+        before: &Self,
+        actual: &Response,
+    ) -> bool {
+        let Some(order) = self.match_values(kind, actual) else { return false };
         let (mut empty, mut others): (Vec<_>, Vec<_>) =
             self.values.drain(..).partition(|version| version.bytes.is_empty());
         if empty.len() > 1 {
-            learn_latest_expiry(
+            narrow_expiry_ranges(
                 &mut empty,
                 actual.values[order[others.len()]].expires_at_ms.unwrap(),
             );
@@ -661,7 +700,7 @@ impl State {
 
 /// Narrows the expiry ranges of concurrent empty values. The server returns such values as a single
 /// value and reports only their latest expiry time, `latest_ms`.
-fn learn_latest_expiry(versions: &mut [Version], latest_ms: u64) {
+fn narrow_expiry_ranges(versions: &mut [Version], latest_ms: u64) {
     let candidates = versions.iter().filter(|it| it.expires_at_ms.contains(&latest_ms)).count();
     for Version { expires_at_ms, .. } in versions {
         if expires_at_ms.contains(&latest_ms) {
@@ -671,7 +710,7 @@ fn learn_latest_expiry(versions: &mut [Version], latest_ms: u64) {
     }
 }
 
-fn number(bytes: &[u8]) -> Option<i64> {
+fn parse_integer(bytes: &[u8]) -> Option<i64> {
     str::from_utf8(bytes).ok()?.parse().ok()
 }
 
@@ -691,17 +730,21 @@ fn find_matching<A, B>(
     right: &[B],
     fits: impl Fn(&A, &B) -> bool,
 ) -> Option<Vec<usize>> {
-    fn extend(order: &mut Vec<usize>, size: usize, fits: &dyn Fn(usize, usize) -> bool) -> bool {
+    fn extend_matching(
+        order: &mut Vec<usize>,
+        size: usize,
+        fits: &dyn Fn(usize, usize) -> bool,
+    ) -> bool {
         order.len() == size
             || (0..size).any(|next| {
                 if order.contains(&next) || !fits(order.len(), next) {
                     return false;
                 }
                 order.push(next);
-                extend(order, size, fits) || order.pop().is_none()
+                extend_matching(order, size, fits) || order.pop().is_none()
             })
     }
     let mut order = Vec::new();
     let fits = |a: usize, b: usize| fits(&left[a], &right[b]);
-    (left.len() == right.len() && extend(&mut order, left.len(), &fits)).then_some(order)
+    (left.len() == right.len() && extend_matching(&mut order, left.len(), &fits)).then_some(order)
 }

@@ -1,6 +1,6 @@
 //! Transport-independent request and response types.
 
-use super::step::{ForeignHeader, KEYS, Op, Opt, Transport};
+use super::step::{ForeignHeader, KEYS, Op, RequestOption, Transport};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ pub(crate) enum Action {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Item {
+pub(crate) struct RequestItem {
     pub(crate) key: usize,
     pub(crate) action: Action,
 }
@@ -62,8 +62,8 @@ pub(crate) struct Request {
     pub(crate) keyspace: String,
     /// The key group that contains all keys of the test sequence.
     pub(crate) group: String,
-    pub(crate) items: Vec<Item>,
-    pub(crate) options: Vec<Opt>,
+    pub(crate) items: Vec<RequestItem>,
+    pub(crate) options: Vec<RequestOption>,
     /// The causal context. Like `condition`, it applies only to the first item.
     pub(crate) context: Option<Context>,
     pub(crate) condition: Option<Condition>,
@@ -84,25 +84,30 @@ pub(crate) struct Request {
 impl Request {
     /// Returns the key name of the item at index `item`.
     pub(crate) fn key(&self, item: usize) -> String {
-        key_name(&self.group, self.items[item].key)
+        format_key_name(&self.group, self.items[item].key)
     }
 
     /// Converts the entries of a listing into one response per key.
-    pub(crate) fn by_key(&self, listed: Vec<(String, Response)>) -> Result<Vec<Response>, String> {
+    pub(crate) fn split_listing_by_key(
+        &self,
+        listed: Vec<(String, Response)>,
+    ) -> Result<Vec<Response>, String> {
         let mut names: Vec<&String> = listed.iter().map(|(name, _)| name).collect();
         let is_in_order = names.is_sorted() || !self.is_sorted;
-        let known: Vec<String> = (0..KEYS).map(|key| key_name(&self.group, key)).collect();
+        let known: Vec<String> = (0..KEYS).map(|key| format_key_name(&self.group, key)).collect();
         names.sort();
         let is_unique = names.windows(2).all(|pair| pair[0] != pair[1]);
         if !is_in_order || !is_unique || !names.iter().all(|name| known.contains(name)) {
-            return Err(format!("listing returned unsorted, duplicate or unknown keys: {listed:?}"));
+            return Err(format!(
+                "listing returned unsorted, duplicate or unknown keys: {listed:?}"
+            ));
         }
         let response = |name| listed.iter().find(|it| it.0 == name).map(|it| it.1.clone());
         Ok(known.into_iter().map(|name| response(name).unwrap_or_default()).collect())
     }
 }
 
-pub(crate) fn key_name(group: &str, key: usize) -> String {
+pub(crate) fn format_key_name(group: &str, key: usize) -> String {
     format!("{group}/k{key}")
 }
 
@@ -147,7 +152,7 @@ pub(crate) struct Response {
 }
 
 impl Response {
-    pub(crate) fn at_least(values: usize) -> Self {
+    pub(crate) fn with_min_value_count(values: usize) -> Self {
         Self { values: vec![Value::default(); values], is_lower_bound: true, ..Self::default() }
     }
 }

@@ -1,11 +1,14 @@
 //! Runs a sequence of steps against both the cluster and the model, and shrinks failing sequences.
 
 use super::client::Clients;
-use super::model::{Call, State};
-use super::request::{Action, Condition, Context, Item, Request, Response, Status, key_name};
+use super::model::{ExecutedItem, KeyState};
+use super::request::{
+    Action, Condition, Context, Request, RequestItem, Response, Status, format_key_name,
+};
 use super::spec::Spec;
 use super::step::{
-    HOUR_MS, IdForm, KEYS, Keyspace, Kind, Op, SHORT_TTL_MS, Setting, Step, Transport, TtlPolicy,
+    HOUR_MS, KEYS, Keyspace, KeyspaceKind, Op, RequestIdFormat, SHORT_TTL_MS, Setting, Step,
+    Transport, TtlPolicy,
 };
 use bytes::Bytes;
 use std::time::{Duration, Instant, SystemTime};
@@ -32,8 +35,8 @@ impl Runner<'_> {
     /// Runs `steps` on fresh keys. The result has one entry per step: whether its request
     /// succeeded, or `None` if the step sent no request.
     pub(crate) fn run(&mut self, steps: &[Step]) -> Result<Vec<Option<bool>>, (usize, String)> {
-        let mut sequence = Sequence::new(self.spec, self.keyspace, self.clients);
-        let run = |(at, step)| sequence.step(step).map_err(|why| (at, why));
+        let mut sequence = SequenceRun::new(self.spec, self.keyspace, self.clients);
+        let run = |(at, step)| sequence.run_step(step).map_err(|reason| (at, reason));
         let result = steps.iter().enumerate().map(run).collect();
         // A backup or an unordered list reads the whole keyspace, so it has to stay small.
         sequence.clients.clean_up(&self.keyspace.name, &sequence.group);
@@ -42,23 +45,23 @@ impl Runner<'_> {
 
     /// Shrinks a failing sequence by removing steps and options while the failure still reproduces.
     /// Returns a description of the shrunk sequence and its failure.
-    pub(crate) fn shrink(&mut self, steps: &[Step], (at, mut why): (usize, String)) -> String {
+    pub(crate) fn shrink(&mut self, steps: &[Step], (at, mut reason): (usize, String)) -> String {
         let (mut steps, until) = (steps[..=at].to_vec(), Instant::now() + SHRINK_TIME_LIMIT);
         let mut skipped = 0;
         while Instant::now() < until {
-            let Some(candidate) = simplifications(&steps).nth(skipped) else { break };
+            let Some(candidate) = generate_shrink_candidates(&steps).nth(skipped) else { break };
             match self.run(&candidate) {
                 Ok(_) => skipped += 1,
-                Err((at, now)) => (steps, why, skipped) = (candidate[..=at].to_vec(), now, 0),
+                Err((at, now)) => (steps, reason, skipped) = (candidate[..=at].to_vec(), now, 0),
             }
         }
         let steps: String = steps.iter().map(|step| format!("  {step:?}\n")).collect();
-        format!("in {:?}, after\n{steps}{why}", self.keyspace)
+        format!("in {:?}, after\n{steps}{reason}", self.keyspace)
     }
 }
 
 /// Returns candidate simplifications of a sequence, starting with those that remove the most steps.
-fn simplifications(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
+fn generate_shrink_candidates(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
     let last = steps.len() - 1;
     let sizes = [16, 8, 4, 2, 1].into_iter().filter(move |size| *size <= last);
     let ranges = sizes.flat_map(move |size| (0..last).step_by(size).map(move |at| (at, size)));
@@ -72,9 +75,9 @@ fn simplifications(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
     }))
 }
 
-struct Key {
+struct TrackedKey {
     /// The model states that are consistent with all responses received so far.
-    states: Vec<State>,
+    states: Vec<KeyState>,
     /// The contexts that the cluster has returned, oldest first.
     contexts: Vec<Context>,
     /// The write requests that were sent with a request ID and can therefore be resent.
@@ -84,12 +87,12 @@ struct Key {
     nodes: Vec<usize>,
 }
 
-struct Sequence<'a> {
+struct SequenceRun<'a> {
     spec: &'a Spec,
     keyspace: &'a Keyspace,
     clients: &'a mut Clients,
     group: String,
-    keys: Vec<Key>,
+    keys: Vec<TrackedKey>,
     /// The number of request items executed so far, used to generate unique values, request IDs and
     /// write IDs.
     serial: usize,
@@ -97,52 +100,57 @@ struct Sequence<'a> {
     backup: Option<Snapshot>,
 }
 
-impl<'a> Sequence<'a> {
+impl<'a> SequenceRun<'a> {
     fn new(spec: &'a Spec, keyspace: &'a Keyspace, clients: &'a mut Clients) -> Self {
         let group = proto::format::hex(&random_bytes(8));
-        let key = |key| Key {
-            states: vec![State::new(now_ms())],
+        let key = |key| TrackedKey {
+            states: vec![KeyState::new(now_ms())],
             contexts: Vec::new(),
             sent: Vec::new(),
-            nodes: clients.preference_list(&keyspace.name, &key_name(&group, key)),
+            nodes: clients.preference_list(&keyspace.name, &format_key_name(&group, key)),
         };
         let keys = (0..KEYS).map(key).collect();
         Self { spec, keyspace, clients, group, keys, serial: 0, dump: None, backup: None }
     }
 
-    fn step(&mut self, step: &Step) -> Result<Option<bool>, String> {
+    fn run_step(&mut self, step: &Step) -> Result<Option<bool>, String> {
         for key in 0..KEYS {
             if self.keys[key].contexts.is_empty() {
-                self.confirm(key, &State::default())?;
+                self.verify_replicas(key, &KeyState::default())?;
             }
         }
         let request = match step.op {
             Op::Collect => {
                 if !self.keys[step.key].states[0].has_value() {
                     let (name, nodes) =
-                        (key_name(&self.group, step.key), &self.keys[step.key].nodes);
-                    self.clients.await_collection(self.keyspace, &name, &nodes[..3]);
+                        (format_key_name(&self.group, step.key), &self.keys[step.key].nodes);
+                    self.clients.wait_for_tombstone_collection(self.keyspace, &name, &nodes[..3]);
                 }
                 None
             }
             Op::Resend => {
                 let sent = &self.keys[step.key].sent;
                 let earlier = sent.iter().rev().nth(step.variant % 4 % sent.len().max(1)).cloned();
-                earlier.map(|it| Request { node: self.node(step), is_retry: step.is_retry, ..it })
+                earlier.map(|it| Request {
+                    node: self.choose_node(step),
+                    is_retry: step.is_retry,
+                    ..it
+                })
             }
             Op::Restore if self.backup.iter().flatten().all(Vec::is_empty) => {
                 // Create data to restore, with an expiry that differs from the default.
                 let ttl_ms = if self.keyspace.ttl == TtlPolicy::Default { 0 } else { HOUR_MS / 2 };
                 let load = (Op::Load, vec![Setting::Ttl(ttl_ms)]);
                 for (op, settings) in [load, (Op::Backup, Vec::new()), (Op::Delete, Vec::new())] {
-                    self.step(&Step { op, settings, ..step.clone() })?;
+                    self.run_step(&Step { op, settings, ..step.clone() })?;
                 }
-                return self.step(step);
+                return self.run_step(step);
             }
-            _ => Some(self.request(step)),
+            _ => Some(self.build_request(step)),
         };
         let Some(request) = request else { return Ok(None) };
-        let has_succeeded = self.execute(&request).map_err(|why| format!("{request:?}\n{why}"))?;
+        let has_succeeded =
+            self.execute(&request).map_err(|reason| format!("{request:?}\n{reason}"))?;
         let is_write = matches!(step.op, Op::Put | Op::Delete | Op::Add | Op::Batch);
         if is_write && request.id.is_some() && request.ttl_ms != Some(SHORT_TTL_MS) {
             self.keys[step.key].sent.push(request);
@@ -151,7 +159,7 @@ impl<'a> Sequence<'a> {
     }
 
     fn execute(&mut self, request: &Request) -> Result<bool, String> {
-        let before: Vec<State> = self.keys.iter().map(|key| key.states[0].clone()).collect();
+        let before: Vec<KeyState> = self.keys.iter().map(|key| key.states[0].clone()).collect();
         let sent_ms = now_ms();
         let responses = self.clients.send(request)?;
         let times = sent_ms..=now_ms();
@@ -161,13 +169,13 @@ impl<'a> Sequence<'a> {
         for (index, response) in responses.iter().enumerate() {
             self.serial += 1;
             let (spec, keyspace, write) = (self.spec, self.keyspace, self.serial * IDS_PER_ITEM);
-            self.check(
-                &Call { spec, keyspace, request, index, write, times: times.clone() },
+            self.check_response(
+                &ExecutedItem { spec, keyspace, request, index, write, times: times.clone() },
                 response,
             )?;
         }
         let has_succeeded = responses.iter().all(|response| response.status == Status::Ok);
-        let snapshot = || before.iter().map(State::snapshot).collect();
+        let snapshot = || before.iter().map(KeyState::snapshot).collect();
         match request.op {
             Op::Dump if has_succeeded => self.dump = Some((self.clients.last_output(), snapshot())),
             Op::Backup if has_succeeded => self.backup = Some(snapshot()),
@@ -175,8 +183,8 @@ impl<'a> Sequence<'a> {
         }
         for (key, before) in before.iter().enumerate() {
             if request.items.iter().any(|it| it.key == key && !matches!(it.action, Action::Read)) {
-                self.await_expiry(key, times.clone())?;
-                self.confirm(key, before)?;
+                self.wait_for_expiry(key, times.clone())?;
+                self.verify_replicas(key, before)?;
             }
         }
         Ok(has_succeeded)
@@ -184,7 +192,7 @@ impl<'a> Sequence<'a> {
 
     /// Checks `response` against the model, and discards the model states that are inconsistent
     /// with it.
-    fn check(&mut self, call: &Call, response: &Response) -> Result<(), String> {
+    fn check_response(&mut self, call: &ExecutedItem, response: &Response) -> Result<(), String> {
         let index = call.request.items[call.index].key;
         let key = &mut self.keys[index];
         let permitted: Vec<_> = key.states.iter().flat_map(|it| it.transitions(call)).collect();
@@ -192,7 +200,7 @@ impl<'a> Sequence<'a> {
         for (expected, mut next) in permitted.clone() {
             // A backup has no response to compare; the restore checks its content.
             let is_saved = call.request.op == Op::Backup && response.status == Status::Ok;
-            let response = if is_saved { &Response::at_least(0) } else { response };
+            let response = if is_saved { &Response::with_min_value_count(0) } else { response };
             if next.accepts(self.keyspace.kind, &expected, response) {
                 meanings.push(expected.seen);
                 if !states.contains(&next) {
@@ -219,7 +227,7 @@ impl<'a> Sequence<'a> {
     }
 
     /// Waits until a value with the short TTL has expired, and checks that it did not expire early.
-    fn await_expiry(
+    fn wait_for_expiry(
         &mut self,
         key: usize,
         times: std::ops::RangeInclusive<u64>,
@@ -227,17 +235,18 @@ impl<'a> Sequence<'a> {
         if !self.keys[key].states[0].has_short_lived_value() {
             return Ok(());
         }
-        let (keyspace, name) = (self.keyspace, key_name(&self.group, key));
+        let (keyspace, name) = (self.keyspace, format_key_name(&self.group, key));
         let expired_ms = eventually("the TTL to expire", || {
             let has_expired = match keyspace.kind {
-                Kind::Linearizable => {
-                    !self.clients.read_all(keyspace, &name).is_ok_and(|it| !it.values.is_empty())
-                }
+                KeyspaceKind::Linearizable => !self
+                    .clients
+                    .read_from_all_replicas(keyspace, &name)
+                    .is_ok_and(|it| !it.values.is_empty()),
                 _ => now_ms() > times.end() + SHORT_TTL_MS,
             };
             has_expired.then(now_ms)
         });
-        self.keys[key].states.iter_mut().for_each(State::expire);
+        self.keys[key].states.iter_mut().for_each(KeyState::expire_short_lived_values);
         match expired_ms >= times.start() + SHORT_TTL_MS {
             true => Ok(()),
             false => Err(format!("the value expired after {} ms", expired_ms - times.start())),
@@ -248,26 +257,30 @@ impl<'a> Sequence<'a> {
     ///
     /// This verifies the effect of a write, and that a rejected write had no effect. It also makes
     /// the next step deterministic regardless of its quorum.
-    fn confirm(&mut self, index: usize, before: &State) -> Result<(), String> {
-        let actual = self.clients.read_all(self.keyspace, &key_name(&self.group, index))?;
+    fn verify_replicas(&mut self, index: usize, before: &KeyState) -> Result<(), String> {
+        let actual = self
+            .clients
+            .read_from_all_replicas(self.keyspace, &format_key_name(&self.group, index))?;
         let key = &mut self.keys[index];
         let permitted = key.states.clone();
-        key.states.retain_mut(|state| state.confirm(self.keyspace.kind, before, &actual));
+        key.states
+            .retain_mut(|state| state.verify_against_replicas(self.keyspace.kind, before, &actual));
         let Some(state) = key.states.first() else {
             return Err(format!("key {index} now holds {actual:?}\npermitted: {permitted:#?}"));
         };
-        let context = Context { bytes: actual.context.unwrap(), key: index, seen: state.seen() };
+        let context =
+            Context { bytes: actual.context.unwrap(), key: index, seen: state.observed_writes() };
         key.contexts.push(context);
         Ok(())
     }
 
-    fn node(&self, step: &Step) -> usize {
+    fn choose_node(&self, step: &Step) -> usize {
         let (replicas, others) = self.keys[step.key].nodes.split_at(3);
         let nodes = if step.at_replica { replicas } else { others };
         nodes[step.variant % nodes.len()]
     }
 
-    fn value(&self, variant: usize) -> Bytes {
+    fn generate_value(&self, variant: usize) -> Bytes {
         let serial = self.serial;
         match variant / 6 % 8 {
             0 => Bytes::new(),
@@ -278,13 +291,13 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    fn items(&self, step: &Step, reloads: bool) -> Vec<Item> {
-        let (key, value) = (step.key, self.value(step.variant));
-        let one = |action| vec![Item { key, action }];
+    fn build_items(&self, step: &Step, reloads: bool) -> Vec<RequestItem> {
+        let (key, value) = (step.key, self.generate_value(step.variant));
+        let one = |action| vec![RequestItem { key, action }];
         let restore = |snapshot: &Snapshot| {
             let saved = snapshot.iter().enumerate().filter(|(_, values)| !values.is_empty());
             saved
-                .map(|(key, values)| Item { key, action: Action::Restore(values.clone()) })
+                .map(|(key, values)| RequestItem { key, action: Action::Restore(values.clone()) })
                 .collect()
         };
         match step.op {
@@ -302,32 +315,32 @@ impl<'a> Sequence<'a> {
                     step.settings.iter().any(|it| matches!(it, Setting::R(1) | Setting::W(1)));
                 let (written, read) = if is_weak { (1, 2) } else { (step.variant, 0) };
                 vec![
-                    Item { key, action: Action::Put(value) },
-                    Item { key: (key + written) % KEYS, action: second },
-                    Item { key: (key + read) % KEYS, action: Action::Read },
+                    RequestItem { key, action: Action::Put(value) },
+                    RequestItem { key: (key + written) % KEYS, action: second },
+                    RequestItem { key: (key + read) % KEYS, action: Action::Read },
                 ]
             }
             Op::Load if reloads => restore(&self.dump.as_ref().unwrap().1),
             Op::Load => one(Action::Load(value)),
             Op::Restore => restore(self.backup.as_ref().unwrap()),
             Op::List | Op::Smembers | Op::Dump | Op::Backup => {
-                (0..KEYS).map(|key| Item { key, action: Action::Read }).collect()
+                (0..KEYS).map(|key| RequestItem { key, action: Action::Read }).collect()
             }
             Op::Resend | Op::Collect => unreachable!("these steps have no request of their own"),
         }
     }
 
-    fn request(&self, step: &Step) -> Request {
+    fn build_request(&self, step: &Step) -> Request {
         let has_ttl = step.settings.iter().any(|setting| matches!(setting, Setting::Ttl(_)));
         let dump = self.dump.as_ref().filter(|(text, _)| !text.is_empty() && !has_ttl);
         let dump = dump.map(|(text, _)| text.clone()).filter(|_| step.op == Op::Load);
         let mut request = Request {
             op: step.op,
             transport: step.transport,
-            node: self.node(step),
+            node: self.choose_node(step),
             keyspace: self.keyspace.name.clone(),
             group: self.group.clone(),
-            items: self.items(step, dump.is_some()),
+            items: self.build_items(step, dump.is_some()),
             options: step.settings.iter().map(|setting| setting.option()).collect(),
             context: None,
             condition: None,
@@ -342,7 +355,7 @@ impl<'a> Sequence<'a> {
             is_sorted: self.keyspace.has_groups,
             dump,
         };
-        step.settings.iter().for_each(|setting| self.set(&mut request, step, *setting));
+        step.settings.iter().for_each(|setting| self.apply_setting(&mut request, step, *setting));
         if (step.op, step.transport) == (Op::Touch, Transport::Http) {
             request.ttl_ms.get_or_insert(self.keyspace.default_ttl_ms()); // PATCH requires a TTL
         }
@@ -352,7 +365,7 @@ impl<'a> Sequence<'a> {
         request
     }
 
-    fn set(&self, request: &mut Request, step: &Step, setting: Setting) {
+    fn apply_setting(&self, request: &mut Request, step: &Step, setting: Setting) {
         let contexts = &self.keys[step.key].contexts;
         let context = |age: usize| contexts[contexts.len() - 1 - age % contexts.len()].clone();
         match setting {
@@ -378,10 +391,12 @@ impl<'a> Sequence<'a> {
                 let serial = self.serial as u128;
                 request.is_retry = step.is_retry;
                 request.id = Some(match form {
-                    IdForm::Random => u128::from_be_bytes(random_bytes(16).try_into().unwrap()),
-                    IdForm::UuidV7 => 0x0190_a5c3_1f00_7abc_bfff_ffff_ffff_ffff - serial,
-                    IdForm::Sequence => (1 << 64) + 100_000 + serial,
-                    IdForm::Delayed => (1 << 64) + 100_000 - 1 - serial,
+                    RequestIdFormat::Random => {
+                        u128::from_be_bytes(random_bytes(16).try_into().unwrap())
+                    }
+                    RequestIdFormat::UuidV7 => 0x0190_a5c3_1f00_7abc_bfff_ffff_ffff_ffff - serial,
+                    RequestIdFormat::Sequence => (1 << 64) + 100_000 + serial,
+                    RequestIdFormat::Delayed => (1 << 64) + 100_000 - 1 - serial,
                 });
             }
             Setting::R(r) => request.r = Some(r),

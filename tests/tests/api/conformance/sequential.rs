@@ -10,13 +10,13 @@ use super::step::{GC_AFTER_MS, Keyspace};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use tests::process::{Cluster, run_ok};
-use tests::rng::{Rng, test_seed};
+use tests::rng::{Rng, choose_test_seed};
 
 /// The maximum number of operations to run beyond the configured count in order to complete
 /// coverage. The test fails if coverage is still incomplete.
 const EXTRA_OPERATIONS_MAX: usize = 50_000;
 
-struct Progress {
+struct RunProgress {
     idle_keyspaces: VecDeque<Keyspace>,
     untested: Coverage,
     rng: Rng,
@@ -27,21 +27,21 @@ struct Progress {
 #[test(long)]
 fn every_response_matches_the_reference_model() {
     // This is a minimum. The run continues until its coverage is complete.
-    let operations = super::run_size("KVD_CONFORMANCE_OPS", 4_000);
+    let operations = super::run_size_from_env("KVD_CONFORMANCE_OPS", 4_000);
     // More workers would starve the tests that run at the same time.
-    let workers = tests::size(6, 12);
+    let workers = tests::select_size(6, 12);
     let (spec, keyspaces) = (Spec::read(), Keyspace::all());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));
     keyspaces.iter().for_each(|keyspace| _ = run_ok(cluster.kvctl(&keyspace.create_args())));
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
-    tests::topology::wait_until_level_active(&cluster);
-    let untested = Coverage::required(&spec, &keyspaces);
-    let size = untested.size();
-    let progress = Mutex::new(Progress {
+    tests::topology::wait_until_protocol_level_active(&cluster);
+    let untested = Coverage::from_spec(&spec, &keyspaces);
+    let size = untested.format_size();
+    let progress = Mutex::new(RunProgress {
         idle_keyspaces: keyspaces.into(),
         untested,
-        rng: Rng::new(test_seed()),
+        rng: Rng::new(choose_test_seed()),
         operations: 0,
         failure: None,
     });
@@ -59,7 +59,7 @@ fn every_response_matches_the_reference_model() {
     eprintln!("{} operations covered {size}", progress.operations);
 }
 
-fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<Progress>, operations: usize) {
+fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<RunProgress>, operations: usize) {
     loop {
         let mut shared = progress.lock().unwrap();
         let extra = if shared.untested.is_complete() { 0 } else { EXTRA_OPERATIONS_MAX };
@@ -67,10 +67,10 @@ fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<Progress>, ope
             return;
         }
         let keyspace = shared.idle_keyspaces.pop_front().unwrap();
-        let (rng, untested) = (Rng::new(shared.rng.bits()), shared.untested.clone());
+        let (rng, untested) = (Rng::new(shared.rng.next_u64()), shared.untested.clone());
         drop(shared);
 
-        let steps = Generator { spec, keyspace: &keyspace, rng }.sequence(&untested);
+        let steps = Generator { spec, keyspace: &keyspace, rng }.generate_sequence(&untested);
         let mut runner = Runner { spec, keyspace: &keyspace, clients: &mut clients };
         let result = runner.run(&steps);
 

@@ -1,7 +1,7 @@
 //! Parses the operation and option tables in docs/reference/semantics.md. These tables determine
 //! which requests the model accepts.
 
-use super::step::{Keyspace, Kind, Op, Opt, Transport};
+use super::step::{Keyspace, KeyspaceKind, Op, RequestOption, Transport};
 use std::collections::BTreeMap;
 
 /// A Markdown table, with cells keyed by row and column name.
@@ -16,24 +16,24 @@ impl Spec {
     /// Parses the specification, and checks that the size of each table matches the operations and
     /// options that the generator supports.
     pub(crate) fn read() -> Self {
-        let page = tests::sources::read("docs/reference/semantics.md");
-        let operations = table(&page, "## Operations by keyspace kind");
-        let options = table(&page, "## Options by operation");
+        let page = tests::sources::read_workspace_file("docs/reference/semantics.md");
+        let operations = parse_table(&page, "## Operations by keyspace kind");
+        let options = parse_table(&page, "## Options by operation");
         assert_eq!(
             operations.len(),
-            Op::SPECIFIED.len() * (Kind::ALL.len() + Transport::ALL.len())
+            Op::SPECIFIED.len() * (KeyspaceKind::ALL.len() + Transport::ALL.len())
         );
-        assert_eq!(options.len(), Op::SPECIFIED.len() * Opt::ALL.len());
+        assert_eq!(options.len(), Op::SPECIFIED.len() * RequestOption::ALL.len());
         Self { operations, options }
     }
 
     pub(crate) fn transports(&self, op: Op) -> Vec<Transport> {
-        let has_call = |it: &Transport| !cell(&self.operations, op, it.name()).is_empty();
+        let has_call = |it: &Transport| !look_up_cell(&self.operations, op, it.name()).is_empty();
         Transport::ALL.into_iter().filter(has_call).collect()
     }
 
     pub(crate) fn allows(&self, op: Op, keyspace: &Keyspace) -> bool {
-        match cell(&self.operations, op, keyspace.kind.name()) {
+        match look_up_cell(&self.operations, op, keyspace.kind.name()) {
             "yes" => true,
             "no" => false,
             "groups" => keyspace.has_groups,
@@ -41,22 +41,28 @@ impl Spec {
         }
     }
 
-    pub(crate) fn accepts(&self, op: Op, option: Opt, transport: Transport, kind: Kind) -> bool {
-        cell(&self.options, op, option.name()).split(", ").all(|word| match word {
-            "yes" | "no-op" => option != Opt::RequestId || transport != Transport::Kvctl,
+    pub(crate) fn accepts(
+        &self,
+        op: Op,
+        option: RequestOption,
+        transport: Transport,
+        kind: KeyspaceKind,
+    ) -> bool {
+        look_up_cell(&self.options, op, option.name()).split(", ").all(|word| match word {
+            "yes" | "no-op" => option != RequestOption::RequestId || transport != Transport::Kvctl,
             "no" | "automatic" => false,
             "HTTP" | "gRPC" => word == transport.name(),
-            "linearizable" => kind == Kind::Linearizable,
+            "linearizable" => kind == KeyspaceKind::Linearizable,
             other => panic!("unrecognized cell {other:?} in the options table"),
         })
     }
 }
 
-fn cell<'a>(table: &'a Table, op: Op, column: &str) -> &'a str {
+fn look_up_cell<'a>(table: &'a Table, op: Op, column: &str) -> &'a str {
     &table[&(op.name(), column.to_owned())]
 }
 
-fn table(page: &str, heading: &str) -> Table {
+fn parse_table(page: &str, heading: &str) -> Table {
     let lines = page.split_once(heading).unwrap().1.lines();
     let lines = lines.skip_while(|it| !it.starts_with('|')).take_while(|it| it.starts_with('|'));
     let rows: Vec<Vec<&str>> =

@@ -18,13 +18,13 @@ pub(crate) const SHORT_TTL_MS: u64 = 150;
 pub(crate) const GC_AFTER_MS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum KeyspaceKind {
     Siblings,
     Newest,
     Linearizable,
 }
 
-impl Kind {
+impl KeyspaceKind {
     pub(crate) const ALL: [Self; 3] = [Self::Siblings, Self::Newest, Self::Linearizable];
 
     pub(crate) fn name(self) -> &'static str {
@@ -42,7 +42,7 @@ pub(crate) enum TtlPolicy {
 #[derive(Clone, Debug)]
 pub(crate) struct Keyspace {
     pub(crate) name: String,
-    pub(crate) kind: Kind,
+    pub(crate) kind: KeyspaceKind,
     pub(crate) is_strict: bool,
     pub(crate) ttl: TtlPolicy,
     pub(crate) has_groups: bool,
@@ -52,7 +52,7 @@ pub(crate) struct Keyspace {
 impl Keyspace {
     /// Returns a set of keyspaces that covers every pairwise combination of settings.
     pub(crate) fn all() -> Vec<Self> {
-        use Kind::{Linearizable, Newest, Siblings};
+        use KeyspaceKind::{Linearizable, Newest, Siblings};
         let modes = [
             (Siblings, false),
             (Siblings, true),
@@ -63,14 +63,15 @@ impl Keyspace {
         ];
         let policies = [TtlPolicy::None, TtlPolicy::Default, TtlPolicy::Max];
         let settings = modes.into_iter().flat_map(|mode| policies.map(|ttl| (mode, ttl)));
-        let keyspace = |(index, ((kind, is_strict), ttl)): (usize, ((Kind, bool), _))| Self {
-            name: format!("{}-{index}", kind.name()),
-            kind,
-            is_strict,
-            ttl,
-            has_groups: index % 2 == 0,
-            is_compressed: index / 2 % 2 == 0,
-        };
+        let keyspace =
+            |(index, ((kind, is_strict), ttl)): (usize, ((KeyspaceKind, bool), _))| Self {
+                name: format!("{}-{index}", kind.name()),
+                kind,
+                is_strict,
+                ttl,
+                has_groups: index % 2 == 0,
+                is_compressed: index / 2 % 2 == 0,
+            };
         settings.enumerate().map(keyspace).collect()
     }
 
@@ -86,9 +87,9 @@ impl Keyspace {
     /// Returns the `kvctl` arguments that create the keyspace.
     pub(crate) fn create_args(&self) -> Vec<&str> {
         let flags = [
-            (self.kind == Kind::Newest, ["--conflicts", "newest"]),
-            (self.kind == Kind::Linearizable, ["--mode", "linearizable"]),
-            (self.kind != Kind::Linearizable && self.is_strict, ["--mode", "strict"]),
+            (self.kind == KeyspaceKind::Newest, ["--conflicts", "newest"]),
+            (self.kind == KeyspaceKind::Linearizable, ["--mode", "linearizable"]),
+            (self.kind != KeyspaceKind::Linearizable && self.is_strict, ["--mode", "strict"]),
             (self.ttl == TtlPolicy::Default, ["--ttl", "1h"]),
             (self.ttl == TtlPolicy::Max, ["--ttl-max", "2h"]),
             (self.has_groups, ["--group-by", "/"]),
@@ -153,14 +154,14 @@ impl Transport {
 
     /// Returns whether this transport can carry `option` for `op`. HTTP and kvctl can send any
     /// header or flag, but gRPC messages have a fixed set of fields.
-    pub(crate) fn can_send(self, op: Op, option: Opt) -> bool {
+    pub(crate) fn can_send(self, op: Op, option: RequestOption) -> bool {
         self != Self::Grpc
             || match op {
-                Op::Get | Op::Head => option == Opt::R,
-                Op::Put => option != Opt::R,
-                Op::Delete => !matches!(option, Opt::R | Opt::Ttl),
-                Op::Touch => option == Opt::Ttl,
-                Op::Add => matches!(option, Opt::Ttl | Opt::RequestId),
+                Op::Get | Op::Head => option == RequestOption::R,
+                Op::Put => option != RequestOption::R,
+                Op::Delete => !matches!(option, RequestOption::R | RequestOption::Ttl),
+                Op::Touch => option == RequestOption::Ttl,
+                Op::Add => matches!(option, RequestOption::Ttl | RequestOption::RequestId),
                 Op::Batch => true,
                 _ => false,
             }
@@ -169,7 +170,7 @@ impl Transport {
 
 /// A request option. Each variant is a column of the specification's options table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Opt {
+pub(crate) enum RequestOption {
     Context,
     Condition,
     Ttl,
@@ -179,7 +180,7 @@ pub(crate) enum Opt {
     Strict,
 }
 
-impl Opt {
+impl RequestOption {
     pub(crate) const ALL: [Self; 7] = [
         Self::Context,
         Self::Condition,
@@ -210,32 +211,34 @@ pub(crate) enum Setting {
     IfAnyOf(usize, usize),
     IfChanged(usize),
     Ttl(u64),
-    RequestId(IdForm),
+    RequestId(RequestIdFormat),
     R(u32),
     W(u32),
     Strict(bool),
 }
 
 impl Setting {
-    pub(crate) fn option(self) -> Opt {
+    pub(crate) fn option(self) -> RequestOption {
         match self {
-            Self::Context(_) | Self::EmptyContext | Self::ContextOfAnotherKey => Opt::Context,
+            Self::Context(_) | Self::EmptyContext | Self::ContextOfAnotherKey => {
+                RequestOption::Context
+            }
             Self::IfAbsent
             | Self::IfPresent
             | Self::IfUnchanged(_)
             | Self::IfAnyOf(..)
-            | Self::IfChanged(_) => Opt::Condition,
-            Self::Ttl(_) => Opt::Ttl,
-            Self::RequestId(_) => Opt::RequestId,
-            Self::R(_) => Opt::R,
-            Self::W(_) => Opt::W,
-            Self::Strict(_) => Opt::Strict,
+            | Self::IfChanged(_) => RequestOption::Condition,
+            Self::Ttl(_) => RequestOption::Ttl,
+            Self::RequestId(_) => RequestOption::RequestId,
+            Self::R(_) => RequestOption::R,
+            Self::W(_) => RequestOption::W,
+            Self::Strict(_) => RequestOption::Strict,
         }
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum IdForm {
+pub(crate) enum RequestIdFormat {
     Random,
     /// UUIDv7 values from the same millisecond, in descending order.
     UuidV7,

@@ -1,24 +1,25 @@
 //! Tests that causal contexts and stored clocks stay small without compromising safety.
 
 use super::fixture::{
-    BLIND, Key, Reply, configure, create_keyspace, kill_replicas, now_ms, start, wait_until_ready,
+    CheckedResponse, EMPTY_CONTEXT_HEADER, KeyHandle, configure_node, create_keyspace,
+    kill_replicas, now_ms, start_cluster, wait_until_ready,
 };
 use std::path::PathBuf;
 use tests::eventually;
 use tests::process::{Cluster, Node, run_ok, start_all};
-use tests::size;
-use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
+use tests::select_size;
+use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_protocol_level_active};
 
 /// The number of clock entries above which old actors become eligible for retirement.
 const CLOCK_ENTRIES_MAX: usize = 12;
 
-fn wait_for_retirement(cluster: &Cluster, key: &Key) {
+fn wait_for_actor_retirement(cluster: &Cluster, key: &KeyHandle) {
     eventually(&format!("the stored clock of {} to shrink", key.name), || {
-        (key.clock_entries(cluster) <= CLOCK_ENTRIES_MAX).then_some(())
+        (key.max_clock_entries(cluster) <= CLOCK_ENTRIES_MAX).then_some(())
     });
 }
 
-fn crash_all(cluster: &mut Cluster) {
+fn crash_and_restart_all_nodes(cluster: &mut Cluster) {
     cluster.nodes.iter_mut().for_each(Node::kill);
     start_all(&mut cluster.nodes);
     wait_until_all_up(cluster);
@@ -26,47 +27,47 @@ fn crash_all(cluster: &mut Cluster) {
 
 #[test]
 fn chained_puts_keep_a_small_context() {
-    let cluster = start(4);
-    let key = Key::new(&cluster, "default", "chain");
-    let puts = size(400, 100_000);
-    let mut last = key.put(0, "0", &[BLIND]);
+    let cluster = start_cluster(4);
+    let key = KeyHandle::new(&cluster, "default", "chain");
+    let puts = select_size(400, 100_000);
+    let mut last = key.put(0, "0", &[EMPTY_CONTEXT_HEADER]);
     for put in 1..=puts {
         // The first half of the puts goes through one node, and the second half rotates through all
         // nodes.
         let via = if put < puts / 2 { 0 } else { put % 4 };
         last = key.put(via, &put.to_string(), &[last.context()]).expect_small_context();
     }
-    assert_eq!(key.get_all(1).expect_small_context().values(), [puts.to_string()]);
-    assert!(key.clock_entries(&cluster) <= CLOCK_ENTRIES_MAX);
+    assert_eq!(key.get_from_all_replicas(1).expect_small_context().values(), [puts.to_string()]);
+    assert!(key.max_clock_entries(&cluster) <= CLOCK_ENTRIES_MAX);
     key.delete(2, &[last.context()]).expect_small_context();
-    key.get_all(3).expect(404);
+    key.get_from_all_replicas(3).expect_status(404);
 }
 
 #[test]
-fn chained_puts_never_cover_a_concurrent_value() {
-    let cluster = start(3);
+fn chained_puts_never_overwrite_a_concurrent_value() {
+    let cluster = start_cluster(3);
     for other in [0, 1] {
-        let key = Key::new(&cluster, "default", &format!("chain-{other}"));
-        let mut last = key.put(0, "first", &[BLIND]);
-        key.put_all(other, "unseen", &[BLIND]);
+        let key = KeyHandle::new(&cluster, "default", &format!("chain-{other}"));
+        let mut last = key.put(0, "first", &[EMPTY_CONTEXT_HEADER]);
+        key.put_to_all_replicas(other, "unseen", &[EMPTY_CONTEXT_HEADER]);
         for put in 1..=200 {
             last = key.put(0, &put.to_string(), &[last.context()]).expect_small_headers();
         }
-        assert_eq!(key.get_all(2).values(), ["200", "unseen"]);
+        assert_eq!(key.get_from_all_replicas(2).values(), ["200", "unseen"]);
         key.delete(2, &[last.context()]);
-        assert_eq!(key.get_all(2).values(), ["unseen"]);
+        assert_eq!(key.get_from_all_replicas(2).values(), ["unseen"]);
     }
 }
 
 #[test]
-fn writes_at_fallbacks_keep_small_headers_and_leave_a_small_clock() {
-    let mut cluster = start(5);
+fn headers_and_clocks_stay_small_after_writes_to_fallbacks() {
+    let mut cluster = start_cluster(5);
     // The same name has the same replicas in both keyspaces.
     create_keyspace(&cluster, "other", "");
-    let [chained, replaced] = ["default", "other"].map(|it| Key::new(&cluster, it, "k"));
-    let first = chained.put_all(0, "0", &[]);
+    let [chained, replaced] = ["default", "other"].map(|it| KeyHandle::new(&cluster, it, "k"));
+    let first = chained.put_to_all_replicas(0, "0", &[]);
     let (replicas, fallbacks) = kill_replicas(&mut cluster, &chained);
-    let (puts, mut last) = (size(300, 10_000), None::<Reply>);
+    let (puts, mut last) = (select_size(300, 10_000), None::<CheckedResponse>);
     for put in 1..=puts {
         let (via, value) = (fallbacks[put % 2], put.to_string());
         let context = last.as_ref().unwrap_or(&first).context();
@@ -76,29 +77,33 @@ fn writes_at_fallbacks_keep_small_headers_and_leave_a_small_clock() {
     replicas.iter().for_each(|at| cluster.nodes[*at].start());
     wait_until_healed(&cluster);
     for key in [&chained, &replaced] {
-        assert_eq!(key.get_all(0).expect_small_context().values(), [puts.to_string()]);
-        wait_for_retirement(&cluster, key);
+        assert_eq!(
+            key.get_from_all_replicas(0).expect_small_context().values(),
+            [puts.to_string()]
+        );
+        wait_for_actor_retirement(&cluster, key);
     }
     chained.delete(0, &[first.context()]);
-    assert_eq!(chained.get_all(1).values(), [puts.to_string()]);
+    assert_eq!(chained.get_from_all_replicas(1).values(), [puts.to_string()]);
     chained.delete(0, &[last.unwrap().context()]);
-    chained.get_all(1).expect(404);
+    chained.get_from_all_replicas(1).expect_status(404);
 }
 
 /// After each crash, every replica uses a new actor for each key, so repeated crashes make the
 /// clocks grow.
 #[test]
-fn crashes_leave_small_contexts_clocks_and_counters() {
+fn contexts_clocks_and_counters_stay_small_after_crashes() {
     let mut cluster = wait_until_ready(Cluster::start_with(3, |node| {
-        configure(node);
+        configure_node(node);
         node.env.push(("KVD_GC_AFTER", "off".into()));
     }));
     create_keyspace(&cluster, "strict", "--mode strict");
-    let [value, idle, counter] = ["value", "idle", "n"].map(|it| Key::new(&cluster, "strict", it));
-    let crashes = size(8, 500);
+    let [value, idle, counter] =
+        ["value", "idle", "n"].map(|it| KeyHandle::new(&cluster, "strict", it));
+    let crashes = select_size(8, 500);
     let mut last = value.put(0, "first", &[]);
     let mut sum = 0;
-    let mut write_at_every_node = |last: &mut Reply| {
+    let mut write_at_every_node = |last: &mut CheckedResponse| {
         for via in 0..3 {
             sum += 1;
             assert_eq!(counter.add(via, 1, &[]).expect_small_headers().sum(), sum);
@@ -109,52 +114,61 @@ fn crashes_leave_small_contexts_clocks_and_counters() {
         assert_eq!(counter.get(0).expect_small_headers().sum(), sum);
     };
     for _ in 1..crashes {
-        crash_all(&mut cluster);
+        crash_and_restart_all_nodes(&mut cluster);
         write_at_every_node(&mut last);
     }
     for key in [&value, &idle, &counter] {
-        assert!(key.clock_entries(&cluster) > CLOCK_ENTRIES_MAX, "{} has too few actors", key.name);
+        assert!(
+            key.max_clock_entries(&cluster) > CLOCK_ENTRIES_MAX,
+            "{} has too few actors",
+            key.name
+        );
     }
-    let (old_value, old_counter) = (value.get_all(0), counter.get_all(0));
+    let (old_value, old_counter) =
+        (value.get_from_all_replicas(0), counter.get_from_all_replicas(0));
 
-    cluster.nodes.iter_mut().for_each(configure); // turns garbage collection on
-    crash_all(&mut cluster);
+    cluster.nodes.iter_mut().for_each(configure_node); // turns garbage collection on
+    crash_and_restart_all_nodes(&mut cluster);
     write_at_every_node(&mut last);
     let total = 3 * crashes;
-    let old_idle = idle.get_all(0);
+    let old_idle = idle.get_from_all_replicas(0);
     for key in [&value, &idle, &counter] {
-        wait_for_retirement(&cluster, key);
-        key.get_all(1).expect_small_context();
+        wait_for_actor_retirement(&cluster, key);
+        key.get_from_all_replicas(1).expect_small_context();
     }
-    assert_eq!([value.get_all(2).sum(), counter.get_all(2).sum()], [total, total]);
+    assert_eq!(
+        [value.get_from_all_replicas(2).sum(), counter.get_from_all_replicas(2).sum()],
+        [total, total]
+    );
 
     // Contexts from before the retirement still cover what they saw, and nothing else.
     value.delete(1, &[old_value.context()]).expect_small_context();
-    assert_eq!(value.get_all(2).sum(), total);
+    assert_eq!(value.get_from_all_replicas(2).sum(), total);
     idle.delete(1, &[old_idle.context()]).expect_small_context();
-    idle.get_all(2).expect(404);
-    wait_for_retirement(&cluster, &value);
+    idle.get_from_all_replicas(2).expect_status(404);
+    wait_for_actor_retirement(&cluster, &value);
 
     let reset = counter.send(1, ("DELETE", ""), &[old_counter.context()], b"");
     match reset.status() {
-        204 => assert_eq!(counter.get_all(2).sum(), 3),
+        204 => assert_eq!(counter.get_from_all_replicas(2).sum(), 3),
         _ => {
-            assert_eq!(reset.expect(412).0.json()["outcome"], "not_applied");
-            assert_eq!(counter.get_all(2).sum(), total);
+            assert_eq!(reset.expect_status(412).0.json()["outcome"], "not_applied");
+            assert_eq!(counter.get_from_all_replicas(2).sum(), total);
         }
     }
-    let current = counter.get_all(0);
-    counter.add(1, 7, &[]).expect(200).expect_small_context();
+    let current = counter.get_from_all_replicas(0);
+    counter.add(1, 7, &[]).expect_status(200).expect_small_context();
     counter.delete(2, &[current.context()]);
-    assert_eq!(counter.get_all(0).sum(), 7);
+    assert_eq!(counter.get_from_all_replicas(0).sum(), 7);
 }
 
 #[test]
 fn no_actor_is_retired_while_a_stale_replica_is_down() {
-    let mut cluster = start(3);
-    let [replaced, deleted] = ["replaced", "deleted"].map(|it| Key::new(&cluster, "default", it));
+    let mut cluster = start_cluster(3);
+    let [replaced, deleted] =
+        ["replaced", "deleted"].map(|it| KeyHandle::new(&cluster, "default", it));
     let keys = [&replaced, &deleted];
-    keys.iter().for_each(|key| _ = key.put_all(2, "old", &[]));
+    keys.iter().for_each(|key| _ = key.put_to_all_replicas(2, "old", &[]));
     cluster.nodes[2].kill();
     for _ in 0..7 {
         cluster.nodes[..2].iter_mut().for_each(Node::kill);
@@ -179,15 +193,15 @@ fn no_actor_is_retired_while_a_stale_replica_is_down() {
     cluster.nodes[2].start();
     wait_until_healed(&cluster);
     run_ok(cluster.kvctl(&["repair", "start"]));
-    wait_for_retirement(&cluster, &replaced);
-    assert_eq!(replaced.get_all(2).values(), ["new"]);
-    deleted.get_all(2).expect(404);
+    wait_for_actor_retirement(&cluster, &replaced);
+    assert_eq!(replaced.get_from_all_replicas(2).values(), ["new"]);
+    deleted.get_from_all_replicas(2).expect_status(404);
 }
 
 /// Set `KVD_OLD` to the path of a `kvd` binary from an earlier release that supports counters. If
 /// `KVD_OLD` is unset, the test runs the current build at protocol level 2 instead.
 #[test]
-fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
+fn keys_whose_clocks_grew_before_an_upgrade_are_writable_afterwards() {
     let old = std::env::var_os("KVD_OLD").filter(|path| !path.is_empty()).map(PathBuf::from);
     let mut cluster = Cluster::start_with(2, |node| {
         node.program.clone_from(&old);
@@ -195,13 +209,13 @@ fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
     });
     let keys = ["put", "deleted", "counter"].map(|keyspace| {
         create_keyspace(&cluster, keyspace, "--n 1");
-        Key::new(&cluster, keyspace, "k")
+        KeyHandle::new(&cluster, keyspace, "k")
     });
     let [put, deleted, counter] = &keys;
     let (replicas, fallbacks) = kill_replicas(&mut cluster, put);
     // An older release eventually rejects these writes, which leaves the keys unwritable.
     for key in [put, deleted] {
-        for _ in 0..size(200, 4200) {
+        for _ in 0..select_size(200, 4200) {
             key.send(fallbacks[0], ("PUT", ""), &[], b"old");
         }
     }
@@ -213,19 +227,19 @@ fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
     for node in &mut cluster.nodes {
         assert!(node.stop().success());
         (node.program, node.env) = (None, Vec::new());
-        configure(node);
+        configure_node(node);
         node.start();
     }
     wait_until_all_up(&cluster);
-    wait_until_level_active(&cluster);
+    wait_until_protocol_level_active(&cluster);
     assert_eq!(put.get(0).expect_small_context().values(), old_read.values());
     put.put(0, "new", &[]).expect_small_context();
     assert_eq!(put.get(1).values(), ["new"]);
     deleted.delete(0, &[]).expect_small_context();
-    deleted.get(1).expect(404);
+    deleted.get(1).expect_status(404);
     assert_eq!(counter.add(0, 1, &[]).expect_small_context().sum(), adds as i64 + 1);
     assert_eq!(counter.get(1).sum(), adds as i64 + 1);
     for key in [put, counter] {
-        wait_for_retirement(&cluster, key);
+        wait_for_actor_retirement(&cluster, key);
     }
 }

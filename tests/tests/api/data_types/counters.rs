@@ -1,25 +1,26 @@
 //! Tests for counters and sets in siblings keyspaces.
 
 use super::fixture::{
-    BLIND, HOUR_MS, Key, SINGLE_REPLICA_QUORUM, create_keyspace, heal, isolate_n3, kill_replicas,
-    now_ms, start, start_in, ttl, wait_until_past,
+    EMPTY_CONTEXT_HEADER, HOUR_MS, KeyHandle, SINGLE_REPLICA_QUORUM, create_keyspace,
+    heal_network_and_wait, isolate_n3, kill_replicas, now_ms, start_cluster,
+    start_cluster_in_network, ttl_header, wait_until_past,
 };
 use rustix::process::Signal;
 use tests::http::send_request;
-use tests::process::{run_ok, text};
-use tests::topology::{json, wait_until_all_up, wait_until_healed};
+use tests::process::{run_ok, to_string_lossy};
+use tests::topology::{parse_json_output, wait_until_all_up, wait_until_healed};
 
 #[test]
 fn every_kind_of_read_returns_a_counter_as_one_sum() {
-    let cluster = start(3);
-    let key = Key::new(&cluster, "default", "hits");
+    let cluster = start_cluster(3);
+    let key = KeyHandle::new(&cluster, "default", "hits");
     assert_eq!([key.add(0, 10, &[]).sum(), key.add(1, 20, &[]).sum()], [10, 30]);
     for via in 0..3 {
         assert_eq!(key.get(via).values(), ["30"]);
-        let head = key.send(via, ("HEAD", ""), &[], b"").expect(200);
+        let head = key.send(via, ("HEAD", ""), &[], b"").expect_status(200);
         assert_eq!(head.0.header("content-length"), "2");
     }
-    let [sum] = &key.siblings(&cluster)[..] else { panic!("{:?}", key.siblings(&cluster)) };
+    let [sum] = &key.get_siblings(&cluster)[..] else { panic!("{:?}", key.get_siblings(&cluster)) };
     assert_eq!((&sum.value[..], sum.size, sum.is_counter), (&b"30"[..], 2, true));
     for (method, body) in [("GET", ""), ("POST", r#"{"key":"hits"}"#)] {
         let line = send_request(
@@ -31,17 +32,21 @@ fn every_kind_of_read_returns_a_counter_as_one_sum() {
         let values = line.json()["values"].as_array().unwrap().clone();
         assert_eq!(values.iter().map(|it| &it["value"]).collect::<Vec<_>>(), ["30"], "{method}");
     }
-    assert_eq!(json(&run_ok(cluster.kvctl(&["dump"])))["value_b64"], "MzA=", "a dump has one line");
-    assert_eq!(text(&run_ok(cluster.kvctl(&["get", "hits"]))), "30");
-    assert_eq!(text(&run_ok(cluster.kvctl(&["siblings", "list", "-o", "name"]))), "");
+    assert_eq!(
+        parse_json_output(&run_ok(cluster.kvctl(&["dump"])))["value_b64"],
+        "MzA=",
+        "a dump has one line"
+    );
+    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl(&["get", "hits"]))), "30");
+    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl(&["siblings", "list", "-o", "name"]))), "");
 }
 
 #[test(needs(NETWORK))]
-fn increment_observes_increments_across_a_cut_link() {
+fn increment_includes_earlier_increments_despite_a_link_failure() {
     tests::net::with_private_network(|net| {
-        let cluster = start_in(net, 3);
+        let cluster = start_cluster_in_network(net, 3);
         create_keyspace(&cluster, "strict", "--mode strict");
-        let key = Key::new(&cluster, "strict", "n");
+        let key = KeyHandle::new(&cluster, "strict", "n");
         net.cut(0, 1);
         (1..=50).for_each(|sum| assert_eq!(key.add(0, 1, &[]).sum(), sum));
         assert_eq!(key.add(1, 0, &[]).sum(), 50);
@@ -49,29 +54,31 @@ fn increment_observes_increments_across_a_cut_link() {
 }
 
 #[test(needs(NETWORK))]
-fn increment_observes_a_delete_across_a_cut_link() {
+fn increment_observes_an_earlier_delete_despite_a_link_failure() {
     tests::net::with_private_network(|net| {
-        let cluster = start_in(net, 3);
+        let cluster = start_cluster_in_network(net, 3);
         create_keyspace(&cluster, "strict", "--mode strict");
         net.cut(0, 1);
         let keys = [(0, 1, 0), (0, 1, 1), (0, 0, 1), (0, 2, 1)].map(|(first, deleter, second)| {
-            let key = Key::new(&cluster, "strict", &format!("n-{first}-{deleter}-{second}"));
+            let key = KeyHandle::new(&cluster, "strict", &format!("n-{first}-{deleter}-{second}"));
             assert_eq!(key.add(first, 100, &[]).sum(), 100);
             key.delete(deleter, &[]);
             assert_eq!(key.add(second, 1, &[]).sum(), 1, "{}", key.name);
             key
         });
-        heal(net, &cluster);
-        keys.iter().for_each(|key| assert_eq!(key.get_all(0).values(), ["1"], "{}", key.name));
+        heal_network_and_wait(net, &cluster);
+        keys.iter().for_each(|key| {
+            assert_eq!(key.get_from_all_replicas(0).values(), ["1"], "{}", key.name)
+        });
     });
 }
 
 #[test]
 fn a_write_resets_only_the_increments_that_its_context_observed() {
-    let cluster = start(3);
+    let cluster = start_cluster(3);
     for later in [0, 1] {
         let counter = |name: &str| {
-            let key = Key::new(&cluster, "default", &format!("{name}-{later}"));
+            let key = KeyHandle::new(&cluster, "default", &format!("{name}-{later}"));
             let added = key.add(0, 1000, &[]);
             let seen = key.get(0);
             assert_eq!(key.add(later, 1, &[]).sum(), 1001);
@@ -79,58 +86,62 @@ fn a_write_resets_only_the_increments_that_its_context_observed() {
         };
         let (key, _, seen) = counter("context-of-get");
         key.delete(2, &[seen.context()]);
-        assert_eq!(key.get_all(0).values(), ["1"]);
+        assert_eq!(key.get_from_all_replicas(0).values(), ["1"]);
         key.delete(1, &[seen.context()]);
         assert_eq!(key.add(0, 1, &[]).sum(), 2, "a repeated reset subtracts nothing more");
 
         let (key, added, _) = counter("context-of-add");
         key.delete(2, &[added.context()]);
-        assert_eq!(key.get_all(0).values(), ["1"]);
+        assert_eq!(key.get_from_all_replicas(0).values(), ["1"]);
 
         let (key, ..) = counter("empty-context");
-        key.delete(2, &[BLIND]);
-        assert_eq!(key.get_all(0).values(), ["1001"]);
+        key.delete(2, &[EMPTY_CONTEXT_HEADER]);
+        assert_eq!(key.get_from_all_replicas(0).values(), ["1001"]);
         key.delete(2, &[]);
-        key.get_all(0).expect(404);
+        key.get_from_all_replicas(0).expect_status(404);
         assert_eq!(key.add(later, 5, &[]).sum(), 5);
 
         let (key, _, seen) = counter("numeric-put");
         key.put(2, "50", &[seen.context()]);
-        assert_eq!(key.get_all(0).values(), ["1", "50"]);
+        assert_eq!(key.get_from_all_replicas(0).values(), ["1", "50"]);
         assert_eq!(key.add(1, 0, &[]).sum(), 51);
-        assert_eq!(key.get_all(0).values(), ["51"]);
+        assert_eq!(key.get_from_all_replicas(0).values(), ["51"]);
 
         let (key, _, seen) = counter("other-put");
         key.put(2, "text", &[seen.context()]);
-        assert_eq!(key.get_all(0).values(), ["1", "text"]);
-        assert_eq!(key.add(1, 1, &[]).expect(409).0.json()["code"], "NOT_A_NUMBER");
+        assert_eq!(key.get_from_all_replicas(0).values(), ["1", "text"]);
+        assert_eq!(key.add(1, 1, &[]).expect_status(409).0.json()["code"], "NOT_A_NUMBER");
         key.put(2, "7", &[]);
-        assert_eq!(key.get_all(0).values(), ["7"]);
+        assert_eq!(key.get_from_all_replicas(0).values(), ["7"]);
     }
 }
 
 #[test]
 fn numeric_siblings_conflict_until_an_increment_merges_them() {
-    let cluster = start(3);
-    let key = Key::new(&cluster, "default", "n");
-    key.put(0, "10", &[BLIND]);
-    key.put(1, "20", &[BLIND]);
-    let seen = key.get_all(2);
+    let cluster = start_cluster(3);
+    let key = KeyHandle::new(&cluster, "default", "n");
+    key.put(0, "10", &[EMPTY_CONTEXT_HEADER]);
+    key.put(1, "20", &[EMPTY_CONTEXT_HEADER]);
+    let seen = key.get_from_all_replicas(2);
     assert_eq!(seen.values(), ["10", "20"]);
-    assert!(key.siblings(&cluster).iter().all(|sibling| !sibling.is_counter));
+    assert!(key.get_siblings(&cluster).iter().all(|sibling| !sibling.is_counter));
     assert_eq!(key.add(2, 1, &[]).sum(), 31);
-    assert_eq!(key.get_all(0).values(), ["31"]);
+    assert_eq!(key.get_from_all_replicas(0).values(), ["31"]);
     key.delete(0, &[seen.context()]);
-    assert_eq!(key.get_all(0).values(), ["1"], "the context observed the adopted values");
+    assert_eq!(
+        key.get_from_all_replicas(0).values(),
+        ["1"],
+        "the context observed the adopted values"
+    );
 }
 
 #[test]
 fn increment_keeps_the_expiry_of_the_existing_value() {
-    let cluster = start(3);
+    let cluster = start_cluster(3);
     let keys = [0, 1].map(|via| {
-        let key = Key::new(&cluster, "default", &format!("stock-{via}"));
+        let key = KeyHandle::new(&cluster, "default", &format!("stock-{via}"));
         let expiry_ms = tests::try_three_times("an add within the TTL", || {
-            key.put(0, "100", &[ttl("3s")]);
+            key.put(0, "100", &[ttl_header("3s")]);
             let (before, added, after) = (key.get(0), key.add(via, -1, &[]), key.get(2));
             if before.expiry_ms().unwrap() <= now_ms() {
                 return Err("the value expired first".into());
@@ -142,25 +153,25 @@ fn increment_keeps_the_expiry_of_the_existing_value() {
     });
     for (key, expiry_ms) in keys {
         wait_until_past(expiry_ms);
-        key.get_all(0).expect(404);
+        key.get_from_all_replicas(0).expect_status(404);
     }
 }
 
 #[test]
-fn values_merged_into_a_counter_expire_at_the_latest_expiry() {
-    let cluster = start(3);
-    let key = Key::new(&cluster, "default", "n");
+fn counter_inherits_the_latest_expiry_of_its_merged_values() {
+    let cluster = start_cluster(3);
+    let key = KeyHandle::new(&cluster, "default", "n");
     let (earlier_ms, latest_ms) = tests::try_three_times("an add within the TTL", || {
-        key.put(0, "10", &[ttl("1h")]);
+        key.put(0, "10", &[ttl_header("1h")]);
         let latest_ms = key.get(0).expiry_ms();
-        key.put(1, "20", &[BLIND, ttl("2s")]);
+        key.put(1, "20", &[EMPTY_CONTEXT_HEADER, ttl_header("2s")]);
         match key.add(2, 1, &[]).sum() {
             31 => Ok((now_ms() + 2000, latest_ms)),
             sum => Err(format!("the sum is {sum}")),
         }
     });
     wait_until_past(earlier_ms);
-    let read = key.get_all(0);
+    let read = key.get_from_all_replicas(0);
     assert_eq!((read.sum(), read.expiry_ms()), (31, latest_ms));
     assert_eq!(key.add(1, 1, &[]).sum(), 32);
 }
@@ -168,42 +179,44 @@ fn values_merged_into_a_counter_expire_at_the_latest_expiry() {
 #[test(needs(NETWORK))]
 fn increments_on_both_sides_of_a_partition_count_the_initial_value_once() {
     tests::net::with_private_network(|net| {
-        let cluster = start_in(net, 3);
+        let cluster = start_cluster_in_network(net, 3);
         create_keyspace(&cluster, "local", SINGLE_REPLICA_QUORUM);
-        let [adopted, reset] = ["adopted", "reset"].map(|name| Key::new(&cluster, "local", name));
-        adopted.put_all(0, "100", &[]);
-        reset.add(2, 1000, &[]).expect(200);
-        reset.get_all(0).expect(200); // repairs the replicas that lack the add
+        let [adopted, reset] =
+            ["adopted", "reset"].map(|name| KeyHandle::new(&cluster, "local", name));
+        adopted.put_to_all_replicas(0, "100", &[]);
+        reset.add(2, 1000, &[]).expect_status(200);
+        reset.get_from_all_replicas(0).expect_status(200); // repairs the replicas that lack the add
         isolate_n3(net, &cluster);
         assert_eq!([adopted.add(0, 5, &[]).sum(), adopted.add(2, -7, &[]).sum()], [105, 93]);
         reset.delete(0, &[]);
         assert_eq!(reset.add(2, 1, &[]).sum(), 1001);
-        heal(net, &cluster);
-        assert_eq!(adopted.get_all(1).values(), ["98"]);
-        assert_eq!(reset.get_all(1).values(), ["1"]);
+        heal_network_and_wait(net, &cluster);
+        assert_eq!(adopted.get_from_all_replicas(1).values(), ["98"]);
+        assert_eq!(reset.get_from_all_replicas(1).values(), ["1"]);
     });
 }
 
 #[test]
 fn strict_increment_without_a_read_quorum_is_not_applied() {
-    let mut cluster = start(3);
+    let mut cluster = start_cluster(3);
     create_keyspace(&cluster, "strict", "--mode strict --r 3 --w 1");
     create_keyspace(&cluster, "sloppy", "--r 3 --w 1");
-    let [strict, sloppy] = ["strict", "sloppy"].map(|keyspace| Key::new(&cluster, keyspace, "n"));
+    let [strict, sloppy] =
+        ["strict", "sloppy"].map(|keyspace| KeyHandle::new(&cluster, keyspace, "n"));
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    let refused = strict.send(0, ("POST", "add=1&timeout=1s"), &[], b"").expect(503);
+    let refused = strict.send(0, ("POST", "add=1&timeout=1s"), &[], b"").expect_status(503);
     assert_eq!(refused.0.json()["outcome"], "not_applied");
     assert_eq!(sloppy.add(0, 1, &[]).sum(), 1);
     cluster.nodes[2].start();
     wait_until_healed(&cluster);
-    strict.get_all(0).expect(404);
+    strict.get_from_all_replicas(0).expect_status(404);
 }
 
 #[test]
-fn increment_is_not_forwarded_again_when_a_replica_pauses() {
-    let cluster = start(4);
-    let key = Key::new(&cluster, "default", "n");
+fn increment_forwarded_to_a_paused_replica_is_applied_at_most_once() {
+    let cluster = start_cluster(4);
+    let key = KeyHandle::new(&cluster, "default", "n");
     let (replicas, others) = key.locate(&cluster);
     let mut statuses = Vec::new();
     // The test cannot tell which replica the node prefers, so it pauses each in turn.
@@ -221,48 +234,53 @@ fn increment_is_not_forwarded_again_when_a_replica_pauses() {
     let count = |status| statuses.iter().filter(|it| **it == status).count() as i64;
     let (acknowledged, unknown) = (count(200), count(504));
     assert_eq!(acknowledged + unknown + count(503) + count(429), 120, "{statuses:?}");
-    let sum: i64 = key.get_all(0).values().iter().map(|it| it.parse::<i64>().unwrap()).sum();
+    let sum: i64 =
+        key.get_from_all_replicas(0).values().iter().map(|it| it.parse::<i64>().unwrap()).sum();
     let permitted = acknowledged..=acknowledged + unknown;
     assert!(permitted.contains(&sum), "the sum is {sum}, not within {permitted:?}");
 }
 
 #[test]
-fn fallbacks_keep_counting_while_all_replicas_are_down() {
-    let mut cluster = start(5);
-    let key = Key::new(&cluster, "default", "n");
+fn fallbacks_accept_increments_while_all_replicas_are_down() {
+    let mut cluster = start_cluster(5);
+    let key = KeyHandle::new(&cluster, "default", "n");
     assert_eq!(key.add(0, 1_000_000, &[]).sum(), 1_000_000);
     let (replicas, fallbacks) = kill_replicas(&mut cluster, &key);
-    let adds = tests::size(140, 10_000);
+    let adds = tests::select_size(140, 10_000);
     for add in 0..adds {
-        key.add(fallbacks[add % 2], 1, &[]).expect(200).expect_small_headers();
+        key.add(fallbacks[add % 2], 1, &[]).expect_status(200).expect_small_headers();
     }
     replicas.iter().for_each(|at| cluster.nodes[*at].start());
     wait_until_healed(&cluster);
     let total = 1_000_000 + adds as i64;
-    assert_eq!(key.get_all(0).expect_small_context().sum(), total);
+    assert_eq!(key.get_from_all_replicas(0).expect_small_context().sum(), total);
     assert_eq!(key.add(replicas[1], 1, &[]).expect_small_context().sum(), total + 1);
 }
 
 #[test]
-fn a_member_added_concurrently_at_two_nodes_is_present() {
-    let cluster = start(3);
+fn concurrent_adds_of_the_same_set_member_do_not_conflict() {
+    let cluster = start_cluster(3);
     create_keyspace(&cluster, "sets", "--group-by /");
     for keyspace in ["sets", "default"] {
-        let member = Key::new(&cluster, keyspace, "tags/red");
-        member.put(0, "", &[BLIND, ttl("2h")]);
+        let member = KeyHandle::new(&cluster, keyspace, "tags/red");
+        member.put(0, "", &[EMPTY_CONTEXT_HEADER, ttl_header("2h")]);
         let latest_ms = member.get(0).expiry_ms();
-        member.put(1, "", &[BLIND, ttl("1h")]);
-        let read = member.get_all(2);
+        member.put(1, "", &[EMPTY_CONTEXT_HEADER, ttl_header("1h")]);
+        let read = member.get_from_all_replicas(2);
         assert_eq!((read.value(), read.expiry_ms()), (String::new(), latest_ms));
-        member.send(2, ("HEAD", ""), &[], b"").expect(200);
+        member.send(2, ("HEAD", ""), &[], b"").expect_status(200);
 
-        member.touch(2, "1m").expect(204);
-        assert!(member.get_all(0).expiry_ms() < latest_ms.map(|it| it - HOUR_MS));
+        member.touch(2, "1m").expect_status(204);
+        assert!(member.get_from_all_replicas(0).expiry_ms() < latest_ms.map(|it| it - HOUR_MS));
         member.delete(0, &[read.context()]);
-        member.get_all(1).expect(404);
+        member.get_from_all_replicas(1).expect_status(404);
 
-        member.put(0, "", &[BLIND]);
-        member.put(1, "value", &[BLIND]);
-        assert_eq!(member.get_all(2).values(), ["", "value"], "an empty and a non-empty value must conflict");
+        member.put(0, "", &[EMPTY_CONTEXT_HEADER]);
+        member.put(1, "value", &[EMPTY_CONTEXT_HEADER]);
+        assert_eq!(
+            member.get_from_all_replicas(2).values(),
+            ["", "value"],
+            "an empty and a non-empty value must conflict"
+        );
     }
 }

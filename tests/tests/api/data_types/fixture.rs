@@ -6,8 +6,8 @@ use std::time::SystemTime;
 use tests::eventually;
 use tests::http::{HttpResponse, send_request};
 use tests::net::Net;
-use tests::process::{Cluster, Node, run_ok, text};
-use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
+use tests::process::{Cluster, Node, run_ok, to_string_lossy};
+use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_protocol_level_active};
 
 /// The default `proxy_buffer_size` of nginx. nginx returns 502 if a response's headers exceed this
 /// size.
@@ -21,28 +21,28 @@ const CONTEXT_CHARS_MAX: usize = 512;
 pub(crate) const SINGLE_REPLICA_QUORUM: &str = "--mode strict --r 1 --w 1";
 
 /// The empty `Kvd-Context` header, which makes a write blind.
-pub(crate) const BLIND: (&str, &str) = ("kvd-context", "kvc1.");
+pub(crate) const EMPTY_CONTEXT_HEADER: (&str, &str) = ("kvd-context", "kvc1.");
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 
 /// Configures a node for these tests. A short grace period lets tombstone collection run during a
 /// test, and a high connection rate limit prevents throttling.
-pub(crate) fn configure(node: &mut Node) {
+pub(crate) fn configure_node(node: &mut Node) {
     node.env.push(("KVD_GC_AFTER", "1s".into()));
     node.env.push(("KVD_CONNECTS_PER_SECOND_MAX", "1000000".into()));
 }
 
-pub(crate) fn start(nodes: usize) -> Cluster {
-    wait_until_ready(Cluster::start_with(nodes, configure))
+pub(crate) fn start_cluster(nodes: usize) -> Cluster {
+    wait_until_ready(Cluster::start_with(nodes, configure_node))
 }
 
-pub(crate) fn start_in(net: &Net, nodes: usize) -> Cluster {
-    wait_until_ready(net.cluster_with(nodes, configure))
+pub(crate) fn start_cluster_in_network(net: &Net, nodes: usize) -> Cluster {
+    wait_until_ready(net.start_cluster_with(nodes, configure_node))
 }
 
 pub(crate) fn wait_until_ready(cluster: Cluster) -> Cluster {
     wait_until_all_up(&cluster);
-    wait_until_level_active(&cluster);
+    wait_until_protocol_level_active(&cluster);
     cluster
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn isolate_n3(net: &Net, cluster: &Cluster) {
 
 /// Kills the key's replicas, and waits until the fallbacks have marked them as down. Returns the
 /// node indexes of the replicas and of the fallbacks.
-pub(crate) fn kill_replicas(cluster: &mut Cluster, key: &Key) -> (Vec<usize>, Vec<usize>) {
+pub(crate) fn kill_replicas(cluster: &mut Cluster, key: &KeyHandle) -> (Vec<usize>, Vec<usize>) {
     let (replicas, fallbacks) = key.locate(cluster);
     replicas.iter().for_each(|at| cluster.nodes[*at].kill());
     let up: Vec<&str> = fallbacks.iter().map(|at| &cluster.nodes[*at].name[..]).collect();
@@ -70,7 +70,7 @@ pub(crate) fn kill_replicas(cluster: &mut Cluster, key: &Key) -> (Vec<usize>, Ve
     (replicas, fallbacks)
 }
 
-pub(crate) fn heal(net: &Net, cluster: &Cluster) {
+pub(crate) fn heal_network_and_wait(net: &Net, cluster: &Cluster) {
     net.heal();
     wait_until_healed(cluster);
 }
@@ -85,7 +85,7 @@ pub(crate) fn wait_until_past(time_ms: u64) {
 
 /// Runs two closures concurrently and returns both results. A barrier makes them start at the same
 /// time.
-pub(crate) fn race<A: Send, B>(
+pub(crate) fn run_concurrently<A: Send, B>(
     one: impl FnOnce() -> A + Send,
     other: impl FnOnce() -> B,
 ) -> (A, B) {
@@ -103,23 +103,23 @@ pub(crate) fn race<A: Send, B>(
 
 /// An HTTP response with checked accessors, which panic if the response has an unexpected status.
 #[derive(Debug)]
-pub(crate) struct Reply(pub(crate) HttpResponse);
+pub(crate) struct CheckedResponse(pub(crate) HttpResponse);
 
-impl Reply {
+impl CheckedResponse {
     pub(crate) fn status(&self) -> u16 {
         self.0.status
     }
 
     #[track_caller]
-    pub(crate) fn expect(self, status: u16) -> Self {
-        assert_eq!(self.status(), status, "{}", text(&self.0.body));
+    pub(crate) fn expect_status(self, status: u16) -> Self {
+        assert_eq!(self.status(), status, "{}", to_string_lossy(&self.0.body));
         self
     }
 
     #[track_caller]
     pub(crate) fn value(&self) -> String {
-        assert_eq!(self.status(), 200, "{}", text(&self.0.body));
-        text(&self.0.body)
+        assert_eq!(self.status(), 200, "{}", to_string_lossy(&self.0.body));
+        to_string_lossy(&self.0.body)
     }
 
     #[track_caller]
@@ -132,7 +132,7 @@ impl Reply {
     pub(crate) fn values(&self) -> Vec<String> {
         use base64::{Engine, engine::general_purpose::STANDARD};
         let decode = |it: &serde_json::Value| {
-            text(&STANDARD.decode(it["value_b64"].as_str().unwrap()).unwrap())
+            to_string_lossy(&STANDARD.decode(it["value_b64"].as_str().unwrap()).unwrap())
         };
         let mut values = match self.status() {
             404 => Vec::new(),
@@ -176,13 +176,13 @@ type Headers<'a> = &'a [(&'a str, &'a str)];
 
 /// A handle for sending requests for one key. Each request method takes `via`, the index of the
 /// node to send the request to.
-pub(crate) struct Key {
+pub(crate) struct KeyHandle {
     pub(crate) keyspace: String,
     pub(crate) name: String,
     addresses: Vec<String>,
 }
 
-impl Key {
+impl KeyHandle {
     pub(crate) fn new(cluster: &Cluster, keyspace: &str, name: &str) -> Self {
         let addresses = cluster.nodes.iter().map(|node| node.address.clone()).collect();
         Self { keyspace: keyspace.into(), name: name.into(), addresses }
@@ -208,48 +208,53 @@ impl Key {
         (method, query): (&str, &str),
         headers: Headers,
         body: &[u8],
-    ) -> Reply {
+    ) -> CheckedResponse {
         let timeout = Some("timeout=30s").filter(|_| !query.contains("timeout="));
         let query: Vec<&str> = query.split_terminator('&').chain(timeout).collect();
         let path = format!("/v1/kv/{}/{}?{}", self.keyspace, self.name, query.join("&"));
-        Reply(send_request(&self.addresses[via], (method, &path), headers, body))
+        CheckedResponse(send_request(&self.addresses[via], (method, &path), headers, body))
     }
 
-    pub(crate) fn get(&self, via: usize) -> Reply {
+    pub(crate) fn get(&self, via: usize) -> CheckedResponse {
         self.send(via, ("GET", ""), &[], b"")
     }
 
     /// Reads the key from all three replicas.
-    pub(crate) fn get_all(&self, via: usize) -> Reply {
+    pub(crate) fn get_from_all_replicas(&self, via: usize) -> CheckedResponse {
         self.send(via, ("GET", "r=3"), &[], b"")
     }
 
     #[track_caller]
-    pub(crate) fn put(&self, via: usize, value: &str, headers: Headers) -> Reply {
-        self.send(via, ("PUT", ""), headers, value.as_bytes()).expect(204)
+    pub(crate) fn put(&self, via: usize, value: &str, headers: Headers) -> CheckedResponse {
+        self.send(via, ("PUT", ""), headers, value.as_bytes()).expect_status(204)
     }
 
     /// Writes `value` with W = 3, so that all three replicas must acknowledge it.
     #[track_caller]
-    pub(crate) fn put_all(&self, via: usize, value: &str, headers: Headers) -> Reply {
-        self.send(via, ("PUT", "w=3"), headers, value.as_bytes()).expect(204)
+    pub(crate) fn put_to_all_replicas(
+        &self,
+        via: usize,
+        value: &str,
+        headers: Headers,
+    ) -> CheckedResponse {
+        self.send(via, ("PUT", "w=3"), headers, value.as_bytes()).expect_status(204)
     }
 
     #[track_caller]
-    pub(crate) fn delete(&self, via: usize, headers: Headers) -> Reply {
-        self.send(via, ("DELETE", ""), headers, b"").expect(204)
+    pub(crate) fn delete(&self, via: usize, headers: Headers) -> CheckedResponse {
+        self.send(via, ("DELETE", ""), headers, b"").expect_status(204)
     }
 
-    pub(crate) fn add(&self, via: usize, by: i64, headers: Headers) -> Reply {
+    pub(crate) fn add(&self, via: usize, by: i64, headers: Headers) -> CheckedResponse {
         self.send(via, ("POST", &format!("add={by}")), headers, b"")
     }
 
-    pub(crate) fn touch(&self, via: usize, ttl: &str) -> Reply {
+    pub(crate) fn touch(&self, via: usize, ttl: &str) -> CheckedResponse {
         self.send(via, ("PATCH", ""), &[("kvd-ttl", ttl)], b"")
     }
 
     /// Reads the key over gRPC and returns its siblings.
-    pub(crate) fn siblings(&self, cluster: &Cluster) -> Vec<Sibling> {
+    pub(crate) fn get_siblings(&self, cluster: &Cluster) -> Vec<Sibling> {
         let (keyspace, key) = (self.keyspace.clone(), self.name.clone().into());
         let request = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };
         let client = cluster.client(0);
@@ -257,7 +262,7 @@ impl Key {
     }
 
     /// Returns the number of entries in the largest clock that any node stores for the key.
-    pub(crate) fn clock_entries(&self, cluster: &Cluster) -> usize {
+    pub(crate) fn max_clock_entries(&self, cluster: &Cluster) -> usize {
         let entries = |node: &Node| {
             let copy = cluster.read_copy_in(&self.keyspace, 0, &node.name, self.name.as_bytes());
             copy.clock.split_whitespace().count()
@@ -266,6 +271,6 @@ impl Key {
     }
 }
 
-pub(crate) fn ttl(ttl: &str) -> (&'static str, &str) {
+pub(crate) fn ttl_header(ttl: &str) -> (&'static str, &str) {
     ("kvd-ttl", ttl)
 }

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 use tests::eventually;
-use tests::process::{Cluster, free_address};
+use tests::process::{Cluster, reserve_address};
 use tests::requirements::{Requirement, require_tools};
 
 const PROGRAM: &str = "/usr/sbin/nginx";
@@ -31,7 +31,7 @@ pub(crate) struct Nginx {
 impl Nginx {
     pub(crate) fn start(cluster: &Cluster) -> Self {
         NGINX.assert_declared();
-        let (prefix, address) = (TempDir::new().unwrap(), free_address());
+        let (prefix, address) = (TempDir::new().unwrap(), reserve_address());
         let servers: String =
             cluster.nodes.iter().map(|node| format!("server {}; ", node.address)).collect();
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]

@@ -5,9 +5,10 @@ use tests::eventually;
 use tests::process::{Cluster, run_ok};
 use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    SLOW_TRANSFER_RATE, add, apply_changes, assert_all_present, drop_keyspace, error_code, get,
-    key, op_status, plan, put, put_all, record_counts, remove, throttle, try_apply,
-    wait_until_done, wait_until_percent, wait_until_settled,
+    SLOW_TRANSFER_RATE, apply_changes, assert_all_present, extract_error_code, fetch_op_status,
+    fetch_record_counts, format_test_key, get, make_add_change, make_drop_keyspace_change,
+    make_remove_change, put, put_all, request_plan, set_transfer_rate_limit, try_apply_plan,
+    wait_until_op_done, wait_until_settled, wait_until_transfer_percent,
 };
 
 #[test]
@@ -18,19 +19,20 @@ fn keyspace_can_be_dropped_during_rebalancing() {
     put_all(&cluster, &client, "default", 40, "v");
     let long = "x".repeat(2000);
     put_all(&cluster, &client, "doomed", 300, &long);
-    throttle(&cluster, &client, SLOW_TRANSFER_RATE);
+    set_transfer_rate_limit(&cluster, &client, SLOW_TRANSFER_RATE);
     let new = cluster.start_spare_node();
-    let joins = add(&cluster.nodes[new], "", 0);
+    let joins = make_add_change(&cluster.nodes[new], "", 0);
     let added = apply_changes(&cluster, &client, vec![joins]);
-    wait_until_percent(&cluster, &client, &added.id, 10);
-    let planned = plan(&cluster, &cluster.client(1), vec![drop_keyspace("doomed")]);
-    let unforced = try_apply(&cluster, &client, &planned, &[]).unwrap_err();
-    assert_eq!(error_code(&unforced), ErrorCode::PlanRefused, "{unforced}");
-    let in_progress = op_status(&cluster, &client, &added.id).unwrap();
-    let dropped = try_apply(&cluster, &client, &planned, &["data-loss"]).unwrap();
-    throttle(&cluster, &client, 0);
+    wait_until_transfer_percent(&cluster, &client, &added.id, 10);
+    let planned =
+        request_plan(&cluster, &cluster.client(1), vec![make_drop_keyspace_change("doomed")]);
+    let unforced = try_apply_plan(&cluster, &client, &planned, &[]).unwrap_err();
+    assert_eq!(extract_error_code(&unforced), ErrorCode::PlanRefused, "{unforced}");
+    let in_progress = fetch_op_status(&cluster, &client, &added.id).unwrap();
+    let dropped = try_apply_plan(&cluster, &client, &planned, &["data-loss"]).unwrap();
+    set_transfer_rate_limit(&cluster, &client, 0);
     for op in [&added, &dropped] {
-        wait_until_done(&cluster, &client, &op.id);
+        wait_until_op_done(&cluster, &client, &op.id);
     }
     eprintln!("dropped at {} of {}", in_progress.copies_done, in_progress.copies_total);
     wait_until_settled(&cluster, "one keyspace", |layout| {
@@ -38,12 +40,13 @@ fn keyspace_can_be_dropped_during_rebalancing() {
     });
     assert_all_present(&cluster, "default", 40, "v", 3);
     for via in 0..4 {
-        let gone = get(&cluster, &cluster.client(via), "doomed", &key(1), None).unwrap_err();
-        assert_eq!(error_code(&gone), ErrorCode::KeyspaceUnknown, "{gone}");
+        let gone =
+            get(&cluster, &cluster.client(via), "doomed", &format_test_key(1), None).unwrap_err();
+        assert_eq!(extract_error_code(&gone), ErrorCode::KeyspaceUnknown, "{gone}");
     }
     let mut last = None;
     eventually("the dropped keyspace to be removed from every disk", || {
-        let records = record_counts(&cluster, &client)?;
+        let records = fetch_record_counts(&cluster, &client)?;
         let gone = records.values().sum::<u64>() == 40 * 3;
         if last.as_ref() != Some(&records) {
             eprintln!("{records:?}");
@@ -62,9 +65,13 @@ fn node_can_leave_while_a_keyspace_is_dropped() {
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 40, "v");
     put_all(&cluster, &client, "doomed", 40, "v");
-    let planned = plan(&cluster, &client, vec![drop_keyspace("doomed"), remove("n4", false)]);
-    let op = try_apply(&cluster, &client, &planned, &["data-loss"]).unwrap();
-    wait_until_done(&cluster, &client, &op.id);
+    let planned = request_plan(
+        &cluster,
+        &client,
+        vec![make_drop_keyspace_change("doomed"), make_remove_change("n4", false)],
+    );
+    let op = try_apply_plan(&cluster, &client, &planned, &["data-loss"]).unwrap();
+    wait_until_op_done(&cluster, &client, &op.id);
     let mut left = cluster.take_node("n4");
     assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
     assert_all_present(&cluster, "default", 40, "v", 3);
@@ -82,7 +89,7 @@ fn dropped_keyspace_is_removed_from_every_disk() {
         wait_until_settled(&cluster, "the new keyspace", |layout| layout.keyspaces.len() == 2);
         run_ok(cluster.kvctl(&["keyspaces", "delete", &name, "--yes", "--force=data-loss"]));
         eventually(&format!("{name} to be removed from every disk"), || {
-            (record_counts(&cluster, &client)?.values().sum::<u64>() == 0).then_some(())
+            (fetch_record_counts(&cluster, &client)?.values().sum::<u64>() == 0).then_some(())
         });
     }
 }
@@ -95,11 +102,11 @@ fn recreated_keyspace_is_empty() {
     for round in 0..3 {
         run_ok(cluster.kvctl(&["keyspaces", "create", "again"]));
         for i in 0..40 {
-            let found = get(&cluster, &client, "again", &key(i), Some(3)).unwrap();
+            let found = get(&cluster, &client, "again", &format_test_key(i), Some(3)).unwrap();
             assert!(
                 found.is_empty(),
                 "round {round}: {} from the dropped keyspace is visible",
-                key(i)
+                format_test_key(i)
             );
         }
         put_all(&cluster, &client, "again", 40, "v");
@@ -115,8 +122,8 @@ fn recreated_keyspace_keeps_new_writes() {
     let client = cluster.client(0);
     run_ok(cluster.kvctl(&["keyspaces", "create", "again"]));
     for round in 0..12 {
-        let drop_it = plan(&cluster, &client, vec![drop_keyspace("again")]);
-        try_apply(&cluster, &client, &drop_it, &["data-loss"]).unwrap();
+        let drop_it = request_plan(&cluster, &client, vec![make_drop_keyspace_change("again")]);
+        try_apply_plan(&cluster, &client, &drop_it, &["data-loss"]).unwrap();
         run_ok(cluster.kvctl(&["keyspaces", "create", "again"]));
         let new = |i: usize| format!("round-{round}-{i}");
         for i in 0..30 {

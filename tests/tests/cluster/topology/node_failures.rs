@@ -6,9 +6,10 @@ use tests::eventually;
 use tests::process::{Cluster, run, run_ok};
 use tests::scenario::{ScenarioReport, configure_fast_repair};
 use tests::topology::{
-    add, apply_changes, assert_exit_code, assert_no_failed_requests, get, has_member, json, key,
-    plan, put, remove, replace, start_throttled_scenario, throttle, try_apply, try_plan,
-    wait_until_done, wait_until_percent, wait_until_settled,
+    apply_changes, assert_exit_code, assert_no_failed_requests, format_test_key, get, has_member,
+    make_add_change, make_remove_change, make_replace_change, parse_json_output, put, request_plan,
+    set_transfer_rate_limit, start_throttled_scenario, try_apply_plan, try_request_plan,
+    wait_until_op_done, wait_until_settled, wait_until_transfer_percent,
 };
 
 #[test(long)]
@@ -16,22 +17,22 @@ fn permanently_failed_joining_node_can_be_removed() {
     let mut scenario = start_throttled_scenario(3, (3, 2, 2));
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
-    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let added = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    wait_until_percent(&scenario.cluster, &client, &added.id, 25);
+    wait_until_transfer_percent(&scenario.cluster, &client, &added.id, 25);
     scenario.cluster.nodes[new].kill();
     let mut dead = scenario.cluster.take_node("n4");
     scenario.cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    let plan = plan(&scenario.cluster, &client, vec![remove("n4", true)]);
+    let plan = request_plan(&scenario.cluster, &client, vec![make_remove_change("n4", true)]);
     assert_eq!(
         plan.forces, [""; 0],
         "removal must not require force, because other nodes have all acknowledged writes: {:?}",
         plan.warnings
     );
-    let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
-    throttle(&scenario.cluster, &client, 0);
+    let removed = try_apply_plan(&scenario.cluster, &client, &plan, &[]).unwrap();
+    set_transfer_rate_limit(&scenario.cluster, &client, 0);
     for op in [&removed, &added] {
-        wait_until_done(&scenario.cluster, &client, &op.id);
+        wait_until_op_done(&scenario.cluster, &client, &op.id);
     }
     wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
     dead.try_start(); // the node may exit during startup
@@ -44,23 +45,23 @@ fn permanently_failed_joining_node_can_be_removed() {
 fn permanently_failed_source_replica_can_be_removed() {
     let mut scenario = start_throttled_scenario(3, (3, 2, 2));
     let new = scenario.cluster.start_spare_node();
-    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let added = apply_changes(&scenario.cluster, &scenario.cluster.client(1), vec![node_change]);
     let client = scenario.cluster.client(1);
-    wait_until_percent(&scenario.cluster, &client, &added.id, 25);
+    wait_until_transfer_percent(&scenario.cluster, &client, &added.id, 25);
     scenario.cluster.nodes[0].kill();
     drop(scenario.cluster.take_node("n1"));
     scenario.cluster.wait_until_up(0, &["n2", "n3", "n4"]);
-    let plan = plan(&scenario.cluster, &client, vec![remove("n1", true)]);
+    let plan = request_plan(&scenario.cluster, &client, vec![make_remove_change("n1", true)]);
     assert_eq!(
         plan.forces, [""; 0],
         "removal must not require force, because other nodes have all acknowledged writes: {:?}",
         plan.warnings
     );
-    let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
-    throttle(&scenario.cluster, &client, 0);
+    let removed = try_apply_plan(&scenario.cluster, &client, &plan, &[]).unwrap();
+    set_transfer_rate_limit(&scenario.cluster, &client, 0);
     for op in [&removed, &added] {
-        wait_until_done(&scenario.cluster, &client, &op.id);
+        wait_until_op_done(&scenario.cluster, &client, &op.id);
     }
     let three = |layout: &LayoutView| layout.members.len() == 3 && !has_member(layout, "n1");
     wait_until_settled(&scenario.cluster, "n4 instead of n1", three);
@@ -74,16 +75,18 @@ fn permanently_failed_source_replica_can_be_removed() {
 fn permanently_failed_leaving_node_can_be_removed() {
     let mut scenario = start_throttled_scenario(4, (3, 2, 2));
     let client = scenario.cluster.client(0);
-    let leaving = apply_changes(&scenario.cluster, &client, vec![remove("n4", false)]);
-    wait_until_percent(&scenario.cluster, &client, &leaving.id, 25);
+    let leaving = apply_changes(&scenario.cluster, &client, vec![make_remove_change("n4", false)]);
+    wait_until_transfer_percent(&scenario.cluster, &client, &leaving.id, 25);
     scenario.cluster.nodes[3].kill();
     drop(scenario.cluster.take_node("n4"));
     eventually("n4 to be down", || {
-        let plan = try_plan(&scenario.cluster, &client, vec![remove("n4", true)]).ok()?;
-        try_apply(&scenario.cluster, &client, &plan, &[]).ok()
+        let plan =
+            try_request_plan(&scenario.cluster, &client, vec![make_remove_change("n4", true)])
+                .ok()?;
+        try_apply_plan(&scenario.cluster, &client, &plan, &[]).ok()
     });
-    throttle(&scenario.cluster, &client, 0);
-    wait_until_done(&scenario.cluster, &client, &leaving.id);
+    set_transfer_rate_limit(&scenario.cluster, &client, 0);
+    wait_until_op_done(&scenario.cluster, &client, &leaving.id);
     wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
     scenario.run_operations(50);
     assert_no_failed_requests(&scenario.finish());
@@ -110,7 +113,7 @@ fn node_leaving_an_idle_cluster_notifies_peers_before_it_exits() {
 fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     const KEYS: usize = 200;
     // Anti-entropy is off, so only transfers can copy data.
-    let mut cluster = Cluster::blank_with(3, |node| {
+    let mut cluster = Cluster::start_blank_with(3, |node| {
         node.env.push(("KVD_REPAIR_EVERY", "off".into()));
     });
     let members = cluster.nodes[..2].iter().map(|node| format!("{}={}", node.name, node.address));
@@ -122,12 +125,12 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     cluster.nodes[0].kill();
     let client = cluster.client(1);
     for i in 0..KEYS {
-        put(&cluster, &client, "both", (&key(i), b"v".to_vec()), Some(1)).unwrap();
+        put(&cluster, &client, "both", (&format_test_key(i), b"v".to_vec()), Some(1)).unwrap();
     }
     run_ok(cluster.kvctl_via(1, &["hints", "drop", "--for", "n1", "--node", "n2", "--yes"]));
     eventually("all hints to be dropped", || {
         let list = ["hints", "list", "--node", "n2", "-o", "json"];
-        let hints = json(&run_ok(cluster.kvctl_via(1, &list)));
+        let hints = parse_json_output(&run_ok(cluster.kvctl_via(1, &list)));
         hints["data"].as_array()?.iter().all(|hint| hint["keys"] == "0").then_some(())
     });
     cluster.nodes[0].start();
@@ -136,8 +139,9 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     // If n2 failed now, all of this data would be lost.
     cluster.nodes[1].kill();
     let client = cluster.client(0);
-    let replaced = || vec![replace("n2", &cluster.nodes[2], true)];
-    let lossy = eventually("n2 to be down", || try_plan(&cluster, &client, replaced()).ok());
+    let replaced = || vec![make_replace_change("n2", &cluster.nodes[2], true)];
+    let lossy =
+        eventually("n2 to be down", || try_request_plan(&cluster, &client, replaced()).ok());
     assert_eq!(lossy.forces, ["data-loss"], "{:?}", lossy.warnings);
     let of_both = lossy.losses.iter().find(|loss| loss.keyspace == "both").unwrap();
     assert_eq!((of_both.partitions, of_both.thin), (0, 256), "{:?}", lossy.warnings);
@@ -149,28 +153,30 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
 
-    let added = apply_changes(&cluster, &client, vec![add(&cluster.nodes[2], "", 0)]);
-    wait_until_done(&cluster, &client, &added.id);
-    assert_all_found(&cluster, KEYS);
+    let added = apply_changes(&cluster, &client, vec![make_add_change(&cluster.nodes[2], "", 0)]);
+    wait_until_op_done(&cluster, &client, &added.id);
+    assert_all_keys_readable(&cluster, KEYS);
 
     // After anti-entropy has run, removing n2 loses nothing.
     run_ok(cluster.kvctl(&["repair", "start"]));
     eventually("n1 to be reported as in sync", || {
-        let hints = json(&run_ok(cluster.kvctl(&["hints", "list", "-o", "json"])));
+        let hints = parse_json_output(&run_ok(cluster.kvctl(&["hints", "list", "-o", "json"])));
         hints["data"].as_array()?.is_empty().then_some(())
     });
     cluster.nodes[1].kill();
-    let removed = || vec![remove("n2", true)];
-    let plan = eventually("n2 to be down", || try_plan(&cluster, &client, removed()).ok());
+    let removed = || vec![make_remove_change("n2", true)];
+    let plan = eventually("n2 to be down", || try_request_plan(&cluster, &client, removed()).ok());
     assert_eq!(plan.forces, [""; 0], "{:?}", plan.warnings);
 }
 
 /// Asserts that the first `count` keys in the keyspace named `both` are readable. Requests are sent
 /// to the nodes round-robin.
-fn assert_all_found(cluster: &Cluster, count: usize) {
+fn assert_all_keys_readable(cluster: &Cluster, count: usize) {
     let clients: Vec<Client> = (0..cluster.nodes.len()).map(|via| cluster.client(via)).collect();
     let is_missed = |i: &usize| {
-        let found = get(cluster, &clients[i % clients.len()], "both", &key(*i), Some(2)).unwrap();
+        let found =
+            get(cluster, &clients[i % clients.len()], "both", &format_test_key(*i), Some(2))
+                .unwrap();
         found != [b"v".to_vec()]
     };
     let missed: Vec<usize> = (0..count).filter(is_missed).collect();
@@ -182,16 +188,16 @@ fn assert_all_found(cluster: &Cluster, count: usize) {
 fn restart_replica_during_join(nodes: usize, quorum: (u32, u32, u32)) -> ScenarioReport {
     let mut scenario = start_throttled_scenario(nodes, quorum);
     let new = scenario.cluster.start_spare_node();
-    let node_change = add(&scenario.cluster.nodes[new], "", 0);
+    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let client = scenario.cluster.client(1);
     let added = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    wait_until_percent(&scenario.cluster, &client, &added.id, 25);
+    wait_until_transfer_percent(&scenario.cluster, &client, &added.id, 25);
     scenario.cluster.nodes[0].kill();
     scenario.run_operations(100);
-    throttle(&scenario.cluster, &client, 0);
+    set_transfer_rate_limit(&scenario.cluster, &client, 0);
     scenario.run_operations(100);
     scenario.cluster.nodes[0].start();
-    wait_until_done(&scenario.cluster, &client, &added.id);
+    wait_until_op_done(&scenario.cluster, &client, &added.id);
     scenario.run_operations(50);
     scenario.finish()
 }

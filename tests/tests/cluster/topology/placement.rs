@@ -1,12 +1,14 @@
 //! Tests for replica placement: partition splits, zones and address changes.
 
 use std::collections::BTreeMap;
-use tests::process::{Cluster, free_address, run, run_ok};
+use tests::process::{Cluster, reserve_address, run, run_ok};
 use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    add, apply_changes, assert_all_present, assert_exit_code, fewest_zones, key, layout,
-    partition_replicas, plan, put, put_all, remove, rezone, start_throttled_scenario, throttle,
-    try_apply, wait_until_all_up, wait_until_done, wait_until_percent, wait_until_settled,
+    apply_changes, assert_all_present, assert_exit_code, fetch_layout_view, format_test_key,
+    list_partition_replicas, make_add_change, make_remove_change, make_zone_change,
+    min_zones_per_partition, put, put_all, request_plan, set_transfer_rate_limit,
+    start_throttled_scenario, try_apply_plan, wait_until_all_up, wait_until_op_done,
+    wait_until_settled, wait_until_transfer_percent,
 };
 
 /// With N = 1, growing the cluster to five nodes is enough to trigger a partition split.
@@ -14,23 +16,23 @@ use tests::topology::{
 fn partitions_are_split_under_load() {
     let mut scenario = start_throttled_scenario(4, (1, 1, 1));
     let client = scenario.cluster.client(0);
-    assert_eq!(layout(&scenario.cluster, &client).unwrap().partition_bits, 8);
+    assert_eq!(fetch_layout_view(&scenario.cluster, &client).unwrap().partition_bits, 8);
     let new = scenario.cluster.start_spare_node();
-    let joins = add(&scenario.cluster.nodes[new], "", 0);
-    let planned = plan(&scenario.cluster, &client, vec![joins]);
+    let joins = make_add_change(&scenario.cluster.nodes[new], "", 0);
+    let planned = request_plan(&scenario.cluster, &client, vec![joins]);
     assert_eq!((planned.partition_bits_before, planned.partition_bits_after), (8, 9));
-    let added = try_apply(&scenario.cluster, &client, &planned, &[]).unwrap();
+    let added = try_apply_plan(&scenario.cluster, &client, &planned, &[]).unwrap();
     // A node that is down during the split returns to a ring with more partitions than its own.
-    wait_until_percent(&scenario.cluster, &client, &added.id, 25);
+    wait_until_transfer_percent(&scenario.cluster, &client, &added.id, 25);
     assert!(scenario.cluster.nodes[1].stop().success());
     scenario.cluster.nodes[1].start();
-    throttle(&scenario.cluster, &client, 0);
-    wait_until_done(&scenario.cluster, &client, &added.id);
+    set_transfer_rate_limit(&scenario.cluster, &client, 0);
+    wait_until_op_done(&scenario.cluster, &client, &added.id);
     let finer = wait_until_settled(&scenario.cluster, "512 partitions", |layout| {
         layout.partition_bits == 9 && layout.members.len() == 5
     });
     let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
-    partition_replicas(&finer, 1)
+    list_partition_replicas(&finer, 1)
         .into_iter()
         .flatten()
         .for_each(|name| *copies.entry(name).or_default() += 1);
@@ -41,44 +43,44 @@ fn partitions_are_split_under_load() {
 
 #[test]
 fn replica_placement_follows_zone_changes() {
-    let cluster = Cluster::blank_with(6, configure_fast_repair);
+    let cluster = Cluster::start_blank_with(6, configure_fast_repair);
     let members = cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address));
     let members: Vec<String> = members.collect();
     let init = ["cluster", "init", "--name", "test", "--yes", "--zone", "a,b,c,a,b,c"];
     run_ok(cluster.kvctl(&init).with_args(&members));
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 40, "v");
-    let first = layout(&cluster, &client).unwrap();
-    assert_eq!((first.spread, fewest_zones(&first, 3)), (3, 3));
+    let first = fetch_layout_view(&cluster, &client).unwrap();
+    assert_eq!((first.spread, min_zones_per_partition(&first, 3)), (3, 3));
 
     // n6 moves from zone c to zone a. n3 is then the only node in c, and gets a copy of every
     // partition.
-    let planned = plan(&cluster, &client, vec![rezone("n6", "a")]);
+    let planned = request_plan(&cluster, &client, vec![make_zone_change("n6", "a")]);
     assert!(planned.zones_distinct && planned.copies_moved > 0, "{planned:#?}");
-    let moved = try_apply(&cluster, &client, &planned, &[]).unwrap();
-    wait_until_done(&cluster, &client, &moved.id);
+    let moved = try_apply_plan(&cluster, &client, &planned, &[]).unwrap();
+    wait_until_op_done(&cluster, &client, &moved.id);
     let rezoned = wait_until_settled(&cluster, "n6 in zone a", |layout| {
         layout.members.iter().any(|it| it.name == "n6" && it.zone == "a")
     });
-    assert_eq!(fewest_zones(&rezoned, 3), 3);
-    assert!(partition_replicas(&rezoned, 3).iter().all(|row| row.contains(&"n3")));
+    assert_eq!(min_zones_per_partition(&rezoned, 3), 3);
+    assert!(list_partition_replicas(&rezoned, 3).iter().all(|row| row.contains(&"n3")));
     assert_all_present(&cluster, "default", 40, "v", 3);
     for i in 0..40 {
-        let copy = cluster.read_copy(1, "n3", key(i).as_bytes());
-        assert!(!copy.clock.is_empty(), "n3 is missing {}", key(i));
+        let copy = cluster.read_copy(1, "n3", format_test_key(i).as_bytes());
+        assert!(!copy.clock.is_empty(), "n3 is missing {}", format_test_key(i));
     }
 
     // Whether zone c's last node is removed or moved, the plan warns that replicas will span fewer
     // zones than configured.
-    for one_zone_less in [remove("n3", false), rezone("n3", "b")] {
-        let planned = plan(&cluster, &client, vec![one_zone_less]);
+    for one_zone_less in [make_remove_change("n3", false), make_zone_change("n3", "b")] {
+        let planned = request_plan(&cluster, &client, vec![one_zone_less]);
         assert!(planned.warnings.iter().any(|it| it.contains("zones")), "{:?}", planned.warnings);
     }
-    apply_changes(&cluster, &client, vec![rezone("n3", "b")]);
+    apply_changes(&cluster, &client, vec![make_zone_change("n3", "b")]);
     let two = wait_until_settled(&cluster, "no zone c", |layout| {
         layout.members.iter().all(|it| it.zone != "c")
     });
-    assert_eq!(fewest_zones(&two, 3), 2);
+    assert_eq!(min_zones_per_partition(&two, 3), 2);
     assert_all_present(&cluster, "default", 40, "v", 3);
 }
 
@@ -88,7 +90,7 @@ fn node_address_can_be_changed() {
     put_all(&cluster, &cluster.client(0), "default", 40, "v");
     assert!(cluster.nodes[2].stop().success());
     cluster.wait_until_up(0, &["n1", "n2"]);
-    cluster.nodes[2].address = free_address();
+    cluster.nodes[2].address = reserve_address();
     let address = cluster.nodes[2].address.clone();
     cluster.nodes[2].start();
     let client = cluster.client(0);

@@ -2,11 +2,12 @@
 
 use proto::v1::{DeleteRequest, ErrorCode, OpsAction};
 use tests::eventually;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    add, apply_changes, assert_exit_code, control_transfers, error_code, get, json, key, op_status,
-    put, put_all, wait_until_all_up, wait_until_done,
+    apply_changes, assert_exit_code, control_transfers, extract_error_code, fetch_op_status,
+    format_test_key, get, make_add_change, parse_json_output, put, put_all, wait_until_all_up,
+    wait_until_op_done,
 };
 
 #[test]
@@ -17,24 +18,26 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     assert_exit_code(&unasked, 9);
     assert_exit_code(&run(cluster.kvctl(&["nodes", "drain", "n9", "--yes"])), 3);
     let drained = run_ok(cluster.kvctl(&["nodes", "drain", "n2", "--wait", "--yes", "-o", "json"]));
-    let drained = json(&drained);
+    let drained = parse_json_output(&drained);
     assert_eq!(
         (&drained["data"]["draining"], &drained["data"]["requests"]),
         (&true.into(), &0.into())
     );
     let client = cluster.client(1);
-    let refused = get(&cluster, &client, "default", &key(0), None).unwrap_err();
-    assert_eq!(error_code(&refused), ErrorCode::Draining, "{refused}");
-    let refused = put(&cluster, &client, "default", (&key(0), b"v-0".to_vec()), None).unwrap_err();
-    assert_eq!(error_code(&refused), ErrorCode::Draining, "{refused}");
+    let refused = get(&cluster, &client, "default", &format_test_key(0), None).unwrap_err();
+    assert_eq!(extract_error_code(&refused), ErrorCode::Draining, "{refused}");
+    let refused = put(&cluster, &client, "default", (&format_test_key(0), b"v-0".to_vec()), None)
+        .unwrap_err();
+    assert_eq!(extract_error_code(&refused), ErrorCode::Draining, "{refused}");
     // A command sent to the drained node either fails over or reports that the node is draining.
-    let got = run(cluster.kvctl_via(1, &["get", &key(0)]));
-    assert!([Some(0), Some(6)].contains(&got.status.code()), "{}", text(&got.stderr));
+    let got = run(cluster.kvctl_via(1, &["get", &format_test_key(0)]));
+    assert!([Some(0), Some(6)].contains(&got.status.code()), "{}", to_string_lossy(&got.stderr));
     // The node remains a replica: every key can be written at W = 3, wherever its replicas are.
     for via in [0, 2, 3, 4] {
         for i in 0..40 {
             let value = format!("v{via}-{i}").into_bytes();
-            put(&cluster, &cluster.client(via), "default", (&key(i), value), Some(3)).unwrap();
+            put(&cluster, &cluster.client(via), "default", (&format_test_key(i), value), Some(3))
+                .unwrap();
         }
     }
     // With a second node drained, each key still has at least one undrained replica out of three.
@@ -42,18 +45,18 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     let one = cluster.client(0);
     for i in 0..40 {
         let value = format!("last-{i}").into_bytes();
-        put(&cluster, &one, "default", (&key(i), value), Some(3)).unwrap();
-        assert!(!get(&cluster, &one, "default", &key(i), Some(3)).unwrap().is_empty());
+        put(&cluster, &one, "default", (&format_test_key(i), value), Some(3)).unwrap();
+        assert!(!get(&cluster, &one, "default", &format_test_key(i), Some(3)).unwrap().is_empty());
     }
     eventually("both nodes to be listed as draining", || {
-        let listed = json(&run_ok(cluster.kvctl(&["nodes", "list", "-o", "json"])));
+        let listed = parse_json_output(&run_ok(cluster.kvctl(&["nodes", "list", "-o", "json"])));
         let draining = listed["data"].as_array()?.iter().filter(|it| it["draining"] == true);
         (draining.count() == 2).then_some(())
     });
     // With all nodes drained, no request is served and the health status is critical.
     let wait_for_health = |level: &str, impact: &str| {
         eventually(&format!("the health status to be {level}: {impact}"), || {
-            let status = json(&run_ok(cluster.kvctl(&["status", "-o", "json"])));
+            let status = parse_json_output(&run_ok(cluster.kvctl(&["status", "-o", "json"])));
             let verdict = &status["data"]["verdict"];
             let has_level = verdict["level"] == level;
             (has_level && verdict["impact"].as_str()?.starts_with(impact)).then_some(())
@@ -63,7 +66,7 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     for name in ["n1", "n4", "n5"] {
         run_ok(cluster.kvctl(&["nodes", "drain", name, "--yes"]));
     }
-    assert_exit_code(&run(cluster.kvctl(&["get", &key(0)])), 6);
+    assert_exit_code(&run(cluster.kvctl(&["get", &format_test_key(0)])), 6);
     wait_for_health("critical", "reads FAIL, writes FAIL;");
     for name in ["n1", "n2", "n3", "n4", "n5"] {
         run_ok(cluster.kvctl(&["nodes", "undrain", name, "--yes"]));
@@ -72,7 +75,7 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     for via in 1..3 {
         let client = cluster.client(via);
         eventually("the node to accept requests again", || {
-            get(&cluster, &client, "default", &key(0), None).ok()
+            get(&cluster, &client, "default", &format_test_key(0), None).ok()
         });
     }
     // Restart a node, which is the usual reason for draining.
@@ -81,7 +84,7 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     cluster.nodes[4].start();
     let client = cluster.client(4);
     eventually("the node to accept requests", || {
-        get(&cluster, &client, "default", &key(0), None).ok()
+        get(&cluster, &client, "default", &format_test_key(0), None).ok()
     });
 }
 
@@ -96,21 +99,30 @@ fn delete_without_a_context_removes_existing_values_during_a_join() {
     put_all(&cluster, &client, "strict", keys, "v");
     control_transfers(&cluster, &client, OpsAction::Pause);
     let fifth = cluster.start_spare_node();
-    let added = apply_changes(&cluster, &client, vec![add(&cluster.nodes[fifth], "", 0)]);
+    let added =
+        apply_changes(&cluster, &client, vec![make_add_change(&cluster.nodes[fifth], "", 0)]);
     wait_until_all_up(&cluster);
     for i in 0..keys {
         let client = cluster.client(i % cluster.nodes.len());
-        let ask =
-            DeleteRequest { keyspace: "strict".into(), key: key(i).into(), ..Default::default() };
+        let ask = DeleteRequest {
+            keyspace: "strict".into(),
+            key: format_test_key(i).into(),
+            ..Default::default()
+        };
         cluster.block_on(async { client.kv().delete(ask).await }).unwrap();
-        let left = get(&cluster, &client, "strict", &key(i), None).unwrap();
-        assert!(left.is_empty(), "{} was deleted but has {} values", key(i), left.len());
+        let left = get(&cluster, &client, "strict", &format_test_key(i), None).unwrap();
+        assert!(
+            left.is_empty(),
+            "{} was deleted but has {} values",
+            format_test_key(i),
+            left.len()
+        );
     }
     assert_eq!(
-        op_status(&cluster, &client, &added.id).unwrap().copies_done,
+        fetch_op_status(&cluster, &client, &added.id).unwrap().copies_done,
         0,
         "no data may have been transferred yet"
     );
     control_transfers(&cluster, &client, OpsAction::Resume);
-    wait_until_done(&cluster, &client, &added.id);
+    wait_until_op_done(&cluster, &client, &added.id);
 }

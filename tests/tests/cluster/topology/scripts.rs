@@ -2,11 +2,11 @@
 
 use proto::v1::OpsAction;
 use std::process::Output;
-use tests::process::{Cluster, run, run_ok, text};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::scenario::configure_fast_repair;
 use tests::topology::{
-    assert_all_present, assert_exit_code, control_transfers, json, put_all, wait_until_settled,
-    weight,
+    assert_all_present, assert_exit_code, control_transfers, get_node_weight, parse_json_output,
+    put_all, wait_until_settled,
 };
 
 #[test]
@@ -21,10 +21,10 @@ fn script_can_change_the_cluster_using_only_exit_codes() {
     assert_exit_code(&run(cluster.kvctl_via(0, &add_it)), 9);
     let dry = run(cluster.kvctl_via(0, &[&add_it[..], &["--dry-run"]].concat()));
     assert_exit_code(&dry, 0);
-    assert_eq!(json(&dry.stdout)["schema"], "kvctl.plan/v1");
+    assert_eq!(parse_json_output(&dry.stdout)["schema"], "kvctl.plan/v1");
     let added = run(cluster.kvctl_via(0, &[&add_it[..], &yes].concat()));
     assert_exit_code(&added, 0);
-    let added = json(&added.stdout);
+    let added = parse_json_output(&added.stdout);
     assert_eq!(added["schema"], "kvctl.ops.show/v1");
     assert_eq!(
         (&added["data"]["state"], &added["data"]["op_id"]),
@@ -33,7 +33,7 @@ fn script_can_change_the_cluster_using_only_exit_codes() {
     // Repeat the same job through another node.
     let again = run(cluster.kvctl_via(2, &[&add_it[..], &yes].concat()));
     assert_exit_code(&again, 0);
-    assert_eq!(json(&again.stdout)["data"]["op"], added["data"]["op"]);
+    assert_eq!(parse_json_output(&again.stdout)["data"]["op"], added["data"]["op"]);
     let waits = ["nodes", "wait", "n4", "--for", "in-sync", "--timeout", "60s"];
     assert_exit_code(&run(cluster.kvctl(&waits)), 0);
     let gate = ["check", "--require", "healthy,no-ops,ring-agreed", "--wait", "--timeout", "60s"];
@@ -52,15 +52,15 @@ fn script_can_change_the_cluster_using_only_exit_codes() {
     let set = ["nodes", "set", "n1", "--weight", "3", "--op-id", "deploy-2", "-o", "json", "--yes"];
     let late = run(cluster.kvctl(&[&set[..], &["--timeout", "2s"]].concat()));
     assert_exit_code(&late, 7);
-    assert_eq!(json(&late.stderr_line())["error"]["code"], "WAIT_TIMED_OUT");
+    assert_eq!(parse_json_output(&late.last_stderr_line())["error"]["code"], "WAIT_TIMED_OUT");
     let stalls = ["ops", "wait", "deploy-2", "--stall-timeout", "1s", "-o", "json"];
     let stalled = run(cluster.kvctl(&stalls));
     assert_exit_code(&stalled, 7);
-    assert_eq!(json(&stalled.stderr_line())["error"]["code"], "WAIT_STALLED");
+    assert_eq!(parse_json_output(&stalled.last_stderr_line())["error"]["code"], "WAIT_STALLED");
     assert_exit_code(&run(cluster.kvctl(&["check", "--require", "no-ops"])), 11);
     // Transfers are paused, so every view must report the same progress.
     let progress = |args: &[&str], at: &str| {
-        let output = json(&run_ok(cluster.kvctl(&[args, &["-o", "json"]].concat())));
+        let output = parse_json_output(&run_ok(cluster.kvctl(&[args, &["-o", "json"]].concat())));
         output.pointer(at).and_then(|op| op["progress_ratio"].as_f64()).unwrap()
     };
     let shown = progress(&["ops", "show", "deploy-2"], "/data");
@@ -77,10 +77,10 @@ fn script_can_change_the_cluster_using_only_exit_codes() {
     let set = ["nodes", "set", "n2", "--weight", "5", "--op-id", "deploy-3", "--no-wait", "--yes"];
     let started = run(cluster.kvctl(&set));
     assert_exit_code(&started, 0);
-    let id = text(&started.stdout).trim().to_owned();
+    let id = to_string_lossy(&started.stdout).trim().to_owned();
     let cancel = ["ops", "cancel", "deploy-3", "--op-id", "back", "--yes", "--no-wait"];
     assert_exit_code(&run(cluster.kvctl(&cancel)), 0);
-    let status = json(&run_ok(cluster.kvctl(&["status", "-o", "json"])));
+    let status = parse_json_output(&run_ok(cluster.kvctl(&["status", "-o", "json"])));
     let in_progress = status["data"]["ops"].as_array().unwrap();
     assert!(
         in_progress.iter().all(|op| op["op"] != id.as_str()),
@@ -89,19 +89,21 @@ fn script_can_change_the_cluster_using_only_exit_codes() {
     // The cancellation completes without a resume, although the operation was paused.
     assert_exit_code(&run(cluster.kvctl(&["ops", "wait", "back", "--timeout", "60s"])), 0);
     assert_exit_code(&run(cluster.kvctl(&["ops", "wait", "deploy-3", "--timeout", "60s"])), 11);
-    wait_until_settled(&cluster, "n2 at its original weight", |layout| weight(layout, "n2") == 1);
+    wait_until_settled(&cluster, "n2 at its original weight", |layout| {
+        get_node_weight(layout, "n2") == 1
+    });
     assert_exit_code(&run(cluster.kvctl(&["ops", "cancel", "deploy-2", "--yes"])), 8);
     assert_all_present(&cluster, "default", 40, "v", 3);
 }
 
 /// An extension trait for reading the last line of a command's standard error. With JSON output,
 /// that line contains the error document.
-trait StderrLine {
-    fn stderr_line(&self) -> Vec<u8>;
+trait OutputExt {
+    fn last_stderr_line(&self) -> Vec<u8>;
 }
 
-impl StderrLine for Output {
-    fn stderr_line(&self) -> Vec<u8> {
-        text(&self.stderr).lines().last().unwrap_or_default().as_bytes().to_vec()
+impl OutputExt for Output {
+    fn last_stderr_line(&self) -> Vec<u8> {
+        to_string_lossy(&self.stderr).lines().last().unwrap_or_default().as_bytes().to_vec()
     }
 }

@@ -5,17 +5,17 @@ use super::folder::{BackupDirectory, StoredBackup};
 use super::manifest::{
     DataFile, KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, create_file,
 };
-use super::records::{self, Fingerprint, Writer};
+use super::records::{self, DataFileWriter, Fingerprint};
 use super::throttle::Throttle;
 use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
-use crate::output::note;
-use crate::output::progress::{Progress, Tally};
-use crate::value::verify;
+use crate::output::print_note;
+use crate::output::progress::{Progress, ProgressTotals};
+use crate::value::verify_checksum;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -47,15 +47,16 @@ pub(super) async fn run(
     dir: &Path,
     is_full: bool,
 ) -> Result<Exit, Failure> {
-    let view = connection.view().await?;
-    let keyspaces = selected_keyspaces(settings, &view)?;
+    let view = connection.fetch_view().await?;
+    let keyspaces = select_keyspaces(settings, &view)?;
     let folder = BackupDirectory::open(dir)?;
     let cluster_id = hex(&view.id);
-    let before = if is_full { None } else { folder.newest(&cluster_id)? };
+    let previous = if is_full { None } else { folder.find_newest(&cluster_id)? };
     let mut manifest = Manifest::new(view.name.clone(), cluster_id, folder.next_timestamp_ms()?);
-    let new = folder.begin()?;
+    let new = folder.begin_backup()?;
     let (pages, throttle) = (FullScan::new(connection), Throttle::new(&view));
-    let (mut progress, mut tally) = (Progress::new(settings, "backup", None), Tally::default());
+    let (mut progress, mut tally) =
+        (Progress::new(settings, "backup", None), ProgressTotals::default());
     for keyspace in keyspaces {
         let policy =
             KeyspaceSettings::from_keyspace(&keyspace.keyspace.clone().unwrap_or_default());
@@ -65,12 +66,14 @@ pub(super) async fn run(
             pages: &pages,
             throttle: &throttle,
             new: new.path(),
-            before: before.as_ref().and_then(|before| previous_keyspace_backup(before, &policy)),
+            before: previous
+                .as_ref()
+                .and_then(|previous| find_previous_keyspace_backup(previous, &policy)),
             is_complete: AtomicBool::new(true),
         };
         let partitions = tokio::select! {
             partitions = copy.copy_partitions(keyspace.partitions, &mut progress, &mut tally) => partitions,
-            never = throttle.adapt(connection) => never,
+            never = throttle.run_control_loop(connection) => never,
         };
         if partitions.is_err() {
             progress.finish();
@@ -79,13 +82,13 @@ pub(super) async fn run(
         manifest.keyspaces.push(KeyspaceBackup { policy, complete, partitions: partitions? });
     }
     let seconds = progress.finish().as_secs_f64();
-    if let Some(missing) = pages.missing() {
+    if let Some(missing) = pages.unavailable_nodes() {
         manifest.complete = false;
         manifest.missing = missing;
     }
-    let found = folder.finish(new, manifest)?;
-    super::show(settings, "kvctl.backup.create/v1", std::slice::from_ref(&found))?;
-    note(
+    let found = folder.finish_backup(new, manifest)?;
+    super::print_backups(settings, "kvctl.backup.create/v1", std::slice::from_ref(&found))?;
+    print_note(
         settings,
         &format!(
             "backed up {} keys, {} in {seconds:.1} s ({} read from the cluster)",
@@ -101,20 +104,16 @@ pub(super) async fn run(
 }
 
 /// Returns the keyspaces to back up: the one given with `--keyspace`, or all of them.
-fn selected_keyspaces(
-    settings: &Settings,
-    view: &ClusterView,
-) -> Result<Vec<KeyspaceView>, Failure> {
+fn select_keyspaces(settings: &Settings, view: &ClusterView) -> Result<Vec<KeyspaceView>, Failure> {
     let name = |view: &KeyspaceView| view.keyspace.clone().unwrap_or_default().name;
     let mut keyspaces = view.keyspaces.clone();
     if settings.has_keyspace_flag {
         keyspaces.retain(|keyspace| name(keyspace) == settings.keyspace);
     }
     if keyspaces.is_empty() {
-        let what = format!("keyspace {} does not exist", settings.keyspace);
-        return Err(
-            Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).advice("kvctl keyspaces list")
-        );
+        let message = format!("keyspace {} does not exist", settings.keyspace);
+        return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message)
+            .advice("kvctl keyspaces list"));
     }
     natural::sort_by_name(&mut keyspaces, |view| {
         view.keyspace.as_ref().map_or("", |keyspace| &keyspace.name)
@@ -123,12 +122,12 @@ fn selected_keyspaces(
 }
 
 /// Returns the directory of an earlier backup and its manifest entry for a keyspace.
-fn previous_keyspace_backup<'a>(
-    before: &'a StoredBackup,
+fn find_previous_keyspace_backup<'a>(
+    previous: &'a StoredBackup,
     policy: &KeyspaceSettings,
 ) -> Option<(&'a Path, &'a KeyspaceBackup)> {
-    let mut kept = before.manifest.keyspaces.iter();
-    Some((&before.path, kept.find(|kept| kept.policy.name == policy.name)?))
+    let mut kept = previous.manifest.keyspaces.iter();
+    Some((&previous.path, kept.find(|kept| kept.policy.name == policy.name)?))
 }
 
 /// Copies one keyspace from the cluster into a new backup.
@@ -147,12 +146,12 @@ impl KeyspaceCopier<'_> {
         &self,
         count: u32,
         progress: &mut Progress,
-        tally: &mut Tally,
+        tally: &mut ProgressTotals,
     ) -> Result<Vec<PartitionBackup>, Failure> {
         let (mut waiting, mut copying) = (0..count, FuturesUnordered::new());
         let mut parts = Vec::new();
         loop {
-            let free_slots = self.throttle.parallel().saturating_sub(copying.len());
+            let free_slots = self.throttle.concurrency().saturating_sub(copying.len());
             copying.extend(
                 waiting.by_ref().take(free_slots).map(|number| self.copy_partition(number)),
             );
@@ -190,7 +189,7 @@ impl KeyspaceCopier<'_> {
             Ok(())
         })
         .await?;
-        part.files.extend(file.map(Writer::finish).transpose()?);
+        part.files.extend(file.map(DataFileWriter::finish).transpose()?);
         let read = part.value_bytes;
         Ok((part, read))
     }
@@ -201,7 +200,7 @@ impl KeyspaceCopier<'_> {
         &self,
         partition: u32,
         keys_only: bool,
-        mut take: impl FnMut(bool, Vec<ScanItem>) -> Result<(), Failure>,
+        mut on_page: impl FnMut(bool, Vec<ScanItem>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let partition = Some(partition);
         let filter = ScanFilter { partition, limit: PAGE_KEYS, keys_only, ..ScanFilter::default() };
@@ -212,7 +211,7 @@ impl KeyspaceCopier<'_> {
             tokio::time::sleep(self.throttle.pause_after(asked.elapsed())).await;
             page.items.retain(|item| !item.siblings.is_empty());
             self.is_complete.fetch_and(page.complete, Ordering::Relaxed);
-            take(page.complete, page.items)?;
+            on_page(page.complete, page.items)?;
             if page.next.is_empty() {
                 return Ok(());
             }
@@ -223,17 +222,17 @@ impl KeyspaceCopier<'_> {
     /// Writes a key's values to the partition's data file, which is created lazily.
     fn write_key(
         &self,
-        file: &mut Option<Writer>,
+        file: &mut Option<DataFileWriter>,
         part: &mut PartitionBackup,
         (key, siblings, context): (&[u8], &[proto::v1::Sibling], &[u8]),
     ) -> Result<(), Failure> {
         // Report a corrupt value and continue, because a partial backup is better than none.
-        if let Some(failure) = siblings.iter().find_map(|it| verify(key, it).err()) {
+        if let Some(failure) = siblings.iter().find_map(|it| verify_checksum(key, it).err()) {
             failure.report(self.settings.error_format());
             self.mark_incomplete();
             return Ok(());
         }
-        self.writer(file, part)?.write_key(key, siblings, context)?;
+        self.get_or_create_writer(file, part)?.write_key(key, siblings, context)?;
         part.keys += 1;
         part.value_bytes += siblings.iter().map(|it| it.value.len() as u64).sum::<u64>();
         Ok(())
@@ -245,17 +244,17 @@ impl KeyspaceCopier<'_> {
         self.pages.record_missing([]);
     }
 
-    fn writer<'f>(
+    fn get_or_create_writer<'f>(
         &self,
-        file: &'f mut Option<Writer>,
+        file: &'f mut Option<DataFileWriter>,
         part: &PartitionBackup,
-    ) -> Result<&'f mut Writer, Failure> {
+    ) -> Result<&'f mut DataFileWriter, Failure> {
         let writer = match file.take() {
             Some(writer) => writer,
             None => {
                 let (keyspace, at) = (&self.settings.keyspace, part.files.len());
                 let name = format!("{keyspace}.{:05}.{at}.jsonl.zst", part.partition);
-                Writer::new(self.new, name)?
+                DataFileWriter::new(self.new, name)?
             }
         };
         Ok(file.insert(writer))
@@ -294,22 +293,24 @@ impl KeyspaceCopier<'_> {
         }
         let (mut part, mut file, mut read) = (same, None, 0);
         match is_complete {
-            true => gone
-                .keys()
-                .try_for_each(|key| self.writer(&mut file, &part)?.write_deletion(key))?,
+            true => gone.keys().try_for_each(|key| {
+                self.get_or_create_writer(&mut file, &part)?.write_deletion(key)
+            })?,
             // Keys absent from an incomplete page may still exist, so keep them.
             false => part.keys += gone.len() as u64,
         }
         for keys in changed.chunks(GET_KEYS) {
             let mut keys = keys.to_vec();
             while !keys.is_empty() {
-                let outcomes = self.get(&keys).await?;
+                let outcomes = self.get_many(&keys).await?;
                 let asked = keys.drain(..outcomes.len().clamp(1, keys.len()));
                 for (key, outcome) in asked.zip(outcomes) {
-                    let Some(reply) = self.reply_or_report(&key, outcome) else { continue };
+                    let Some(reply) = self.extract_reply(&key, outcome) else { continue };
                     read += reply.siblings.iter().map(|it| it.value.len() as u64).sum::<u64>();
                     match reply.siblings.is_empty() {
-                        true => self.writer(&mut file, &part)?.write_deletion(&key)?,
+                        true => {
+                            self.get_or_create_writer(&mut file, &part)?.write_deletion(&key)?
+                        }
                         false => {
                             let held = (&key[..], &reply.siblings[..], &reply.context[..]);
                             self.write_key(&mut file, &mut part, held)?;
@@ -318,31 +319,31 @@ impl KeyspaceCopier<'_> {
                 }
             }
         }
-        part.files.extend(file.map(Writer::finish).transpose()?);
+        part.files.extend(file.map(DataFileWriter::finish).transpose()?);
         Ok(Some((part, read)))
     }
 
-    async fn get(&self, keys: &[Bytes]) -> Result<Vec<GetOutcome>, Failure> {
+    async fn get_many(&self, keys: &[Bytes]) -> Result<Vec<GetOutcome>, Failure> {
         let reply =
             self.connection.call("get many keys", RetryPolicy::Read, |budget| GetManyRequest {
                 keyspace: self.settings.keyspace.clone(),
                 keys: keys.to_vec(),
                 r: None,
-                timeout_ms: server_ms(budget),
+                timeout_ms: server_timeout_ms(budget),
             });
         reply.await.map(|reply| reply.outcomes)
     }
 
     /// Extracts the reply from the outcome of a get. If the get failed, prints the error, marks the
     /// backup as incomplete and returns `None`.
-    fn reply_or_report(&self, key: &Bytes, outcome: GetOutcome) -> Option<GetReply> {
+    fn extract_reply(&self, key: &Bytes, outcome: GetOutcome) -> Option<GetReply> {
         let detail = match outcome.outcome {
             Some(get_outcome::Outcome::Found(reply)) => return Some(reply),
             Some(get_outcome::Outcome::Failed(detail)) => detail,
             None => proto::v1::ErrorDetail::default(),
         };
         let status = proto::error::status(&detail);
-        Failure::from_status(&status, &format!("get {}", key::show(key)))
+        Failure::from_status(&status, &format!("get {}", key::to_display_string(key)))
             .report(self.settings.error_format());
         self.mark_incomplete();
         None
@@ -371,7 +372,7 @@ impl PartitionDiff {
         self.is_complete &= is_complete;
         for ScanItem { key, siblings, context } in items {
             let values = siblings.iter().map(|it| (it.expires_at_ms, it.checksum));
-            let mark = records::fingerprint(&context, values);
+            let mark = records::compute_fingerprint(&context, values);
             if self.unseen.remove(&key) == Some(mark) {
                 self.unchanged.keys += 1;
                 self.unchanged.value_bytes += siblings.iter().map(|it| it.size).sum::<u64>();

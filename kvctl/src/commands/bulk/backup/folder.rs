@@ -6,8 +6,8 @@ use crate::args::{BackupCheck, BackupSelector};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::note;
-use crate::time::{now_ms, rfc3339};
+use crate::output::print_note;
+use crate::time::{format_rfc3339, now_ms};
 use proto::shell::quoted;
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -40,23 +40,25 @@ impl StoredBackup {
     pub(super) fn warn_if_manifest_corrupt(&self, settings: &Settings) {
         if let Some(CorruptFile { file, problem }) = &self.corrupt_manifest {
             let path = self.path.join(file);
-            note(settings, &format!("warning: ignoring corrupt {}: {problem}", path.display()));
+            print_note(
+                settings,
+                &format!("warning: ignoring corrupt {}: {problem}", path.display()),
+            );
         }
     }
 
     /// Restricts the backup to the keyspace given with `--keyspace`. Without that flag, returns the
     /// backup unchanged.
-    pub(super) fn select(mut self, settings: &Settings) -> Result<Self, Failure> {
+    pub(super) fn filter_by_keyspace(mut self, settings: &Settings) -> Result<Self, Failure> {
         if !settings.has_keyspace_flag {
             return Ok(self);
         }
         self.manifest.keyspaces.retain(|kept| kept.policy.name == settings.keyspace);
         if self.manifest.keyspaces.is_empty() {
-            let what =
+            let message =
                 format!("backup {} does not contain keyspace {}", self.id, settings.keyspace);
-            return Err(
-                Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).state("nothing was changed")
-            );
+            return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message)
+                .state("nothing was changed"));
         }
         if self.manifest.keyspaces.iter().all(|kept| kept.complete == Some(true)) {
             self.manifest.complete = true;
@@ -66,22 +68,27 @@ impl StoredBackup {
     }
 
     /// Fails if the backup is incomplete, unless `--force=incomplete` was given.
-    pub(super) fn check_complete(&self, which: &BackupSelector, exit: Exit) -> Result<(), Failure> {
+    pub(super) fn check_complete(
+        &self,
+        selector: &BackupSelector,
+        exit: Exit,
+    ) -> Result<(), Failure> {
         let Manifest { complete, missing, cluster, .. } = &self.manifest;
-        if *complete || which.force == Some(BackupCheck::Incomplete) {
+        if *complete || selector.force == Some(BackupCheck::Incomplete) {
             return Ok(());
         }
-        let mut why = "part of the data could not be read when the backup was created".to_owned();
+        let mut reason =
+            "part of the data could not be read when the backup was created".to_owned();
         if !missing.is_empty() {
-            why += &format!("; unavailable nodes: {}", missing.join(", "));
+            reason += &format!("; unavailable nodes: {}", missing.join(", "));
         }
         let advice =
             "choose a complete backup with --backup, or accept that keys may be missing or stale";
-        let what = format!("backup {} of cluster {cluster} is incomplete", self.id);
-        Err(Failure::new(exit, "BACKUP_INCOMPLETE", what)
-            .why(why)
+        let message = format!("backup {} of cluster {cluster} is incomplete", self.id);
+        Err(Failure::new(exit, "BACKUP_INCOMPLETE", message)
+            .why(reason)
             .state("nothing was changed")
-            .advice(format!("{advice}\n{}", advice::rerun_with("--force=incomplete")))
+            .advice(format!("{advice}\n{}", advice::format_rerun_command("--force=incomplete")))
             .field("missing", missing.clone().into()))
     }
 }
@@ -103,8 +110,8 @@ impl BackupDirectory {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let what = format!("{} is in use", path.display());
-                return Err(Failure::new(Exit::Refused, "BACKUP_UNDER_WAY", what)
+                let message = format!("{} is in use", path.display());
+                return Err(Failure::new(Exit::Refused, "BACKUP_UNDER_WAY", message)
                     .why("another process is creating a backup in this directory")
                     .state("nothing was changed"));
             }
@@ -122,8 +129,8 @@ impl BackupDirectory {
     }
 
     /// Returns the newest backup of a cluster, skipping unreadable backups.
-    pub(super) fn newest(&self, cluster_id: &str) -> Result<Option<StoredBackup>, Failure> {
-        for id in ids(&self.path)?.into_iter().rev() {
+    pub(super) fn find_newest(&self, cluster_id: &str) -> Result<Option<StoredBackup>, Failure> {
+        for id in list_backup_ids(&self.path)?.into_iter().rev() {
             let path = self.path.join(&id);
             if let Ok(found) = StoredBackup::read(id, path)
                 && found.manifest.cluster_id == cluster_id
@@ -136,7 +143,7 @@ impl BackupDirectory {
 
     /// Creates a temporary directory for a new backup. It is removed on drop unless the backup is
     /// finished.
-    pub(super) fn begin(&self) -> Result<TempDir, Failure> {
+    pub(super) fn begin_backup(&self) -> Result<TempDir, Failure> {
         let created = tempfile::Builder::new()
             .prefix(UNFINISHED_PREFIX)
             .permissions(Permissions::from_mode(DIRECTORY_MODE))
@@ -146,15 +153,19 @@ impl BackupDirectory {
 
     /// Writes the manifest and renames the backup to its final name. The backup is durable when
     /// this returns.
-    pub(super) fn finish(&self, new: TempDir, manifest: Manifest) -> Result<StoredBackup, Failure> {
+    pub(super) fn finish_backup(
+        &self,
+        new: TempDir,
+        manifest: Manifest,
+    ) -> Result<StoredBackup, Failure> {
         let failed = |error: io::Error| Failure::file(&self.path, &error);
-        let text = crate::output::json_pretty(&manifest)?;
+        let text = crate::output::to_pretty_json(&manifest)?;
         for name in [manifest::NAME, manifest::COPY_NAME] {
             proto::file::write(&new.path().join(name), text.as_bytes(), FILE_MODE)
                 .map_err(failed)?;
         }
         File::open(new.path()).and_then(|folder| folder.sync_all()).map_err(failed)?;
-        let id = id(manifest.made_at_ms);
+        let id = format_backup_id(manifest.made_at_ms);
         let path = self.path.join(&id);
         fs::rename(new.path(), &path).map_err(failed)?;
         // The directory has been renamed, so disable its cleanup.
@@ -167,7 +178,7 @@ impl BackupDirectory {
     /// backup, even if the system clock has moved backwards.
     pub(super) fn next_timestamp_ms(&self) -> Result<u64, Failure> {
         let mut now_ms = now_ms();
-        if let Some(last) = ids(&self.path)?.last() {
+        if let Some(last) = list_backup_ids(&self.path)?.last() {
             let newest = Manifest::read(&self.path.join(last)).map_or(0, |(it, _)| it.made_at_ms);
             now_ms = now_ms.max(newest + 1);
         }
@@ -177,8 +188,8 @@ impl BackupDirectory {
 
 /// Returns the backup name for a timestamp. Colons are removed because some file systems do not
 /// allow them.
-fn id(made_at_ms: u64) -> String {
-    rfc3339(made_at_ms).replace(':', "")
+fn format_backup_id(made_at_ms: u64) -> String {
+    format_rfc3339(made_at_ms).replace(':', "")
 }
 
 /// Returns whether a directory is a backup. A backup that has lost its manifest is recognized by
@@ -187,11 +198,11 @@ fn is_backup(path: &Path) -> bool {
     let shape = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "0");
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     [manifest::NAME, manifest::COPY_NAME].iter().any(|file| path.join(file).is_file())
-        || (path.is_dir() && shape(&name) == shape(&id(0)))
+        || (path.is_dir() && shape(&name) == shape(&format_backup_id(0)))
 }
 
 /// Returns the names of all backups in a directory, oldest first.
-fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
+fn list_backup_ids(folder: &Path) -> Result<Vec<String>, Failure> {
     let failed = |error: io::Error| Failure::file(folder, &error);
     let mut ids = Vec::new();
     for entry in fs::read_dir(folder).map_err(failed)? {
@@ -206,31 +217,33 @@ fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
 }
 
 /// Returns all backups in a directory, oldest first, each with the result of reading its manifest.
-pub(super) fn read_all(folder: &Path) -> Result<Vec<Result<StoredBackup, Failure>>, Failure> {
+pub(super) fn read_all_backups(
+    folder: &Path,
+) -> Result<Vec<Result<StoredBackup, Failure>>, Failure> {
     let read = |id: String| StoredBackup::read(id.clone(), folder.join(id));
-    Ok(ids(folder)?.into_iter().map(read).collect())
+    Ok(list_backup_ids(folder)?.into_iter().map(read).collect())
 }
 
 /// Loads the backup that the selector identifies. The selector's path may be a directory of backups
 /// or the directory of a single backup.
-pub(super) fn find(
+pub(super) fn find_backup(
     BackupSelector { dir, backup, .. }: &BackupSelector,
 ) -> Result<StoredBackup, Failure> {
     if backup.is_none() && is_backup(dir) {
         let id = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
         return StoredBackup::read(id, dir.clone());
     }
-    let mut ids = ids(dir)?;
-    if let Some(wanted) = backup {
-        ids.retain(|id| id == wanted);
+    let mut ids = list_backup_ids(dir)?;
+    if let Some(requested) = backup {
+        ids.retain(|id| id == requested);
     }
     let Some(id) = ids.pop() else {
-        let what = match backup {
-            Some(wanted) => format!("{} does not contain backup {wanted}", dir.display()),
+        let message = match backup {
+            Some(requested) => format!("{} does not contain backup {requested}", dir.display()),
             None => format!("{} contains no backups", dir.display()),
         };
         let list = format!("kvctl backup list {}", quoted(&dir.to_string_lossy()));
-        return Err(Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", what).advice(list));
+        return Err(Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", message).advice(list));
     };
     let path = dir.join(&id);
     StoredBackup::read(id, path)
@@ -240,7 +253,7 @@ pub(super) fn find(
 mod tests {
     use super::*;
 
-    fn selector(dir: &Path, backup: Option<&str>) -> BackupSelector {
+    fn make_selector(dir: &Path, backup: Option<&str>) -> BackupSelector {
         BackupSelector { dir: dir.to_owned(), backup: backup.map(str::to_owned), force: None }
     }
 
@@ -249,23 +262,30 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folder = BackupDirectory::open(dir.path()).unwrap();
         let manifest = |at_ms| Manifest::new("test".to_owned(), "c1".to_owned(), at_ms);
-        drop(folder.begin().unwrap());
-        let killed = folder.begin().unwrap().keep();
-        assert_eq!(find(&selector(dir.path(), None)).unwrap_err().exit, Exit::NotFound);
-        let first = folder.finish(folder.begin().unwrap(), manifest(1_795_442_527_250)).unwrap();
+        drop(folder.begin_backup().unwrap());
+        let killed = folder.begin_backup().unwrap().keep();
+        assert_eq!(find_backup(&make_selector(dir.path(), None)).unwrap_err().exit, Exit::NotFound);
+        let first = folder
+            .finish_backup(folder.begin_backup().unwrap(), manifest(1_795_442_527_250))
+            .unwrap();
         assert_eq!(first.id, "2026-11-23T140207.250Z");
-        let second = folder.finish(folder.begin().unwrap(), manifest(1_795_442_527_251)).unwrap();
+        let second = folder
+            .finish_backup(folder.begin_backup().unwrap(), manifest(1_795_442_527_251))
+            .unwrap();
         assert!(BackupDirectory::open(dir.path()).is_err(), "the directory must be locked");
 
-        assert_eq!(folder.newest("c1").unwrap().unwrap().id, second.id);
+        assert_eq!(folder.find_newest("c1").unwrap().unwrap().id, second.id);
         assert!(
-            folder.newest("c2").unwrap().is_none(),
+            folder.find_newest("c2").unwrap().is_none(),
             "backups of other clusters must be ignored"
         );
-        assert_eq!(read_all(dir.path()).unwrap().len(), 2);
-        assert_eq!(find(&selector(dir.path(), None)).unwrap().id, second.id);
-        assert_eq!(find(&selector(dir.path(), Some(&first.id))).unwrap().path, first.path);
-        assert_eq!(find(&selector(&first.path, None)).unwrap().id, first.id);
+        assert_eq!(read_all_backups(dir.path()).unwrap().len(), 2);
+        assert_eq!(find_backup(&make_selector(dir.path(), None)).unwrap().id, second.id);
+        assert_eq!(
+            find_backup(&make_selector(dir.path(), Some(&first.id))).unwrap().path,
+            first.path
+        );
+        assert_eq!(find_backup(&make_selector(&first.path, None)).unwrap().id, first.id);
         assert!(killed.exists());
         drop(folder);
         drop(BackupDirectory::open(dir.path()).unwrap());

@@ -203,7 +203,7 @@ impl DataFile {
 }
 
 impl KeyspaceBackup {
-    pub(super) fn keys(&self) -> u64 {
+    pub(super) fn key_count(&self) -> u64 {
         self.partitions.iter().map(|part| part.keys).sum()
     }
 
@@ -233,7 +233,10 @@ impl KeyspaceSettings {
     /// nodes.
     pub(super) fn to_keyspace(&self, name: &str, nodes: u32) -> Result<Keyspace, Failure> {
         let unknown = |what: &str| {
-            let what = format!("keyspace {} in the backup has an unsupported setting value: {what}", self.name);
+            let what = format!(
+                "keyspace {} in the backup has an unsupported setting value: {what}",
+                self.name
+            );
             Failure::new(Exit::Refused, "BACKUP_NEWER", what)
                 .why("the backup was created by a newer kvctl version")
                 .state("nothing was changed")
@@ -269,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restored_keyspace_keeps_its_settings_within_the_node_count() {
+    fn restored_keyspace_keeps_its_settings_but_n_is_capped_at_the_node_count() {
         let keyspace = Keyspace {
             name: "a".to_owned(),
             n: 3,

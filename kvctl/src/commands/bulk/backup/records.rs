@@ -2,11 +2,11 @@
 //! the key was deleted since the previous file.
 
 use super::manifest::{DataFile, PartitionBackup, create_file};
-use crate::commands::bulk::load::{Expiry, Item, SourcePosition, Value, Values};
+use crate::commands::bulk::load::{Expiry, ItemValues, LoadItem, LoadValue, SourcePosition};
 use crate::context;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::value::{base64, checksum, from_base64};
+use crate::value::{compute_checksum, from_base64, to_base64};
 use bytes::Bytes;
 use proto::format::hex;
 use proto::v1::Sibling;
@@ -22,7 +22,7 @@ use zstd::stream::{read, write};
 const LEVEL: i32 = 1;
 
 #[derive(Debug, Deserialize, Serialize)]
-struct Line<'a> {
+struct DataFileLine<'a> {
     key_b64: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_b64: Option<&'a str>,
@@ -38,7 +38,7 @@ pub(super) type Fingerprint = [u8; 16];
 /// Computes a key's fingerprint from its causal context and the expiry time and checksum of each
 /// value. The context alone is not sufficient, because changing a TTL or partially resetting a
 /// counter leaves the context unchanged.
-pub(super) fn fingerprint(
+pub(super) fn compute_fingerprint(
     context: &[u8],
     values: impl IntoIterator<Item = (u64, u32)>,
 ) -> Fingerprint {
@@ -57,7 +57,7 @@ pub(super) fn fingerprint(
 }
 
 /// A writer for one backup data file.
-pub(super) struct Writer {
+pub(super) struct DataFileWriter {
     out: write::Encoder<'static, HashingFile>,
     path: PathBuf,
     name: String,
@@ -83,7 +83,7 @@ impl Write for HashingFile {
     }
 }
 
-impl Writer {
+impl DataFileWriter {
     /// Creates a data file, which must not exist yet.
     pub(super) fn new(folder: &Path, name: String) -> Result<Self, Failure> {
         let path = folder.join(&name);
@@ -101,11 +101,11 @@ impl Writer {
         siblings: &[Sibling],
         context: &[u8],
     ) -> Result<(), Failure> {
-        let (key, context) = (base64(key), context::to_text(context));
+        let (key, context) = (to_base64(key), context::to_text(context));
         siblings.iter().try_for_each(|sibling| {
-            self.write_line(&Line {
+            self.write_line(&DataFileLine {
                 key_b64: &key,
-                value_b64: Some(&base64(&sibling.value)),
+                value_b64: Some(&to_base64(&sibling.value)),
                 context: Some(&context),
                 expires_at_ms: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0),
             })
@@ -114,12 +114,17 @@ impl Writer {
 
     /// Records that a key was deleted.
     pub(super) fn write_deletion(&mut self, key: &[u8]) -> Result<(), Failure> {
-        let key_b64 = &base64(key);
-        self.write_line(&Line { key_b64, value_b64: None, context: None, expires_at_ms: None })
+        let key_b64 = &to_base64(key);
+        self.write_line(&DataFileLine {
+            key_b64,
+            value_b64: None,
+            context: None,
+            expires_at_ms: None,
+        })
     }
 
-    fn write_line(&mut self, line: &Line<'_>) -> Result<(), Failure> {
-        let text = crate::output::json_line(line)?;
+    fn write_line(&mut self, line: &DataFileLine<'_>) -> Result<(), Failure> {
+        let text = crate::output::to_json_line(line)?;
         let written = self.out.write_all(text.as_bytes());
         written.map_err(|error| Failure::file(&self.path, &error))
     }
@@ -172,13 +177,13 @@ impl KeyReader {
         }
         match parse_line(&text) {
             Ok(key) => Ok(Some(key)),
-            Err(why) => Err(corrupt_file_error(&self.path).why(why)),
+            Err(reason) => Err(corrupt_file_error(&self.path).why(reason)),
         }
     }
 }
 
 fn parse_line(text: &str) -> Result<KeyRecord, String> {
-    let line: Line = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let line: DataFileLine = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let bytes = |text: &str| {
         let bytes = from_base64(text).map(Bytes::from);
         bytes.map_err(|failure| failure.summary())
@@ -193,8 +198,8 @@ fn parse_line(text: &str) -> Result<KeyRecord, String> {
 }
 
 pub(super) fn corrupt_file_error(path: &Path) -> Failure {
-    let what = format!("{} is corrupt", path.display());
-    Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", what)
+    let message = format!("{} is corrupt", path.display());
+    Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", message)
 }
 
 impl Iterator for KeyReader {
@@ -228,11 +233,12 @@ pub(super) fn read_fingerprints(
 ) -> Result<HashMap<Bytes, Fingerprint>, Failure> {
     let mut marks = HashMap::new();
     for file in files {
-        file.verify(backup).map_err(|why| corrupt_file_error(&backup.join(&file.name)).why(why))?;
+        file.verify(backup)
+            .map_err(|reason| corrupt_file_error(&backup.join(&file.name)).why(reason))?;
         for key in KeyReader::open(backup.join(&file.name))? {
             let KeyRecord { key, values, context, expiries } = key?;
-            let checksums = values.iter().map(|value| checksum(&key, value));
-            let mark = fingerprint(&context, expiries.into_iter().zip(checksums));
+            let checksums = values.iter().map(|value| compute_checksum(&key, value));
+            let mark = compute_fingerprint(&context, expiries.into_iter().zip(checksums));
             match values.is_empty() {
                 true => marks.remove(&key),
                 false => marks.insert(key, mark),
@@ -289,14 +295,16 @@ impl BackupItems {
 }
 
 impl Iterator for BackupItems {
-    type Item = Result<Item, Failure>;
+    type Item = Result<LoadItem, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let value = |(bytes, at_ms)| Value { bytes, expiry: Expiry::from_timestamp(at_ms) };
-        let item = |(key, path): (KeyRecord, PathBuf)| Item {
+        let value = |(bytes, at_ms)| LoadValue { bytes, expiry: Expiry::from_timestamp(at_ms) };
+        let item = |(key, path): (KeyRecord, PathBuf)| LoadItem {
             source_bytes: key.values.iter().map(|value| value.len() as u64).sum(),
             key: key.key,
-            values: Values::InMemory(key.values.into_iter().zip(key.expiries).map(value).collect()),
+            values: ItemValues::InMemory(
+                key.values.into_iter().zip(key.expiries).map(value).collect(),
+            ),
             is_complete: true,
             context: Some(key.context),
             position: SourcePosition::File(path),
@@ -312,27 +320,27 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    type State = BTreeMap<u8, Vec<(Vec<u8>, u64)>>;
+    type PartitionContents = BTreeMap<u8, Vec<(Vec<u8>, u64)>>;
 
-    fn sibling((value, expires_at_ms): &(Vec<u8>, u64)) -> Sibling {
+    fn make_sibling((value, expires_at_ms): &(Vec<u8>, u64)) -> Sibling {
         let value = Bytes::copy_from_slice(value);
         Sibling { value, expires_at_ms: *expires_at_ms, ..Sibling::default() }
     }
 
-    fn state() -> impl Strategy<Value = State> {
+    fn arbitrary_state() -> impl Strategy<Value = PartitionContents> {
         let value = (prop::collection::vec(any::<u8>(), 0..9), 0..3_u64);
         prop::collection::btree_map(0..9_u8, prop::collection::vec(value, 1..4), 0..9)
     }
 
     proptest! {
         #[test]
-        fn restored_partition_matches_its_newest_file(states in prop::collection::vec(state(), 1..5)) {
+        fn restored_partition_matches_its_newest_file(states in prop::collection::vec(arbitrary_state(), 1..5)) {
             let folder = tempfile::tempdir().unwrap();
-            let (mut files, mut before) = (Vec::new(), State::new());
+            let (mut files, mut before) = (Vec::new(), PartitionContents::new());
             for (at, state) in states.iter().enumerate() {
-                let mut file = Writer::new(folder.path(), at.to_string()).unwrap();
+                let mut file = DataFileWriter::new(folder.path(), at.to_string()).unwrap();
                 for (key, values) in state.iter().filter(|(key, it)| before.get(key) != Some(it)) {
-                    let siblings: Vec<Sibling> = values.iter().map(sibling).collect();
+                    let siblings: Vec<Sibling> = values.iter().map(make_sibling).collect();
                     file.write_key(&[*key], &siblings, &[at as u8]).unwrap();
                 }
                 let gone = before.keys().filter(|key| !state.contains_key(key));
@@ -344,7 +352,7 @@ mod tests {
             let other = PartitionBackup { files: files[..1].to_vec(), ..PartitionBackup::default() };
             let mut found = Vec::new();
             for item in BackupItems::new(folder.path().to_owned(), vec![part, other]) {
-                let Item { key, values: Values::InMemory(values), .. } = item.unwrap() else {
+                let LoadItem { key, values: ItemValues::InMemory(values), .. } = item.unwrap() else {
                     panic!("expected an in-memory value");
                 };
                 found.push((key[0], values));
@@ -352,7 +360,7 @@ mod tests {
             let mut expected = Vec::new();
             for state in [&before, &states[0]] {
                 for (key, values) in state {
-                    let value = |(bytes, at_ms): &(Vec<u8>, u64)| Value {
+                    let value = |(bytes, at_ms): &(Vec<u8>, u64)| LoadValue {
                         bytes: bytes.clone().into(),
                         expiry: Expiry::from_timestamp(*at_ms),
                     };
@@ -369,9 +377,10 @@ mod tests {
 
     #[test]
     fn fingerprint_depends_on_context_expiry_and_checksum() {
-        assert_ne!(fingerprint(b"c", [(0, 1)]), fingerprint(b"c", [(0, 2)]));
-        let mark =
-            |context, expiries: &[u64]| fingerprint(context, expiries.iter().map(|at| (*at, 1)));
+        assert_ne!(compute_fingerprint(b"c", [(0, 1)]), compute_fingerprint(b"c", [(0, 2)]));
+        let mark = |context, expiries: &[u64]| {
+            compute_fingerprint(context, expiries.iter().map(|at| (*at, 1)))
+        };
         let one = mark(b"c", &[0, 5]);
         assert_eq!(one, mark(b"c", &[5, 0]));
         for other in [mark(b"c", &[0]), mark(b"d", &[0, 5]), mark(b"c", &[0, 6]), mark(b"c", &[])] {

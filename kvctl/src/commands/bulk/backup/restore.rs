@@ -8,12 +8,12 @@ use crate::args::{BackupSelector, OnConflict};
 use crate::commands::bulk::load::{self, LoadOptions, Source};
 use crate::commands::topology::keyspaces;
 use crate::config::Settings;
-use crate::confirm::{Question, confirm};
+use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
-use crate::output::note;
+use crate::output::print_note;
 use crate::time::now_ms;
 use proto::duration;
 use proto::format::hex;
@@ -43,58 +43,62 @@ pub(super) async fn run(
             .why("--keyspace selects which keyspace of the backup to restore")
             .state("nothing was changed"));
     }
-    let found = folder::find(&selector)?.select(settings)?;
-    found.warn_if_manifest_corrupt(settings);
-    found.check_complete(&selector, Exit::Refused)?;
-    let (found, bad) = verify::verify_files(found).await?;
+    let stored = folder::find_backup(&selector)?.filter_by_keyspace(settings)?;
+    stored.warn_if_manifest_corrupt(settings);
+    stored.check_complete(&selector, Exit::Refused)?;
+    let (stored, bad) = verify::verify_files(stored).await?;
     if let Some(bad) = bad.first() {
-        return Err(corrupt_file_error(&found.path.join(&bad.file))
+        return Err(corrupt_file_error(&stored.path.join(&bad.file))
             .why(bad.problem.clone())
             .state("nothing was changed")
             .advice(
                 "choose an earlier backup with --backup, or an intact keyspace with --keyspace",
             ));
     }
-    let view = connection.view().await?;
+    let view = connection.fetch_view().await?;
     let existing = |name: &str| {
         let mut keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
         keyspaces.find(|keyspace| keyspace.name == name)
     };
     let nodes = u32::try_from(view.nodes.len()).unwrap_or(u32::MAX);
     let mut restored = Vec::new();
-    for kept in found.manifest.keyspaces.clone() {
-        let into = into.clone().unwrap_or_else(|| kept.policy.name.clone());
-        let to_create =
-            existing(&into).is_none().then(|| kept.policy.to_keyspace(&into, nodes)).transpose()?;
+    for keyspace_backup in stored.manifest.keyspaces.clone() {
+        let into = into.clone().unwrap_or_else(|| keyspace_backup.policy.name.clone());
+        let to_create = existing(&into)
+            .is_none()
+            .then(|| keyspace_backup.policy.to_keyspace(&into, nodes))
+            .transpose()?;
         if let Some(keyspace) = existing(&into).or(to_create.as_ref()) {
-            options.check(keyspace)?;
+            options.validate_quorum(keyspace)?;
         }
-        restored.push(RestoreTarget { backup: kept, into, to_create });
+        restored.push(RestoreTarget { backup: keyspace_backup, into, to_create });
     }
     // Printed even with --yes and --quiet: a directory can hold backups of several clusters, and
     // the log of an unattended restore must show which one was used.
     let unmuted = Settings { quiet: false, ..settings.clone() };
-    note(&unmuted, &describe_source(&found, &view));
-    for line in describe_changes(&found, &restored, options.on_conflict) {
-        note(if settings.yes { settings } else { &unmuted }, &line);
+    print_note(&unmuted, &describe_source(&stored, &view));
+    for line in describe_changes(&stored, &restored, options.on_conflict) {
+        print_note(if settings.yes { settings } else { &unmuted }, &line);
     }
-    let question = Question {
-        action: format!("restoring backup {}", found.id),
+    let question = ConfirmationPrompt {
+        action: format!("restoring backup {}", stored.id),
         details: Vec::new(),
         prompt: "Restore this backup?".to_owned(),
     };
     confirm(settings, question).await?;
 
     let mut exits = Vec::new();
-    for RestoreTarget { backup: kept, into, to_create } in restored {
+    for RestoreTarget { backup: keyspace_backup, into, to_create } in restored {
         if let Some(keyspace) = to_create {
             keyspaces::create_keyspace(connection, &keyspace).await?;
         }
-        note(settings, &format!("keyspace {into}"));
-        let total = Some(kept.value_bytes());
-        let items = Box::new(BackupItems::new(found.path.clone(), kept.partitions));
+        print_note(settings, &format!("keyspace {into}"));
+        let total = Some(keyspace_backup.value_bytes());
+        let items = Box::new(BackupItems::new(stored.path.clone(), keyspace_backup.partitions));
         let settings = Settings { keyspace: into, ..settings.clone() };
-        exits.push(load::store(&settings, connection, &options, Source { items, total }).await?);
+        exits.push(
+            load::load_source(&settings, connection, &options, Source { items, total }).await?,
+        );
     }
     let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
     exits.retain(|exit| *exit != Exit::Ok);
@@ -111,16 +115,16 @@ fn describe_source(StoredBackup { id, manifest, .. }: &StoredBackup, view: &Clus
 
 /// Describes what the restore will change.
 fn describe_changes(
-    found: &StoredBackup,
+    stored: &StoredBackup,
     restored: &[RestoreTarget],
     on_conflict: OnConflict,
 ) -> Vec<String> {
     let mut details = Vec::new();
-    if !found.manifest.complete {
+    if !stored.manifest.complete {
         details.push("  the backup is incomplete: keys may be missing or stale".to_owned());
     }
-    for RestoreTarget { backup: kept, into, to_create: made } in restored {
-        let keys = kept.keys();
+    for RestoreTarget { backup: keyspace_backup, into, to_create: made } in restored {
+        let keys = keyspace_backup.key_count();
         details.push(match made {
             Some(Keyspace { n, r, w, .. }) => {
                 let mode = made.as_ref().map_or("", |keyspace| mode_name(keyspace.mode()));

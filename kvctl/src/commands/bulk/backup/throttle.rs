@@ -39,11 +39,11 @@ impl Throttle {
         let is_idle = hot.map(|hot| hot.requests_per_second).sum::<f64>() < REQUESTS_MIN as f64;
         Self {
             parallel: AtomicUsize::new(if is_idle { PARALLEL_MAX } else { 1 }),
-            before_us: quantile(&latencies(view), 0.99).unwrap_or_default(),
+            before_us: quantile(&sum_latency_histograms(view), 0.99).unwrap_or_default(),
         }
     }
 
-    pub(super) fn parallel(&self) -> usize {
+    pub(super) fn concurrency(&self) -> usize {
         self.parallel.load(Ordering::Relaxed).max(1)
     }
 
@@ -57,18 +57,18 @@ impl Throttle {
 
     /// Continuously adjusts the backup's concurrency based on the latency of client requests. Never
     /// returns.
-    pub(super) async fn adapt<T>(&self, connection: &Connection) -> T {
+    pub(super) async fn run_control_loop<T>(&self, connection: &Connection) -> T {
         let (mut before, mut estimate) =
             (None, LatencyEstimate { recent_us: 0, least_us: self.before_us });
         loop {
             // Ignore errors and retry at the next sample. The copy itself reports a lasting
             // failure.
-            if let Ok(view) = connection.view().await {
-                let now = latencies(&view);
+            if let Ok(view) = connection.fetch_view().await {
+                let now = sum_latency_histograms(&view);
                 if let Some(before) = before.replace(now) {
-                    let parallel = estimate.next(
+                    let parallel = estimate.next_concurrency(
                         self.parallel.load(Ordering::Relaxed),
-                        histogram_delta(&before, &now),
+                        subtract_histograms(&before, &now),
                     );
                     self.parallel.store(parallel, Ordering::Relaxed);
                 }
@@ -89,7 +89,7 @@ struct LatencyEstimate {
 impl LatencyEstimate {
     /// Updates the estimate from the latest latency histogram and returns the new concurrency
     /// limit.
-    fn next(&mut self, parallel: usize, took: [u64; BUCKETS]) -> usize {
+    fn next_concurrency(&mut self, parallel: usize, took: [u64; BUCKETS]) -> usize {
         if took.iter().sum::<u64>() < REQUESTS_MIN {
             return PARALLEL_MAX;
         }
@@ -110,7 +110,7 @@ impl LatencyEstimate {
 }
 
 /// Returns the cumulative latency histogram of all client requests.
-fn latencies(view: &ClusterView) -> [u64; BUCKETS] {
+fn sum_latency_histograms(view: &ClusterView) -> [u64; BUCKETS] {
     let mut all = [0; BUCKETS];
     let stats = view.nodes.iter().filter_map(|node| node.stats.as_ref());
     let histograms = stats.flat_map(|stats| [&stats.get_latency, &stats.put_latency]).flatten();
@@ -122,7 +122,7 @@ fn latencies(view: &ClusterView) -> [u64; BUCKETS] {
 
 /// Returns the latency histogram of the requests served between two samples. The subtraction
 /// saturates because a node resets its counts when it restarts.
-fn histogram_delta(before: &[u64; BUCKETS], now: &[u64; BUCKETS]) -> [u64; BUCKETS] {
+fn subtract_histograms(before: &[u64; BUCKETS], now: &[u64; BUCKETS]) -> [u64; BUCKETS] {
     std::array::from_fn(|at| now[at].saturating_sub(before[at]))
 }
 
@@ -139,13 +139,13 @@ mod tests {
         };
         let (mut estimate, mut parallel) = (LatencyEstimate::default(), 1);
         assert_eq!(
-            estimate.next(parallel, took(0, 0)),
+            estimate.next_concurrency(parallel, took(0, 0)),
             PARALLEL_MAX,
             "an idle cluster allows full speed"
         );
         let mut observe = |bucket, times| {
             for _ in 0..times {
-                parallel = estimate.next(parallel, took(bucket, 1000));
+                parallel = estimate.next_concurrency(parallel, took(bucket, 1000));
             }
             parallel
         };

@@ -7,7 +7,7 @@ use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, note};
+use crate::output::{CommandResult, Envelope, print_note};
 use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -24,26 +24,26 @@ pub(crate) struct VerifyReport {
 }
 
 pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result<Exit, Failure> {
-    let found = folder::find(&selector)?.select(settings)?;
-    let (found, mut damaged) = verify_files(found).await?;
+    let stored = folder::find_backup(&selector)?.filter_by_keyspace(settings)?;
+    let (stored, mut damaged) = verify_files(stored).await?;
     let (complete, accepted) =
-        (found.manifest.complete, found.check_complete(&selector, Exit::NegativeResult));
-    let files = found.manifest.files().count();
-    let bytes = found.manifest.file_bytes();
+        (stored.manifest.complete, stored.check_complete(&selector, Exit::NegativeResult));
+    let files = stored.manifest.files().count();
+    let bytes = stored.manifest.file_bytes();
     let text = match damaged.len() {
-        0 if found.corrupt_manifest.is_some() => {
+        0 if stored.corrupt_manifest.is_some() => {
             format!(
                 "{}: one copy of the manifest is corrupt; all {files} data files are intact",
-                found.id
+                stored.id
             )
         }
-        0 => format!("{}: {files} files, {}, all intact", found.id, size(bytes)),
-        bad => format!("{}: {bad} of {files} files are corrupt", found.id),
+        0 => format!("{}: {files} files, {}, all intact", stored.id, size(bytes)),
+        bad => format!("{}: {bad} of {files} files are corrupt", stored.id),
     };
-    damaged.extend(found.corrupt_manifest);
+    damaged.extend(stored.corrupt_manifest);
     let mut table = Table::new(&["FILE", "PROBLEM"]);
     for CorruptFile { file, problem } in &damaged {
-        table.row(vec![file.clone().into(), problem.clone().into()]);
+        table.add_row(vec![file.clone().into(), problem.clone().into()]);
     }
     let exit = if damaged.is_empty() { Exit::Ok } else { Exit::NegativeResult };
     let answer = CommandResult {
@@ -51,7 +51,7 @@ pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result
         envelope: &Envelope::without_cluster(
             "kvctl.backup.verify/v1",
             VerifyReport {
-                backup: found.id,
+                backup: stored.id,
                 files,
                 file_bytes: bytes.to_string(),
                 damaged,
@@ -64,21 +64,21 @@ pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result
     if exit != Exit::Ok || settings.format.is_json() {
         answer.print(settings)?;
     }
-    note(settings, &text);
+    print_note(settings, &text);
     accepted.map(|()| exit)
 }
 
 /// Verifies every data file of a backup. Returns the backup and its corrupt files.
 pub(super) async fn verify_files(
-    found: StoredBackup,
+    stored: StoredBackup,
 ) -> Result<(StoredBackup, Vec<CorruptFile>), Failure> {
     let check = move || {
-        let damaged = found.manifest.files().filter_map(|file| {
-            let problem = file.verify(&found.path).err()?;
+        let damaged = stored.manifest.files().filter_map(|file| {
+            let problem = file.verify(&stored.path).err()?;
             Some(CorruptFile { file: file.name.clone(), problem })
         });
         let damaged = damaged.collect();
-        (found, damaged)
+        (stored, damaged)
     };
     let checked = tokio::task::spawn_blocking(check).await;
     checked.map_err(|error| Failure::internal(error.to_string()))

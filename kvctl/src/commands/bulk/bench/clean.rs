@@ -2,13 +2,13 @@
 
 use super::live::LiveProgress;
 use super::records::PREFIX;
-use crate::commands::data::delete::send;
+use crate::commands::data::delete::send_delete;
 use crate::commands::data::scan::{self, ScanFilter};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::note;
+use crate::output::print_note;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream::iter};
 use proto::format::counted;
@@ -28,26 +28,30 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
         let live_items = page.items.into_iter().filter(|item| !item.siblings.is_empty());
         let keys: Vec<Bytes> = live_items.map(|item| item.key).collect();
         deleted += keys.len() as u64;
-        let deletes = keys.into_iter().map(|key| Ok(delete(settings, connection, key)));
+        let deletes = keys.into_iter().map(|key| Ok(delete_key(settings, connection, key)));
         iter(deletes).try_buffer_unordered(PARALLEL).try_collect::<Vec<()>>().await?;
-        live.show("deleting", percent_scanned(&page.next), &counted(deleted, "key"));
+        live.show("deleting", estimate_percent_scanned(&page.next), &counted(deleted, "key"));
         if page.next.is_empty() {
             break;
         }
         cursor = page.next;
     }
     drop(live);
-    note(settings, &format!("deleted {} under {PREFIX}", counted(deleted, "key")));
+    print_note(settings, &format!("deleted {} under {PREFIX}", counted(deleted, "key")));
     Ok(Exit::Ok)
 }
 
-async fn delete(settings: &Settings, connection: &Connection, key: Bytes) -> Result<(), Failure> {
+async fn delete_key(
+    settings: &Settings,
+    connection: &Connection,
+    key: Bytes,
+) -> Result<(), Failure> {
     let delete = DeleteRequest { key, replace: true, ..DeleteRequest::default() };
-    send(settings, connection, delete).await.map(drop)
+    send_delete(settings, connection, delete).await.map(drop)
 }
 
 /// Estimates the percentage of the keyspace scanned so far from the scan cursor. Pages are returned
 /// in ring order, and a cursor starts with its ring position.
-fn percent_scanned(next: &[u8]) -> u64 {
+fn estimate_percent_scanned(next: &[u8]) -> u64 {
     next.first().map_or(100, |first| u64::from(*first) * 100 / 256)
 }

@@ -1,10 +1,10 @@
 //! Benchmark clients. Each has its own connection and one request in flight.
 
-use super::ledger::{Fault, Ledger, check_read};
+use super::ledger::{Ledger, ReadViolation, check_read};
 use super::rng::Rng;
 use super::schedule::Schedule;
-use super::stats::Stats;
-use super::transport::{RequestOptions, StoredValues, Transport, connection_lost};
+use super::stats::ShardedStats;
+use super::transport::{RequestOptions, StoredValues, Transport, connection_lost_error};
 use super::workload::{NextRequest, Operation, Workload};
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -35,17 +35,17 @@ pub(super) struct BenchRun {
     pub default_options: RequestOptions,
     pub workload: Workload,
     pub ledger: Ledger,
-    pub stats: Stats,
+    pub stats: ShardedStats,
     pub verify: bool,
     /// Keys that had an unexpected value during the final verification.
-    pub suspect_keys: Mutex<Vec<(u64, Fault)>>,
+    pub suspect_keys: Mutex<Vec<(u64, ReadViolation)>>,
     /// Names of the target nodes, in the same order as `addresses`.
     pub nodes: Vec<String>,
     pub addresses: Vec<String>,
     pub dial: Dial,
     pub connect_timeout: Duration,
     /// The HTTP connection settings, if the run uses HTTP.
-    pub http: Option<http::Dial>,
+    pub http: Option<http::HttpDialer>,
 }
 
 /// One benchmark client.
@@ -73,28 +73,28 @@ impl BenchRun {
         connected.into_iter().collect()
     }
 
-    async fn transport(&self, node: usize) -> Result<Transport, Failure> {
+    async fn open_transport(&self, node: usize) -> Result<Transport, Failure> {
         let address = &self.addresses[node];
         if let Some(http) = &self.http {
             let connected = http.connect(address).await;
             return connected
                 .map(Transport::Http)
-                .map_err(|why| connection_lost(&format!("{address} {why}")));
+                .map_err(|reason| connection_lost_error(&format!("{address} {reason}")));
         }
         let addresses = std::slice::from_ref(address);
         let client = client::Client::connect_by(&self.dial, addresses, self.connect_timeout).await;
-        client.map(Transport::Grpc).map_err(|error| connection_lost(&error.to_string()))
+        client.map(Transport::Grpc).map_err(|error| connection_lost_error(&error.to_string()))
     }
 }
 
 impl Client {
     async fn connect(run: Arc<BenchRun>, number: usize) -> Result<Self, Failure> {
         let nodes = run.addresses.len();
-        let mut failure = connection_lost("no node to connect to");
+        let mut failure = connection_lost_error("no node to connect to");
         for node in (0..nodes).map(|more| (number + more) % nodes) {
-            match run.transport(node).await {
+            match run.open_transport(node).await {
                 Ok(transport) => return Ok(Self { run, number, node, transport }),
-                Err(why) => failure = why,
+                Err(reason) => failure = reason,
             }
         }
         Err(failure)
@@ -102,15 +102,19 @@ impl Client {
 
     /// Sends the workload's requests until the schedule ends. Only requests scheduled at or after
     /// `measurement_start` are recorded in the statistics.
-    pub(super) async fn measure(mut self, schedule: Arc<Schedule>, counted_from: Instant) -> Self {
+    pub(super) async fn run_workload(
+        mut self,
+        schedule: Arc<Schedule>,
+        measurement_start: Instant,
+    ) -> Self {
         let mut rng = Rng::new(self.run.options.records.run as u64 ^ (self.number as u64) << 32);
         while let Some(due) = schedule.next().await {
-            let next = self.run.workload.next(&mut rng, &self.run.ledger);
+            let next = self.run.workload.next_request(&mut rng, &self.run.ledger);
             let outcome = self.send_request(next).await;
             let took = due.elapsed();
-            let is_counted = due >= counted_from;
+            let is_counted = due >= measurement_start;
             if is_counted {
-                self.run.stats.count(self.number, |counts| match &outcome {
+                self.run.stats.record(self.number, |counts| match &outcome {
                     Ok(answer) => {
                         counts.record_success(next.operation, took);
                         counts.siblings += u64::from(answer.siblings);
@@ -120,7 +124,7 @@ impl Client {
                 });
             }
             if let Err(failure) = outcome {
-                self.recover(&failure).await;
+                self.back_off_and_fail_over(&failure).await;
             }
         }
         self
@@ -129,7 +133,7 @@ impl Client {
     async fn send_request(
         &mut self,
         NextRequest { operation, key }: NextRequest,
-    ) -> Result<Observation, Failure> {
+    ) -> Result<ReadObservation, Failure> {
         let run = Arc::clone(&self.run);
         if operation == Operation::Get {
             return self.read(key).await.map(|(_, seen)| seen);
@@ -142,9 +146,9 @@ impl Client {
                     let (stored, seen) = self.read(key).await?;
                     (Some(stored.context), seen)
                 }
-                _ => (None, Observation::default()),
+                _ => (None, ReadObservation::default()),
             };
-            let put = run.ledger.begin(key);
+            let put = run.ledger.begin_put(key);
             self.transport.put(&run.options, (key, put), context).await?;
             run.ledger.acknowledge(key, put);
             Ok(seen)
@@ -156,8 +160,8 @@ impl Client {
         outcome
     }
 
-    async fn read(&mut self, key: u64) -> Result<(StoredValues, Observation), Failure> {
-        let before = self.run.ledger.acknowledged(key);
+    async fn read(&mut self, key: u64) -> Result<(StoredValues, ReadObservation), Failure> {
+        let before = self.run.ledger.last_acknowledged_put(key);
         let stored = self.transport.get(&self.run.options, key).await?;
         let fault = if self.run.verify { self.run.verify_read(key, before, &stored) } else { None };
         if stored.values.is_empty() && before > 0 && fault.is_none() {
@@ -167,17 +171,17 @@ impl Client {
                 "an acknowledged key was not found",
             ));
         }
-        let seen = Observation { siblings: stored.values.len() > 1, fault };
+        let seen = ReadObservation { siblings: stored.values.len() > 1, fault };
         Ok((stored, seen))
     }
 
     /// Backs off after a failed request. If the current node is unreachable or timed out, fails
     /// over to the next node, as an application would.
-    async fn recover(&mut self, failure: &Failure) {
+    async fn back_off_and_fail_over(&mut self, failure: &Failure) {
         tokio::time::sleep(FAILURE_BACKOFF).await;
         if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) {
             let next = (self.node + 1) % self.run.addresses.len();
-            if let Ok(transport) = self.run.transport(next).await {
+            if let Ok(transport) = self.run.open_transport(next).await {
                 self.transport = transport;
             }
             self.node = next;
@@ -188,7 +192,7 @@ impl Client {
     /// incrementing the shared counter `next`.
     pub(super) async fn process_keys(
         mut self,
-        chore: KeyTask,
+        task: KeyTask,
         next: Arc<AtomicU64>,
         keys: u64,
     ) -> (Self, Result<(), Failure>) {
@@ -198,12 +202,12 @@ impl Client {
                 return (self, Ok(()));
             }
             let started = Instant::now();
-            while let Err(failure) = self.run_task(chore, key).await {
+            while let Err(failure) = self.run_task(task, key).await {
                 if started.elapsed() > RETRY_TIMEOUT {
                     next.store(keys, Relaxed);
                     return (self, Err(failure));
                 }
-                self.recover(&failure).await;
+                self.back_off_and_fail_over(&failure).await;
             }
         }
     }
@@ -213,11 +217,11 @@ impl Client {
         self.run_task(KeyTask::Check, key).await
     }
 
-    async fn run_task(&mut self, chore: KeyTask, key: u64) -> Result<(), Failure> {
+    async fn run_task(&mut self, task: KeyTask, key: u64) -> Result<(), Failure> {
         let run = Arc::clone(&self.run);
-        match chore {
+        match task {
             KeyTask::Load => {
-                let put = run.ledger.begin(key);
+                let put = run.ledger.begin_put(key);
                 self.transport.put(&run.default_options, (key, put), None).await?;
                 run.ledger.acknowledge(key, put);
                 Ok(())
@@ -230,7 +234,7 @@ impl Client {
                     .await
             }
             KeyTask::Check => {
-                let before = run.ledger.acknowledged(key);
+                let before = run.ledger.last_acknowledged_put(key);
                 let stored = self.transport.get(&run.default_options, key).await?;
                 if let Some(fault) = run.verify_read(key, before, &stored) {
                     let mut doubtful =
@@ -245,13 +249,13 @@ impl Client {
 
 /// Observations from one request: whether it found siblings, and any verification fault.
 #[derive(Clone, Copy, Debug, Default)]
-struct Observation {
+struct ReadObservation {
     siblings: bool,
-    fault: Option<Fault>,
+    fault: Option<ReadViolation>,
 }
 
 impl BenchRun {
-    fn verify_read(&self, key: u64, before: u32, stored: &StoredValues) -> Option<Fault> {
+    fn verify_read(&self, key: u64, before: u32, stored: &StoredValues) -> Option<ReadViolation> {
         let put_of = |value| self.options.records.identify_put(key, value);
         let found: Vec<Option<u32>> = stored.values.iter().map(|value| put_of(value)).collect();
         check_read(before, &found)

@@ -23,7 +23,7 @@ struct KeyState {
 
 /// A consistency violation detected by a get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum ReadViolation {
     /// The get returned neither the last acknowledged value nor a later one.
     Stale,
     /// The get returned a value that no put wrote.
@@ -32,24 +32,24 @@ pub(super) enum Fault {
 
 impl Ledger {
     /// Creates a ledger with `initial_keys` keys and capacity for `extra_keys` additional keys.
-    pub(super) fn new(first: u64, more: u64) -> Self {
-        let keys = (0..first + more).map(|_| KeyState::default()).collect();
-        Self { keys, allocated: AtomicU64::new(first) }
+    pub(super) fn new(initial_keys: u64, extra_keys: u64) -> Self {
+        let keys = (0..initial_keys + extra_keys).map(|_| KeyState::default()).collect();
+        Self { keys, allocated: AtomicU64::new(initial_keys) }
     }
 
     /// Returns the number of allocated keys, including those whose first put is in flight.
-    pub(super) fn allocated(&self) -> u64 {
+    pub(super) fn allocated_keys(&self) -> u64 {
         self.allocated.load(SeqCst).min(self.keys.len() as u64)
     }
 
     /// Allocates a new key, or returns `None` if the ledger is full.
-    pub(super) fn add(&self) -> Option<u64> {
+    pub(super) fn allocate_key(&self) -> Option<u64> {
         let number = self.allocated.fetch_add(1, SeqCst);
         (number < self.keys.len() as u64).then_some(number)
     }
 
     /// Returns the sequence number for the next put of a key.
-    pub(super) fn begin(&self, key: u64) -> u32 {
+    pub(super) fn begin_put(&self, key: u64) -> u32 {
         self.keys[key as usize].tried.fetch_add(1, SeqCst) + 1
     }
 
@@ -64,14 +64,14 @@ impl Ledger {
     }
 
     /// Returns the number of a key's last acknowledged put, or 0 if there is none.
-    pub(super) fn acknowledged(&self, key: u64) -> u32 {
+    pub(super) fn last_acknowledged_put(&self, key: u64) -> u32 {
         self.keys[key as usize].acknowledged.load(SeqCst)
     }
 
     /// Locks `key`, or the next unlocked key if `key` is already locked, and returns the locked
     /// key. Locking serializes the puts to each key, so that its latest value is unambiguous.
     pub(super) fn lock(&self, key: u64) -> u64 {
-        let given = self.allocated();
+        let given = self.allocated_keys();
         let mut keys = (key..given).chain(0..key).cycle();
         // The search ends because there are at least as many keys as writers, or a writer soon
         // releases one.
@@ -87,10 +87,11 @@ impl Ledger {
 /// Verifies the result of a get. `found` contains the put number of each returned value, with
 /// `None` for a value that no put wrote. `last_acknowledged` is the last put that was acknowledged
 /// before the get began. A put whose outcome is unknown may appear as a sibling.
-pub(super) fn check_read(before: u32, found: &[Option<u32>]) -> Option<Fault> {
+pub(super) fn check_read(last_acknowledged: u32, found: &[Option<u32>]) -> Option<ReadViolation> {
     match found.iter().copied().collect::<Option<Vec<u32>>>() {
-        None => Some(Fault::Corrupt),
-        Some(puts) => (puts.into_iter().max().unwrap_or(0) < before).then_some(Fault::Stale),
+        None => Some(ReadViolation::Corrupt),
+        Some(puts) => (puts.into_iter().max().unwrap_or(0) < last_acknowledged)
+            .then_some(ReadViolation::Stale),
     }
 }
 
@@ -101,24 +102,24 @@ mod tests {
     #[test]
     fn get_must_return_the_last_acknowledged_put_or_a_later_one() {
         assert_eq!(check_read(0, &[]), None, "nothing was acknowledged");
-        assert_eq!(check_read(3, &[]), Some(Fault::Stale));
-        assert_eq!(check_read(3, &[Some(2)]), Some(Fault::Stale));
+        assert_eq!(check_read(3, &[]), Some(ReadViolation::Stale));
+        assert_eq!(check_read(3, &[Some(2)]), Some(ReadViolation::Stale));
         assert_eq!(check_read(3, &[Some(3)]), None);
         assert_eq!(check_read(3, &[Some(2), Some(4)]), None);
-        assert_eq!(check_read(0, &[Some(1), None]), Some(Fault::Corrupt));
+        assert_eq!(check_read(0, &[Some(1), None]), Some(ReadViolation::Corrupt));
     }
 
     #[test]
-    fn key_has_one_writer_and_capacity_is_bounded() {
+    fn ledger_allows_one_writer_per_key_and_limits_the_key_count() {
         let ledger = Ledger::new(3, 1);
         assert_eq!([ledger.lock(1), ledger.lock(1), ledger.lock(1)], [1, 2, 0]);
         ledger.unlock(2);
         assert_eq!(ledger.lock(0), 2);
-        assert_eq!([ledger.add(), ledger.add()], [Some(3), None]);
-        assert_eq!(ledger.allocated(), 4);
-        assert_eq!([ledger.begin(3), ledger.begin(3)], [1, 2]);
+        assert_eq!([ledger.allocate_key(), ledger.allocate_key()], [Some(3), None]);
+        assert_eq!(ledger.allocated_keys(), 4);
+        assert_eq!([ledger.begin_put(3), ledger.begin_put(3)], [1, 2]);
         ledger.acknowledge(3, 2);
         ledger.acknowledge(3, 1);
-        assert_eq!(ledger.acknowledged(3), 2);
+        assert_eq!(ledger.last_acknowledged_put(3), 2);
     }
 }

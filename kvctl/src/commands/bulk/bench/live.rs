@@ -1,9 +1,9 @@
 //! Displays benchmark progress, as a progress bar on a terminal and as timestamped lines otherwise.
 
-use super::stats::Counts;
+use super::stats::RequestStats;
 use crate::config::Settings;
 use crate::output::progress::LineThrottle;
-use crate::time::{now_ms, time_of_day};
+use crate::time::{format_time_of_day, now_ms};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::io::{self, IsTerminal, Write};
@@ -44,7 +44,8 @@ impl LiveProgress {
             }
             Self::Lines(throttle) => {
                 if throttle.should_print(percent) {
-                    let line = format!("{} {phase} {percent}% {message}", time_of_day(now_ms()));
+                    let line =
+                        format!("{} {phase} {percent}% {message}", format_time_of_day(now_ms()));
                     let _ = writeln!(io::stderr(), "{}", line.trim_end());
                 }
             }
@@ -64,15 +65,15 @@ impl Drop for LiveProgress {
 
 /// Formats a summary of the most recent interval, such as `9120/s p50=1.2ms p99=4.9ms failed=0`.
 /// `elapsed` is the length of the interval.
-pub(super) fn interval_summary(recent: &Counts, time: Duration) -> String {
+pub(super) fn format_interval_summary(recent: &RequestStats, elapsed: Duration) -> String {
     let answered = recent.total_histogram();
-    let rate = answered.len() as f64 / time.as_secs_f64().max(0.001);
-    let at = |q| quantile(&answered, q).map_or_else(|| "-".to_owned(), format_latency);
-    format!("{rate:.0}/s p50={} p99={} failed={}", at(0.5), at(0.99), recent.failures(None))
+    let rate = answered.len() as f64 / elapsed.as_secs_f64().max(0.001);
+    let at = |q| latency_at_quantile(&answered, q).map_or_else(|| "-".to_owned(), format_latency);
+    format!("{rate:.0}/s p50={} p99={} failed={}", at(0.5), at(0.99), recent.failure_count(None))
 }
 
 /// Returns the latency at quantile `q` in microseconds, or `None` if there were no requests.
-pub(super) fn quantile(latencies: &Histogram<u64>, q: f64) -> Option<u64> {
+pub(super) fn latency_at_quantile(latencies: &Histogram<u64>, q: f64) -> Option<u64> {
     (!latencies.is_empty()).then(|| latencies.value_at_quantile(q))
 }
 
@@ -95,7 +96,7 @@ mod tests {
     use crate::commands::bulk::bench::workload::Operation;
 
     #[test]
-    fn latencies_have_three_digits() {
+    fn latencies_are_formatted_with_three_digits() {
         for (us, text) in [
             (7, "0.007ms"),
             (412, "0.412ms"),
@@ -113,11 +114,14 @@ mod tests {
 
     #[test]
     fn summary_covers_the_last_interval_and_omits_missing_latencies() {
-        let mut recent = Counts::new();
-        assert_eq!(interval_summary(&recent, Duration::from_secs(1)), "0/s p50=- p99=- failed=0");
+        let mut recent = RequestStats::new();
+        assert_eq!(
+            format_interval_summary(&recent, Duration::from_secs(1)),
+            "0/s p50=- p99=- failed=0"
+        );
         (0..99).for_each(|_| recent.record_success(Operation::Get, Duration::from_micros(500)));
         recent.record_success(Operation::Put, Duration::from_millis(7));
-        let message = interval_summary(&recent, Duration::from_millis(500));
+        let message = format_interval_summary(&recent, Duration::from_millis(500));
         assert_eq!(message, "200/s p50=0.500ms p99=0.500ms failed=0");
     }
 }

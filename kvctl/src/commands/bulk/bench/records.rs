@@ -13,13 +13,13 @@ pub(super) const NUMBER_BYTES: u32 = 4;
 
 /// A deterministic generator of the keys and values of one benchmark run.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Records {
+pub(super) struct RecordGenerator {
     /// A random ID that distinguishes this run from others.
     pub run: u32,
     pub sizes: SizeRange,
 }
 
-impl Records {
+impl RecordGenerator {
     /// Returns the benchmark key with the given index.
     pub(super) fn key(&self, number: u64) -> Bytes {
         format!("{}{number:010}", self.prefix()).into()
@@ -36,11 +36,11 @@ impl Records {
     }
 
     /// Generates the incompressible value for the given key and put number.
-    pub(super) fn value(&self, key: u64, put: u32) -> Bytes {
+    pub(super) fn generate_value(&self, key: u64, put: u32) -> Bytes {
         let seed = u64::from(self.run) << 32 ^ u64::from(put);
         let mut rng = Rng::new(Rng::new(seed).next() ^ key);
         let SizeRange { min: least, max: most } = self.sizes;
-        let length = least as usize + rng.below(u64::from(most - least) + 1) as usize;
+        let length = least as usize + rng.next_below(u64::from(most - least) + 1) as usize;
         let mut value = Vec::with_capacity(length + 12);
         value.extend(put.to_le_bytes());
         while value.len() < length {
@@ -55,7 +55,7 @@ impl Records {
     pub(super) fn identify_put(&self, key: u64, value: &[u8]) -> Option<u32> {
         let (number, _) = value.split_first_chunk()?;
         let put = u32::from_le_bytes(*number);
-        (self.value(key, put) == value).then_some(put)
+        (self.generate_value(key, put) == value).then_some(put)
     }
 }
 
@@ -74,8 +74,8 @@ mod tests {
             more in 0_u32..40,
             at: prop::sample::Index,
         ) {
-            let records = Records { run, sizes: SizeRange { min: least, max: least + more } };
-            let value = records.value(key, put);
+            let records = RecordGenerator { run, sizes: SizeRange { min: least, max: least + more } };
+            let value = records.generate_value(key, put);
             prop_assert!((least..=least + more).contains(&(value.len() as u32)));
             prop_assert_eq!(records.identify_put(key, &value), Some(put));
             let mut damaged = value.to_vec();
@@ -87,9 +87,9 @@ mod tests {
     }
 
     #[test]
-    fn value_may_be_shorter_than_its_put_number() {
-        let records = Records { run: 1, sizes: SizeRange { min: 1, max: 1 } };
-        assert_eq!(records.value(5, 6).len(), 1);
+    fn value_may_be_shorter_than_the_put_number_prefix() {
+        let records = RecordGenerator { run: 1, sizes: SizeRange { min: 1, max: 1 } };
+        assert_eq!(records.generate_value(5, 6).len(), 1);
         assert_eq!(records.key(5), "kvctl-bench/00000001/0000000005");
     }
 }

@@ -1,11 +1,11 @@
 //! The benchmark report, as a table and as JSON.
 
 use super::clients::BenchRun;
-use super::format_sizes;
-use super::ledger::Fault;
-use super::live::{format_latency, quantile};
+use super::format_size_range;
+use super::ledger::ReadViolation;
+use super::live::{format_latency, latency_at_quantile};
 use super::servers::CpuUsage;
-use super::stats::Counts;
+use super::stats::RequestStats;
 use super::transport::RequestOptions;
 use super::workload::Operation;
 use crate::args;
@@ -15,7 +15,7 @@ use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
-use crate::printable::printable;
+use crate::printable::escape_control_chars;
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
 use proto::duration;
@@ -26,7 +26,7 @@ use serde::Serialize;
 
 /// The results of a benchmark run.
 pub(super) struct BenchResults {
-    pub counts: Counts,
+    pub counts: RequestStats,
     /// Number of scheduled requests that were never sent because no client was free.
     pub unsent: u64,
     /// CPU usage of each node, if the node reports it.
@@ -44,9 +44,9 @@ pub(super) struct VerificationResult {
 }
 
 impl VerificationResult {
-    pub(super) fn new(keys: u64, wrong: &[(u64, Fault)]) -> Self {
-        let of = |fault| wrong.iter().filter(|(_, it)| *it == fault).count() as u64;
-        Self { keys, lost: of(Fault::Stale), damaged: of(Fault::Corrupt) }
+    pub(super) fn new(keys: u64, mismatches: &[(u64, ReadViolation)]) -> Self {
+        let of = |fault| mismatches.iter().filter(|(_, it)| *it == fault).count() as u64;
+        Self { keys, lost: of(ReadViolation::Stale), damaged: of(ReadViolation::Corrupt) }
     }
 }
 
@@ -129,19 +129,19 @@ impl BenchResults {
     pub(super) fn print(
         &self,
         settings: &Settings,
-        args: &args::Bench,
+        args: &args::BenchArgs,
         run: &BenchRun,
         view: &ClusterView,
         keyspace: &Keyspace,
     ) -> Result<(), Failure> {
         let seconds = args.length.as_secs_f64();
-        let rows: Vec<(&'static str, Histogram<u64>, u64)> = self.rows();
+        let rows: Vec<(&'static str, Histogram<u64>, u64)> = self.build_rows();
         let operations = rows
             .iter()
             .map(|(name, latencies, failed)| OperationJson::new(name, latencies, *failed, seconds));
         let data = BenchReport {
-            mix: value_name(&run.workload.mix),
-            distribution: value_name(&run.workload.distribution),
+            mix: format_enum_value(&run.workload.mix),
+            distribution: format_enum_value(&run.workload.distribution),
             keyspace: keyspace.name.clone(),
             n: keyspace.n,
             r: run.options.r.unwrap_or(keyspace.r),
@@ -157,15 +157,15 @@ impl BenchResults {
             warm_up_ms: args.warm_up.as_millis() as u64,
             measured_ms: args.length.as_millis() as u64,
             operations: operations.collect(),
-            errors: self.errors(),
+            errors: self.build_error_list(),
             unsent: self.unsent.to_string(),
             several_values: self.counts.siblings.to_string(),
-            processors: self.processors(),
-            verified: self.verified.map(|verified| self.verified_json(verified)),
+            processors: self.compute_cpu_usage(),
+            verified: self.verified.map(|verified| self.build_verification_json(verified)),
         };
         let answer = CommandResult {
-            heading: self.heading(settings, args, &data),
-            table: table(&rows, seconds),
+            heading: self.format_heading(settings, args, &data),
+            table: build_latency_table(&rows, seconds),
             names: Vec::new(),
             envelope: &Envelope::from_view("kvctl.bench/v1", view, data),
         };
@@ -174,8 +174,8 @@ impl BenchResults {
 
     /// Returns the exit code of the run: 11 if verification failed, 12 if some requests failed, and
     /// 0 if all succeeded.
-    pub(super) fn exit(&self, keyspace: &Keyspace, options: &RequestOptions) -> Exit {
-        let Counts { stale: old, corrupt: damaged, .. } = self.counts;
+    pub(super) fn exit_code(&self, keyspace: &Keyspace, options: &RequestOptions) -> Exit {
+        let RequestStats { stale: old, corrupt: damaged, .. } = self.counts;
         let (r, w) = (options.r.unwrap_or(keyspace.r), options.w.unwrap_or(keyspace.w));
         let must_be_new = match keyspace.mode() {
             // A linearizable request waits for a majority even if `r` or `w` is lower.
@@ -192,20 +192,20 @@ impl BenchResults {
     }
 
     /// Returns a row for each operation type that occurred, and a total row if there were several.
-    fn rows(&self) -> Vec<(&'static str, Histogram<u64>, u64)> {
+    fn build_rows(&self) -> Vec<(&'static str, Histogram<u64>, u64)> {
         let of = |operation: Operation| {
-            let failed = self.counts.failures(Some(operation));
+            let failed = self.counts.failure_count(Some(operation));
             (operation.name(), self.counts.histogram(operation).clone(), failed)
         };
         let rows = Operation::ALL.map(of).into_iter();
         let mut rows: Vec<_> = rows.filter(|(_, it, failed)| it.len() + failed > 0).collect();
         if rows.len() != 1 {
-            rows.push(("all", self.counts.total_histogram(), self.counts.failures(None)));
+            rows.push(("all", self.counts.total_histogram(), self.counts.failure_count(None)));
         }
         rows
     }
 
-    fn errors(&self) -> Vec<ErrorJson> {
+    fn build_error_list(&self) -> Vec<ErrorJson> {
         let failed = self.counts.failed.iter();
         let error =
             |((operation, code), (_, count)): (&(Operation, &'static str), &(Exit, u64))| {
@@ -214,7 +214,7 @@ impl BenchResults {
         failed.map(error).collect()
     }
 
-    fn processors(&self) -> CpuUsageJson {
+    fn compute_cpu_usage(&self) -> CpuUsageJson {
         let all: Option<f64> =
             self.servers.iter().map(|(_, share)| share.map(|share| share.seconds)).sum();
         let answered = self.counts.total_histogram().len();
@@ -229,7 +229,7 @@ impl BenchResults {
         }
     }
 
-    fn verified_json(&self, verified: VerificationResult) -> VerifiedJson {
+    fn build_verification_json(&self, verified: VerificationResult) -> VerifiedJson {
         VerifiedJson {
             keys: verified.keys.to_string(),
             lost: verified.lost.to_string(),
@@ -239,13 +239,18 @@ impl BenchResults {
         }
     }
 
-    fn heading(&self, settings: &Settings, args: &args::Bench, data: &BenchReport) -> String {
+    fn format_heading(
+        &self,
+        settings: &Settings,
+        args: &args::BenchArgs,
+        data: &BenchReport,
+    ) -> String {
         let mut lines = vec![
             format!(
                 "mix {} of {} with {}, {}  keyspace {} N={} R={} W={} {}",
                 data.mix,
                 counted(args.keys.into(), "key"),
-                format_sizes(args.size),
+                format_size_range(args.size),
                 data.distribution,
                 data.keyspace,
                 data.n,
@@ -265,7 +270,7 @@ impl BenchResults {
                 duration::format(args.length)
             ),
         ];
-        lines.extend(self.cpu_line(settings, &data.processors));
+        lines.extend(self.format_cpu_line(settings, &data.processors));
         let warning = if settings.ascii { "!" } else { "▲" };
         if self.unsent > 0 {
             let unsent = counted(self.unsent, "request");
@@ -278,14 +283,14 @@ impl BenchResults {
             lines.push(format!("gets returned siblings {} times", self.counts.siblings));
         }
         if let Some(verified) = self.verified {
-            lines.push(self.verification_line(verified, warning));
+            lines.push(self.format_verification_line(verified, warning));
         }
         let errors = data.errors.iter();
         lines.extend(errors.map(|it| format!("failed  {} {} {}", it.count, it.operation, it.code)));
-        lines.iter().map(|line| printable(line) + "\n").collect()
+        lines.iter().map(|line| escape_control_chars(line) + "\n").collect()
     }
 
-    fn cpu_line(&self, settings: &Settings, used: &CpuUsageJson) -> Option<String> {
+    fn format_cpu_line(&self, settings: &Settings, used: &CpuUsageJson) -> Option<String> {
         let micro = if settings.ascii { "us" } else { "µs" };
         let each = used.us_per_request?;
         let share = |it: &NodeCpuJson| Some(format!("{} {:.2}", it.node, it.processors?));
@@ -297,8 +302,8 @@ impl BenchResults {
         ))
     }
 
-    fn verification_line(&self, verified: VerificationResult, warning: &str) -> String {
-        let Counts { stale: old, corrupt: damaged, .. } = self.counts;
+    fn format_verification_line(&self, verified: VerificationResult, warning: &str) -> String {
+        let RequestStats { stale: old, corrupt: damaged, .. } = self.counts;
         let keys = counted(verified.keys, "key");
         if verified.lost + verified.damaged + old + damaged == 0 {
             return format!(
@@ -315,7 +320,7 @@ impl BenchResults {
 
 impl OperationJson {
     fn new(operation: &'static str, latencies: &Histogram<u64>, failed: u64, seconds: f64) -> Self {
-        let at = |q| quantile(latencies, q);
+        let at = |q| latency_at_quantile(latencies, q);
         Self {
             operation,
             answered: latencies.len().to_string(),
@@ -331,14 +336,15 @@ impl OperationJson {
     }
 }
 
-fn table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
+fn build_latency_table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
     let titles =
         ["OPERATION", "ANSWERED", "RATE", "P50", "P90", "P99", "P99.9", "MAX", "FAILED", "+MEAN"];
     let mut table = Table::new(&titles)
         .with_tsv_name("OPERATION", "what")
         .with_optional_columns(&["P90", "ANSWERED"]);
     for (name, latencies, failed) in rows {
-        let shown = |us: Option<u64>| Cell::from(us.map_or_else(|| "-".to_owned(), format_latency));
+        let latency_cell =
+            |us: Option<u64>| Cell::from(us.map_or_else(|| "-".to_owned(), format_latency));
         let tone = if *failed > 0 { Tone::Alarm } else { Tone::Plain };
         let mean = (!latencies.is_empty()).then(|| latencies.mean() as u64);
         let mut row = vec![
@@ -346,15 +352,17 @@ fn table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
             latencies.len().to_string().into(),
             format!("{:.0}/s", latencies.len() as f64 / seconds).into(),
         ];
-        row.extend([0.5, 0.9, 0.99, 0.999, 1.0].map(|q| shown(quantile(latencies, q))));
-        row.extend([Cell::with_tone(failed.to_string(), tone), shown(mean)]);
-        table.row(row);
+        row.extend(
+            [0.5, 0.9, 0.99, 0.999, 1.0].map(|q| latency_cell(latency_at_quantile(latencies, q))),
+        );
+        row.extend([Cell::with_tone(failed.to_string(), tone), latency_cell(mean)]);
+        table.add_row(row);
     }
     table
 }
 
 /// Returns the command-line spelling of an enum value.
-fn value_name(value: &impl ValueEnum) -> String {
+fn format_enum_value(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
 
@@ -363,8 +371,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn results(verified: Option<VerificationResult>) -> BenchResults {
-        let mut counts = Counts::new();
+    fn make_results(verified: Option<VerificationResult>) -> BenchResults {
+        let mut counts = RequestStats::new();
         counts.record_success(Operation::Get, Duration::from_millis(1));
         BenchResults { counts, unsent: 0, servers: Vec::new(), client_cpu: None, verified }
     }
@@ -375,7 +383,7 @@ mod tests {
             Keyspace { n: 3, r: 2, w: 2, mode: Mode::Strict as i32, ..Default::default() };
         let sloppy = Keyspace { mode: Mode::Sloppy as i32, ..keyspace.clone() };
         let sizes = args::SizeRange { min: 1, max: 1 };
-        let records = crate::commands::bulk::bench::records::Records { run: 0, sizes };
+        let records = crate::commands::bulk::bench::records::RecordGenerator { run: 0, sizes };
         let options = |r| RequestOptions {
             keyspace: String::new(),
             r,
@@ -384,37 +392,40 @@ mod tests {
             records,
         };
         let good = VerificationResult::new(3, &[]);
-        assert_eq!(results(Some(good)).exit(&keyspace, &options(None)), Exit::Ok);
-        let lost = VerificationResult::new(3, &[(1, Fault::Stale)]);
-        assert_eq!(results(Some(lost)).exit(&sloppy, &options(None)), Exit::NegativeResult);
-        let mut old = results(Some(good));
-        old.counts.record_fault(Fault::Stale);
-        assert_eq!(old.exit(&keyspace, &options(None)), Exit::NegativeResult);
+        assert_eq!(make_results(Some(good)).exit_code(&keyspace, &options(None)), Exit::Ok);
+        let lost = VerificationResult::new(3, &[(1, ReadViolation::Stale)]);
         assert_eq!(
-            old.exit(&sloppy, &options(None)),
+            make_results(Some(lost)).exit_code(&sloppy, &options(None)),
+            Exit::NegativeResult
+        );
+        let mut old = make_results(Some(good));
+        old.counts.record_fault(ReadViolation::Stale);
+        assert_eq!(old.exit_code(&keyspace, &options(None)), Exit::NegativeResult);
+        assert_eq!(
+            old.exit_code(&sloppy, &options(None)),
             Exit::Ok,
             "a sloppy keyspace allows stale reads"
         );
-        assert_eq!(old.exit(&keyspace, &options(Some(1))), Exit::Ok, "R=1 allows stale reads");
+        assert_eq!(old.exit_code(&keyspace, &options(Some(1))), Exit::Ok, "R=1 allows stale reads");
         let linearizable = Keyspace { mode: Mode::Linearizable as i32, ..keyspace.clone() };
         for r in [None, Some(1)] {
             assert_eq!(
-                old.exit(&linearizable, &options(r)),
+                old.exit_code(&linearizable, &options(r)),
                 Exit::NegativeResult,
                 "stale read with R={r:?}"
             );
         }
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
         old.counts.record_failure(Operation::Put, &failure);
-        assert_eq!(old.exit(&sloppy, &options(None)), Exit::Partial);
-        let mut none = BenchResults { counts: Counts::new(), ..results(None) };
+        assert_eq!(old.exit_code(&sloppy, &options(None)), Exit::Partial);
+        let mut none = BenchResults { counts: RequestStats::new(), ..make_results(None) };
         none.counts.record_failure(Operation::Put, &failure);
-        assert_eq!(none.exit(&sloppy, &options(None)), Exit::QuorumUnmet);
+        assert_eq!(none.exit_code(&sloppy, &options(None)), Exit::QuorumUnmet);
     }
 
     #[test]
     fn tsv_header_is_stable() {
         let header = "what\tanswered\trate\tp50\tp90\tp99\tp99.9\tmax\tfailed\tmean\n";
-        assert_eq!(table(&[], 1.0).tsv(), header);
+        assert_eq!(build_latency_table(&[], 1.0).render_tsv(), header);
     }
 }

@@ -21,27 +21,27 @@ impl Rng {
     }
 
     /// Returns a uniformly distributed number in `[0, 1)`.
-    pub(super) fn ratio(&mut self) -> f64 {
+    pub(super) fn next_fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// Returns a uniformly distributed integer below `bound`, or 0 if `bound` is 0.
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
+    pub(super) fn next_below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
 
     /// Returns a Zipf-distributed integer below `bound`, where 0 is the most likely. Uses
     /// rejection-inversion (Hörmann and Derflinger, 1996), which needs no table, so `bound` may
     /// change with every call.
-    pub(super) fn zipfian(&mut self, bound: u64) -> u64 {
+    pub(super) fn next_zipfian(&mut self, bound: u64) -> u64 {
         let most = bound.max(1) as f64;
-        let (from, to) = (integral(1.5) - 1.0, integral(most + 0.5));
-        let near = 2.0 - inverse_integral(integral(2.5) - density(2.0));
+        let (from, to) = (zipf_integral(1.5) - 1.0, zipf_integral(most + 0.5));
+        let near = 2.0 - zipf_inverse_integral(zipf_integral(2.5) - zipf_density(2.0));
         loop {
-            let under = to + self.ratio() * (from - to);
-            let at = inverse_integral(under);
+            let under = to + self.next_fraction() * (from - to);
+            let at = zipf_inverse_integral(under);
             let rank = at.round().clamp(1.0, most);
-            if rank - at <= near || under >= integral(rank + 0.5) - density(rank) {
+            if rank - at <= near || under >= zipf_integral(rank + 0.5) - zipf_density(rank) {
                 return rank as u64 - 1;
             }
         }
@@ -49,16 +49,16 @@ impl Rng {
 }
 
 /// Returns the frequency of rank `x` relative to the first rank.
-fn density(x: f64) -> f64 {
+fn zipf_density(x: f64) -> f64 {
     (-SKEW * x.ln()).exp()
 }
 
 /// Returns the integral of [`zipf_density`] from 1 to `x`.
-fn integral(x: f64) -> f64 {
+fn zipf_integral(x: f64) -> f64 {
     ((1.0 - SKEW) * x.ln()).exp_m1() / (1.0 - SKEW)
 }
 
-fn inverse_integral(area: f64) -> f64 {
+fn zipf_inverse_integral(area: f64) -> f64 {
     ((area * (1.0 - SKEW)).max(-1.0).ln_1p() / (1.0 - SKEW)).exp()
 }
 
@@ -73,7 +73,7 @@ mod tests {
         const DRAWN: usize = 400_000;
         let mut rng = Rng::new(7);
         let mut drawn = [0_u32; KEYS];
-        (0..DRAWN).for_each(|_| drawn[rng.zipfian(KEYS as u64) as usize] += 1);
+        (0..DRAWN).for_each(|_| drawn[rng.next_zipfian(KEYS as u64) as usize] += 1);
         let weight = |rank: usize| (rank as f64 + 1.0).powf(-SKEW);
         let all: f64 = (0..KEYS).map(weight).sum();
         for ranks in [0..1, 1..2, 2..3, 3..10, 10..100, 100..KEYS] {
@@ -90,9 +90,9 @@ mod tests {
         #[test]
         fn random_numbers_stay_within_bounds(seed: u64, bound in 1_u64..u64::from(u32::MAX)) {
             let mut rng = Rng::new(seed);
-            prop_assert!(rng.below(bound) < bound);
-            prop_assert!(rng.zipfian(bound) < bound);
-            prop_assert!((0.0..1.0).contains(&rng.ratio()));
+            prop_assert!(rng.next_below(bound) < bound);
+            prop_assert!(rng.next_zipfian(bound) < bound);
+            prop_assert!((0.0..1.0).contains(&rng.next_fraction()));
         }
     }
 }

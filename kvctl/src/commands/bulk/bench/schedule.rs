@@ -71,9 +71,9 @@ impl Schedule {
     }
 
     /// Returns the number of scheduled requests that were never sent because no client was free.
-    pub(super) fn unsent(&self) -> u64 {
+    pub(super) fn unsent_requests(&self) -> u64 {
         self.fixed.as_ref().map_or(0, |fixed| {
-            let due_by = |at: Instant| count_due(at - self.started, fixed.rate);
+            let due_by = |at: Instant| count_due_requests(at - self.started, fixed.rate);
             let passed = fixed.taken.load(Relaxed).max(due_by(self.measurement_start));
             due_by(self.until).saturating_sub(passed)
         })
@@ -84,7 +84,7 @@ fn release_due_requests(due: &Semaphore, started: Instant, until: Instant, rate:
     let mut given = 0;
     loop {
         let now = Instant::now();
-        let by_now = count_due(now.min(until) - started, rate);
+        let by_now = count_due_requests(now.min(until) - started, rate);
         due.add_permits((by_now - given) as usize);
         given = by_now;
         if now >= until {
@@ -102,7 +102,7 @@ fn due_offset(number: u64, rate: u32) -> Duration {
 }
 
 /// Returns the number of requests that are scheduled before the time offset `time`.
-fn count_due(time: Duration, rate: u32) -> u64 {
+fn count_due_requests(time: Duration, rate: u32) -> u64 {
     (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000) as u64
 }
 
@@ -115,8 +115,8 @@ mod tests {
         #[test]
         fn due_count_matches_due_offsets(number in 0_u64..1 << 30, rate in 1_u32..1_000_000) {
             let at = due_offset(number, rate);
-            prop_assert!(count_due(at, rate) <= number);
-            prop_assert_eq!(count_due(at + Duration::from_nanos(1), rate), number + 1);
+            prop_assert!(count_due_requests(at, rate) <= number);
+            prop_assert_eq!(count_due_requests(at + Duration::from_nanos(1), rate), number + 1);
         }
     }
 
@@ -130,7 +130,7 @@ mod tests {
         assert_eq!(schedule.next().await, Some(started));
         assert_eq!(schedule.next().await, Some(started + Duration::from_millis(10)));
         due.close();
-        assert_eq!((schedule.next().await, schedule.unsent()), (None, 8));
+        assert_eq!((schedule.next().await, schedule.unsent_requests()), (None, 8));
     }
 
     #[tokio::test]
@@ -141,8 +141,8 @@ mod tests {
         let fixed = Some(FixedRate { rate: 100, due: Arc::clone(&due), taken: AtomicU64::new(0) });
         let until = counted_from + Duration::from_millis(100);
         let schedule = Schedule { started, measurement_start: counted_from, until, fixed };
-        assert_eq!(schedule.unsent(), 10);
+        assert_eq!(schedule.unsent_requests(), 10);
         assert_eq!(schedule.next().await, Some(counted_from));
-        assert_eq!(schedule.unsent(), 9);
+        assert_eq!(schedule.unsent_requests(), 9);
     }
 }

@@ -1,6 +1,6 @@
 //! Measures the CPU time of the nodes (from their metrics) and of this process.
 
-use crate::http::Dial;
+use crate::http::HttpDialer;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::Method;
@@ -28,14 +28,14 @@ pub(super) struct CpuUsage {
 impl CpuSample {
     /// Samples the CPU time of this process and of the nodes at `addresses`, preserving their
     /// order.
-    pub(super) async fn now(dial: &Dial, addresses: &[String]) -> Self {
+    pub(super) async fn collect(dial: &HttpDialer, addresses: &[String]) -> Self {
         let by_nodes =
-            join_all(addresses.iter().map(|address| node_cpu_seconds(dial, address))).await;
-        Self { at: Instant::now(), by_nodes, local: local_cpu_seconds() }
+            join_all(addresses.iter().map(|address| fetch_node_cpu_seconds(dial, address))).await;
+        Self { at: Instant::now(), by_nodes, local: read_local_cpu_seconds() }
     }
 
     /// Returns the CPU usage of each node and of this process since an earlier sample.
-    pub(super) fn since(&self, before: &Self) -> (Vec<Option<CpuUsage>>, Option<CpuUsage>) {
+    pub(super) fn usage_since(&self, before: &Self) -> (Vec<Option<CpuUsage>>, Option<CpuUsage>) {
         let wall = (self.at - before.at).as_secs_f64().max(0.001);
         let share = |now: Option<f64>, before: Option<f64>| {
             // A restarted node's counter resets to 0.
@@ -47,7 +47,7 @@ impl CpuSample {
     }
 }
 
-async fn node_cpu_seconds(dial: &Dial, address: &str) -> Option<f64> {
+async fn fetch_node_cpu_seconds(dial: &HttpDialer, address: &str) -> Option<f64> {
     let mut connection = dial.connect(address).await.ok()?;
     let request = connection.send(Method::GET, "/metrics", &[], Bytes::new());
     let response = tokio::time::timeout(dial.timeout(), request).await.ok()?.ok()?;
@@ -59,7 +59,7 @@ fn parse_cpu_seconds(metrics: &str) -> Option<f64> {
 }
 
 /// Returns the CPU time of this process in seconds.
-fn local_cpu_seconds() -> Option<f64> {
+fn read_local_cpu_seconds() -> Option<f64> {
     proto::env::cpu_time().map(|time| time.as_secs_f64())
 }
 
@@ -79,7 +79,7 @@ mod tests {
         let before = CpuSample { at, by_nodes: vec![Some(1.0), None, Some(5.0)], local: Some(0.0) };
         let by_nodes = vec![Some(3.0), Some(1.0), Some(0.1)];
         let after = CpuSample { at: at + Duration::from_secs(4), by_nodes, local: Some(1.0) };
-        let (nodes, here) = after.since(&before);
+        let (nodes, here) = after.usage_since(&before);
         assert_eq!(nodes, [Some(CpuUsage { seconds: 2.0, processors: 0.5 }), None, None]);
         assert_eq!(here, Some(CpuUsage { seconds: 1.0, processors: 0.25 }));
     }

@@ -1,6 +1,6 @@
 //! Latency histograms and outcome counters.
 
-use super::ledger::Fault;
+use super::ledger::ReadViolation;
 use super::workload::Operation;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -18,7 +18,7 @@ const SHARDS: usize = 8;
 
 /// Latency histograms and outcome counts for a set of requests.
 #[derive(Clone, Debug)]
-pub(super) struct Counts {
+pub(super) struct RequestStats {
     latencies: [Histogram<u64>; 3],
     /// Number of failures by operation and error code.
     pub failed: BTreeMap<(Operation, &'static str), (Exit, u64)>,
@@ -28,7 +28,7 @@ pub(super) struct Counts {
     pub siblings: u64,
 }
 
-impl Counts {
+impl RequestStats {
     pub(super) fn new() -> Self {
         let most = LATENCY_MAX.as_micros() as u64;
         let latencies =
@@ -50,10 +50,10 @@ impl Counts {
         self.failed.entry((operation, failure.code())).or_insert((failure.exit, 0)).1 += 1;
     }
 
-    pub(super) fn record_fault(&mut self, fault: Fault) {
+    pub(super) fn record_fault(&mut self, fault: ReadViolation) {
         match fault {
-            Fault::Stale => self.stale += 1,
-            Fault::Corrupt => self.corrupt += 1,
+            ReadViolation::Stale => self.stale += 1,
+            ReadViolation::Corrupt => self.corrupt += 1,
         }
     }
 
@@ -73,13 +73,16 @@ impl Counts {
 
     /// Returns the number of failed requests for `operation`, or for all operations if `operation`
     /// is `None`.
-    pub(super) fn failures(&self, of: Option<Operation>) -> u64 {
-        let matching = self.failed.iter().filter(|((it, _), _)| of.is_none_or(|of| of == *it));
+    pub(super) fn failure_count(&self, operation: Option<Operation>) -> u64 {
+        let matching = self
+            .failed
+            .iter()
+            .filter(|((it, _), _)| operation.is_none_or(|operation| operation == *it));
         matching.map(|(_, (_, count))| count).sum()
     }
 
     /// Adds the counts in `other` to `self` and resets `other`.
-    fn take(&mut self, other: &mut Self) {
+    fn merge_from(&mut self, other: &mut Self) {
         for (all, more) in self.latencies.iter_mut().zip(&mut other.latencies) {
             *all += &*more;
             more.reset();
@@ -94,32 +97,32 @@ impl Counts {
 }
 
 /// Sharded counters that all clients record into.
-pub(super) struct Stats(Vec<Mutex<Counts>>);
+pub(super) struct ShardedStats(Vec<Mutex<RequestStats>>);
 
-impl Stats {
+impl ShardedStats {
     pub(super) fn new() -> Self {
-        Self((0..SHARDS).map(|_| Mutex::new(Counts::new())).collect())
+        Self((0..SHARDS).map(|_| Mutex::new(RequestStats::new())).collect())
     }
 
     /// Calls the closure with the counters of the shard that `client` is assigned to.
-    pub(super) fn count(&self, client: usize, count: impl FnOnce(&mut Counts)) {
+    pub(super) fn record(&self, client: usize, count: impl FnOnce(&mut RequestStats)) {
         count(&mut self.0[client % SHARDS].lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Returns and resets the counts recorded since the last call.
-    pub(super) fn take(&self) -> Counts {
-        let mut all = Counts::new();
+    pub(super) fn take(&self) -> RequestStats {
+        let mut all = RequestStats::new();
         for shard in &self.0 {
-            all.take(&mut shard.lock().unwrap_or_else(PoisonError::into_inner));
+            all.merge_from(&mut shard.lock().unwrap_or_else(PoisonError::into_inner));
         }
         all
     }
 
     /// Drains the counts recorded since the last call. The counts are added to `all` and also
     /// returned.
-    pub(super) fn drain(&self, all: &mut Counts) -> Counts {
+    pub(super) fn drain(&self, all: &mut RequestStats) -> RequestStats {
         let recent = self.take();
-        all.take(&mut recent.clone());
+        all.merge_from(&mut recent.clone());
         recent
     }
 }
@@ -130,24 +133,25 @@ mod tests {
 
     #[test]
     fn counts_from_all_shards_are_drained_exactly_once() {
-        let stats = Stats::new();
+        let stats = ShardedStats::new();
         for client in 0..20 {
-            stats.count(client, |counts| {
+            stats.record(client, |counts| {
                 counts.record_success(Operation::Get, Duration::from_millis(5))
             });
         }
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
-        stats.count(3, |counts| counts.record_failure(Operation::Put, &failure));
-        stats.count(4, |counts| counts.record_failure(Operation::Put, &failure));
-        let mut all = Counts::new();
+        stats.record(3, |counts| counts.record_failure(Operation::Put, &failure));
+        stats.record(4, |counts| counts.record_failure(Operation::Put, &failure));
+        let mut all = RequestStats::new();
         let recent = stats.drain(&mut all);
         assert_eq!((recent.total_histogram().len(), all.histogram(Operation::Get).len()), (20, 20));
-        assert_eq!((all.failures(None), all.failures(Some(Operation::Get))), (2, 0));
-        stats
-            .count(5, |counts| counts.record_success(Operation::Put, Duration::from_secs(100_000)));
+        assert_eq!((all.failure_count(None), all.failure_count(Some(Operation::Get))), (2, 0));
+        stats.record(5, |counts| {
+            counts.record_success(Operation::Put, Duration::from_secs(100_000))
+        });
         let recent = stats.drain(&mut all);
         assert_eq!(
-            (recent.total_histogram().len(), all.total_histogram().len(), all.failures(None)),
+            (recent.total_histogram().len(), all.total_histogram().len(), all.failure_count(None)),
             (1, 21, 2)
         );
         assert!(

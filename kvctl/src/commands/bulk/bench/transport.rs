@@ -1,7 +1,7 @@
 //! Sends one benchmark client's gets, puts and deletes over gRPC or HTTP.
 
-use super::records::Records;
-use crate::connection::server_ms;
+use super::records::RecordGenerator;
+use crate::connection::server_timeout_ms;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
@@ -35,7 +35,7 @@ pub(super) struct RequestOptions {
     pub r: Option<u32>,
     pub w: Option<u32>,
     pub timeout: Duration,
-    pub records: Records,
+    pub records: RecordGenerator,
 }
 
 /// A connection to a node.
@@ -57,7 +57,7 @@ impl Transport {
                     keyspace: options.keyspace.clone(),
                     key,
                     r: options.r,
-                    timeout_ms: server_ms(options.timeout),
+                    timeout_ms: server_timeout_ms(options.timeout),
                     explain: false,
                     ..Default::default()
                 };
@@ -66,9 +66,9 @@ impl Transport {
                 Ok(StoredValues { values: values.collect(), context: reply.context })
             }
             Self::Http(connection) => {
-                let path = options.path(&key, "r", options.r);
-                let answer = connection.send(Method::GET, &path, &[], Bytes::new());
-                parse_stored_values(await_http(options, answer).await?)
+                let path = options.build_http_path(&key, "r", options.r);
+                let response = connection.send(Method::GET, &path, &[], Bytes::new());
+                parse_stored_values(await_http_response(options, response).await?)
             }
         }
     }
@@ -81,7 +81,8 @@ impl Transport {
         (number, put): (u64, u32),
         context: Option<Bytes>,
     ) -> Result<(), Failure> {
-        let (key, value) = (options.records.key(number), options.records.value(number, put));
+        let (key, value) =
+            (options.records.key(number), options.records.generate_value(number, put));
         match self {
             Self::Grpc(client) => {
                 let request = PutRequest {
@@ -89,7 +90,7 @@ impl Transport {
                     key,
                     value,
                     w: options.w,
-                    timeout_ms: server_ms(options.timeout),
+                    timeout_ms: server_timeout_ms(options.timeout),
                     replace: context.is_none(),
                     context: context.unwrap_or_default(),
                     request_id: options.records.request_id(number, put),
@@ -100,9 +101,10 @@ impl Transport {
             Self::Http(connection) => {
                 let context = context.map(|context| context::to_text(&context));
                 let header = context.as_deref().map(|context| (CONTEXT, context));
-                let (path, headers) = (options.path(&key, "w", options.w), header.as_slice());
-                let answer = connection.send(Method::PUT, &path, headers, value);
-                check_success(&await_http(options, answer).await?)
+                let (path, headers) =
+                    (options.build_http_path(&key, "w", options.w), header.as_slice());
+                let response = connection.send(Method::PUT, &path, headers, value);
+                check_success(&await_http_response(options, response).await?)
             }
         }
     }
@@ -118,16 +120,16 @@ impl Transport {
                 let request = DeleteRequest {
                     keyspace: options.keyspace.clone(),
                     key,
-                    timeout_ms: server_ms(options.timeout),
+                    timeout_ms: server_timeout_ms(options.timeout),
                     replace: true,
                     ..Default::default()
                 };
                 call_grpc(options, "delete", client, request).await.map(drop)
             }
             Self::Http(connection) => {
-                let path = options.path(&key, "w", None);
-                let answer = connection.send(Method::DELETE, &path, &[], Bytes::new());
-                check_success(&await_http(options, answer).await?)
+                let path = options.build_http_path(&key, "w", None);
+                let response = connection.send(Method::DELETE, &path, &[], Bytes::new());
+                check_success(&await_http_response(options, response).await?)
             }
         }
     }
@@ -135,9 +137,9 @@ impl Transport {
 
 impl RequestOptions {
     /// Builds the HTTP path for a key. Benchmark keys never need escaping.
-    fn path(&self, key: &[u8], quorum: &str, count: Option<u32>) -> String {
+    fn build_http_path(&self, key: &[u8], quorum: &str, count: Option<u32>) -> String {
         let keyspace: String = self.keyspace.bytes().map(percent_encode).collect();
-        let (key, timeout_ms) = (String::from_utf8_lossy(key), server_ms(self.timeout));
+        let (key, timeout_ms) = (String::from_utf8_lossy(key), server_timeout_ms(self.timeout));
         let count = count.map(|count| format!("&{quorum}={count}")).unwrap_or_default();
         format!("/v1/kv/{keyspace}/{key}?timeout={timeout_ms}ms{count}")
     }
@@ -157,61 +159,61 @@ async fn call_grpc<R: Rpc>(
     request: R,
 ) -> Result<R::Reply, Failure> {
     let call = client.call(request, Some(options.timeout));
-    let answer = tokio::time::timeout(options.timeout, call).await;
-    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
-    answer.map_err(|status| Failure::from_status(&status, action))
+    let response = tokio::time::timeout(options.timeout, call).await;
+    let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
+    response.map_err(|status| Failure::from_status(&status, action))
 }
 
-async fn await_http(
+async fn await_http_response(
     options: &RequestOptions,
     call: impl Future<Output = Result<http::HttpResponse, String>>,
 ) -> Result<http::HttpResponse, Failure> {
     match tokio::time::timeout(options.timeout, call).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(why)) => Err(connection_lost(&why)),
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(reason)) => Err(connection_lost_error(&reason)),
         Err(_) => Err(Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "request timed out")),
     }
 }
 
 /// Returns the error for a lost connection.
-pub(super) fn connection_lost(why: &str) -> Failure {
-    Failure::new(Exit::Unreachable, "CONNECTION_LOST", "the connection was lost").why(why)
+pub(super) fn connection_lost_error(reason: &str) -> Failure {
+    Failure::new(Exit::Unreachable, "CONNECTION_LOST", "the connection was lost").why(reason)
 }
 
-fn parse_stored_values(answer: http::HttpResponse) -> Result<StoredValues, Failure> {
-    let context = answer.headers.get(CONTEXT).and_then(|context| context.to_str().ok());
+fn parse_stored_values(response: http::HttpResponse) -> Result<StoredValues, Failure> {
+    let context = response.headers.get(CONTEXT).and_then(|context| context.to_str().ok());
     let context = context.and_then(context::from_text).unwrap_or_default();
-    let values = match answer.status {
-        StatusCode::OK => vec![answer.body],
-        StatusCode::NOT_FOUND if error_code(&answer) == "NOT_FOUND" => Vec::new(),
+    let values = match response.status {
+        StatusCode::OK => vec![response.body],
+        StatusCode::NOT_FOUND if parse_error_code(&response) == "NOT_FOUND" => Vec::new(),
         StatusCode::CONFLICT => {
-            let found: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+            let found: Value = serde_json::from_slice(&response.body).unwrap_or_default();
             let values = found["values"].as_array().into_iter().flatten();
             let decoded =
                 values.map(|it| from_base64(it["value_b64"].as_str().unwrap_or_default()));
             decoded.map(|value| value.map(Bytes::from)).collect::<Result<_, _>>()?
         }
-        _ => return Err(http_failure(&answer)),
+        _ => return Err(parse_http_error(&response)),
     };
     Ok(StoredValues { values, context })
 }
 
-fn check_success(answer: &http::HttpResponse) -> Result<(), Failure> {
-    if answer.status.is_success() { Ok(()) } else { Err(http_failure(answer)) }
+fn check_success(response: &http::HttpResponse) -> Result<(), Failure> {
+    if response.status.is_success() { Ok(()) } else { Err(parse_http_error(response)) }
 }
 
-fn http_failure(answer: &http::HttpResponse) -> Failure {
-    let found = ErrorCode::from_str_name(&format!("ERROR_CODE_{}", error_code(answer)));
+fn parse_http_error(response: &http::HttpResponse) -> Failure {
+    let found = ErrorCode::from_str_name(&format!("ERROR_CODE_{}", parse_error_code(response)));
     match found {
         Some(found) => {
             Failure::new(Exit::from_code(found), code_name(found), "the request was rejected")
         }
-        None => Failure::new(Exit::Internal, "INTERNAL", format!("HTTP {}", answer.status)),
+        None => Failure::new(Exit::Internal, "INTERNAL", format!("HTTP {}", response.status)),
     }
 }
 
-fn error_code(answer: &http::HttpResponse) -> String {
-    let found: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+fn parse_error_code(response: &http::HttpResponse) -> String {
+    let found: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     found["code"].as_str().unwrap_or_default().to_owned()
 }
 
@@ -220,7 +222,7 @@ mod tests {
     use super::*;
     use hyper::HeaderMap;
 
-    fn http_response(status: u16, body: &'static str) -> http::HttpResponse {
+    fn make_http_response(status: u16, body: &'static str) -> http::HttpResponse {
         let status = StatusCode::from_u16(status).unwrap();
         http::HttpResponse {
             status,
@@ -231,17 +233,19 @@ mod tests {
 
     #[test]
     fn http_responses_map_to_the_same_results_as_grpc() {
-        let values = |answer| parse_stored_values(answer).map(|held| held.values);
-        assert_eq!(values(http_response(200, "x")).unwrap(), ["x"]);
-        assert!(values(http_response(404, r#"{"code":"NOT_FOUND"}"#)).unwrap().is_empty());
+        let values = |response| parse_stored_values(response).map(|held| held.values);
+        assert_eq!(values(make_http_response(200, "x")).unwrap(), ["x"]);
+        assert!(values(make_http_response(404, r#"{"code":"NOT_FOUND"}"#)).unwrap().is_empty());
         let several =
             r#"{"code":"SEVERAL_VALUES","values":[{"value_b64":"YQ=="},{"value_b64":"Yg=="}]}"#;
-        assert_eq!(values(http_response(409, several)).unwrap(), ["a", "b"]);
-        let unknown = values(http_response(404, r#"{"code":"KEYSPACE_UNKNOWN"}"#)).unwrap_err();
+        assert_eq!(values(make_http_response(409, several)).unwrap(), ["a", "b"]);
+        let unknown =
+            values(make_http_response(404, r#"{"code":"KEYSPACE_UNKNOWN"}"#)).unwrap_err();
         assert_eq!((unknown.code(), unknown.exit), ("KEYSPACE_UNKNOWN", Exit::NotFound));
-        let unmet = check_success(&http_response(503, r#"{"code":"QUORUM_UNMET"}"#)).unwrap_err();
+        let unmet =
+            check_success(&make_http_response(503, r#"{"code":"QUORUM_UNMET"}"#)).unwrap_err();
         assert_eq!((unmet.code(), unmet.exit), ("QUORUM_UNMET", Exit::QuorumUnmet));
-        assert_eq!(check_success(&http_response(500, "oops")).unwrap_err().code(), "INTERNAL");
-        assert!(check_success(&http_response(204, "")).is_ok());
+        assert_eq!(check_success(&make_http_response(500, "oops")).unwrap_err().code(), "INTERNAL");
+        assert!(check_success(&make_http_response(204, "")).is_ok());
     }
 }

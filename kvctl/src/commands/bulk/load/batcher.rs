@@ -2,11 +2,11 @@
 //! support batches, each request is retried individually.
 
 use super::expiry::Expiry;
-use super::target::Target;
+use super::target::TargetKeyspace;
 use crate::args::WriteQuorum;
 use crate::commands::data::put::strict_override;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -85,11 +85,11 @@ impl Batcher {
 impl BatchQueue {
     /// Sends the queued requests in batches until the [`Batcher`] is dropped. Gets use a read
     /// quorum of `r`.
-    pub(super) async fn send(
+    pub(super) async fn run(
         self,
         settings: &Settings,
         connection: &Connection,
-        target: &Target,
+        target: &TargetKeyspace,
         r: u32,
     ) {
         let gets = run_batches(self.gets, |keys: Vec<Bytes>| async move {
@@ -98,7 +98,7 @@ impl BatchQueue {
                     keyspace: settings.keyspace.clone(),
                     keys: keys.clone(),
                     r: Some(r),
-                    timeout_ms: server_ms(budget),
+                    timeout_ms: server_timeout_ms(budget),
                 })
                 .await;
             reply.map(|reply| reply.outcomes).unwrap_or_default()
@@ -114,7 +114,8 @@ impl BatchQueue {
                         retry,
                         ..put.clone()
                     };
-                    let (puts, timeout_ms) = (puts.iter().map(put).collect(), server_ms(budget));
+                    let (puts, timeout_ms) =
+                        (puts.iter().map(put).collect(), server_timeout_ms(budget));
                     PutManyRequest { puts, timeout_ms }
                 })
                 .await;
@@ -125,7 +126,7 @@ impl BatchQueue {
 }
 
 /// Builds a put request for a batch.
-pub(super) fn put_request(
+pub(super) fn build_put_request(
     settings: &Settings,
     key: &Bytes,
     (value, context, request_id): (Bytes, Bytes, Bytes),

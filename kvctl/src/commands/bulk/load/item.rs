@@ -13,9 +13,9 @@ pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 *
 
 /// One key to load.
 #[derive(Debug)]
-pub(crate) struct Item {
+pub(crate) struct LoadItem {
     pub key: Bytes,
-    pub values: Values,
+    pub values: ItemValues,
     /// Whether `values` is known to contain all of the key's values. It is false if an adjacent
     /// line could not be parsed, because that line may contain a sibling.
     pub is_complete: bool,
@@ -29,20 +29,20 @@ pub(crate) struct Item {
 }
 
 #[derive(Debug)]
-pub(crate) enum Values {
-    InMemory(Vec<Value>),
+pub(crate) enum ItemValues {
+    InMemory(Vec<LoadValue>),
     File(TreeFile),
     Invalid(Failure),
 }
 
 /// One value of a key. Siblings expire independently of each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Value {
+pub(crate) struct LoadValue {
     pub bytes: Bytes,
     pub expiry: Expiry,
 }
 
-impl From<Bytes> for Value {
+impl From<Bytes> for LoadValue {
     fn from(bytes: Bytes) -> Self {
         Self { bytes, expiry: Expiry::Default }
     }

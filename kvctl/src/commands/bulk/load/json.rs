@@ -83,7 +83,7 @@ impl<R: BufRead> ObjectReader<R> {
             if self.open_array.is_some() {
                 self.is_array = Some(true);
             }
-            self.skip(byte);
+            self.skip_byte(byte);
         }
     }
 
@@ -96,7 +96,7 @@ impl<R: BufRead> ObjectReader<R> {
             if is_next && self.is_array == Some(false) {
                 return Ok(ObjectEnd::Truncated);
             }
-            self.take(byte, text)?;
+            self.consume_byte(byte, text)?;
             match byte {
                 b'{' => depth += 1,
                 b'}' => depth -= 1,
@@ -124,14 +124,14 @@ impl<R: BufRead> ObjectReader<R> {
                 None => check_length(text)?,
                 Some(b'\n') => return Ok(false),
                 Some(byte) => {
-                    self.take(byte, text)?;
+                    self.consume_byte(byte, text)?;
                     if byte == b'"' {
                         return Ok(true);
                     }
                     // An escaped character never ends the string.
                     match self.peek()? {
                         None | Some(b'\n') => return Ok(false),
-                        Some(escaped) => self.take(escaped, text)?,
+                        Some(escaped) => self.consume_byte(escaped, text)?,
                     }
                 }
             }
@@ -146,7 +146,7 @@ impl<R: BufRead> ObjectReader<R> {
                 None | Some(b'\n' | b'{') => return Ok(true),
                 Some(b',') if self.is_array == Some(true) => return Ok(true),
                 Some(b']') => return Ok(self.is_array == Some(true)),
-                Some(blank @ (b' ' | b'\t' | b'\r' | b',')) => self.skip(blank),
+                Some(blank @ (b' ' | b'\t' | b'\r' | b',')) => self.skip_byte(blank),
                 Some(_) => return Ok(false),
             }
         }
@@ -157,7 +157,7 @@ impl<R: BufRead> ObjectReader<R> {
             match self.peek()? {
                 None | Some(b',' | b']' | b'\n') => return Ok(()),
                 Some(byte) => {
-                    self.take(byte, text)?;
+                    self.consume_byte(byte, text)?;
                     if byte == b'"' && !self.read_string(text)? {
                         return Ok(());
                     }
@@ -180,13 +180,13 @@ impl<R: BufRead> ObjectReader<R> {
         self.source.fill_buf().map(|bytes| bytes.first().copied())
     }
 
-    fn take(&mut self, byte: u8, text: &mut Vec<u8>) -> io::Result<()> {
+    fn consume_byte(&mut self, byte: u8, text: &mut Vec<u8>) -> io::Result<()> {
         text.push(byte);
-        self.skip(byte);
+        self.skip_byte(byte);
         check_length(text)
     }
 
-    fn skip(&mut self, byte: u8) {
+    fn skip_byte(&mut self, byte: u8) {
         self.source.consume(1);
         self.is_at_line_start = byte == b'\n';
         self.line += u64::from(self.is_at_line_start);
@@ -219,7 +219,7 @@ mod tests {
         Ok(pieces)
     }
 
-    fn objects() -> impl Strategy<Value = Vec<Value>> {
+    fn arbitrary_objects() -> impl Strategy<Value = Vec<Value>> {
         let text = "[a-z{}\\[\\],\"\\\\\n é]{0,8}";
         let object = (text, text, any::<i32>())
             .prop_map(|(a, b, n)| json!({ a.as_str(): b, "list": [n, { "inner": a }, []] }));
@@ -229,7 +229,7 @@ mod tests {
     proptest! {
         #[test]
         fn objects_are_found_in_any_layout(
-            objects in objects(),
+            objects in arbitrary_objects(),
             buffer_size in 1_usize..20,
         ) {
             let lines = |of: fn(&Value) -> serde_json::Result<String>, between: &str| {

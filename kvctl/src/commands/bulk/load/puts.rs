@@ -2,7 +2,7 @@
 //! I/O.
 
 use super::expiry::Expiry;
-use super::item::Value;
+use super::item::LoadValue;
 use crate::args::OnConflict;
 use crate::counter;
 use crate::error::Failure;
@@ -23,12 +23,12 @@ pub(super) enum KeyAction {
     /// which would inflate a counter.
     InflatesCounter,
     /// The puts to send, in order.
-    Put(Vec<Put>),
+    Put(Vec<PlannedPut>),
 }
 
 /// A put to send, consisting of a value and the causal context of the values that it replaces.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Put {
+pub(super) struct PlannedPut {
     pub value: Bytes,
     pub expiry: Expiry,
     pub context: Bytes,
@@ -43,7 +43,7 @@ pub(super) struct Put {
 /// kept, because they may be different nodes' contributions to a counter.
 pub(super) struct DesiredState<'a> {
     pub key: &'a [u8],
-    pub values: &'a [Value],
+    pub values: &'a [LoadValue],
     /// Whether `values` is known to contain all of the key's values in the source.
     pub is_complete: bool,
     /// The key's causal context at the time of the dump.
@@ -61,7 +61,7 @@ pub(super) struct DesiredState<'a> {
 pub(super) fn plan_key(
     policy: OnConflict,
     found: &GetReply,
-    proven: bool,
+    has_write_quorum: bool,
     desired: &DesiredState<'_>,
 ) -> KeyAction {
     let stored_expiry = |sibling: &Sibling| Expiry::from_timestamp(sibling.expires_at_ms);
@@ -75,7 +75,7 @@ pub(super) fn plan_key(
     let has_other_part = existing.iter().any(|it| {
         let stored = existing.iter().filter(|other| other.value == it.value).count();
         let loaded = desired.values.iter().filter(|value| value.bytes == it.value).count();
-        stored > loaded && counter::may_be_part(it)
+        stored > loaded && counter::may_be_counter_part(it)
     });
     let held = |at: usize| {
         let mut equal = existing.iter().filter(|sibling| sibling.value == desired.values[at].bytes);
@@ -100,28 +100,29 @@ pub(super) fn plan_key(
     let same = existing.len() == desired.values.len() && (0..existing.len()).all(is_current);
     // Only an increment creates a typed counter, so an interrupted load cannot have left it.
     let is_counting = has_other_part || existing.iter().any(|it| it.is_counter);
-    if policy == OnConflict::Skip && (others || is_counting || same && proven) {
+    if policy == OnConflict::Skip && (others || is_counting || same && has_write_quorum) {
         return KeyAction::Skip;
     }
-    if same && proven {
+    if same && has_write_quorum {
         return KeyAction::UpToDate;
     }
     let adds = (keeps || !desired.is_complete) && !existing.is_empty();
     if !desired.keeps_siblings && (desired.values.len() > 1 || adds && others) {
         return KeyAction::NeedsSiblings;
     }
-    let is_new_part =
-        |at: usize| held(at).is_none() && counter::integer(&desired.values[at].bytes).is_some();
+    let is_new_part = |at: usize| {
+        held(at).is_none() && counter::parse_integer(&desired.values[at].bytes).is_some()
+    };
     let adds_part = adds && (0..desired.values.len()).any(is_new_part);
     if desired.protects_counters && adds_part && has_other_part {
         return KeyAction::InflatesCounter;
     }
-    let put = |at: usize, context: &Bytes, seen: &Bytes| Put {
+    let put = |at: usize, context: &Bytes, seen: &Bytes| PlannedPut {
         value: desired.values[at].bytes.clone(),
         expiry: desired.values[at].expiry,
         context: context.clone(),
         fallback_context: None,
-        request_id: desired.request_id(at, seen),
+        request_id: desired.derive_request_id(at, seen),
     };
     let blind = Bytes::new();
     if adds {
@@ -135,12 +136,12 @@ pub(super) fn plan_key(
             Some(it) if it.context.is_empty() => None,
             // The sibling's own context replaces only that sibling.
             Some(it) if needs_new_expiry(at, it) => Some(put(at, &it.context, &it.context)),
-            Some(it) if !proven => {
-                Some(Put { expiry: stored_expiry(it), ..put(at, &it.context, &it.context) })
+            Some(it) if !has_write_quorum => {
+                Some(PlannedPut { expiry: stored_expiry(it), ..put(at, &it.context, &it.context) })
             }
             Some(_) => None,
         });
-        let puts: Vec<Put> = puts.collect();
+        let puts: Vec<PlannedPut> = puts.collect();
         return if puts.is_empty() { KeyAction::UpToDate } else { KeyAction::Put(puts) };
     }
     // Only the last put replaces the old values, so an earlier interruption loses nothing.
@@ -148,7 +149,7 @@ pub(super) fn plan_key(
     let seen = &found.context;
     let puts = (0..=last).map(|at| match at == last {
         true => put(at, seen, seen),
-        false => Put { fallback_context: Some(seen.clone()), ..put(at, &blind, seen) },
+        false => PlannedPut { fallback_context: Some(seen.clone()), ..put(at, &blind, seen) },
     });
     KeyAction::Put(puts.collect())
 }
@@ -156,10 +157,10 @@ pub(super) fn plan_key(
 /// If all values are identical, keeps only the value that expires last. Identical siblings result
 /// from concurrent adds of a set member, for example. Identical integers are all kept, because they
 /// may be contributions to a counter. `values` must be sorted.
-pub(super) fn merge_identical(values: &mut Vec<Value>) {
+pub(super) fn merge_identical_values(values: &mut Vec<LoadValue>) {
     if let [first, .., last] = &values[..]
         && first.bytes == last.bytes
-        && counter::integer(&first.bytes).is_none()
+        && counter::parse_integer(&first.bytes).is_none()
     {
         values.drain(..values.len() - 1);
     }
@@ -167,24 +168,24 @@ pub(super) fn merge_identical(values: &mut Vec<Value>) {
 
 /// Removes all empty values except the one that expires last, which matches what a get returns.
 /// `values` must be sorted.
-pub(super) fn merge_empty(values: &mut Vec<Value>) {
+pub(super) fn merge_empty_values(values: &mut Vec<LoadValue>) {
     let empty = values.iter().take_while(|value| value.bytes.is_empty()).count();
     values.drain(..empty.saturating_sub(1));
 }
 
 /// Replaces multiple integer values with their sum. The sum gets the latest expiry of the integers
 /// that it replaces.
-pub(super) fn sum_integers(values: &mut Vec<Value>) -> Result<(), Failure> {
-    let Some(sum) = counter::sum_of_parts(values.iter().map(|value| &value.bytes[..])) else {
+pub(super) fn sum_integers(values: &mut Vec<LoadValue>) -> Result<(), Failure> {
+    let Some(sum) = counter::sum_counter_parts(values.iter().map(|value| &value.bytes[..])) else {
         return Ok(());
     };
     if i64::try_from(sum).is_err() {
         let what = format!("the sum {sum} does not fit in a signed 64-bit counter");
         return Err(Failure::usage(what).state("the key was not changed"));
     }
-    let parts = values.extract_if(.., |value| counter::integer(&value.bytes).is_some());
+    let parts = values.extract_if(.., |value| counter::parse_integer(&value.bytes).is_some());
     let expiry = parts.map(|part| part.expiry).max().unwrap_or(Expiry::Never);
-    values.push(Value { bytes: sum.to_string().into(), expiry });
+    values.push(LoadValue { bytes: sum.to_string().into(), expiry });
     Ok(())
 }
 
@@ -196,7 +197,7 @@ impl DesiredState<'_> {
     }
 
     /// Derives the request ID for the put of a value from the put's contents.
-    fn request_id(&self, at: usize, seen: &[u8]) -> Bytes {
+    fn derive_request_id(&self, at: usize, seen: &[u8]) -> Bytes {
         let mut hasher = Sha256::new();
         for part in [self.key, seen, &self.values[at].bytes] {
             hasher.update((part.len() as u64).to_be_bytes());
@@ -235,7 +236,7 @@ mod tests {
             }
         }
 
-        fn put(&mut self, put: &Put) {
+        fn put(&mut self, put: &PlannedPut) {
             let tried =
                 |(_, value, id): &(u32, Bytes, Bytes)| *id == put.request_id && *value == put.value;
             if self.siblings.iter().any(tried) {
@@ -252,7 +253,7 @@ mod tests {
         fn put_from_other_client(&mut self, value: &Bytes, context: Bytes) {
             let request_id = Bytes::copy_from_slice(&self.seen.to_le_bytes());
             let (value, expiry) = (value.clone(), Expiry::Never);
-            self.put(&Put { value, expiry, context, fallback_context: None, request_id });
+            self.put(&PlannedPut { value, expiry, context, fallback_context: None, request_id });
         }
 
         fn values(&self) -> Vec<&Bytes> {
@@ -261,19 +262,27 @@ mod tests {
             values
         }
 
-        fn plan_key(&self, policy: OnConflict, values: &[Bytes]) -> Vec<Put> {
-            match plan_key(policy, &self.get(), true, &desired_state(&permanent(values))) {
+        fn plan_key(&self, policy: OnConflict, values: &[Bytes]) -> Vec<PlannedPut> {
+            match plan_key(
+                policy,
+                &self.get(),
+                true,
+                &make_desired_state(&make_permanent_values(values)),
+            ) {
                 KeyAction::Put(puts) => puts,
                 _ => Vec::new(),
             }
         }
     }
 
-    fn permanent(values: &[Bytes]) -> Vec<Value> {
-        values.iter().map(|bytes| Value { bytes: bytes.clone(), expiry: Expiry::Never }).collect()
+    fn make_permanent_values(values: &[Bytes]) -> Vec<LoadValue> {
+        values
+            .iter()
+            .map(|bytes| LoadValue { bytes: bytes.clone(), expiry: Expiry::Never })
+            .collect()
     }
 
-    fn desired_state(values: &[Value]) -> DesiredState<'_> {
+    fn make_desired_state(values: &[LoadValue]) -> DesiredState<'_> {
         DesiredState {
             key: b"k",
             values,
@@ -285,17 +294,17 @@ mod tests {
         }
     }
 
-    fn values(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Bytes>> {
+    fn arbitrary_values(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Bytes>> {
         let value = prop::sample::select(vec!["a", "b", "c", "d"]).prop_map(Bytes::from);
         prop::collection::vec(value, count)
     }
 
-    fn distinct(values: Vec<Bytes>) -> Vec<Bytes> {
+    fn deduplicate(values: Vec<Bytes>) -> Vec<Bytes> {
         BTreeSet::from_iter(values).into_iter().collect()
     }
 
     #[test]
-    fn equal_values_keep_their_multiplicity() {
+    fn duplicate_values_are_all_stored() {
         // The parts of a counter that three nodes have incremented.
         let parts = ["2", "5", "5"].map(Bytes::from);
         for cut_off in 0..=3 {
@@ -310,32 +319,32 @@ mod tests {
         }
     }
 
-    fn conflict_policy() -> impl Strategy<Value = OnConflict> {
+    fn arbitrary_conflict_policy() -> impl Strategy<Value = OnConflict> {
         prop::sample::select(vec![OnConflict::Replace, OnConflict::Sibling, OnConflict::Skip])
     }
 
-    fn parts() -> impl Strategy<Value = Vec<Bytes>> {
+    fn arbitrary_counter_parts() -> impl Strategy<Value = Vec<Bytes>> {
         let part = prop::sample::select(vec!["1", "5", "5\n", "text"]).prop_map(Bytes::from);
         prop::collection::vec(part, 1..4)
     }
 
     proptest! {
         #[test]
-        fn counter_ends_with_its_original_sum_or_the_source_sum(
-            before in parts(),
-            mut source in parts(),
-            policy in conflict_policy(),
+        fn loaded_counter_has_either_its_original_sum_or_the_source_sum(
+            before in arbitrary_counter_parts(),
+            mut source in arbitrary_counter_parts(),
+            policy in arbitrary_conflict_policy(),
             is_all: bool,
         ) {
             let sum = |values: Vec<&Bytes>| -> i64 {
-                values.into_iter().filter_map(|value| counter::integer(value)).sum()
+                values.into_iter().filter_map(|value| counter::parse_integer(value)).sum()
             };
             let mut key = ModelKey::default();
             before.iter().for_each(|value| key.put_from_other_client(value, Bytes::new()));
             let original = sum(key.values());
             source.sort();
-            let values = permanent(&source);
-            let desired = DesiredState { is_complete: is_all, ..desired_state(&values) };
+            let values = make_permanent_values(&source);
+            let desired = DesiredState { is_complete: is_all, ..make_desired_state(&values) };
             if let KeyAction::Put(puts) = plan_key(policy, &key.get(), true, &desired) {
                 puts.iter().for_each(|put| key.put(put));
             }
@@ -344,15 +353,15 @@ mod tests {
 
         #[test]
         fn repeating_an_interrupted_load_completes_it(
-            before in values(0..4),
-            desired in values(1..4),
-            policy in conflict_policy(),
+            before in arbitrary_values(0..4),
+            desired in arbitrary_values(1..4),
+            policy in arbitrary_conflict_policy(),
             sent in 0_usize..4,
             is_last_late: bool,
         ) {
             let mut key = ModelKey::default();
             before.iter().for_each(|value| key.put_from_other_client(value, Bytes::new()));
-            let desired = distinct(desired);
+            let desired = deduplicate(desired);
             let mut begun = key.plan_key(policy, &desired);
             begun.truncate(sent);
             // This put from the killed load arrives after the next load has read the key.
@@ -381,13 +390,13 @@ mod tests {
 
         #[test]
         fn old_values_remain_until_all_new_values_are_written(
-            before in values(1..4),
-            desired in values(2..4),
+            before in arbitrary_values(1..4),
+            desired in arbitrary_values(2..4),
             sent in 0_usize..3,
         ) {
             let mut key = ModelKey::default();
             before.iter().for_each(|value| key.put_from_other_client(value, Bytes::new()));
-            let desired = distinct(desired);
+            let desired = deduplicate(desired);
             prop_assume!(sent < desired.len());
             let puts = key.plan_key(OnConflict::Replace, &desired);
             puts.iter().take(sent).for_each(|put| key.put(put));
@@ -402,8 +411,8 @@ mod tests {
         key.put_from_other_client(&old, Bytes::new());
         let context = key.get().context;
         let load = |key: &mut ModelKey, policy| {
-            let values = permanent(std::slice::from_ref(&new));
-            let desired = DesiredState { context: Some(&context), ..desired_state(&values) };
+            let values = make_permanent_values(std::slice::from_ref(&new));
+            let desired = DesiredState { context: Some(&context), ..make_desired_state(&values) };
             if let KeyAction::Put(puts) = plan_key(policy, &key.get(), true, &desired) {
                 puts.iter().for_each(|put| key.put(put));
             }
@@ -430,7 +439,7 @@ mod tests {
             ..Sibling::default()
         };
         let found = GetReply { siblings: vec![sibling], context, ..GetReply::default() };
-        for (policy, proven, expiry, written) in [
+        for (policy, has_write_quorum, expiry, written) in [
             (Replace, true, Expiry::At(stored - 100), None),
             (Replace, true, earlier, Some(earlier)),
             (Replace, true, Expiry::Never, Some(Expiry::Never)),
@@ -441,12 +450,13 @@ mod tests {
             (Skip, true, later, None),
             (Skip, false, later, Some(Expiry::At(stored))),
         ] {
-            let values = [Value { bytes: value.clone(), expiry }];
-            let put = match plan_key(policy, &found, proven, &desired_state(&values)) {
+            let values = [LoadValue { bytes: value.clone(), expiry }];
+            let put = match plan_key(policy, &found, has_write_quorum, &make_desired_state(&values))
+            {
                 KeyAction::Put(puts) => Some(puts[0].expiry),
                 _ => None,
             };
-            assert_eq!(put, written, "{policy:?}, proven: {proven}, {expiry:?}");
+            assert_eq!(put, written, "{policy:?}, proven: {has_write_quorum}, {expiry:?}");
         }
     }
 
@@ -455,9 +465,11 @@ mod tests {
         let mut key = ModelKey::default();
         let values = [Bytes::from("a")];
         key.plan_key(OnConflict::Replace, &values).iter().for_each(|put| key.put(put));
-        let values = permanent(&values);
-        let desired = desired_state(&values);
-        let todo = |proven| plan_key(OnConflict::Replace, &key.get(), proven, &desired);
+        let values = make_permanent_values(&values);
+        let desired = make_desired_state(&values);
+        let todo = |has_write_quorum| {
+            plan_key(OnConflict::Replace, &key.get(), has_write_quorum, &desired)
+        };
         assert_eq!(todo(true), KeyAction::UpToDate);
         assert!(matches!(todo(false), KeyAction::Put(puts) if puts.len() == 1));
     }

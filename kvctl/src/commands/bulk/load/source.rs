@@ -1,10 +1,10 @@
 //! Input sources of `load`: JSON, a table or a directory tree.
 
 use super::expiry::Expiry;
-use super::item::{Columns, Item, SourcePosition, TEXT_BYTES_MAX, Value, Values};
+use super::item::{Columns, ItemValues, LoadItem, LoadValue, SourcePosition, TEXT_BYTES_MAX};
 use super::json::{ObjectReader, ObjectText};
-use super::table::{TableReader, declared_separator, header_columns};
-use crate::args::Load;
+use super::table::{TableReader, parse_declared_separator, parse_header_columns};
+use crate::args::LoadArgs;
 use crate::commands::bulk::tree::{self, TreeFile};
 use crate::error::Failure;
 use crate::text::decode_source;
@@ -39,16 +39,16 @@ pub(crate) struct Source {
 }
 
 /// An iterator over the items to load, which ends at the first error.
-pub(crate) type Items = Box<dyn Iterator<Item = Result<Item, Failure>> + Send>;
+pub(crate) type Items = Box<dyn Iterator<Item = Result<LoadItem, Failure>> + Send>;
 
 /// Opens the input source selected by the arguments. This may block on a pipe, because it reads the
 /// first bytes to detect the format.
-pub(super) fn open(args: &Load) -> Result<Source, Failure> {
+pub(super) fn open_source(args: &LoadArgs) -> Result<Source, Failure> {
     if let Some(folder) = &args.tree {
-        let prefix = key::prefix(args.prefix.clone());
-        let files = tree::walk(folder)?;
+        let prefix = key::parse_prefix(args.prefix.clone());
+        let files = tree::list_files(folder)?;
         let total = files.iter().map(|file| file.length).sum();
-        let items = files.into_iter().map(move |file| Ok(tree_item(&prefix, file)));
+        let items = files.into_iter().map(move |file| Ok(make_tree_item(&prefix, file)));
         return Ok(Source { items: Box::new(items), total: Some(total) });
     }
     let path = args.file.as_deref().unwrap_or(Path::new("-"));
@@ -67,15 +67,15 @@ pub(super) fn open(args: &Load) -> Result<Source, Failure> {
     Ok(Source { items, total })
 }
 
-fn tree_item(prefix: &Bytes, file: TreeFile) -> Item {
+fn make_tree_item(prefix: &Bytes, file: TreeFile) -> LoadItem {
     let name = [prefix.as_ref(), &file.relative_path].concat();
     let place = SourcePosition::File(file.path.clone());
     let source_bytes = file.length;
-    let (key, values) = match key::check(name.clone()) {
-        Ok(key) => (key, Values::File(file)),
-        Err(failure) => (name.into(), Values::Invalid(failure)),
+    let (key, values) = match key::validate(name.clone()) {
+        Ok(key) => (key, ItemValues::File(file)),
+        Err(failure) => (name.into(), ItemValues::Invalid(failure)),
     };
-    Item {
+    LoadItem {
         key,
         values,
         is_complete: true,
@@ -96,7 +96,7 @@ fn parse_items(
     let unusable = |error: io::Error| Failure::usage(format!("{name}: {error}"));
     let mut text = decode_source(source).map_err(unusable)?;
     let mut head = Vec::new();
-    let first = next_line(&mut text.reader, &mut head).map_err(unusable)?;
+    let first = read_non_blank_line(&mut text.reader, &mut head).map_err(unusable)?;
     if let Some((_, decompressor)) =
         COMPRESSED_FORMATS.iter().find(|(magic, _)| first.starts_with(magic))
     {
@@ -107,13 +107,16 @@ fn parse_items(
         return Err(Failure::usage(format!("{name} is a spreadsheet workbook or an archive"))
             .why("export the sheet as CSV to load it"));
     }
-    let is_json = starts_json(&first);
+    let is_json = looks_like_json(&first);
     if !is_json && columns.is_none() {
         // Stray output before the first object invalidates only its own line.
-        let second = next_line(&mut text.reader, &mut head).map_err(unusable)?;
-        let names =
-            header_columns(if declared_separator(&first).is_some() { &second } else { &first });
-        if names.len() > 1 && !starts_json(&second) {
+        let second = read_non_blank_line(&mut text.reader, &mut head).map_err(unusable)?;
+        let names = parse_header_columns(if parse_declared_separator(&first).is_some() {
+            &second
+        } else {
+            &first
+        });
+        if names.len() > 1 && !looks_like_json(&second) {
             return Err(missing_key_column_error(name, &names));
         }
     }
@@ -134,7 +137,7 @@ const WORKBOOK_MAGIC: &[u8] = b"PK\x03\x04";
 
 /// Returns the next non-blank line. Every line read, including skipped blank lines, is also
 /// appended to `head`.
-fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>> {
+fn read_non_blank_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>> {
     loop {
         let start = head.len();
         from.by_ref().take(HEAD_BYTES_MAX).read_until(b'\n', head)?;
@@ -147,7 +150,7 @@ fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>>
 
 /// Returns whether a line starts a JSON object or an array of objects. A leading `[` alone is not
 /// sufficient, because a table column may have a name such as `[id]`.
-fn starts_json(line: &[u8]) -> bool {
+fn looks_like_json(line: &[u8]) -> bool {
     match line.trim_ascii_start() {
         [b'{', ..] => true,
         [b'[', rest @ ..] => matches!(rest.trim_ascii_start(), [] | [b'{' | b']', ..]),
@@ -169,7 +172,7 @@ struct JsonItems<R> {
     columns: Option<Columns>,
     /// The lookahead item, which was read to find the end of the previous key's siblings and has
     /// not been returned yet.
-    ahead: Option<Result<Item, Failure>>,
+    ahead: Option<Result<LoadItem, Failure>>,
     /// The key of the previous line, if that line was invalid.
     invalid_key: Option<Bytes>,
 }
@@ -179,39 +182,42 @@ impl<R: BufRead> JsonItems<R> {
         Self { objects: ObjectReader::new(source), columns, ahead: None, invalid_key: None }
     }
 
-    fn read(&mut self) -> Option<Result<Item, Failure>> {
+    fn read_item(&mut self) -> Option<Result<LoadItem, Failure>> {
         if self.ahead.is_some() {
             return self.ahead.take();
         }
-        let piece = self.objects.next().map_err(|error| {
-            let what = format!("line {}: {error}", self.objects.line);
-            Failure::usage(what).state("all earlier lines were loaded")
+        let object = self.objects.next().map_err(|error| {
+            let message = format!("line {}: {error}", self.objects.line);
+            Failure::usage(message).state("all earlier lines were loaded")
         });
-        piece.transpose().map(|piece| piece.map(|piece| parse_item(&piece, self.columns.as_ref())))
+        object
+            .transpose()
+            .map(|object| object.map(|object| parse_item(&object, self.columns.as_ref())))
     }
 }
 
 impl<R: BufRead> Iterator for JsonItems<R> {
-    type Item = Result<Item, Failure>;
+    type Item = Result<LoadItem, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut item = match self.read()? {
+        let mut item = match self.read_item()? {
             Ok(item) => item,
             failed => return Some(failed),
         };
-        let before = std::mem::replace(&mut self.invalid_key, unmatched_key(&item));
+        let before = std::mem::replace(&mut self.invalid_key, key_of_unmatched_line(&item));
         // Only dumps contain siblings, and all siblings of a key have the same context.
         if item.context.is_none() {
             return Some(Ok(item));
         }
-        item.is_complete = !before.is_some_and(|lost| may_be_sibling(&item, &lost));
-        while let Some(next) = self.read() {
+        item.is_complete = !before.is_some_and(|invalid_key| may_be_sibling(&item, &invalid_key));
+        while let Some(next) = self.read_item() {
             match next {
                 Ok(next) if is_sibling(&item, &next) => add_sibling(&mut item, next),
                 other => {
                     // At a read error, the key of the following line is unknown.
-                    let lost = other.as_ref().map_or(Some(NO_KEY), unmatched_key);
-                    item.is_complete &= !lost.is_some_and(|lost| may_be_sibling(&item, &lost));
+                    let invalid_key = other.as_ref().map_or(Some(NO_KEY), key_of_unmatched_line);
+                    item.is_complete &=
+                        !invalid_key.is_some_and(|invalid_key| may_be_sibling(&item, &invalid_key));
                     self.ahead = Some(other);
                     break;
                 }
@@ -226,32 +232,33 @@ const NO_KEY: Bytes = Bytes::new();
 
 /// Returns the item's key if its line is invalid and has no causal context. Such a line cannot be
 /// matched to its siblings.
-fn unmatched_key(item: &Item) -> Option<Bytes> {
-    (matches!(item.values, Values::Invalid(_)) && item.context.is_none()).then(|| item.key.clone())
+fn key_of_unmatched_line(item: &LoadItem) -> Option<Bytes> {
+    (matches!(item.values, ItemValues::Invalid(_)) && item.context.is_none())
+        .then(|| item.key.clone())
 }
 
-fn may_be_sibling(item: &Item, lost: &Bytes) -> bool {
-    *lost == NO_KEY || *lost == item.key
+fn may_be_sibling(item: &LoadItem, invalid_key: &Bytes) -> bool {
+    *invalid_key == NO_KEY || *invalid_key == item.key
 }
 
-fn is_sibling(item: &Item, next: &Item) -> bool {
+fn is_sibling(item: &LoadItem, next: &LoadItem) -> bool {
     item.key == next.key && item.context == next.context
 }
 
 /// Adds a sibling to an item. If any sibling is invalid, the whole item becomes invalid, because
 /// loading only the valid siblings would overwrite the stored copy of the invalid one.
-fn add_sibling(item: &mut Item, next: Item) {
+fn add_sibling(item: &mut LoadItem, next: LoadItem) {
     item.source_bytes += next.source_bytes;
     item.unknown_fields.extend(next.unknown_fields);
     match (&mut item.values, next.values) {
-        (Values::InMemory(values), Values::InMemory(more)) => {
+        (ItemValues::InMemory(values), ItemValues::InMemory(more)) => {
             values.extend(more);
             if values.len() > SIBLINGS_MAX || item.source_bytes > SIBLINGS_BYTES_MAX {
-                let what = "the key's siblings exceed the maximum count or total size";
-                item.values = Values::Invalid(Failure::usage(what));
+                let message = "the key's siblings exceed the maximum count or total size";
+                item.values = ItemValues::Invalid(Failure::usage(message));
             }
         }
-        (Values::InMemory(_), bad) => {
+        (ItemValues::InMemory(_), bad) => {
             item.values = bad;
             item.position = next.position;
         }
@@ -262,7 +269,7 @@ fn add_sibling(item: &mut Item, next: Item) {
 /// A JSON object in the format of `dump`, or with a plain-text key and value.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Line<'a> {
+struct DumpLine<'a> {
     #[serde(borrow)]
     key: Option<&'a RawValue>,
     key_b64: Option<&'a RawValue>,
@@ -273,12 +280,12 @@ struct Line<'a> {
     ttl: Option<&'a RawValue>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> DumpLine<'a> {
     /// Parses a JSON object and appends the names of its unknown fields to `unknown_fields`. An
     /// object is parsed a second time only if the strict parse fails.
-    fn parse(piece: &'a ObjectText, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
-        parse(piece).or_else(|failure| {
-            let mut fields: BTreeMap<Cow<str>, Option<&RawValue>> = parse(piece)?;
+    fn parse(object: &'a ObjectText, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
+        deserialize_object(object).or_else(|failure| {
+            let mut fields: BTreeMap<Cow<str>, Option<&RawValue>> = deserialize_object(object)?;
             let mut take = |name: &str| fields.remove(name).flatten();
             let line = Self {
                 key: take("key"),
@@ -297,14 +304,16 @@ impl<'a> Line<'a> {
         })
     }
 
-    fn expiry(&self, has_context: bool) -> Result<Expiry, Failure> {
+    fn parse_expiry(&self, has_context: bool) -> Result<Expiry, Failure> {
         match (self.expires_at_ms, self.ttl) {
             (Some(_), Some(_)) => Err(Failure::usage("ttl and expires_at_ms cannot be combined")),
             (Some(at_ms), None) => at_ms.get().parse().map(Expiry::from_timestamp).map_err(|_| {
-                Failure::usage(format!("invalid expires_at_ms {at_ms}: expected a Unix timestamp in milliseconds"))
+                Failure::usage(format!(
+                    "invalid expires_at_ms {at_ms}: expected a Unix timestamp in milliseconds"
+                ))
             }),
             (None, Some(text)) => {
-                ttl::parse(&json_text(text)?).map(Expiry::from_ttl).ok_or_else(|| {
+                ttl::parse(&extract_json_text(text)?).map(Expiry::from_ttl).ok_or_else(|| {
                     Failure::usage(format!("invalid ttl {text}: expected {}", ttl::WANTED))
                 })
             }
@@ -316,73 +325,73 @@ impl<'a> Line<'a> {
 }
 
 /// The key, causal context and value parsed from one line. The value is an error if it is invalid.
-type ParsedLine = (Bytes, Option<Bytes>, Result<Value, Failure>);
+type ParsedLine = (Bytes, Option<Bytes>, Result<LoadValue, Failure>);
 
-fn parse_item(piece: &ObjectText, columns: Option<&Columns>) -> Item {
+fn parse_item(object: &ObjectText, columns: Option<&Columns>) -> LoadItem {
     let mut unknown_fields = Vec::new();
     let parsed = match columns {
-        None => parse_dump_line(piece, &mut unknown_fields),
-        Some(columns) => parse_custom_object(piece, columns),
+        None => parse_dump_line(object, &mut unknown_fields),
+        Some(columns) => parse_custom_object(object, columns),
     };
     let (key, context, value) = parsed.unwrap_or_else(|bad| (NO_KEY, None, Err(bad)));
-    Item {
+    LoadItem {
         key,
-        values: value.map_or_else(Values::Invalid, |value| Values::InMemory(vec![value])),
+        values: value.map_or_else(ItemValues::Invalid, |value| ItemValues::InMemory(vec![value])),
         is_complete: true,
         context,
-        position: SourcePosition::Line(piece.line),
-        source_bytes: piece.text.len() as u64,
+        position: SourcePosition::Line(object.line),
+        source_bytes: object.text.len() as u64,
         unknown_fields,
     }
 }
 
 fn parse_dump_line(
-    piece: &ObjectText,
+    object: &ObjectText,
     unknown_fields: &mut Vec<String>,
 ) -> Result<ParsedLine, Failure> {
-    let line = Line::parse(piece, unknown_fields)?;
+    let line = DumpLine::parse(object, unknown_fields)?;
     let of = |plain: Option<&RawValue>, b64: Option<&RawValue>, name: &str| match (plain, b64) {
-        (Some(plain), None) => Ok(json_text(plain)?.into_owned().into_bytes()),
-        (None, Some(b64)) => from_base64(&json_text(b64)?),
+        (Some(plain), None) => Ok(extract_json_text(plain)?.into_owned().into_bytes()),
+        (None, Some(b64)) => from_base64(&extract_json_text(b64)?),
         _ => Err(Failure::usage(format!("exactly one of {name} and {name}_b64 is required"))),
     };
-    let within = |failure: Failure| Failure::usage(format!("line {}: {failure}", piece.line));
-    let key = of(line.key, line.key_b64, "key").and_then(key::check).map_err(within)?;
+    let within = |failure: Failure| Failure::usage(format!("line {}: {failure}", object.line));
+    let key = of(line.key, line.key_b64, "key").and_then(key::validate).map_err(within)?;
     let value = of(line.value, line.value_b64, "value").map(Bytes::from).map_err(within);
-    let context = line.context.map(json_text).transpose()?.filter(|text| !text.is_empty());
+    let context = line.context.map(extract_json_text).transpose()?.filter(|text| !text.is_empty());
     match context.map(|text| context::from_text(&text)).transpose() {
         Ok(context) => {
             let context = context.filter(|context| !context.is_empty());
-            let expiry = line.expiry(context.is_some()).map_err(within);
-            Ok((key, context, value.and_then(|bytes| Ok(Value { bytes, expiry: expiry? }))))
+            let expiry = line.parse_expiry(context.is_some()).map_err(within);
+            Ok((key, context, value.and_then(|bytes| Ok(LoadValue { bytes, expiry: expiry? }))))
         }
         Err(failure) => Ok((key, None, Err(failure))),
     }
 }
 
 /// Parses an object with user-defined field names.
-fn parse_custom_object(piece: &ObjectText, columns: &Columns) -> Result<ParsedLine, Failure> {
-    let fields: BTreeMap<Cow<str>, Option<&RawValue>> = parse(piece)?;
+fn parse_custom_object(object: &ObjectText, columns: &Columns) -> Result<ParsedLine, Failure> {
+    let fields: BTreeMap<Cow<str>, Option<&RawValue>> = deserialize_object(object)?;
     let of = |name: &str| match fields.get(name) {
-        Some(Some(found)) => json_text(found).map(|text| text.into_owned().into_bytes()),
+        Some(Some(found)) => extract_json_text(found).map(|text| text.into_owned().into_bytes()),
         found => {
-            let what = if found.is_some() { "has a null" } else { "has no" };
+            let message = if found.is_some() { "has a null" } else { "has no" };
             let names: Vec<&str> = fields.keys().map(AsRef::as_ref).collect();
-            Err(Failure::usage(format!("line {}: the object {what} field {name}", piece.line))
+            Err(Failure::usage(format!("line {}: the object {message} field {name}", object.line))
                 .why(format!("available fields: {}", names.join(", "))))
         }
     };
-    let key = key::check(of(&columns.key)?)?;
+    let key = key::validate(of(&columns.key)?)?;
     let value = match &columns.value {
         Some(name) => of(name).map(Bytes::from),
-        None => Ok(piece.text.clone().into()),
+        None => Ok(object.text.clone().into()),
     };
-    Ok((key, None, value.map(Value::from)))
+    Ok((key, None, value.map(LoadValue::from)))
 }
 
-fn parse<'a, T: Deserialize<'a>>(piece: &'a ObjectText) -> Result<T, Failure> {
-    serde_json::from_slice(&piece.text).map_err(|error| {
-        let line = piece.line + error.line().saturating_sub(1) as u64;
+fn deserialize_object<'a, T: Deserialize<'a>>(object: &'a ObjectText) -> Result<T, Failure> {
+    serde_json::from_slice(&object.text).map_err(|error| {
+        let line = object.line + error.line().saturating_sub(1) as u64;
         let message = error.to_string();
         let message = message.split(" at line ").next().unwrap_or_default();
         Failure::usage(format!("line {line}: {message}"))
@@ -390,7 +399,7 @@ fn parse<'a, T: Deserialize<'a>>(piece: &'a ObjectText) -> Result<T, Failure> {
 }
 
 /// Returns the contents of a JSON string, or the source text of any other JSON value.
-fn json_text(value: &RawValue) -> Result<Cow<'_, str>, Failure> {
+fn extract_json_text(value: &RawValue) -> Result<Cow<'_, str>, Failure> {
     let text = value.get();
     match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         Some(plain) if !plain.contains('\\') => Ok(plain.into()),
@@ -405,7 +414,7 @@ fn json_text(value: &RawValue) -> Result<Cow<'_, str>, Failure> {
 mod tests {
     use super::*;
 
-    fn read(text: impl AsRef<[u8]>, columns: Option<Columns>) -> Vec<Item> {
+    fn read_items(text: impl AsRef<[u8]>, columns: Option<Columns>) -> Vec<LoadItem> {
         let source = Cursor::new(text.as_ref().to_vec());
         let (items, _) = parse_items("f", source, columns).unwrap();
         items.map(Result::unwrap).collect()
@@ -413,23 +422,23 @@ mod tests {
 
     /// Formats each item as `key=value+value`, with a trailing `…` if the item may be incomplete.
     /// An invalid item is formatted as `bad`.
-    fn summarize(items: &[Item]) -> Vec<String> {
-        let shown = |item: &Item| match &item.values {
-            Values::InMemory(values) => {
+    fn summarize_items(items: &[LoadItem]) -> Vec<String> {
+        let shown = |item: &LoadItem| match &item.values {
+            ItemValues::InMemory(values) => {
                 let values: Vec<String> =
-                    values.iter().map(|value| key::show(&value.bytes)).collect();
+                    values.iter().map(|value| key::to_display_string(&value.bytes)).collect();
                 let more = if item.is_complete { "" } else { "…" };
-                format!("{}={}{more}", key::show(&item.key), values.join("+"))
+                format!("{}={}{more}", key::to_display_string(&item.key), values.join("+"))
             }
-            Values::Invalid(_) => "bad".to_owned(),
-            Values::File(file) => panic!("{file:?}"),
+            ItemValues::Invalid(_) => "bad".to_owned(),
+            ItemValues::File(file) => panic!("{file:?}"),
         };
         items.iter().map(shown).collect()
     }
 
     #[test]
     fn dump_lines_with_same_key_and_context_are_siblings() {
-        let items = read(
+        let items = read_items(
             concat!(
                 "{\"key\":\"a\",\"value\":\"1\",\"context\":\"kvc1.AA\"}\n",
                 "{\"key_b64\":\"YQ==\",\"value_b64\":\"Mg==\",\"context\":\"kvc1.AA\"}\n",
@@ -441,13 +450,13 @@ mod tests {
             ),
             None,
         );
-        assert_eq!(summarize(&items), ["a=1+2", "a=3", "a=4", "a=5", "b="]);
+        assert_eq!(summarize_items(&items), ["a=1+2", "a=3", "a=4", "a=5", "b="]);
     }
 
     #[test]
     fn invalid_line_affects_only_itself_and_its_siblings() {
         let context = r#""context":"kvc1.AA""#;
-        let items = read(
+        let items = read_items(
             format!(
                 "nonsense\n{{\"key\":\"\",\"value\":\"x\"}}\n{{\"key\":\"a\"}}\n\
                  {{\"key\":\"a\",\"value\":\"1\"}}\n\
@@ -457,7 +466,7 @@ mod tests {
             ),
             None,
         );
-        assert_eq!(summarize(&items), ["bad", "bad", "bad", "a=1", "bad"]);
+        assert_eq!(summarize_items(&items), ["bad", "bad", "bad", "a=1", "bad"]);
         let lines = items.iter().map(|item| match item.position {
             SourcePosition::Line(line) => line,
             SourcePosition::File(_) => 0,
@@ -478,7 +487,7 @@ mod tests {
             ("{\"key\":\"other\"}\n", ["a=1", "b=1+1", "bad", "b=1", "c=1"]),
         ] {
             let text = [&a, &b, &b, between, &b, &c].map(|line: &str| line).concat();
-            assert_eq!(summarize(&read(text, None)), expected);
+            assert_eq!(summarize_items(&read_items(text, None)), expected);
         }
     }
 
@@ -496,7 +505,7 @@ mod tests {
             utf16(&format!("\u{feff}{pretty}")),
             utf16(array),
         ] {
-            assert_eq!(summarize(&read(text, None)), ["a=ü", "7={\"n\": 1.50}"]);
+            assert_eq!(summarize_items(&read_items(text, None)), ["a=ü", "7={\"n\": 1.50}"]);
         }
     }
 
@@ -506,11 +515,14 @@ mod tests {
             Some(Columns { key: "id".to_owned(), value: value.map(str::to_owned) })
         };
         let text = r#"[{"id": 1, "name": "Ann"}, {"id": 2, "name": null}, {"name": "Bo"}]"#;
-        assert_eq!(summarize(&read(text, columns(Some("name")))), ["1=Ann", "bad", "bad"]);
-        let whole = summarize(&read(text, columns(None)));
+        assert_eq!(
+            summarize_items(&read_items(text, columns(Some("name")))),
+            ["1=Ann", "bad", "bad"]
+        );
+        let whole = summarize_items(&read_items(text, columns(None)));
         assert_eq!(whole[..2], [r#"1={"id": 1, "name": "Ann"}"#, r#"2={"id": 2, "name": null}"#]);
         let table = "id;name\n1;Ann\n";
-        assert_eq!(summarize(&read(table, columns(Some("name")))), ["1=Ann"]);
+        assert_eq!(summarize_items(&read_items(table, columns(Some("name")))), ["1=Ann"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Reads delimited tables with a header row, as exported by spreadsheets.
 
-use super::item::{Columns, Item, SourcePosition, TEXT_BYTES_MAX, Values};
+use super::item::{Columns, ItemValues, LoadItem, SourcePosition, TEXT_BYTES_MAX};
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
@@ -29,9 +29,9 @@ impl<R: BufRead> TableReader<R> {
         let unreadable = |error: io::Error| Failure::usage(format!("line 1: {error}"));
         rows.detect_format(columns).map_err(unreadable)?;
         let first = rows.next().map_err(unreadable)?.unwrap_or_default();
-        let names: Vec<String> = first.fields().map(normalize_name).collect();
+        let names: Vec<String> = first.fields().map(normalize_column_name).collect();
         let find = |wanted: &str| {
-            let wanted = normalize_name(wanted.as_bytes());
+            let wanted = normalize_column_name(wanted.as_bytes());
             let mut found = (0..names.len()).filter(|at| names[*at] == wanted);
             match (found.next(), found.next()) {
                 (Some(at), None) => Ok(at),
@@ -57,38 +57,39 @@ impl<R: BufRead> TableReader<R> {
         Ok(Self { rows, names, key, value })
     }
 
-    fn read(&self, row: &Row) -> Result<(Bytes, Bytes), Failure> {
-        let wrong = |what: String| Failure::usage(format!("line {}: {what}", row.line));
+    fn extract_key_and_value(&self, row: &Row) -> Result<(Bytes, Bytes), Failure> {
+        let line_error = |message: String| Failure::usage(format!("line {}: {message}", row.line));
         let fields: Vec<&[u8]> = row.fields().collect();
         let named = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
         if fields.len() < named {
             let begin = quote_field(fields[0]);
             let there = counted(fields.len() as u64, "field");
             let wanted = counted(named as u64, "column");
-            let what =
+            let message =
                 format!("found {there}, but the table has {wanted}; the first field is {begin}");
-            return Err(wrong(what).why("a field that contains a line break must be quoted"));
+            return Err(
+                line_error(message).why("a field that contains a line break must be quoted")
+            );
         }
         let unnamed = |at: usize| self.names.get(at).is_none_or(String::is_empty);
         let stray = (0..fields.len()).find(|at| unnamed(*at) && !is_blank(fields[*at]));
         if let Some(at) = stray {
-            let what =
+            let message =
                 format!("{} is in column {}, which has no name", quote_field(fields[at]), at + 1);
             let separator = self.rows.separator as char;
-            return Err(
-                wrong(what).why(format!("a field that contains {separator:?} must be quoted"))
-            );
+            return Err(line_error(message)
+                .why(format!("a field that contains {separator:?} must be quoted")));
         }
         let text = |at: usize| {
             // A row may omit trailing unnamed columns.
             let field = fields.get(at).copied().unwrap_or_default();
             std::str::from_utf8(field).map_err(|_| {
-                wrong(format!("{} is not UTF-8", quote_field(field)))
+                line_error(format!("{} is not UTF-8", quote_field(field)))
                     .why("save the table as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8")
             })
         };
         let key = text(self.key)?;
-        let key = key::check(key.into()).map_err(|failure| wrong(failure.to_string()))?;
+        let key = key::validate(key.into()).map_err(|failure| line_error(failure.to_string()))?;
         if let Some(at) = self.value {
             return Ok((key, text(at)?.to_owned().into()));
         }
@@ -104,28 +105,30 @@ impl<R: BufRead> TableReader<R> {
 }
 
 impl<R: BufRead> Iterator for TableReader<R> {
-    type Item = Result<Item, Failure>;
+    type Item = Result<LoadItem, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let row = match self.rows.next() {
                 Ok(row) => row?,
                 Err(error) => {
-                    let what = format!("line {}: {error}", self.rows.row_start_line);
-                    return Some(Err(Failure::usage(what).state("all earlier lines were loaded")));
+                    let message = format!("line {}: {error}", self.rows.row_start_line);
+                    return Some(Err(
+                        Failure::usage(message).state("all earlier lines were loaded")
+                    ));
                 }
             };
             // Spreadsheets export blank rows that once had content.
             if row.fields().all(is_blank) {
                 continue;
             }
-            let (key, values) = match self.read(&row) {
-                Ok((key, value)) => (key, Values::InMemory(vec![value.into()])),
-                Err(failure) => (Bytes::new(), Values::Invalid(failure)),
+            let (key, values) = match self.extract_key_and_value(&row) {
+                Ok((key, value)) => (key, ItemValues::InMemory(vec![value.into()])),
+                Err(failure) => (Bytes::new(), ItemValues::Invalid(failure)),
             };
             let place = SourcePosition::Line(row.line);
             let (is_all, source_bytes) = (true, row.length);
-            return Some(Ok(Item {
+            return Some(Ok(LoadItem {
                 key,
                 values,
                 is_complete: is_all,
@@ -139,35 +142,35 @@ impl<R: BufRead> Iterator for TableReader<R> {
 }
 
 /// Returns the column names in a table's header line.
-pub(super) fn header_columns(line: &[u8]) -> Vec<String> {
-    let split = SEPARATORS.map(|separator| split_names(line, separator));
+pub(super) fn parse_header_columns(line: &[u8]) -> Vec<String> {
+    let split = SEPARATORS.map(|separator| split_column_names(line, separator));
     split.into_iter().max_by_key(Vec::len).unwrap_or_default()
 }
 
 /// Returns the separator declared by an Excel `sep=;` line above the header.
-pub(super) fn declared_separator(line: &[u8]) -> Option<u8> {
+pub(super) fn parse_declared_separator(line: &[u8]) -> Option<u8> {
     match line.trim_ascii_end() {
         [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', separator] => Some(*separator),
         _ => None,
     }
 }
 
-fn split_names(line: &[u8], separator: u8) -> Vec<String> {
+fn split_column_names(line: &[u8], separator: u8) -> Vec<String> {
     let mut rows = RowReader::new(line);
     rows.set_separator(separator);
     let row = rows.next().ok().flatten().unwrap_or_default();
-    row.fields().map(normalize_name).collect()
+    row.fields().map(normalize_column_name).collect()
 }
 
 /// Normalizes the whitespace in a column name and removes byte order marks.
-fn normalize_name(field: &[u8]) -> String {
+fn normalize_column_name(field: &[u8]) -> String {
     let text = String::from_utf8_lossy(field);
     let words: Vec<&str> = text.split(|c: char| c.is_whitespace() || c == '\u{feff}').collect();
     words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-fn header_error(first: &Row, what: &str, names: &[String]) -> Failure {
-    Failure::usage(format!("line {} {what}", first.line.max(1)))
+fn header_error(first: &Row, message: &str, names: &[String]) -> Failure {
+    Failure::usage(format!("line {} {message}", first.line.max(1)))
         .why(format!("the first line must name the columns; found: {}", names.join(", ")))
         .state("nothing was loaded")
 }
@@ -181,7 +184,7 @@ fn quote_field(field: &[u8]) -> String {
     const SHOWN: usize = 40;
     let start = &field[..field.len().min(SHOWN)];
     let more = if field.len() > SHOWN { "…" } else { "" };
-    format!("\"{}{more}\"", key::show(start))
+    format!("\"{}{more}\"", key::to_display_string(start))
 }
 
 /// One row, stored as its concatenated fields and their end offsets.
@@ -243,18 +246,21 @@ impl<R: BufRead> RowReader<R> {
         if head.contains(&b'\r') && !head.contains(&b'\n') {
             self.newline = b'\r';
         }
-        while self.text[self.used..].trim_ascii().is_empty() && self.advance()? {}
+        while self.text[self.used..].trim_ascii().is_empty() && self.read_next_line()? {}
         // Excel can declare the separator explicitly.
-        if let Some(separator) = declared_separator(&self.text) {
+        if let Some(separator) = parse_declared_separator(&self.text) {
             self.used = self.text.len();
             self.set_separator(separator);
             return Ok(());
         }
         let wanted = [Some(&columns.key), columns.value.as_ref()];
-        let wanted: Vec<String> =
-            wanted.into_iter().flatten().map(|text| normalize_name(text.as_bytes())).collect();
+        let wanted: Vec<String> = wanted
+            .into_iter()
+            .flatten()
+            .map(|text| normalize_column_name(text.as_bytes()))
+            .collect();
         let rank = |separator: &u8| {
-            let names = split_names(&self.text, *separator);
+            let names = split_column_names(&self.text, *separator);
             (wanted.iter().filter(|name| names.contains(name)).count(), names.len())
         };
         // Reverse so that the first separator wins a tie, because `max_by_key` returns the last.
@@ -268,7 +274,7 @@ impl<R: BufRead> RowReader<R> {
         let mut row = Row::default();
         let (mut length, mut fields) = (0, 0);
         loop {
-            if self.used == self.text.len() && !self.advance()? {
+            if self.used == self.text.len() && !self.read_next_line()? {
                 if row.line == 0 {
                     return Ok(None);
                 }
@@ -306,7 +312,7 @@ impl<R: BufRead> RowReader<R> {
     }
 
     /// Reads the next line. Returns false at the end of the input.
-    fn advance(&mut self) -> io::Result<bool> {
+    fn read_next_line(&mut self) -> io::Result<bool> {
         self.text.clear();
         self.used = 0;
         let limit = TEXT_BYTES_MAX as u64 + 1;
@@ -331,36 +337,36 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    type Read = Result<(String, String, u64), String>;
+    type ParsedRow = Result<(String, String, u64), String>;
 
-    fn columns(key: &str, value: &str) -> Columns {
+    fn make_columns(key: &str, value: &str) -> Columns {
         let value = Some(value.to_owned()).filter(|value| !value.is_empty());
         Columns { key: key.to_owned(), value }
     }
 
     /// Reads a table into keys, values and line numbers, with errors as strings.
-    fn read(text: &[u8], columns: &Columns) -> Result<Vec<Read>, String> {
+    fn read_table(text: &[u8], columns: &Columns) -> Result<Vec<ParsedRow>, String> {
         let table = TableReader::new(text, columns).map_err(|failure| failure.to_string())?;
         let string = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let read = table.map(|item| {
             let item = item.map_err(|failure| failure.to_string())?;
             match (item.values, item.position) {
-                (Values::InMemory(values), SourcePosition::Line(line)) => {
+                (ItemValues::InMemory(values), SourcePosition::Line(line)) => {
                     Ok((string(&item.key), string(&values[0].bytes), line))
                 }
-                (Values::Invalid(failure), _) => Err(failure.to_string()),
+                (ItemValues::Invalid(failure), _) => Err(failure.to_string()),
                 other => panic!("{other:?}"),
             }
         });
         Ok(read.collect())
     }
 
-    fn read_valid(text: &str, key: &str, value: &str) -> Vec<(String, String)> {
-        let read = read(text.as_bytes(), &columns(key, value)).unwrap();
+    fn read_valid_table(text: &str, key: &str, value: &str) -> Vec<(String, String)> {
+        let read = read_table(text.as_bytes(), &make_columns(key, value)).unwrap();
         read.into_iter().map(|row| row.map(|(key, value, _)| (key, value)).unwrap()).collect()
     }
 
-    fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
+    fn to_owned_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
         expected.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
@@ -381,9 +387,9 @@ mod tests {
             let mut lines = vec![["id", "", "the name"].map(field).join(&separator)];
             lines.extend(rows.iter().map(|(key, value)| [key, "", value].map(field).join(&separator)));
             let text = lines.join(newline) + if ends { newline } else { "" };
-            let found = read(text.as_bytes(), &columns("id", "the name")).unwrap();
+            let found = read_table(text.as_bytes(), &make_columns("id", "the name")).unwrap();
             let mut line = 2;
-            let expected: Vec<Read> = rows.iter().zip(&lines[1..]).map(|((key, value), written)| {
+            let expected: Vec<ParsedRow> = rows.iter().zip(&lines[1..]).map(|((key, value), written)| {
                 let at = line;
                 line += 1 + written.matches('\n').count() as u64;
                 Ok((key.clone(), value.clone(), at))
@@ -396,13 +402,13 @@ mod tests {
             text in "(id)?[a,;\"\r\n\t=s]{0,40}",
             value in "a?",
         ) {
-            let _ = read(text.as_bytes(), &columns("id", &value));
+            let _ = read_table(text.as_bytes(), &make_columns("id", &value));
         }
     }
 
     #[test]
     fn spreadsheet_exports_are_parsed() {
-        let expected = pairs(&[("1", "Ann"), ("2", "5,5")]);
+        let expected = to_owned_pairs(&[("1", "Ann"), ("2", "5,5")]);
         for text in [
             "id,name\n1,Ann\n2,\"5,5\"\n",
             "id;name\r\n1;Ann\r\n2;5,5\r\n;\r\n;\r\n",
@@ -411,19 +417,19 @@ mod tests {
             "\n\"id\" ,\u{a0}name ,,\n1,Ann,,\n\n2,\"5,5\",,",
             "name|since|id\nAnn|2020|1\n5,5||2",
         ] {
-            assert_eq!(read_valid(text, "id", "name"), expected, "{text:?}");
+            assert_eq!(read_valid_table(text, "id", "name"), expected, "{text:?}");
         }
         assert_eq!(
-            read_valid("id;name;\n1;Ann \"A\";\n", "id", ""),
-            pairs(&[("1", r#"{"id":"1","name":"Ann \"A\""}"#)])
+            read_valid_table("id;name;\n1;Ann \"A\";\n", "id", ""),
+            to_owned_pairs(&[("1", r#"{"id":"1","name":"Ann \"A\""}"#)])
         );
-        assert_eq!(read_valid("id\na;b\n", " id", "id"), pairs(&[("a;b", "a;b")]));
-        assert_eq!(read_valid("id,name\n", "id", "name"), []);
+        assert_eq!(read_valid_table("id\na;b\n", " id", "id"), to_owned_pairs(&[("a;b", "a;b")]));
+        assert_eq!(read_valid_table("id,name\n", "id", "name"), []);
     }
 
     #[test]
     fn ambiguous_rows_are_rejected_with_line_and_value() {
-        let name_is_value = columns("id", "name");
+        let name_is_value = make_columns("id", "name");
         for (text, expected) in [
             (
                 "id,name\n1,a\n2\n3,c",
@@ -435,12 +441,12 @@ mod tests {
             ),
             ("id,name\n1,a\n,b\n3,c", "line 3: a key must not be empty"),
         ] {
-            let read = read(text.as_bytes(), &name_is_value).unwrap();
+            let read = read_table(text.as_bytes(), &name_is_value).unwrap();
             assert_eq!((read.len(), &read[1]), (3, &Err(expected.to_owned())));
         }
-        let latin1 = read(b"id,name\n1,Z\xfcrich\n", &name_is_value).unwrap();
+        let latin1 = read_table(b"id,name\n1,Z\xfcrich\n", &name_is_value).unwrap();
         assert_eq!(latin1, [Err("line 2: \"Z\\xfcrich\" is not UTF-8".to_owned())]);
-        let open = read(b"id,name\n1,a\n2,\"b\n3,c\n4,d\n", &name_is_value).unwrap();
+        let open = read_table(b"id,name\n1,a\n2,\"b\n3,c\n4,d\n", &name_is_value).unwrap();
         assert_eq!(
             open.last().unwrap(),
             &Err("line 3: the quote opened on this line is never closed".to_owned())
@@ -451,10 +457,10 @@ mod tests {
             ("id,name,name\n1,a,b\n", "line 1 has more than one column named name"),
             ("", "line 1 has no column named id"),
         ] {
-            assert_eq!(read(text.as_bytes(), &name_is_value), Err(expected.to_owned()));
+            assert_eq!(read_table(text.as_bytes(), &name_is_value), Err(expected.to_owned()));
         }
         assert!(
-            read(b"id,x,x\n1,a,b\n", &columns("id", "")).is_err(),
+            read_table(b"id,x,x\n1,a,b\n", &make_columns("id", "")).is_err(),
             "duplicate column names must be rejected"
         );
     }

@@ -1,26 +1,26 @@
 //! The destination keyspace of a load, and validation of values against its settings.
 
 use super::expiry::{Expiry, TOLERANCE_MS};
-use super::item::Value;
+use super::item::LoadValue;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
-use crate::time::{now_ms, rfc3339};
+use crate::time::{format_rfc3339, now_ms};
 use proto::ttl;
 use proto::v1::{Conflicts, Keyspace, Mode};
 
 /// The destination keyspace of a load, together with the clock offset of its cluster.
-pub(super) struct Target {
+pub(super) struct TargetKeyspace {
     pub keyspace: Keyspace,
     /// Offset of the cluster's clock from the local clock. Expiry times are in cluster time.
     clock_offset_ms: i64,
 }
 
-impl Target {
+impl TargetKeyspace {
     pub(super) async fn fetch(connection: &Connection, name: &str) -> Result<Self, Failure> {
         let sent_ms = now_ms();
-        let view = connection.view().await.map_err(|it| it.state("nothing was loaded"))?;
+        let view = connection.fetch_view().await.map_err(|it| it.state("nothing was loaded"))?;
         // A timestamp within the round trip is no evidence that the clocks differ.
         let local_ms = view.observed_at_ms.clamp(sent_ms, now_ms().max(sent_ms));
         let clock_offset_ms = view.observed_at_ms.wrapping_sub(local_ms) as i64;
@@ -49,10 +49,11 @@ impl Target {
 
     /// Builds the error for a key that has multiple values when the keyspace can store only one
     /// value per key.
-    pub(super) fn siblings_unsupported(&self, key: &[u8], source_values: usize) -> Failure {
-        let (key, name) = (key::show(key), &self.keyspace.name);
-        let what = format!("cannot load multiple values for {key}: keyspace {name} holds one per key");
-        let (why, advice) = match source_values {
+    pub(super) fn siblings_unsupported_error(&self, key: &[u8], source_values: usize) -> Failure {
+        let (key, name) = (key::to_display_string(key), &self.keyspace.name);
+        let message =
+            format!("cannot load multiple values for {key}: keyspace {name} holds one per key");
+        let (reason, advice) = match source_values {
             1 => (
                 "the key already has another value, which must be kept because of --on-conflict \
                  sibling or an unreadable adjacent line"
@@ -65,8 +66,8 @@ impl Target {
                  source, or use a keyspace that keeps siblings",
             ),
         };
-        Failure::new(Exit::Conflict, "SIBLINGS", what)
-            .why(why)
+        Failure::new(Exit::Conflict, "SIBLINGS", message)
+            .why(reason)
             .state("the key was not changed")
             .advice(advice)
     }
@@ -80,7 +81,7 @@ impl Target {
     pub(super) fn ttl_ms(&self, expiry: Expiry) -> Option<u64> {
         let ttl_ms = expiry.ttl_ms(self.now_ms());
         match (expiry, self.keyspace.ttl_max_ms) {
-            // `admit` accepts a timestamp that exceeds the maximum only by clock skew.
+            // `apply_ttl_policy` accepts a timestamp that exceeds the maximum only by clock skew.
             (Expiry::At(_), max_ms @ 1..) => ttl_ms.map(|ttl_ms| ttl_ms.min(max_ms)),
             _ => ttl_ms,
         }
@@ -88,18 +89,22 @@ impl Target {
 
     /// Removes expired values, applies the keyspace's default TTL and enforces its maximum TTL.
     /// Returns whether any expiry was shortened, which happens only if `cap_ttl` is set.
-    pub(super) fn admit(&self, values: &mut Vec<Value>, cap_ttl: bool) -> Result<bool, Failure> {
+    pub(super) fn apply_ttl_policy(
+        &self,
+        values: &mut Vec<LoadValue>,
+        cap_ttl: bool,
+    ) -> Result<bool, Failure> {
         let Keyspace { ttl_ms, ttl_max_ms, .. } = self.keyspace;
         let (now_ms, mut is_capped) = (self.now_ms(), false);
         values.retain(|value| !value.expiry.has_passed(now_ms));
-        for Value { expiry, .. } in values {
+        for LoadValue { expiry, .. } in values {
             if *expiry == Expiry::Default {
                 *expiry = Expiry::from_ttl(if ttl_ms > 0 { ttl_ms } else { ttl_max_ms });
             }
             let excess = match *expiry {
                 _ if ttl_max_ms == 0 => continue,
                 Expiry::At(at_ms) if at_ms - now_ms > ttl_max_ms + TOLERANCE_MS => {
-                    format!("expires at {}", rfc3339(at_ms))
+                    format!("expires at {}", format_rfc3339(at_ms))
                 }
                 Expiry::After(ttl_ms) if ttl_ms > ttl_max_ms => {
                     format!("has a TTL of {}", ttl::text(ttl_ms))
@@ -108,17 +113,17 @@ impl Target {
                 _ => continue,
             };
             if !cap_ttl {
-                return Err(self.exceeds_max_ttl(&excess));
+                return Err(self.max_ttl_exceeded_error(&excess));
             }
             (*expiry, is_capped) = (Expiry::After(ttl_max_ms), true);
         }
         Ok(is_capped)
     }
 
-    fn exceeds_max_ttl(&self, excess: &str) -> Failure {
+    fn max_ttl_exceeded_error(&self, excess: &str) -> Failure {
         let (name, max) = (&self.keyspace.name, ttl::text(self.keyspace.ttl_max_ms));
-        let what = format!("the value exceeds the maximum TTL of keyspace {name}");
-        Failure::new(Exit::Usage, "ARGUMENT_INVALID", what)
+        let message = format!("the value exceeds the maximum TTL of keyspace {name}");
+        Failure::new(Exit::Usage, "ARGUMENT_INVALID", message)
             .why(format!("the value {excess}, and the maximum TTL is {max}"))
             .state("the key was not changed")
             .advice(format!("add --cap-ttl to store such values with a TTL of {max}"))
@@ -134,11 +139,11 @@ mod tests {
         const HOUR_MS: u64 = 3_600_000;
         let keyspace = Keyspace { ttl_max_ms: HOUR_MS, ..Keyspace::default() };
         for clock_offset_ms in [-86_400_000, 86_400_000] {
-            let target = Target { keyspace: keyspace.clone(), clock_offset_ms };
-            let value = |at_ms| Value { bytes: "v".into(), expiry: Expiry::At(at_ms) };
+            let target = TargetKeyspace { keyspace: keyspace.clone(), clock_offset_ms };
+            let value = |at_ms| LoadValue { bytes: "v".into(), expiry: Expiry::At(at_ms) };
             let (expired, fresh) = (value(target.now_ms() - 1), value(target.now_ms() + HOUR_MS));
             let mut values = vec![expired, fresh.clone()];
-            assert!(!target.admit(&mut values, false).unwrap());
+            assert!(!target.apply_ttl_policy(&mut values, false).unwrap());
             assert_eq!(values, [fresh]);
             assert_eq!(target.ttl_ms(Expiry::At(target.now_ms() + 2 * HOUR_MS)), Some(HOUR_MS));
         }

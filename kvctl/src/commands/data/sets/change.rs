@@ -4,9 +4,9 @@ use super::Member;
 use super::set::Set;
 use crate::args::WriteQuorum;
 use crate::commands::data::delete;
-use crate::commands::data::put::{request_id, strict_override};
+use crate::commands::data::put::{generate_request_id, strict_override};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
@@ -64,7 +64,7 @@ pub(super) enum SetAction {
 }
 
 /// The outcome for each key of a batch, or the error that failed the whole batch.
-type Outcomes = Result<Vec<Result<(), Failure>>, Failure>;
+type BatchResult = Result<Vec<Result<(), Failure>>, Failure>;
 
 impl SetChange<'_> {
     /// Applies the change and reports any failures.
@@ -96,7 +96,7 @@ impl SetChange<'_> {
             if !is_progressing {
                 // All members are stored on the same nodes, so the remaining batches would only
                 // fail slowly.
-                failed.add_to_last(rest);
+                failed.add_to_last_group(rest);
                 break;
             }
         }
@@ -106,8 +106,8 @@ impl SetChange<'_> {
         Ok(Exit::from_outcomes(done as u64, &failed.report(self.settings, &self.set)))
     }
 
-    async fn add(&self, keys: &[Bytes], ttl_ms: Option<u64>) -> Outcomes {
-        let with_values = self.keys_with_values(keys).await?;
+    async fn add(&self, keys: &[Bytes], ttl_ms: Option<u64>) -> BatchResult {
+        let with_values = self.find_keys_with_values(keys).await?;
         let mut puts = Vec::with_capacity(keys.len());
         for key in keys.iter().filter(|key| !with_values.contains(*key)) {
             puts.push(PutRequest {
@@ -119,7 +119,7 @@ impl SetChange<'_> {
                 w: self.quorum.w,
                 strict: strict_override(&self.quorum),
                 ttl_ms,
-                request_id: request_id()?,
+                request_id: generate_request_id()?,
                 ..PutRequest::default()
             });
         }
@@ -129,10 +129,10 @@ impl SetChange<'_> {
             .call("sadd", RetryPolicy::Write, |budget| {
                 let retry = was_sent.swap(true, Ordering::Relaxed);
                 let puts = puts.iter().map(|put| PutRequest { retry, ..put.clone() }).collect();
-                PutManyRequest { puts, timeout_ms: server_ms(budget) }
+                PutManyRequest { puts, timeout_ms: server_timeout_ms(budget) }
             })
             .await?;
-        let mut outcomes = reply.outcomes.into_iter().map(outcome);
+        let mut outcomes = reply.outcomes.into_iter().map(put_outcome_to_result);
         let outcome = |key: &Bytes| match with_values.contains(key) {
             true => Err(value_exists_error(key)),
             false => outcomes.next().unwrap_or_else(|| {
@@ -144,7 +144,7 @@ impl SetChange<'_> {
 
     /// Returns the subset of `keys` that have a non-empty value. Adding such a key as a set member
     /// would overwrite its value.
-    async fn keys_with_values(&self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
+    async fn find_keys_with_values(&self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
         let (mut rest, mut found) = (keys, HashSet::new());
         while !rest.is_empty() {
             let reply = self
@@ -153,7 +153,7 @@ impl SetChange<'_> {
                     keyspace: self.settings.keyspace.clone(),
                     keys: rest.to_vec(),
                     r: None,
-                    timeout_ms: server_ms(budget),
+                    timeout_ms: server_timeout_ms(budget),
                 })
                 .await?;
             // A reply may cover only some of the keys, but always at least one.
@@ -172,7 +172,7 @@ impl SetChange<'_> {
         Ok(found)
     }
 
-    async fn remove(&self, keys: &[Bytes]) -> Outcomes {
+    async fn remove(&self, keys: &[Bytes]) -> BatchResult {
         let delete = |key: &Bytes| {
             let delete = DeleteRequest {
                 key: key.clone(),
@@ -181,7 +181,7 @@ impl SetChange<'_> {
                 strict: strict_override(&self.quorum),
                 ..DeleteRequest::default()
             };
-            delete::send(self.settings, self.connection, delete)
+            delete::send_delete(self.settings, self.connection, delete)
         };
         let deletes: Vec<_> = keys.iter().map(delete).collect();
         let replies: Vec<_> = iter(deletes).buffered(DELETES_MAX).collect().await;
@@ -199,8 +199,8 @@ impl SetChange<'_> {
         };
         let changed = SetChangeOutput {
             schema,
-            set: key::show(self.set.name()),
-            set_b64: value::base64(self.set.name()),
+            set: key::to_display_string(self.set.name()),
+            set_b64: value::to_base64(self.set.name()),
             keyspace: self.settings.keyspace.clone(),
             members,
         };
@@ -208,7 +208,7 @@ impl SetChange<'_> {
     }
 }
 
-fn outcome(put: PutOutcome) -> Result<(), Failure> {
+fn put_outcome_to_result(put: PutOutcome) -> Result<(), Failure> {
     match put.outcome {
         Some(put_outcome::Outcome::Stored(_)) => Ok(()),
         Some(put_outcome::Outcome::Failed(detail)) => {
@@ -219,11 +219,15 @@ fn outcome(put: PutOutcome) -> Result<(), Failure> {
 }
 
 fn value_exists_error(key: &[u8]) -> Failure {
-    let typed = key::shell_argument(key);
-    Failure::new(Exit::Conflict, "VALUE_EXISTS", format!("{} already has a value", key::show(key)))
-        .why("set members have empty values, so adding this member would overwrite the value")
-        .state("the key was not changed")
-        .advice(format!("to discard the value and make it a member: kvctl put {typed} ''"))
+    let key_arg = key::to_shell_argument(key);
+    Failure::new(
+        Exit::Conflict,
+        "VALUE_EXISTS",
+        format!("{} already has a value", key::to_display_string(key)),
+    )
+    .why("set members have empty values, so adding this member would overwrite the value")
+    .state("the key was not changed")
+    .advice(format!("to discard the value and make it a member: kvctl put {key_arg} ''"))
 }
 
 /// Failures grouped by error code, each with the affected keys.
@@ -238,7 +242,7 @@ impl FailureGroups {
         }
     }
 
-    fn add_to_last(&mut self, keys: &[Bytes]) {
+    fn add_to_last_group(&mut self, keys: &[Bytes]) {
         if let Some((_, of)) = self.0.iter_mut().rfind(|(it, _)| it.exit != Exit::Conflict) {
             of.extend_from_slice(keys);
         }

@@ -1,6 +1,6 @@
 //! Maps set members to keys.
 
-use crate::args::Members;
+use crate::args::SetMemberArgs;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -30,25 +30,26 @@ impl Set {
         connection: &Connection,
         name: &OsStr,
     ) -> Result<Self, Failure> {
-        let mark = group_delimiter(&connection.view().await?, &settings.keyspace)?;
-        Self::new(name.as_bytes(), &mark)
+        let delimiter = find_group_delimiter(&connection.fetch_view().await?, &settings.keyspace)?;
+        Self::new(name.as_bytes(), &delimiter)
     }
 
-    fn new(name: &[u8], mark: &str) -> Result<Self, Failure> {
+    fn new(name: &[u8], delimiter: &str) -> Result<Self, Failure> {
         if name.is_empty() {
             return Err(Failure::usage("a set name must not be empty")
                 .why("an empty argument often comes from an unset shell variable"));
         }
-        if name.windows(mark.len()).any(|bytes| bytes == mark.as_bytes()) {
-            let shown = key::show(name);
-            let instead = shown.trim_matches(|c| mark.contains(c));
-            let instead = instead.replace(mark, if mark == ":" { "-" } else { ":" });
-            let what = format!("invalid set name {shown}: it contains the delimiter {mark}");
-            return Err(Failure::usage(what)
-                .why(format!("the first {mark} in a key marks the end of the set name"))
+        if name.windows(delimiter.len()).any(|bytes| bytes == delimiter.as_bytes()) {
+            let shown = key::to_display_string(name);
+            let instead = shown.trim_matches(|c| delimiter.contains(c));
+            let instead = instead.replace(delimiter, if delimiter == ":" { "-" } else { ":" });
+            let message =
+                format!("invalid set name {shown}: it contains the delimiter {delimiter}");
+            return Err(Failure::usage(message)
+                .why(format!("the first {delimiter} in a key marks the end of the set name"))
                 .advice(format!("use a name without the delimiter, such as {instead}")));
         }
-        Ok(Self { prefix: [name, mark.as_bytes()].concat().into(), name_length: name.len() })
+        Ok(Self { prefix: [name, delimiter.as_bytes()].concat().into(), name_length: name.len() })
     }
 
     pub(super) fn name(&self) -> &[u8] {
@@ -67,21 +68,24 @@ impl Set {
 
     /// Returns the keys of the given members, without duplicates. Duplicates are removed because
     /// two concurrent puts of the same key would create siblings.
-    pub(super) async fn keys(&self, given: Members) -> Result<BTreeSet<Bytes>, Failure> {
-        let mut members: Vec<Vec<u8>> = given.members.into_iter().map(OsString::into_vec).collect();
-        for text in &given.member_b64 {
+    pub(super) async fn read_member_keys(
+        &self,
+        args: SetMemberArgs,
+    ) -> Result<BTreeSet<Bytes>, Failure> {
+        let mut members: Vec<Vec<u8>> = args.members.into_iter().map(OsString::into_vec).collect();
+        for text in &args.member_b64 {
             members.push(value::from_base64(text)?);
         }
-        if let Some(path) = &given.file {
-            members.extend(lines(&read(path).await?));
+        if let Some(path) = &args.file {
+            members.extend(split_member_lines(&read_member_file(path).await?));
         }
-        let key = |member: Vec<u8>| key::check([&self.prefix[..], &member].concat());
+        let key = |member: Vec<u8>| key::validate([&self.prefix[..], &member].concat());
         members.into_iter().map(key).collect()
     }
 }
 
 /// Returns the key group delimiter of a keyspace.
-fn group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failure> {
+fn find_group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failure> {
     let keyspaces = || view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let has_groups = |keyspace: &&Keyspace| !keyspace.group_by.is_empty();
     let copies = match view.nodes.len() {
@@ -90,8 +94,8 @@ fn group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failure> {
     };
     let create = |name: &str| format!("kvctl keyspaces create {name}{copies} --group-by /");
     let Some(keyspace) = keyspaces().find(|keyspace| keyspace.name == name) else {
-        let what = format!("keyspace {name} does not exist");
-        return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).advice(create(name)));
+        let message = format!("keyspace {name} does not exist");
+        return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message).advice(create(name)));
     };
     if has_groups(&keyspace) {
         return Ok(keyspace.group_by.clone());
@@ -107,7 +111,7 @@ fn group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failure> {
         .advice(advice))
 }
 
-async fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+async fn read_member_file(path: &Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read = match path.as_os_str() == "-" {
         true => tokio::io::stdin().read_to_end(&mut bytes).await.map(|_| bytes),
@@ -119,7 +123,7 @@ async fn read(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 /// Splits a file into members, ignoring empty lines and trailing `\r` characters.
-fn lines(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+fn split_member_lines(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let lines = text.split(|byte| *byte == b'\n');
     let lines = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     lines.filter(|line| !line.is_empty()).map(<[u8]>::to_vec)
@@ -135,9 +139,10 @@ mod tests {
         let set = Set::new(b"tags", "/").unwrap();
         assert_eq!((set.name(), &set.prefix()[..]), (&b"tags"[..], &b"tags/"[..]));
         assert_eq!(set.member(b"tags/a/b"), b"a/b");
-        let instead = |name: &[u8], mark| Set::new(name, mark).unwrap_err().details();
-        for (name, mark, other) in [("a/b", "/", "a:b"), ("a/", "/", "a"), ("a:b", ":", "a-b")] {
-            let explained = serde_json::to_value(instead(name.as_bytes(), mark)).unwrap();
+        let instead = |name: &[u8], delimiter| Set::new(name, delimiter).unwrap_err().details();
+        for (name, delimiter, other) in [("a/b", "/", "a:b"), ("a/", "/", "a"), ("a:b", ":", "a-b")]
+        {
+            let explained = serde_json::to_value(instead(name.as_bytes(), delimiter)).unwrap();
             assert_eq!(
                 explained["help"],
                 format!("use a name without the delimiter, such as {other}")
@@ -147,7 +152,7 @@ mod tests {
 
     #[test]
     fn each_non_empty_line_is_a_member() {
-        let members: Vec<Vec<u8>> = lines(b"a\r\n\n b \n\r\nc").collect();
+        let members: Vec<Vec<u8>> = split_member_lines(b"a\r\n\n b \n\r\nc").collect();
         assert_eq!(members, [&b"a"[..], b" b ", b"c"]);
     }
 
@@ -163,8 +168,8 @@ mod tests {
         };
         let keyspaces = [("default", ""), ("sets", ":")].map(keyspace).into();
         let view = ClusterView { keyspaces, ..ClusterView::default() };
-        assert_eq!(group_delimiter(&view, "sets").unwrap(), ":");
-        assert_eq!(group_delimiter(&view, "default").unwrap_err().exit, Exit::Usage);
-        assert_eq!(group_delimiter(&view, "none").unwrap_err().exit, Exit::NotFound);
+        assert_eq!(find_group_delimiter(&view, "sets").unwrap(), ":");
+        assert_eq!(find_group_delimiter(&view, "default").unwrap_err().exit, Exit::Usage);
+        assert_eq!(find_group_delimiter(&view, "none").unwrap_err().exit, Exit::NotFound);
     }
 }

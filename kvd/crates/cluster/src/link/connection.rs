@@ -141,25 +141,25 @@ impl Link {
     pub(super) async fn drive(
         self,
         connection: Connection,
-        waiting: &mut CallReceiver,
+        call_queue: &mut CallReceiver,
     ) -> LinkOutcome {
         let Connection { mut requests, mut replies } = connection;
-        let why = tokio::select! {
-            why = self.read(&mut replies) => why,
+        let reason = tokio::select! {
+            reason = self.run_read_loop(&mut replies) => reason,
             () = async {
-                self.write(&mut requests, waiting).await;
+                self.run_write_loop(&mut requests, call_queue).await;
                 tokio::time::sleep(CLOSE_REASON_WAIT).await;
             } => "closed the connection".to_owned(),
-            why = self.monitor() => why,
+            reason = self.run_monitor_loop() => reason,
             next = self.connect_replacement() => {
                 let node = Arc::clone(&self.node);
                 node.spawn(self.drain(requests, replies));
                 return LinkOutcome::Replaced(Box::new(next));
             }
         };
-        self.sent.fail_all(&why);
-        let ever_received = lock(&self.activity).ever_received;
-        LinkOutcome::Failed(why, ever_received)
+        self.sent.fail_all(&reason);
+        let ever_received = lock_ignoring_poison(&self.activity).ever_received;
+        LinkOutcome::Failed(reason, ever_received)
     }
 
     /// Opens a replacement connection when this one reaches its maximum age or the certificates are
@@ -167,7 +167,7 @@ impl Link {
     async fn connect_replacement(&self) -> Connection {
         let security = &self.node.security;
         let reloaded = async {
-            match security.tls.as_ref().map(|tls| tls.reloads()) {
+            match security.tls.as_ref().map(|tls| tls.subscribe_to_reloads()) {
                 Some(mut reloads) => reloads.changed().await.is_ok(),
                 None => std::future::pending().await,
             }
@@ -179,10 +179,10 @@ impl Link {
         loop {
             match connect(&self.node, &self.peer.address).await {
                 Ok(next) => return next,
-                Err(refused) => {
-                    let why = refused.why;
+                Err(error) => {
+                    let reason = error.why;
                     tracing::debug!(
-                        why,
+                        why = reason,
                         "failed to open a replacement connection to {}; retrying",
                         self.node.name_of(self.peer.uid)
                     );
@@ -200,42 +200,42 @@ impl Link {
         mut replies: LinkReceiver<LinkReply>,
     ) {
         let answered = async {
-            requests.finish().await;
+            requests.flush_partial_message().await;
             let mut ticker = tokio::time::interval(CHECK_INTERVAL);
             while self.sent.prune().oldest.is_some() {
                 ticker.tick().await;
             }
             "connection replaced".to_owned()
         };
-        let why = tokio::select! {
-            why = self.read(&mut replies) => why,
-            why = answered => why,
+        let reason = tokio::select! {
+            reason = self.run_read_loop(&mut replies) => reason,
+            reason = answered => reason,
             () = tokio::time::sleep(DRAIN_TIMEOUT) => "did not respond before the replaced connection was closed".to_owned(),
         };
-        self.sent.fail_all(&why);
+        self.sent.fail_all(&reason);
         drop(requests);
     }
 
-    async fn read(&self, replies: &mut LinkReceiver<LinkReply>) -> String {
+    async fn run_read_loop(&self, replies: &mut LinkReceiver<LinkReply>) -> String {
         loop {
             match replies.next().await {
                 Ok(Some(reply)) => {
                     let stamp = reply.stamp.unwrap_or_default();
-                    if let Err(why) = check_stamp(&self.node, &self.peer, &stamp) {
-                        return why;
+                    if let Err(reason) = validate_peer_stamp(&self.node, &self.peer, &stamp) {
+                        return reason;
                     }
-                    if let Err(refused) =
-                        levels::check_message(&self.node, self.peer.uid, &stamp).await
+                    if let Err(error) =
+                        levels::check_message_levels(&self.node, self.peer.uid, &stamp).await
                     {
-                        return format!("{}: {}", refused.what, refused.why);
+                        return format!("{}: {}", error.what, error.why);
                     }
                     if self.lane == Lane::Requests
-                        && let Err(why) = self.handle_start_report(&stamp).await
+                        && let Err(reason) = self.handle_start_report(&stamp).await
                     {
-                        return why;
+                        return reason;
                     }
                     {
-                        let mut activity = lock(&self.activity);
+                        let mut activity = lock_ignoring_poison(&self.activity);
                         if !activity.ever_received {
                             self.node.layouts.set_removed_by(self.peer.uid, false);
                         }
@@ -255,7 +255,7 @@ impl Link {
                     if is_removed_error(&status) {
                         self.node.layouts.set_removed_by(self.peer.uid, true);
                     }
-                    return status_text(&status);
+                    return format_status(&status);
                 }
             }
         }
@@ -266,12 +266,14 @@ impl Link {
     async fn handle_start_report(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
             let peer_name = self.node.name_of(self.peer.uid);
-            witness::on_lost_starts(&self.node, &peer_name, stamp.forgot_starts).await;
-            return Err("reported that this node's data directory was restored from an older copy".into());
+            witness::on_rollback_detected(&self.node, &peer_name, stamp.forgot_starts).await;
+            return Err(
+                "reported that this node's data directory was restored from an older copy".into()
+            );
         }
         if stamp.forgot_data {
             let peer_name = self.node.name_of(self.peer.uid);
-            witness::on_lost_data(&self.node, &peer_name).await;
+            witness::on_data_loss_detected(&self.node, &peer_name).await;
             return Err("reported that this node has lost writes".into());
         }
         if !self.peer.mark_confirmed() {
@@ -281,19 +283,23 @@ impl Link {
     }
 
     /// Sends queued calls and heartbeats. Returns when a send fails.
-    async fn write(&self, requests: &mut LinkSender<LinkRequest>, waiting: &mut CallReceiver) {
+    async fn run_write_loop(
+        &self,
+        requests: &mut LinkSender<LinkRequest>,
+        call_queue: &mut CallReceiver,
+    ) {
         loop {
             let mut batch = Vec::new();
             tokio::select! {
-                () = waiting.wait_for_calls() => {}
+                () = call_queue.wait_for_calls() => {}
                 () = self.heartbeat_due.notified() => match self.lane {
-                    Lane::Requests => batch.push(self.heartbeat_call()),
+                    Lane::Requests => batch.push(self.build_heartbeat_call()),
                     Lane::Bulk if self.send(requests, Vec::new()).await => continue,
                     Lane::Bulk => return,
                 }
             }
             let mut bytes = 0;
-            while let Some(outgoing) = waiting.take() {
+            while let Some(outgoing) = call_queue.take() {
                 bytes += outgoing.bytes;
                 batch.extend(self.sent.register(outgoing));
                 if bytes >= BATCH_BYTES {
@@ -309,9 +315,9 @@ impl Link {
         }
     }
 
-    fn heartbeat_call(&self) -> Call {
-        let beat = self.node.heartbeat();
-        let mut activity = lock(&self.activity);
+    fn build_heartbeat_call(&self) -> Call {
+        let beat = self.node.build_heartbeat();
+        let mut activity = lock_ignoring_poison(&self.activity);
         activity.last_heartbeat = Some(clock::now());
         activity.heartbeat_pending_since.get_or_insert_with(clock::now);
         let deadline_ms = SILENT_AFTER.as_millis() as u32;
@@ -325,15 +331,15 @@ impl Link {
 
     async fn send(&self, requests: &mut LinkSender<LinkRequest>, calls: Vec<Call>) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
-        let stamp = Some(self.node.stamp(&cluster, self.peer.uid));
-        lock(&self.activity).sending_since = Some(clock::now());
+        let stamp = Some(self.node.build_stamp(&cluster, self.peer.uid));
+        lock_ignoring_poison(&self.activity).sending_since = Some(clock::now());
         let sent = requests.send(LinkRequest { stamp, calls, bulk: self.lane == Lane::Bulk }).await;
-        let mut activity = lock(&self.activity);
+        let mut activity = lock_ignoring_poison(&self.activity);
         (activity.sending_since, activity.last_sent) = (None, clock::now());
         sent
     }
 
-    async fn monitor(&self) -> String {
+    async fn run_monitor_loop(&self) -> String {
         let mut ticker = tokio::time::interval(CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -343,8 +349,8 @@ impl Link {
                 Lane::Requests => self.check_request_link(unanswered),
                 Lane::Bulk => self.check_bulk_link(unanswered),
             };
-            if let Err(why) = broken {
-                return why;
+            if let Err(reason) = broken {
+                return reason;
             }
         }
     }
@@ -352,7 +358,7 @@ impl Link {
     /// Checks whether the request link has timed out, schedules heartbeats, and starts a layout
     /// exchange if needed.
     fn check_request_link(&self, unanswered: PendingSummary) -> Result<(), String> {
-        let activity = lock(&self.activity);
+        let activity = lock_ignoring_poison(&self.activity);
         let silent = activity.last_received.elapsed();
         if silent > SILENT_AFTER {
             return Err(format!("did not respond for {} s", SILENT_AFTER.as_secs()));
@@ -371,7 +377,7 @@ impl Link {
             self.heartbeat_due.notify_one();
         }
         drop(activity);
-        self.exchange_layouts();
+        self.exchange_layouts_if_diverged();
         Ok(())
     }
 
@@ -379,7 +385,7 @@ impl Link {
     /// has no heartbeats and some calls wait for a checkpoint. The link is stuck only if a call
     /// timed out and nothing has been received since that call was sent.
     fn check_bulk_link(&self, unanswered: PendingSummary) -> Result<(), String> {
-        let mut activity = lock(&self.activity);
+        let mut activity = lock_ignoring_poison(&self.activity);
         if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
             self.heartbeat_due.notify_one();
         }
@@ -397,7 +403,7 @@ impl Link {
     /// Starts a layout exchange if the peer's layout digest differs from the local digest. The
     /// check is repeated periodically, so that one failed exchange cannot leave the two nodes
     /// permanently diverged.
-    fn exchange_layouts(&self) {
+    fn exchange_layouts_if_diverged(&self) {
         let (Ok(cluster), Some(theirs)) = (self.node.cluster(), self.peer.history_digest()) else {
             return;
         };
@@ -412,7 +418,7 @@ impl Link {
     }
 }
 
-fn check_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
+fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
     let cluster = node.cluster().map_err(|blank| blank.what)?;
     match stamp {
         _ if stamp.cluster_id[..] != cluster.id.to_bytes() => {
@@ -450,14 +456,14 @@ fn is_removed_error(status: &Status) -> bool {
 }
 
 impl From<String> for ConnectError {
-    fn from(why: String) -> Self {
-        Self { why, blank: false }
+    fn from(reason: String) -> Self {
+        Self { why: reason, blank: false }
     }
 }
 
 /// Connects to a peer.
 pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, ConnectError> {
-    let dial = node.security.dial(address);
+    let dial = node.security.dial_options(address);
     let connecting = async {
         match connect_native(&dial, address).await? {
             Some(connection) => Ok(connection),
@@ -483,7 +489,7 @@ pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Co
 async fn connect_native(dial: &Dial, address: &str) -> Result<Option<Connection>, ConnectError> {
     let stream =
         dial.stream(address, CONNECT_TIMEOUT).await.map_err(|error| normalize_error(&error.why))?;
-    let (mut reader, mut writer) = messages::split(stream, &[]);
+    let (mut reader, mut writer) = messages::split_stream(stream, &[]);
     let greeted = async {
         writer.send_greeting().await?;
         reader.read_greeting().await
@@ -494,7 +500,9 @@ async fn connect_native(dial: &Dial, address: &str) -> Result<Option<Connection>
             Ok(Some(Connection { requests, replies }))
         }
         Ok(Ok(false)) => Ok(None),
-        Ok(Err(FrameError::Refused(why))) => Err(connect_error(&proto::error::status(&why))),
+        Ok(Err(FrameError::Refused(reason))) => {
+            Err(connect_error_from_status(&proto::error::status(&reason)))
+        }
         Ok(Err(FrameError::Lost(error))) => Err(normalize_error(&proto::tls::words(&error)).into()),
         Err(_) => Err(format!("did not respond within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
     }
@@ -507,7 +515,7 @@ async fn connect_grpc(dial: &Dial, address: &str) -> Result<Connection, ConnectE
             .initial_connection_window_size(8 * 1024 * 1024)
     };
     let channel = dial.channel(address, CONNECT_TIMEOUT, windows).await;
-    let channel = channel.map_err(|refused| normalize_error(&refused.why))?;
+    let channel = channel.map_err(|error| normalize_error(&error.why))?;
     let (requests, outgoing) = mpsc::channel(4);
     let mut client = ReplicaClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -517,16 +525,16 @@ async fn connect_grpc(dial: &Dial, address: &str) -> Result<Connection, ConnectE
             let replies = LinkReceiver::Grpc(replies.into_inner());
             Ok(Connection { requests: LinkSender::Grpc(requests), replies })
         }
-        Err(status) => Err(connect_error(&status)),
+        Err(status) => Err(connect_error_from_status(&status)),
     }
 }
 
-fn connect_error(status: &Status) -> ConnectError {
+fn connect_error_from_status(status: &Status) -> ConnectError {
     let blank = proto::error::detail(status).is_some_and(|d| d.code() == ErrorCode::Blank);
-    ConnectError { why: status_text(status), blank }
+    ConnectError { why: format_status(status), blank }
 }
 
-fn status_text(status: &Status) -> String {
+fn format_status(status: &Status) -> String {
     match proto::error::detail(status) {
         Some(detail) => format!("{}: {}", detail.what, detail.why),
         None => normalize_error(&match std::error::Error::source(status) {
@@ -551,6 +559,6 @@ fn normalize_error(text: &str) -> String {
     text
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

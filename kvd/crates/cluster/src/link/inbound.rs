@@ -72,7 +72,7 @@ pub async fn serve_native(
     handler: Arc<impl CallHandler>,
     InboundLink { stream, initial_bytes: heard, session }: InboundLink<Stream>,
 ) {
-    let (mut reader, mut writer) = messages::split(Box::new(stream), &heard);
+    let (mut reader, mut writer) = messages::split_stream(Box::new(stream), &heard);
     if !matches!(tokio::time::timeout(GREETING_MAX, reader.read_greeting()).await, Ok(Ok(true))) {
         return;
     }
@@ -80,8 +80,8 @@ pub async fn serve_native(
         true => node.cluster().map(drop),
         false => Err(errors::node_certificate_required(&session.describe())),
     };
-    if let Err(refused) = may_link {
-        return LinkSender::<LinkReply>::Native(writer).reject(&refused).await;
+    if let Err(rejection) = may_link {
+        return LinkSender::<LinkReply>::Native(writer).reject(&rejection).await;
     }
     session.mark_as_link();
     if writer.send_greeting().await.is_ok() {
@@ -120,7 +120,7 @@ pub async fn serve(
         Err(rejection) => return reject_peer(rejection, &mut replies).await,
         Ok(verdict @ (StartCheck::RolledBack(_) | StartCheck::LostWrites)) => {
             let Ok(cluster) = node.cluster() else { return };
-            let mut stamp = node.stamp(&cluster, from);
+            let mut stamp = node.build_stamp(&cluster, from);
             match verdict {
                 StartCheck::RolledBack(count) => stamp.forgot_starts = count,
                 _ => stamp.forgot_data = true,
@@ -210,7 +210,7 @@ async fn send_responses(
             }
             bytes = 0;
             let Ok(cluster) = node.cluster() else { return };
-            let stamp = Some(node.stamp(&cluster, from));
+            let stamp = Some(node.build_stamp(&cluster, from));
             let reply = LinkReply { stamp, answers: std::mem::take(&mut batch) };
             // A peer that stops reading is also considered gone.
             let sent = tokio::time::timeout(SILENT_AFTER, replies.send(reply)).await;
@@ -244,18 +244,18 @@ impl InboundConnection {
     async fn check_first_message(&self, first: &LinkRequest) -> Result<StartCheck, Failure> {
         let cluster = self.node.cluster()?;
         let stamp = first.stamp.clone().unwrap_or_default();
-        check_stamp(&self.node, &cluster, self.from, &stamp)?;
-        levels::check_message(&self.node, self.from, &stamp).await?;
+        validate_stamp(&self.node, &cluster, self.from, &stamp)?;
+        levels::check_message_levels(&self.node, self.from, &stamp).await?;
         let reported = start_from_wire(stamp.start.as_ref());
         let reported = reported.ok_or_else(|| {
-            errors::not_a_member("the message does not include the sender's start record")
+            errors::sender_not_a_member("the message does not include the sender's start record")
         })?;
         let peer = cluster.peers.get(&self.from);
-        let peer = peer.ok_or_else(|| errors::not_a_member("the sender is not a member"))?;
+        let peer = peer.ok_or_else(|| errors::sender_not_a_member("the sender is not a member"))?;
         match self.is_bulk {
             false => witness::check_peer_start(&self.node, &cluster, peer, reported).await,
             true if witness::is_known_start(peer, reported) => Ok(StartCheck::Known),
-            true => Err(errors::not_a_member(
+            true => Err(errors::sender_not_a_member(
                 "the bulk link was opened before the request link was established",
             )),
         }
@@ -280,10 +280,11 @@ impl InboundConnection {
         while let Some(request) = next {
             let cluster = self.node.cluster().ok()?;
             let stamp = request.stamp.unwrap_or_default();
-            if let Err(rejection) = check_stamp(&self.node, &cluster, self.from, &stamp) {
+            if let Err(rejection) = validate_stamp(&self.node, &cluster, self.from, &stamp) {
                 return Some(rejection);
             }
-            if let Err(refused) = levels::check_message(&self.node, self.from, &stamp).await {
+            if let Err(refused) = levels::check_message_levels(&self.node, self.from, &stamp).await
+            {
                 return Some(refused);
             }
             if !is_same_start(stamp.start.as_ref(), start.as_ref()) {
@@ -317,10 +318,10 @@ impl InboundConnection {
         &self,
         id: u64,
         timeout: Duration,
-        part: Option<PeerCallSummary>,
+        summary: Option<PeerCallSummary>,
         work: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
     ) {
-        self.spawn_calls(1, timeout, part, async move { vec![(id, work.await)] }).await;
+        self.spawn_calls(1, timeout, summary, async move { vec![(id, work.await)] }).await;
     }
 
     /// Runs several calls in one task like [`Self::spawn_tracked_call`], and sends a response to
@@ -329,7 +330,7 @@ impl InboundConnection {
         &self,
         calls: usize,
         timeout: Duration,
-        part: Option<PeerCallSummary>,
+        summary: Option<PeerCallSummary>,
         work: impl Future<Output = Vec<(u64, Result<answer::Body, Failure>)>> + Send + 'static,
     ) {
         let permits = calls.min(self.calls_max) as u32;
@@ -338,16 +339,16 @@ impl InboundConnection {
         };
         let (answers, memory) = (self.responses.clone(), Arc::clone(&self.response_permits));
         let memory_kib = self.responses_kib;
-        let part = part.map(|part| (part, Arc::clone(&self.node), self.from));
+        let summary = summary.map(|summary| (summary, Arc::clone(&self.node), self.from));
         self.node.spawn(async move {
             let began = clock::now();
             let outcomes = tokio::time::timeout_at((began + timeout).into(), work).await.ok();
-            if let Some((part, node, from)) = part {
+            if let Some((summary, node, from)) = summary {
                 let failed = |all: &Vec<(u64, Result<_, Failure>)>| {
                     let mut failures = all.iter().filter_map(|(_, outcome)| outcome.as_ref().err());
                     failures.next().map_or(Ok(()), |failure| Err(failure.code()))
                 };
-                record_peer_call(&node, from, &part, began, outcomes.as_ref().map(failed));
+                record_peer_call(&node, from, &summary, began, outcomes.as_ref().map(failed));
             }
             for (id, outcome) in outcomes.unwrap_or_default() {
                 queue_response(&answers, (&memory, memory_kib), id, outcome).await;
@@ -361,13 +362,13 @@ impl InboundConnection {
 pub fn record_peer_call(
     node: &Node,
     from: Uid,
-    part: &PeerCallSummary,
+    summary: &PeerCallSummary,
     began: Instant,
     outcome: Option<Result<(), ErrorCode>>,
 ) {
-    node.admission.slow.record_peer_call(part, began, outcome, || {
+    node.admission.slow.record_peer_call(summary, began, outcome, || {
         let name = |cluster: Arc<Cluster>| {
-            Some(cluster.layout.keyspace_by_id(KeyspaceId(part.keyspace))?.name.clone())
+            Some(cluster.layout.keyspace_by_id(KeyspaceId(summary.keyspace))?.name.clone())
         };
         (node.name_of(from), node.cluster().ok().and_then(name).unwrap_or_default())
     });
@@ -387,20 +388,20 @@ async fn queue_response(
 }
 
 /// Checks that a message was sent by the cluster member `from` and is addressed to this node.
-fn check_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
+fn validate_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
     match stamp {
         _ if stamp.cluster_id[..] != cluster.id.to_bytes() => {
-            Err(errors::not_a_member("the message is from another cluster"))
+            Err(errors::sender_not_a_member("the message is from another cluster"))
         }
-        _ if stamp.to_uid[..] != node.uid.to_bytes() => Err(errors::not_a_member(format!(
+        _ if stamp.to_uid[..] != node.uid.to_bytes() => Err(errors::sender_not_a_member(format!(
             "the message is addressed to another node; this node is {}",
             node.uid
         ))),
         _ if !cluster.peers.contains_key(&from) && cluster.layout.removed().contains_key(&from) => {
-            Err(errors::removed(&cluster.name_of(from)))
+            Err(errors::node_removed(&cluster.name_of(from)))
         }
         _ if stamp.uid[..] != from.to_bytes() || !cluster.peers.contains_key(&from) => {
-            Err(errors::not_a_member("the sender is not a member of this cluster"))
+            Err(errors::sender_not_a_member("the sender is not a member of this cluster"))
         }
         _ => Ok(()),
     }

@@ -58,7 +58,7 @@ impl<M: Message + Default + 'static> LinkReceiver<M> {
             Ok(Some(message)) => {
                 M::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
             }
-            Err(FrameError::Refused(why)) => Err(proto::error::status(&why)),
+            Err(FrameError::Refused(reason)) => Err(proto::error::status(&reason)),
             Err(FrameError::Lost(error)) => Err(Status::from_error(Box::new(error))),
         }
     }
@@ -74,15 +74,15 @@ impl<M: Message> LinkSender<M> {
     }
 
     /// Sends the reason for rejecting the link.
-    pub async fn reject(&mut self, why: &Failure) {
+    pub async fn reject(&mut self, reason: &Failure) {
         match self {
-            Self::Grpc(messages) => drop(messages.send(Err(proto::error::status(why))).await),
-            Self::Native(writer) => drop(writer.send(REFUSAL, &**why).await),
+            Self::Grpc(messages) => drop(messages.send(Err(proto::error::status(reason))).await),
+            Self::Native(writer) => drop(writer.send(REFUSAL, &**reason).await),
         }
     }
 
     /// Flushes the remainder of a partially written message after its send was cancelled.
-    pub async fn finish(&mut self) {
+    pub async fn flush_partial_message(&mut self) {
         if let Self::Native(writer) = self {
             let _ = writer.flush().await; // the reading side will detect any error
         }
@@ -119,7 +119,7 @@ pub struct FrameWriter {
 
 /// Splits a stream into a frame reader and a frame writer. `received` holds the bytes already read
 /// from it.
-pub fn split(stream: Box<dyn Stream>, received: &[u8]) -> (FrameReader, FrameWriter) {
+pub fn split_stream(stream: Box<dyn Stream>, received: &[u8]) -> (FrameReader, FrameWriter) {
     let (reading, writing) = tokio::io::split(stream);
     let reader = FrameReader { stream: reading, buffer: BytesMut::from(received) };
     (reader, FrameWriter { stream: writing, buffer: BytesMut::new() })
@@ -152,8 +152,8 @@ impl FrameReader {
             if let Some(mut header) = self.buffer.get(..HEADER_BYTES) {
                 let (kind, length) = (header.get_u8(), header.get_u32() as usize);
                 if !matches!(kind, MESSAGE | REFUSAL) || length > MESSAGE_BYTES_MAX {
-                    let why = "invalid frame on peer link";
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, why).into());
+                    let reason = "invalid frame on peer link";
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, reason).into());
                 }
                 needed += length;
                 if self.buffer.len() >= needed {
@@ -190,7 +190,7 @@ impl FrameReader {
 
 fn decode_rejection(message: Bytes) -> Failure {
     let unknown = |_| {
-        errors::not_a_member(
+        errors::sender_not_a_member(
             "the peer rejected the link with an error that this node cannot decode",
         )
     };
@@ -245,18 +245,19 @@ mod tests {
     use tokio::io::duplex;
 
     /// Checks that messages of the given lengths arrive intact through a pipe of `capacity` bytes.
-    async fn check_round_trip(lengths: Vec<usize>, capacity: usize) {
+    async fn assert_round_trip(lengths: Vec<usize>, capacity: usize) {
         let (near, far) = duplex(capacity);
-        let (_, mut writer) = split(Box::new(near), &[]);
-        let (mut reader, _writer) = split(Box::new(far), &[]);
-        let sent: Vec<_> = (1..).zip(&lengths).map(|(id, length)| message(id, *length)).collect();
+        let (_, mut writer) = split_stream(Box::new(near), &[]);
+        let (mut reader, _writer) = split_stream(Box::new(far), &[]);
+        let sent: Vec<_> =
+            (1..).zip(&lengths).map(|(id, length)| make_reply(id, *length)).collect();
         let send = async {
             writer.send_greeting().await.unwrap();
             let mut sending = LinkSender::Native(writer);
             for message in sent.clone() {
                 assert!(sending.send(message).await);
             }
-            sending.reject(&errors::not_a_member("enough")).await;
+            sending.reject(&errors::sender_not_a_member("enough")).await;
         };
         let receive = async {
             assert!(reader.read_greeting().await.unwrap());
@@ -267,24 +268,24 @@ mod tests {
                 let next = tokio::time::timeout(Duration::ZERO, receiving.next()).await;
                 match next {
                     Ok(Ok(message)) => received.push(message.unwrap()),
-                    Ok(Err(why)) => return (received, proto::error::detail(&why).unwrap()),
+                    Ok(Err(reason)) => return (received, proto::error::detail(&reason).unwrap()),
                     Err(_) => tokio::task::yield_now().await,
                 }
             }
         };
-        let ((), (received, why)) = tokio::join!(send, receive);
+        let ((), (received, reason)) = tokio::join!(send, receive);
         assert_eq!(received, sent);
-        assert_eq!(why.why, "enough");
+        assert_eq!(reason.why, "enough");
     }
 
-    fn message(id: u64, length: usize) -> LinkReply {
+    fn make_reply(id: u64, length: usize) -> LinkReply {
         let scan =
             ScanAnswer { through_key: vec![id as u8; length].into(), ..ScanAnswer::default() };
         let answer = Answer { id, body: Some(answer::Body::Scan(scan)) };
         LinkReply { stamp: None, answers: vec![answer] }
     }
 
-    fn run(work: impl Future<Output = ()>) {
+    fn block_on(work: impl Future<Output = ()>) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work);
     }
 
@@ -292,19 +293,19 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn messages_arrive_as_they_were_sent(
+        fn messages_round_trip(
             lengths in vec(prop_oneof![0..100_usize, 0..100_000_usize], 0..20),
             capacity in 1..50_000_usize,
         ) {
-            run(check_round_trip(lengths, capacity));
+            block_on(assert_round_trip(lengths, capacity));
         }
 
         #[test]
         fn reader_terminates_on_arbitrary_input(bytes in vec(prop_oneof![Just(MESSAGE), Just(0), any::<u8>()], 0..200)) {
-            run(async {
+            block_on(async {
                 let (near, far) = duplex(16);
                 drop(near);
-                let (reader, _writer) = split(Box::new(far), &bytes);
+                let (reader, _writer) = split_stream(Box::new(far), &bytes);
                 let mut receiving = LinkReceiver::<LinkReply>::Native(reader);
                 while let Ok(Some(_)) = receiving.next().await {}
             });
@@ -313,10 +314,10 @@ mod tests {
 
     #[test]
     fn other_protocols_are_detected_by_first_byte() {
-        run(async {
+        block_on(async {
             let received = async |bytes: &[u8]| {
                 let (near, far) = duplex(16);
-                let (mut reader, _writer) = split(Box::new(far), bytes);
+                let (mut reader, _writer) = split_stream(Box::new(far), bytes);
                 let greeted = reader.read_greeting().await;
                 drop(near);
                 greeted

@@ -26,7 +26,7 @@ const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Maintains links to all members until the node stops.
 pub async fn run(node: Arc<Node>) {
-    let mut changes = node.layouts.changes();
+    let mut changes = node.layouts.subscribe();
     loop {
         if let Ok(cluster) = node.cluster() {
             start_links_to_new_peers(&node, &cluster);
@@ -54,27 +54,27 @@ fn start_links_to_new_peers(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 /// Keeps the request link to `peer` open, reconnecting with backoff whenever it fails.
-async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: CallReceiver) {
+async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
     let mut backoff = BACKOFF_MIN;
     loop {
         match connection::connect(node, &peer.address).await {
             Ok(connection) => {
-                let (why, ever_responded) =
-                    run_link(node, peer, Lane::Requests, connection, &mut waiting).await;
+                let (reason, ever_responded) =
+                    run_link(node, peer, Lane::Requests, connection, &mut call_queue).await;
                 if ever_responded {
                     backoff = BACKOFF_MIN;
                 }
-                record_link_failure(node, peer, &why);
-                witness::persist_position(node, peer).await;
+                record_link_failure(node, peer, &reason);
+                witness::persist_wal_position(node, peer).await;
             }
             // The peer is blank. It either missed its invitation, or lost its disk and now has a
             // new identity.
-            Err(refused) if refused.blank => {
-                if let Err(why) = forming::invite(node, peer).await {
-                    record_link_failure(node, peer, &why);
+            Err(error) if error.blank => {
+                if let Err(reason) = forming::invite(node, peer).await {
+                    record_link_failure(node, peer, &reason);
                 }
             }
-            Err(refused) => record_link_failure(node, peer, &refused.why),
+            Err(error) => record_link_failure(node, peer, &error.why),
         }
         let jitter = clock::random_u64() % (backoff.as_millis() as u64 / 2 + 1);
         let pause = tokio::time::sleep(backoff / 2 + Duration::from_millis(jitter));
@@ -83,43 +83,43 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: 
             tokio::select! {
                 () = &mut pause => break,
                 () = peer.reconnect.notified() => break,
-                () = waiting.wait_for_calls() => waiting.fail_all(&peer.unavailable_reason()),
+                () = call_queue.wait_for_calls() => call_queue.fail_all(&peer.unavailable_reason()),
             }
         }
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-fn record_link_failure(node: &Node, peer: &Peer, why: &str) {
-    if peer.mark_disconnected(why) {
-        tracing::info!(why, "lost peer connection to {}", node.name_of(peer.uid));
+fn record_link_failure(node: &Node, peer: &Peer, reason: &str) {
+    if peer.mark_disconnected(reason) {
+        tracing::info!(why = reason, "lost peer connection to {}", node.name_of(peer.uid));
     }
 }
 
 /// Opens the bulk link on demand, when calls are queued and the request link is up. The bulk link
 /// is usually not needed, so it is not kept open or retried while idle.
-async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: CallReceiver) {
+async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
     loop {
-        waiting.wait_for_calls().await;
+        call_queue.wait_for_calls().await;
         let gone = peer.disconnected.notified();
         if !peer.is_usable() {
-            waiting.fail_all(&peer.unavailable_reason());
+            call_queue.fail_all(&peer.unavailable_reason());
             continue;
         }
         let run = async {
             match connection::connect(node, &peer.address).await {
                 Ok(connection) => {
-                    run_link(node, peer, Lane::Bulk, connection, &mut waiting).await.0
+                    run_link(node, peer, Lane::Bulk, connection, &mut call_queue).await.0
                 }
-                Err(refused) => refused.why,
+                Err(error) => error.why,
             }
         };
-        let (why, pause) = tokio::select! {
-            why = run => (why, BULK_RECONNECT_DELAY),
+        let (reason, pause) = tokio::select! {
+            reason = run => (reason, BULK_RECONNECT_DELAY),
             () = gone => (peer.unavailable_reason(), Duration::ZERO),
         };
-        tracing::debug!(why, "lost bulk connection to {}", node.name_of(peer.uid));
-        waiting.fail_all(&why);
+        tracing::debug!(why = reason, "lost bulk connection to {}", node.name_of(peer.uid));
+        call_queue.fail_all(&reason);
         tokio::time::sleep(pause).await;
     }
 }
@@ -131,13 +131,13 @@ async fn run_link(
     peer: &Arc<Peer>,
     lane: Lane,
     mut connection: Connection,
-    waiting: &mut CallReceiver,
+    call_queue: &mut CallReceiver,
 ) -> (String, bool) {
     let mut responded_before = false;
     loop {
-        match Link::new(node, peer, lane).drive(connection, waiting).await {
-            LinkOutcome::Failed(why, ever_responded) => {
-                return (why, ever_responded || responded_before);
+        match Link::new(node, peer, lane).drive(connection, call_queue).await {
+            LinkOutcome::Failed(reason, ever_responded) => {
+                return (reason, ever_responded || responded_before);
             }
             LinkOutcome::Replaced(next) => (connection, responded_before) = (*next, true),
         }

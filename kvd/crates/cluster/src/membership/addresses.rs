@@ -56,7 +56,7 @@ impl MemberAddresses {
     /// Resolves members' host names before the node accepts connections. Lookups that time out are
     /// retried later by [`Self::run`], so that a slow DNS server cannot delay startup.
     pub async fn resolve_at_startup(&self) {
-        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, self.resolve_due()).await;
+        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, self.resolve_due_hosts()).await;
     }
 
     /// Resolves host names periodically until the node stops.
@@ -64,18 +64,18 @@ impl MemberAddresses {
         let mut ticker = tokio::time::interval(CHECK_INTERVAL);
         loop {
             ticker.tick().await;
-            self.resolve_due().await;
+            self.resolve_due_hosts().await;
         }
     }
 
     /// Resolves the host names that are new, stale, or due for a retry.
-    async fn resolve_due(&self) {
+    async fn resolve_due_hosts(&self) {
         let Ok(cluster) = self.node.cluster() else { return };
         let addresses = cluster.peers.values().map(|peer| &peer.address);
         let named: HashSet<&String> =
             addresses.filter(|address| address.parse::<SocketAddr>().is_err()).collect();
         let due: Vec<&String> = {
-            let mut names = lock(&self.names);
+            let mut names = lock_ignoring_poison(&self.names);
             names.retain(|name, _| named.contains(name));
             let is_due = |name: &&String| names.get(*name).is_none_or(ResolvedHost::is_due);
             named.into_iter().filter(is_due).collect()
@@ -87,7 +87,7 @@ impl MemberAddresses {
     async fn resolve(&self, name: &str) {
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name)).await;
         let found = found.ok().and_then(Result::ok);
-        let mut names = lock(&self.names);
+        let mut names = lock_ignoring_poison(&self.names);
         let known = names.entry(name.to_owned()).or_default();
         known.looked_up = Some((clock::now(), found.is_some()));
         if let Some(found) = found {
@@ -107,22 +107,26 @@ impl ResolvedHost {
 impl MemberLookup for MemberAddresses {
     fn is_member(&self, address: IpAddr) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
-        let mut known = lock(&self.known);
+        let mut known = lock_ignoring_poison(&self.known);
         if known.digest != cluster.digest {
-            *known =
-                LiteralAddresses { digest: cluster.digest, addresses: literal_addresses(&cluster) };
+            *known = LiteralAddresses {
+                digest: cluster.digest,
+                addresses: collect_literal_addresses(&cluster),
+            };
         }
         known.addresses.contains(&address)
-            || lock(&self.names).values().any(|name| name.addresses.contains(&address))
+            || lock_ignoring_poison(&self.names)
+                .values()
+                .any(|name| name.addresses.contains(&address))
     }
 }
 
 /// Returns the member addresses that are IP literals and need no lookup.
-fn literal_addresses(cluster: &Cluster) -> HashSet<IpAddr> {
+fn collect_literal_addresses(cluster: &Cluster) -> HashSet<IpAddr> {
     let parsed = cluster.peers.values().filter_map(|peer| peer.address.parse::<SocketAddr>().ok());
     parsed.map(|address| address.ip().to_canonical()).collect()
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -36,7 +36,7 @@ const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
 const PACKETS_MAX: usize = 256;
 
 /// Returns the `foca` configuration.
-fn config() -> Config {
+fn build_foca_config() -> Config {
     let nonzero = |n| NonZeroUsize::new(n).expect("value is nonzero");
     let every = |ms, members| {
         let frequency = Duration::from_millis(ms);
@@ -69,11 +69,11 @@ pub struct FailureDetector {
     swim: Mutex<Option<Swim>>,
 }
 
-type Protocol = Foca<GossipIdentity, PacketCodec, SmallRng, NoCustomBroadcast>;
+type SwimProtocol = Foca<GossipIdentity, PacketCodec, SmallRng, NoCustomBroadcast>;
 
 /// The SWIM protocol state, its timers, and the liveness state machine of each peer.
 struct Swim {
-    foca: Protocol,
+    foca: SwimProtocol,
     timers: BTreeMap<(Instant, u64), Timer<GossipIdentity>>,
     timers_set: u64,
     watches: BTreeMap<Uid, LivenessMonitor>,
@@ -103,10 +103,10 @@ impl Runtime<GossipIdentity> for FocaActions {
 
 impl Swim {
     fn new(node: &Node) -> Self {
-        let name = own_identity(node);
+        let name = build_gossip_identity(node);
         let rng = SmallRng::seed_from_u64(clock::random_u64());
         Self {
-            foca: Foca::new(name, config(), rng, PacketCodec),
+            foca: Foca::new(name, build_foca_config(), rng, PacketCodec),
             timers: BTreeMap::new(),
             timers_set: 0,
             watches: BTreeMap::new(),
@@ -120,7 +120,7 @@ impl Swim {
         &mut self,
         node: &Arc<Node>,
         cluster: &Cluster,
-        work: impl FnOnce(&mut Protocol, &mut FocaActions) -> Result<(), foca::Error>,
+        work: impl FnOnce(&mut SwimProtocol, &mut FocaActions) -> Result<(), foca::Error>,
     ) {
         let mut actions = FocaActions::default();
         if let Err(error) = work(&mut self.foca, &mut actions) {
@@ -146,7 +146,7 @@ impl Swim {
         }
     }
 
-    fn drive_timers(&mut self, node: &Arc<Node>, cluster: &Cluster) {
+    fn fire_due_timers(&mut self, node: &Arc<Node>, cluster: &Cluster) {
         while let Some(first) = self.timers.first_entry().filter(|e| e.key().0 <= clock::now()) {
             let event = first.remove();
             self.drive(node, cluster, |foca, actions| foca.handle_timer(event, actions));
@@ -160,7 +160,7 @@ impl Swim {
     }
 }
 
-fn own_identity(node: &Node) -> GossipIdentity {
+fn build_gossip_identity(node: &Node) -> GossipIdentity {
     GossipIdentity { uid: node.uid, start: node.identity.start().count, rejoins: 0 }
 }
 
@@ -181,8 +181,8 @@ impl FailureDetector {
             if std::mem::replace(&mut digest, cluster.digest) != cluster.digest {
                 self.sync_members(&cluster);
             }
-            if let Some(swim) = lock(&self.swim).as_mut() {
-                check_peers(&self.node, &cluster, swim);
+            if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
+                check_all_peers(&self.node, &cluster, swim);
             }
         }
     }
@@ -191,9 +191,9 @@ impl FailureDetector {
     /// probed without a discovery phase, and former members are no longer probed.
     fn sync_members(&self, cluster: &Cluster) {
         let node = &self.node;
-        let mut swim = lock(&self.swim);
+        let mut swim = lock_ignoring_poison(&self.swim);
         let swim = swim.get_or_insert_with(|| Swim::new(node));
-        let now_ms = now_ms(node);
+        let now_ms = uptime_ms(node);
         swim.watches.retain(|uid, _| cluster.peers.contains_key(uid));
         for uid in cluster.peers.keys() {
             swim.watches.entry(*uid).or_insert_with(|| LivenessMonitor::new(now_ms));
@@ -217,17 +217,17 @@ impl FailureDetector {
         packet: &[u8],
     ) -> Result<(), Failure> {
         let is_member = |uid| uid == self.node.uid || cluster.peers.contains_key(&uid);
-        let packet = gossip::sanitize(packet, from, is_member).map_err(|error| {
+        let packet = gossip::sanitize_packet(packet, from, is_member).map_err(|error| {
             errors::invalid_argument("invalid gossip packet", error.to_string())
         })?;
-        if let Some(swim) = lock(&self.swim).as_mut() {
+        if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
             swim.drive(&self.node, cluster, |foca, actions| foca.handle_data(&packet, actions));
         }
         Ok(())
     }
 }
 
-fn check_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
+fn check_all_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     let now = clock::now();
     let away = now.duration_since(std::mem::replace(&mut swim.last_check, now));
     if away >= Duration::from_millis(PAUSE_THRESHOLD_MS) {
@@ -236,18 +236,18 @@ fn check_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
         let timers = std::mem::take(&mut swim.timers).into_iter();
         swim.timers = timers.map(|((at, number), event)| ((at + away, number), event)).collect();
     }
-    let name = own_identity(node);
+    let name = build_gossip_identity(node);
     if name.start > swim.foca.identity().start {
         // The start count has increased because a peer reported later starts of this node.
         swim.drive(node, cluster, |foca, actions| foca.change_identity(name, actions));
     }
-    swim.drive_timers(node, cluster);
+    swim.fire_due_timers(node, cluster);
     let members = swim.members();
     let linked = cluster.peers.values().filter(|peer| peer.is_usable()).count();
     for peer in cluster.peers.values() {
         if let Some(member) = members.get(&peer.uid) {
-            let witnessed = linked > usize::from(peer.is_usable());
-            check_peer(node, cluster, swim, (peer, member), witnessed);
+            let has_other_links = linked > usize::from(peer.is_usable());
+            check_peer(node, cluster, swim, (peer, member), has_other_links);
         }
     }
 }
@@ -257,7 +257,7 @@ fn check_peer(
     cluster: &Cluster,
     swim: &mut Swim,
     (peer, member): (&Peer, &Member<GossipIdentity>),
-    witnessed: bool,
+    has_other_links: bool,
 ) {
     let Some(watch) = swim.watches.get_mut(&peer.uid) else { return };
     let look = Observation {
@@ -268,8 +268,8 @@ fn check_peer(
         },
         seen: *member.id() != GossipIdentity::placeholder(peer.uid),
         linked: peer.is_usable(),
-        witnessed,
-        now_ms: now_ms(node),
+        witnessed: has_other_links,
+        now_ms: uptime_ms(node),
     };
     let step = watch.observe(look);
     update_liveness(node, cluster, peer, watch.state(), look.linked);
@@ -303,10 +303,10 @@ fn update_liveness(node: &Node, cluster: &Cluster, peer: &Peer, state: State, li
     }
 }
 
-fn now_ms(node: &Node) -> u64 {
+fn uptime_ms(node: &Node) -> u64 {
     clock::now().duration_since(node.started).as_millis() as u64
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -40,7 +40,7 @@ fn to_wire_ids_only(history: &History) -> v1::History {
     let settled = |(id, settled): (&LayoutId, &SettledLayout)| v1::Settled {
         layout_id: id.to_bytes().to_vec().into(),
         at_ms: settled.at_ms,
-        past: settled.past.iter().map(past_to_wire).collect(),
+        past: settled.past.iter().map(past_layout_to_wire).collect(),
     };
     let mark =
         |((layout, keyspace, uid), mark): (&(LayoutId, KeyspaceId, Uid), &TransitionMark)| {
@@ -49,8 +49,8 @@ fn to_wire_ids_only(history: &History) -> v1::History {
                 layout_id: layout.to_bytes().to_vec().into(),
                 keyspace: keyspace.0,
                 bits: mark.synced.bits().max(mark.closed.bits()),
-                synced: parts_to_wire(&mark.synced, mark.closed.bits()),
-                closed: parts_to_wire(&mark.closed, mark.synced.bits()),
+                synced: partition_set_to_wire(&mark.synced, mark.closed.bits()),
+                closed: partition_set_to_wire(&mark.closed, mark.synced.bits()),
             }
         };
     let left = |(uid, layout): (&Uid, &LayoutId)| v1::Left {
@@ -75,11 +75,11 @@ fn to_wire_ids_only(history: &History) -> v1::History {
 
 /// Encodes a partition set with at least `bits` partition bits, so that the `synced` and `closed`
 /// sets of a transition mark have the same resolution.
-fn parts_to_wire(parts: &PartitionSet, bits: u32) -> bytes::Bytes {
+fn partition_set_to_wire(parts: &PartitionSet, bits: u32) -> bytes::Bytes {
     parts.refined(bits).as_bytes().to_vec().into()
 }
 
-fn past_to_wire(past: &PastLayout) -> v1::PastLayout {
+fn past_layout_to_wire(past: &PastLayout) -> v1::PastLayout {
     v1::PastLayout {
         id: past.id.to_bytes().to_vec().into(),
         depth: past.depth,
@@ -99,8 +99,8 @@ pub enum DecodedHistory {
 }
 
 /// Returns the IDs of the layouts that a message refers to.
-pub fn layout_ids(wire: &v1::History) -> BTreeSet<LayoutId> {
-    wire.layout_ids.iter().filter_map(|id| wire::layout_id(id)).collect()
+pub fn referenced_layout_ids(wire: &v1::History) -> BTreeSet<LayoutId> {
+    wire.layout_ids.iter().filter_map(|id| wire::parse_layout_id(id)).collect()
 }
 
 /// Decodes a history received from a peer. `find_local` looks up a layout that this node already
@@ -110,7 +110,7 @@ pub fn layout_ids(wire: &v1::History) -> BTreeSet<LayoutId> {
 /// Returns a description of the problem if the message is malformed.
 pub fn from_wire(
     wire: &v1::History,
-    have: impl Fn(LayoutId) -> Option<Arc<Layout>>,
+    find_local: impl Fn(LayoutId) -> Option<Arc<Layout>>,
 ) -> Result<DecodedHistory, String> {
     let mut result: BTreeMap<LayoutId, Arc<Layout>> = BTreeMap::new();
     let mut missing = BTreeSet::new();
@@ -119,8 +119,8 @@ pub fn from_wire(
         result.insert(layout.id(), Arc::new(layout));
     }
     for it in &wire.deltas {
-        let base = layout_id(&it.base_id)?;
-        match result.get(&base).cloned().or_else(|| have(base)) {
+        let base = decode_layout_id(&it.base_id)?;
+        match result.get(&base).cloned().or_else(|| find_local(base)) {
             Some(base) => {
                 let layout = Layout::from_delta(&base, &it.delta).map_err(|e| e.to_string())?;
                 result.insert(layout.id(), Arc::new(layout));
@@ -129,8 +129,8 @@ pub fn from_wire(
         }
     }
     for id in &wire.layout_ids {
-        if let Entry::Vacant(entry) = result.entry(layout_id(id)?) {
-            match have(*entry.key()) {
+        if let Entry::Vacant(entry) = result.entry(decode_layout_id(id)?) {
+            match find_local(*entry.key()) {
                 Some(layout) => _ = entry.insert(layout),
                 None => _ = missing.insert(entry.into_key()),
             }
@@ -146,20 +146,21 @@ pub fn from_wire(
 fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<History, String> {
     let mut settled = BTreeMap::new();
     for it in &wire.settled {
-        let past = it.past.iter().map(past_from_wire).collect::<Result<_, _>>()?;
-        settled.insert(layout_id(&it.layout_id)?, SettledLayout { at_ms: it.at_ms, past });
+        let past = it.past.iter().map(past_layout_from_wire).collect::<Result<_, _>>()?;
+        settled.insert(decode_layout_id(&it.layout_id)?, SettledLayout { at_ms: it.at_ms, past });
     }
     let mut marks = TransitionMarks::default();
     for it in &wire.marks {
-        let key = (layout_id(&it.layout_id)?, KeyspaceId(it.keyspace), uid(&it.uid)?);
+        let key = (decode_layout_id(&it.layout_id)?, KeyspaceId(it.keyspace), decode_uid(&it.uid)?);
         let parts = |bytes: &[u8]| {
             PartitionSet::from_bytes(it.bits, bytes)
                 .ok_or("partition set does not match the partition count")
         };
         let mark = TransitionMark { synced: parts(&it.synced)?, closed: parts(&it.closed)? };
-        marks.put(key, &mark);
+        marks.merge_mark(key, &mark);
     }
-    let left = wire.left.iter().map(|it| Ok((uid(&it.uid)?, layout_id(&it.layout_id)?)));
+    let left =
+        wire.left.iter().map(|it| Ok((decode_uid(&it.uid)?, decode_layout_id(&it.layout_id)?)));
     let left = left.collect::<Result<_, String>>()?;
     let control = wire.control.unwrap_or_default();
     let control = RebalanceControl {
@@ -171,21 +172,21 @@ fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<Histor
     history.map_err(|error: HistoryError| error.to_string())
 }
 
-fn past_from_wire(past: &v1::PastLayout) -> Result<PastLayout, String> {
+fn past_layout_from_wire(past: &v1::PastLayout) -> Result<PastLayout, String> {
     Ok(PastLayout {
-        id: layout_id(&past.id)?,
+        id: decode_layout_id(&past.id)?,
         depth: past.depth,
         note: past.note.to_vec(),
         ended_at_ms: past.ended_at_ms,
     })
 }
 
-fn layout_id(bytes: &[u8]) -> Result<LayoutId, String> {
+fn decode_layout_id(bytes: &[u8]) -> Result<LayoutId, String> {
     let id = bytes.try_into().map(LayoutId::from_bytes);
     id.map_err(|_| "invalid layout ID: expected 16 bytes".into())
 }
 
-fn uid(bytes: &[u8]) -> Result<Uid, String> {
+fn decode_uid(bytes: &[u8]) -> Result<Uid, String> {
     Uid::from_slice(bytes).ok_or_else(|| "invalid node UID: expected 16 bytes".into())
 }
 
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
     use kvd_core::placement::layout::{Change, samples};
 
-    fn ids(history: &History) -> BTreeSet<LayoutId> {
+    fn collect_layout_ids(history: &History) -> BTreeSet<LayoutId> {
         history.layouts().iter().map(|layout| layout.id()).collect()
     }
 
@@ -227,8 +228,8 @@ mod tests {
 
     /// Returns two histories: one with a single layout, and a copy with an added child layout whose
     /// transition has not started.
-    fn before_and_after() -> (History, History) {
-        let first = samples::layout(&[1; 5], 1);
+    fn make_histories_before_and_after_change() -> (History, History) {
+        let first = samples::sample_layout(&[1; 5], 1);
         let weightier =
             kvd_core::placement::layout::Member { weight: 3, ..first.members()[2].clone() };
         let child = first.with_changes(&[Change::Set(weightier)], Vec::new(), None).unwrap();
@@ -239,8 +240,8 @@ mod tests {
 
     #[test]
     fn missing_layout_is_sent_as_delta_and_known_layout_is_omitted() {
-        let (before, after) = before_and_after();
-        let wire = to_wire(&after, &ids(&before));
+        let (before, after) = make_histories_before_and_after_change();
+        let wire = to_wire(&after, &collect_layout_ids(&before));
         assert_eq!((wire.layouts.len(), wire.deltas.len()), (0, 1));
         assert!(wire.deltas[0].delta.len() < after.head().encode().len() / 4);
         let DecodedHistory::Complete(decoded) =
@@ -249,29 +250,29 @@ mod tests {
             panic!()
         };
         assert_eq!(decoded, after);
-        let again = to_wire(&after, &ids(&after));
+        let again = to_wire(&after, &collect_layout_ids(&after));
         assert!(again.layouts.is_empty() && again.deltas.is_empty());
     }
 
     #[test]
-    fn blank_peer_gets_full_history_and_missing_layouts_are_reported() {
-        let (before, after) = before_and_after();
+    fn new_peer_receives_full_history_and_missing_layouts_are_reported() {
+        let (before, after) = make_histories_before_and_after_change();
         let whole = to_wire(&after, &BTreeSet::new());
         assert_eq!((whole.layouts.len(), whole.deltas.len()), (1, 1));
         let DecodedHistory::Complete(decoded) = from_wire(&whole, |_| None).unwrap() else {
             panic!()
         };
         assert_eq!(decoded, after);
-        let wire = to_wire(&after, &ids(&before));
+        let wire = to_wire(&after, &collect_layout_ids(&before));
         let DecodedHistory::Missing(missing) = from_wire(&wire, |_| None).unwrap() else {
             panic!()
         };
-        assert_eq!(missing, ids(&after).into_iter().collect::<Vec<_>>());
+        assert_eq!(missing, collect_layout_ids(&after).into_iter().collect::<Vec<_>>());
     }
 
     #[test]
     fn stored_history_refers_to_layouts_by_id() {
-        let (_, after) = before_and_after();
+        let (_, after) = make_histories_before_and_after_change();
         let (bytes, _) = encode(&after);
         assert!(bytes.len() < 100);
         assert_eq!(decode(&bytes, |id| find_layout(&after, id)).unwrap(), after);

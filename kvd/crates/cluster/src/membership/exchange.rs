@@ -9,7 +9,7 @@ use super::witness;
 use crate::node::lane::CallError;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
-use crate::store_errors::store_failure;
+use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::Layout;
@@ -47,7 +47,7 @@ const PUSH_DELAY: Duration = Duration::from_millis(20);
 
 /// Restores the node's persisted cluster state at startup. Does nothing if the node has never
 /// joined a cluster.
-pub fn resume(node: &Arc<Node>) -> Result<(), String> {
+pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
     let fact = |name| node.store.node_metadata(name).map_err(|error: StoreError| error.to_string());
     let Some(cluster) = fact(FACT_CLUSTER)? else { return Ok(()) };
     let corrupt = |error: String| format!("the stored layout history is corrupt: {error}");
@@ -69,12 +69,17 @@ pub fn resume(node: &Arc<Node>) -> Result<(), String> {
     let id = ClusterId::from_slice(id).ok_or("the stored cluster identity is corrupt")?;
     let secret = secret.try_into().map_err(|_| "the stored cluster identity is corrupt")?;
     let digest = documents::encode(&history).1;
-    install(node, id, secret, (history, digest));
+    install_cluster_snapshot(node, id, secret, (history, digest));
     Ok(())
 }
 
 /// Replaces the node's cluster snapshot. Members whose address is unchanged keep their links.
-fn install(node: &Node, id: ClusterId, secret: [u8; 16], (history, digest): (History, u64)) {
+fn install_cluster_snapshot(
+    node: &Node,
+    id: ClusterId,
+    secret: [u8; 16],
+    (history, digest): (History, u64),
+) {
     let before = node.cluster().ok();
     let mut peers = BTreeMap::new();
     for member in history.members().into_iter().filter(|member| member.uid != node.uid) {
@@ -114,7 +119,8 @@ pub(super) async fn persist_and_install(
     // written only once.
     for layout in history.layouts() {
         let name = layout_entry_name(layout.id());
-        let existing = node.store.node_metadata(&name).map_err(|error| store_failure(&error))?;
+        let existing =
+            node.store.node_metadata(&name).map_err(|error| store_error_to_failure(&error))?;
         if existing.is_none() {
             put_metadata(node, &name, layout.encode()).await?;
         }
@@ -124,7 +130,7 @@ pub(super) async fn persist_and_install(
     }
     put_metadata(node, FACT_HISTORY, encoded).await?;
     let stays: BTreeSet<LayoutId> = history.layouts().iter().map(|it| it.id()).collect();
-    install(node, id, secret, (history, digest));
+    install_cluster_snapshot(node, id, secret, (history, digest));
     // Delete obsolete layouts after installing, without awaiting, so that this happens even if the
     // caller is cancelled. Otherwise the next change could assume that a layout about to be deleted
     // is still stored.
@@ -137,7 +143,9 @@ pub(super) async fn persist_and_install(
 
 async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Failure> {
     let stored = node.store.put_node_metadata(name, value).await;
-    stored.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
+    stored
+        .map_err(|_| errors::storage_writer_exited())?
+        .map_err(|error| store_error_to_failure(&error))
 }
 
 /// Exchanges layout histories with a peer, so that both end up with the merged history.
@@ -170,13 +178,13 @@ async fn push_layouts(
         let bytes = payloads.map(|bytes| bytes.len()).sum();
         let body = call::Body::Layout(LayoutCall { history: Some(history) });
         let answer = peer.call(body, bytes, until).await;
-        let (theirs, missing) = match answer.map_err(|error: CallError| error.text())? {
+        let (theirs, missing) = match answer.map_err(|error: CallError| error.describe())? {
             answer::Body::Layout(LayoutAnswer { history: Some(theirs), missing }) => {
                 (theirs, missing)
             }
             _ => return Err("sent an unexpected response type".into()),
         };
-        peer.set_layouts(documents::layout_ids(&theirs));
+        peer.set_layouts(documents::referenced_layout_ids(&theirs));
         if let DecodedHistory::Complete(theirs) =
             documents::from_wire(&theirs, |id| find_layout(cluster, id))?
         {
@@ -201,8 +209,8 @@ pub async fn handle_layout_call(
     let (mut theirs, mut missing) = (BTreeSet::new(), Vec::new());
     if let Some(received) = received.history {
         let cluster = node.cluster()?;
-        theirs = documents::layout_ids(&received);
-        let malformed = |why| errors::invalid_argument("malformed layout history", why);
+        theirs = documents::referenced_layout_ids(&received);
+        let malformed = |reason| errors::invalid_argument("malformed layout history", reason);
         match documents::from_wire(&received, |id| find_layout(&cluster, id)).map_err(malformed)? {
             DecodedHistory::Complete(received) => merge_history(node, &received).await?,
             DecodedHistory::Missing(ids) => missing = ids,
@@ -230,7 +238,7 @@ pub(super) async fn merge_history_locked(
     theirs: &History,
 ) -> Result<(), Failure> {
     let merged = cluster.history.merge(theirs);
-    let merged = merged.map_err(|error| errors::not_a_member(error.to_string()))?;
+    let merged = merged.map_err(|error| errors::sender_not_a_member(error.to_string()))?;
     if merged == *cluster.history {
         return Ok(());
     }
@@ -283,10 +291,10 @@ pub async fn push_to_peers(node: &Arc<Node>) {
     let behind = cluster.peers.values().filter(|peer| peer.is_usable());
     let behind = behind.filter(|peer| peer.history_digest() != Some(cluster.digest));
     let pushes = behind.map(|peer| async {
-        if let Err(why) = push_layouts(node, &cluster, peer, until).await {
+        if let Err(reason) = push_layouts(node, &cluster, peer, until).await {
             tracing::warn!(
                 peer = cluster.name_of(peer.uid),
-                why,
+                why = reason,
                 "failed to send the new layout to peer"
             );
         }
@@ -305,8 +313,8 @@ pub async fn run_push_loop(node: Arc<Node>) {
 
 /// Exchanges layouts with a peer that reported a layout mismatch. Whichever side has the older
 /// layout catches up.
-pub async fn catch_up(node: &Arc<Node>, cluster: &Cluster, with: Option<Uid>) {
-    match with.and_then(|uid| cluster.peers.get(&uid)) {
+pub async fn catch_up_layouts(node: &Arc<Node>, cluster: &Cluster, peer_uid: Option<Uid>) {
+    match peer_uid.and_then(|uid| cluster.peers.get(&uid)) {
         Some(peer) => exchange_on_node_runtime(node, peer).await,
         None => tokio::task::yield_now().await,
     }
@@ -316,7 +324,7 @@ pub async fn catch_up(node: &Arc<Node>, cluster: &Cluster, with: Option<Uid>) {
 /// known afterward.
 pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool {
     let knows =
-        |node: &Node| node.cluster().is_ok_and(|cluster| cluster.history.knows_layout(layout));
+        |node: &Node| node.cluster().is_ok_and(|cluster| cluster.history.contains_layout(layout));
     if !knows(node)
         && let Ok(cluster) = node.cluster()
         && let Some(peer) = cluster.peers.get(&peer)
@@ -328,9 +336,9 @@ pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool
 
 /// Commits a new layout as a child of the newest layout, and pushes it to every peer that is up
 /// before returning. `build_child` creates the new layout from the current history.
-pub async fn commit(
+pub async fn commit_layout(
     node: &Arc<Node>,
-    make: impl FnOnce(&History) -> Result<Layout, Failure>,
+    build_child: impl FnOnce(&History) -> Result<Layout, Failure>,
 ) -> Result<LayoutId, Failure> {
     let mut id = LayoutId(0);
     // Most transitions finish within a second, so wait briefly instead of failing a rapid series of
@@ -340,7 +348,7 @@ pub async fn commit(
         tokio::time::sleep(LAYOUT_SLOT_POLL_INTERVAL).await;
     }
     update_history(node, |history| {
-        let child = make(history)?;
+        let child = build_child(history)?;
         id = child.id();
         let next = history.with_child(child).map_err(|error| match &error {
             HistoryError::Layout(error) => errors::layout_rejected(error),

@@ -30,32 +30,32 @@ const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a cluster from blank nodes, which must include this node.
-pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), Failure> {
+pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), Failure> {
     let changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
-        let what =
+        let message =
             format!("this node already belongs to cluster {}", cluster.layout.cluster_name());
-        return Err(errors::cluster_exists(what));
+        return Err(errors::node_already_in_cluster(message));
     }
-    let members = identify_all(node, &request.members).await?;
+    let members = identify_candidates(node, &request.members).await?;
     let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
     let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
     if !members.iter().any(|member| member.uid == node.uid) {
-        let why = format!(
+        let reason = format!(
             "send the request to one of the listed members, or add this node ({}) to the list",
             node.address
         );
         return Err(errors::invalid_argument(
             "the node that received the request is not in the member list",
-            why,
+            reason,
         ));
     }
-    let default = default_keyspace(request.default_keyspace, members.len())?;
+    let default = build_default_keyspace(request.default_keyspace, members.len())?;
     let layout = Layout::genesis(&request.name, members, default)
         .map_err(|e| errors::layout_rejected(&e))?;
     let id = ClusterId(clock::random_u128());
     let secret = clock::random_u128().to_be_bytes();
-    levels::initialize(node, level).await?;
+    levels::initialize_active_level(node, level).await?;
     persist_and_install(node, id, secret, History::new(layout)).await?;
     let cluster = node.cluster()?;
     node.events.add(Level::Ok, format!("created cluster {}, id {id}", request.name));
@@ -72,7 +72,7 @@ async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
         };
         if clock::now() > until {
             let name = cluster.name_of(absent.uid);
-            let mut failure = errors::node_unreachable(&name, &absent.health().why);
+            let mut failure = errors::node_unreachable(&name, &absent.health().unavailable_reason);
             failure.outcome = Outcome::Applied.into();
             failure.state =
                 format!("the cluster was created; {name} will join as soon as it is reachable");
@@ -97,17 +97,22 @@ pub struct Candidate {
 
 /// Queries the identity of each prospective member. Fails if any of them is unreachable or already
 /// belongs to a cluster.
-pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Candidate>, Failure> {
+pub async fn identify_candidates(
+    node: &Node,
+    members: &[NewMember],
+) -> Result<Vec<Candidate>, Failure> {
     let requests = members.iter().map(|member| async move {
-        let identity = identify(node, &member.address).await;
-        let who = format!("{} at {}", member.name, member.address);
+        let identity = request_identity(node, &member.address).await;
+        let member_label = format!("{} at {}", member.name, member.address);
         let identity: IdentifyReply =
-            identity.map_err(|why| errors::node_unreachable(&who, &why))?;
+            identity.map_err(|reason| errors::node_unreachable(&member_label, &reason))?;
         if !identity.cluster_id.is_empty() {
-            return Err(errors::cluster_exists(format!("{who} already belongs to a cluster")));
+            return Err(errors::node_already_in_cluster(format!(
+                "{member_label} already belongs to a cluster"
+            )));
         }
         let uid = Uid::from_slice(&identity.uid)
-            .ok_or_else(|| errors::internal("invalid node UID: expected 16 bytes"))?;
+            .ok_or_else(|| errors::internal_error("invalid node UID: expected 16 bytes"))?;
         let (total, free) = (identity.disk_total_bytes, identity.disk_free_bytes);
         let zone = if member.zone.is_empty() { "default".into() } else { member.zone.clone() };
         let (name, address) = (member.name.clone(), member.address.clone());
@@ -118,7 +123,7 @@ pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Cand
     futures_util::future::join_all(requests).await.into_iter().collect()
 }
 
-fn default_keyspace(
+fn build_default_keyspace(
     requested: Option<proto::v1::Keyspace>,
     members: usize,
 ) -> Result<Keyspace, Failure> {
@@ -134,15 +139,18 @@ fn default_keyspace(
     })
 }
 
-async fn replica_client(node: &Node, address: &str) -> Result<ReplicaClient<Channel>, String> {
-    let dial = node.security.dial(address);
+async fn connect_replica_client(
+    node: &Node,
+    address: &str,
+) -> Result<ReplicaClient<Channel>, String> {
+    let dial = node.security.dial_options(address);
     let channel = dial.channel(address, INVITE_TIMEOUT, |it| it.timeout(INVITE_TIMEOUT)).await;
     let channel = channel.map_err(|refused| refused.why)?;
     Ok(ReplicaClient::new(channel))
 }
 
-async fn identify(node: &Node, address: &str) -> Result<IdentifyReply, String> {
-    let mut client = replica_client(node, address).await?;
+async fn request_identity(node: &Node, address: &str) -> Result<IdentifyReply, String> {
+    let mut client = connect_replica_client(node, address).await?;
     let reply = client.identify(IdentifyRequest {}).await;
     Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
 }
@@ -157,9 +165,9 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
         secret: cluster.secret.to_vec().into(),
         history: Some(documents::to_wire(&cluster.history, &BTreeSet::new())),
         expected_uid: peer.uid.to_bytes().to_vec().into(),
-        active_level: node.features.active().0,
+        active_level: node.features.active_level().0,
     };
-    let mut client = replica_client(node, &peer.address).await?;
+    let mut client = connect_replica_client(node, &peer.address).await?;
     let adopted = client.adopt(request).await;
     adopted.map_err(|status| match proto::error::detail(&status) {
         Some(detail) if detail.code() == ErrorCode::Stranger => {
@@ -175,8 +183,8 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
 }
 
 /// Handles an invitation by joining this uninitialized node to the sender's cluster.
-pub async fn adopt(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
-    let malformed = |what| errors::invalid_argument("malformed cluster invitation", what);
+pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
+    let malformed = |message| errors::invalid_argument("malformed cluster invitation", message);
     let id = ClusterId::from_slice(&request.cluster_id)
         .ok_or_else(|| malformed("invalid cluster ID"))?;
     let secret = request.secret[..].try_into().map_err(|_| malformed("invalid cluster secret"))?;
@@ -184,20 +192,24 @@ pub async fn adopt(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failur
     let history = match documents::from_wire(&history, |_| None) {
         Ok(DecodedHistory::Complete(history)) => history,
         Ok(DecodedHistory::Missing(_)) => return Err(malformed("incomplete layout history")),
-        Err(why) => return Err(errors::invalid_argument("malformed cluster invitation", why)),
+        Err(reason) => {
+            return Err(errors::invalid_argument("malformed cluster invitation", reason));
+        }
     };
     let is_member = history.members().iter().any(|member| member.uid == node.uid);
     if request.expected_uid[..] != node.uid.to_bytes() || !is_member {
-        return Err(errors::not_a_member("the invitation is addressed to another node"));
+        return Err(errors::sender_not_a_member("the invitation is addressed to another node"));
     }
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
         if cluster.id == id {
             return merge_history_locked(node, &cluster, &history).await;
         }
-        return Err(errors::cluster_exists("this node already belongs to another cluster"));
+        return Err(errors::node_already_in_cluster(
+            "this node already belongs to another cluster",
+        ));
     }
-    levels::initialize(node, feature::Level::from_wire(request.active_level)).await?;
+    levels::initialize_active_level(node, feature::Level::from_wire(request.active_level)).await?;
     persist_and_install(node, id, secret, history).await?;
     node.events.add(Level::Ok, format!("joined cluster {}, id {id}", request.cluster_name));
     Ok(())

@@ -6,11 +6,11 @@
 //! differing peers per round. Announcements therefore also reach members that have no direct link
 //! to the announcing node.
 
-use crate::node::features::require_admitted;
+use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node, presence};
 use kvd_core::id::Uid;
-use kvd_core::membership::feature::{Announcement, Level, Readiness};
+use kvd_core::membership::feature::{ActivationReadiness, Announcement, Level};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use prost::Message;
@@ -27,11 +27,11 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 const BUILD_CHARS_MAX: usize = 64;
 
 /// Loads the persisted announcements of the current members.
-pub fn load(node: &Node) {
+pub fn load_announcements(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
     for uid in cluster.peers.keys() {
         // A store that fails stops the node, and a missing announcement only delays activation.
-        let stored = node.store.node_metadata(&entry_name(*uid)).ok().flatten();
+        let stored = node.store.node_metadata(&announcement_entry_name(*uid)).ok().flatten();
         let stored = stored.and_then(|bytes| v1::Announcement::decode(&bytes[..]).ok());
         if let Some(stored) = stored {
             node.features.restore(*uid, from_wire(&stored));
@@ -42,7 +42,7 @@ pub fn load(node: &Node) {
 /// Exchanges announcements and activates protocol levels until the node stops. The loop sleeps
 /// until an announcement or the layout changes.
 pub async fn run(node: Arc<Node>) {
-    let mut layouts = node.layouts.changes();
+    let mut layouts = node.layouts.subscribe();
     loop {
         let is_pending = match node.cluster() {
             Ok(cluster) => run_round(&node, &cluster).await,
@@ -71,7 +71,7 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     features.restore(node.uid, own);
     let (lowest, former_members) = features.refresh(cluster, node.uid);
     for uid in former_members {
-        drop(node.store.put_node_metadata(&entry_name(uid), Vec::new()));
+        drop(node.store.put_node_metadata(&announcement_entry_name(uid), Vec::new()));
     }
 
     let differs = |peer: &&Arc<Peer>| {
@@ -79,19 +79,20 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     };
     let differing: Vec<&Arc<Peer>> = cluster.peers.values().filter(differs).collect();
     if !differing.is_empty() {
-        exchange(node, differing[clock::random_u64() as usize % differing.len()]).await;
+        exchange_announcements(node, differing[clock::random_u64() as usize % differing.len()])
+            .await;
         return true;
     }
-    if lowest <= features.active() {
+    if lowest <= features.active_level() {
         return false;
     }
-    if let Err(failure) = try_to_activate(node, cluster, lowest).await {
+    if let Err(failure) = try_activate_level(node, cluster, lowest).await {
         tracing::warn!(why = failure.why, "failed to activate protocol level {lowest}");
     }
     true
 }
 
-async fn try_to_activate(
+async fn try_activate_level(
     node: &Arc<Node>,
     cluster: &Cluster,
     lowest: Level,
@@ -110,36 +111,36 @@ async fn try_to_activate(
         // Just after a start, a peer without a link may be up and running another build.
         false => !peer.is_new(),
     };
-    let readiness = Readiness {
+    let readiness = ActivationReadiness {
         lowest,
         members: cluster.peers.len() + 1,
-        up: presence::up_members(node, cluster).len(),
+        up: presence::list_up_members(node, cluster).len(),
         peers_agree: cluster.peers.values().all(agrees),
     };
-    match readiness.level_to_activate(node.features.active()) {
-        Some(level) => activate(node, level).await,
+    match readiness.level_to_activate(node.features.active_level()) {
+        Some(level) => activate_level(node, level).await,
         None => Ok(()),
     }
 }
 
-async fn exchange(node: &Node, peer: &Peer) {
-    let known = known_announcements(node);
+async fn exchange_announcements(node: &Node, peer: &Peer) {
+    let known = encode_known_announcements(node);
     let bytes = known.encoded_len();
     let until = clock::now() + EXCHANGE_TIMEOUT;
     match peer.call(call::Body::Announcements(known), bytes, until).await {
-        Ok(answer::Body::Announcements(theirs)) => merge(node, &theirs),
+        Ok(answer::Body::Announcements(theirs)) => merge_announcements(node, &theirs),
         Ok(_) => {}
         Err(error) => {
             let peer = node.name_of(peer.uid);
-            tracing::debug!(peer, why = error.text(), "failed to exchange protocol levels");
+            tracing::debug!(peer, why = error.describe(), "failed to exchange protocol levels");
         }
     }
 }
 
 /// Merges a peer's announcements into the local set, and returns the merged set.
-pub fn on_exchange(node: &Node, theirs: &v1::Announcements) -> v1::Announcements {
-    merge(node, theirs);
-    known_announcements(node)
+pub fn handle_announcement_exchange(node: &Node, theirs: &v1::Announcements) -> v1::Announcements {
+    merge_announcements(node, theirs);
+    encode_known_announcements(node)
 }
 
 /// Records the protocol level announcement in a heartbeat from `peer`. `start` is the peer's start
@@ -148,10 +149,10 @@ pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
     let announcement = Announcement {
         start,
         level: Level::from_heartbeat(beat.protocol_level, beat.now_ms > 0),
-        version: truncate(&beat.version),
-        commit: truncate(&beat.commit),
+        version: truncate_build_string(&beat.version),
+        commit: truncate_build_string(&beat.commit),
     };
-    record(node, peer.uid, announcement);
+    record_announcement(node, peer.uid, announcement);
     if beat.announcements_digest != 0 && beat.announcements_digest != node.features.digest() {
         node.features.changed.notify_one();
     }
@@ -163,21 +164,25 @@ pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
 /// The message is rejected if either node does not support the other's active level. If the
 /// sender's active level is higher, this node first activates and persists that level, because the
 /// message may contain data that requires it.
-pub async fn check_message(node: &Arc<Node>, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
-    let (features, ours) = (&node.features, node.features.active());
+pub async fn check_message_levels(
+    node: &Arc<Node>,
+    from: Uid,
+    stamp: &Stamp,
+) -> Result<(), Failure> {
+    let (features, ours) = (&node.features, node.features.active_level());
     let level = Level::from_wire(stamp.protocol_level);
-    if let Err(refused) = require_admitted(|| node.name_of(from), level, ours) {
+    if let Err(refused) = require_compatible_level(|| node.name_of(from), level, ours) {
         // The peer's heartbeats are rejected too, so this is the only way for operators to learn
         // its level.
         let start = stamp.start.as_ref().map_or(0, |start| start.count);
         let (version, commit) = Default::default();
-        record(node, from, Announcement { start, level, version, commit });
+        record_announcement(node, from, Announcement { start, level, version, commit });
         return Err(refused);
     }
     let theirs = Level::from_wire(stamp.active_level);
     if theirs > ours {
-        require_admitted(|| node.name(), features.supported, theirs)?;
-        Box::pin(activate(node, theirs)).await?;
+        require_compatible_level(|| node.name(), features.supported, theirs)?;
+        Box::pin(activate_level(node, theirs)).await?;
     }
     Ok(())
 }
@@ -185,69 +190,70 @@ pub async fn check_message(node: &Arc<Node>, from: Uid, stamp: &Stamp) -> Result
 /// Sets the active protocol level of an uninitialized node that is about to join a cluster. The
 /// level may be lower than one persisted by an interrupted earlier attempt, which is safe because
 /// the node holds no data.
-pub(super) async fn initialize(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
-    require_admitted(|| node.name(), node.features.supported, level)?;
-    persist(node, move |_| level).await.map(drop)
+pub(super) async fn initialize_active_level(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
+    require_compatible_level(|| node.name(), node.features.supported, level)?;
+    persist_active_level(node, move |_| level).await.map(drop)
 }
 
-async fn activate(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
-    if persist(node, move |active| active.max(level)).await? {
+async fn activate_level(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
+    if persist_active_level(node, move |active| active.max(level)).await? {
         node.events.add(v1::Level::Ok, format!("activated protocol level {level}"));
     }
     Ok(())
 }
 
 /// Updates the active level on disk and then in memory. Returns whether it changed.
-async fn persist(
+async fn persist_active_level(
     node: &Arc<Node>,
     update: impl FnOnce(Level) -> Level + Send + 'static,
 ) -> Result<bool, Failure> {
     let node = Arc::clone(node);
     let persisted = blocking::spawn(move || {
-        let mut directory = node.identity.directory();
+        let mut directory = node.identity.lock_directory();
         let level = update(directory.protocol_level());
         if level == directory.protocol_level() {
             return Ok(false);
         }
         directory.set_protocol_level(level).map_err(|error| {
-            let mut failure = errors::storage_dropped();
+            let mut failure = errors::storage_writer_exited();
             failure.what = format!("failed to persist protocol level {level}");
             failure.why = format!("{:#}", anyhow::Error::new(error));
             failure
         })?;
         node.features.set_active(level);
-        node.features.record_typed_counters(&node.store);
+        node.features.init_typed_counters_timestamp(&node.store);
         Ok(true)
     });
-    persisted.await.map_err(|_| errors::storage_dropped())?
+    persisted.await.map_err(|_| errors::storage_writer_exited())?
 }
 
-fn known_announcements(node: &Node) -> v1::Announcements {
+fn encode_known_announcements(node: &Node) -> v1::Announcements {
     let known = node.features.announcements();
     v1::Announcements { members: known.iter().map(|(uid, it)| to_wire(uid, it)).collect() }
 }
 
-fn merge(node: &Node, theirs: &v1::Announcements) {
+fn merge_announcements(node: &Node, theirs: &v1::Announcements) {
     let Ok(cluster) = node.cluster() else { return };
     for announcement in &theirs.members {
         let uid = Uid::from_slice(&announcement.uid);
         if let Some(uid) = uid.filter(|uid| cluster.peers.contains_key(uid)) {
-            record(node, uid, from_wire(announcement));
+            record_announcement(node, uid, from_wire(announcement));
         }
     }
 }
 
 /// Records an announcement and persists it asynchronously. Losing an announcement in a crash only
 /// delays level activation.
-fn record(node: &Node, member: Uid, announcement: Announcement) {
+fn record_announcement(node: &Node, member: Uid, announcement: Announcement) {
     node.features.record(member, announcement, |it| {
-        drop(
-            node.store.put_node_metadata(&entry_name(member), to_wire(member, it).encode_to_vec()),
-        );
+        drop(node.store.put_node_metadata(
+            &announcement_entry_name(member),
+            to_wire(member, it).encode_to_vec(),
+        ));
     });
 }
 
-fn entry_name(member: Uid) -> String {
+fn announcement_entry_name(member: Uid) -> String {
     format!("announcement/{member}")
 }
 
@@ -265,11 +271,11 @@ fn from_wire(announcement: &v1::Announcement) -> Announcement {
     Announcement {
         start: announcement.start,
         level: Level::from_wire(announcement.protocol_level),
-        version: truncate(&announcement.version),
-        commit: truncate(&announcement.commit),
+        version: truncate_build_string(&announcement.version),
+        commit: truncate_build_string(&announcement.commit),
     }
 }
 
-fn truncate(text: &str) -> String {
+fn truncate_build_string(text: &str) -> String {
     text.chars().take(BUILD_CHARS_MAX).collect()
 }

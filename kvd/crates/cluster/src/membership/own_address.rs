@@ -69,9 +69,9 @@ pub async fn run(node: Arc<Node>) {
         {
             continue;
         }
-        if let Err(why) = update_address(&node, member).await {
+        if let Err(reason) = update_address(&node, member).await {
             tracing::warn!(
-                why,
+                why = reason,
                 "failed to update this node's address to {}; the layout still lists {}",
                 node.address,
                 member.address,
@@ -102,7 +102,7 @@ async fn update_address(node: &Arc<Node>, listed: &Member) -> Result<(), String>
         ..Note::default()
     };
     let note = note.encode_to_vec();
-    let committed = exchange::commit(node, |history| {
+    let committed = exchange::commit_layout(node, |history| {
         let head = history.head();
         let now = head.member(node.uid).filter(|member| member.address == listed.address);
         let member = now

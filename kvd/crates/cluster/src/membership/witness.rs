@@ -4,9 +4,9 @@
 
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
-use crate::store_errors::store_failure;
+use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{Incarnation, Uid};
-use kvd_core::membership::start::{RecordedStart, Start, StartCheck, check_start};
+use kvd_core::membership::start::{RecordedStart, StartAnnouncement, StartCheck, check_start};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
 use proto::v1::Level;
@@ -18,13 +18,13 @@ use std::time::Duration;
 /// each affected key would change its actor a second time.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
 
-fn entry_name(member: Uid) -> String {
+fn start_entry_name(member: Uid) -> String {
     format!("start/{member}")
 }
 
 /// Loads the most recent start record that this node has persisted for `member`.
 pub fn load_start(node: &Node, member: Uid) -> Option<RecordedStart> {
-    let fact = node.store.node_metadata(&entry_name(member)).ok()??; // a storage failure stops the node
+    let fact = node.store.node_metadata(&start_entry_name(member)).ok()??; // a storage failure stops the node
     let (count, rest) = fact.split_at_checked(8)?;
     let (incarnation, position) = rest.split_at_checked(16)?;
     let count = u64::from_be_bytes(count.try_into().ok()?);
@@ -37,14 +37,14 @@ async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<()
     let mut fact = it.count.to_be_bytes().to_vec();
     fact.extend(it.incarnation.to_bytes());
     fact.extend(it.position.to_be_bytes());
-    let stored = node.store.put_node_metadata(&entry_name(member), fact).await;
-    let stored = stored.map_err(|_| errors::storage_dropped())?;
-    stored.map_err(|error| store_failure(&error))
+    let stored = node.store.put_node_metadata(&start_entry_name(member), fact).await;
+    let stored = stored.map_err(|_| errors::storage_writer_exited())?;
+    stored.map_err(|error| store_error_to_failure(&error))
 }
 
 /// Persists the last WAL position that `peer` reported. This is called only when the peer's link
 /// fails, because persisting on every heartbeat would cost an fsync each time.
-pub async fn persist_position(node: &Node, peer: &Peer) {
+pub async fn persist_wal_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };
     if let Some(it) = peer.latest_start()
@@ -62,14 +62,14 @@ pub async fn check_peer_start(
     node: &Arc<Node>,
     cluster: &Cluster,
     peer: &Peer,
-    reported: Start,
+    reported: StartAnnouncement,
 ) -> Result<StartCheck, Failure> {
     let mut newest = peer.start.lock().await;
     let verdict = check_start(peer.latest_start(), reported);
     match verdict {
         StartCheck::Known => {}
         StartCheck::Newer => {
-            let Start { count, incarnation, recovered: position, .. } = reported;
+            let StartAnnouncement { count, incarnation, recovered: position, .. } = reported;
             let it = RecordedStart { count, incarnation, position };
             persist_start(node, peer.uid, it).await?;
             *newest = Some(it);
@@ -77,21 +77,21 @@ pub async fn check_peer_start(
         }
         StartCheck::RolledBack(count) => {
             let name = cluster.name_of(peer.uid);
-            let what = format!(
+            let message = format!(
                 "{name} is running on an older copy of its data directory: it reports start {}, \
                  but start {count} was already seen",
                 reported.count
             );
-            node.events.add(Level::Degraded, what);
+            node.events.add(Level::Degraded, message);
         }
         StartCheck::LostWrites => {
             let name = cluster.name_of(peer.uid);
-            let what = format!(
+            let message = format!(
                 "{name} has lost writes that were on its disk: start {} recovered less of the \
                  WAL than the node had previously reported",
                 reported.count
             );
-            node.events.add(Level::Degraded, what);
+            node.events.add(Level::Degraded, message);
         }
     }
     Ok(verdict)
@@ -99,7 +99,7 @@ pub async fn check_peer_start(
 
 /// Returns whether `reported` matches the start that is already recorded for `peer`. This must hold
 /// on a bulk link, which is opened only after the request link has recorded the start.
-pub fn is_known_start(peer: &Peer, reported: Start) -> bool {
+pub fn is_known_start(peer: &Peer, reported: StartAnnouncement) -> bool {
     check_start(peer.latest_start(), reported) == StartCheck::Known
 }
 
@@ -113,7 +113,7 @@ pub fn on_peer_confirmed(node: &Node) {
     if !in_time || !all || cluster.peers.is_empty() {
         return;
     }
-    if let Some(incarnation) = node.identity.directory().resume() {
+    if let Some(incarnation) = node.identity.lock_directory().resume_incarnation() {
         node.store.set_incarnation(incarnation);
         tracing::info!(%incarnation, "all members confirmed the last start; resuming the previous incarnation");
     }
@@ -121,14 +121,14 @@ pub fn on_peer_confirmed(node: &Node) {
 
 /// Handles a peer's report that it has already seen start count `later` for this node. Such a
 /// report means that this node's data directory was restored from an older copy.
-pub async fn on_lost_starts(node: &Arc<Node>, peer_name: &str, later: u64) {
+pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64) {
     let reported = node.identity.start().count;
     if reported > later {
         return; // a stale report from a link opened before the start count was raised
     }
     let this = Arc::clone(node);
     let begun = blocking::spawn(move || {
-        let mut directory = this.identity.directory();
+        let mut directory = this.identity.lock_directory();
         let begun = directory.handle_later_start(later);
         begun.map(|incarnation| {
             this.identity.refresh_start(&directory);
@@ -153,10 +153,10 @@ pub async fn on_lost_starts(node: &Arc<Node>, peer_name: &str, later: u64) {
 /// Handles a peer's report that this node previously reached a later WAL position than it recovered
 /// at startup. Either the data directory was restored from a copy taken while the node was running,
 /// or the tail of the WAL was lost.
-pub async fn on_lost_data(node: &Arc<Node>, peer_name: &str) {
+pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
     let this = Arc::clone(node);
     let noted = blocking::spawn(move || {
-        let mut directory = this.identity.directory();
+        let mut directory = this.identity.lock_directory();
         let noted = directory.handle_later_log_position();
         if matches!(noted, Ok(true)) {
             this.identity.refresh_start(&directory);

@@ -5,7 +5,7 @@ use super::peer::Peer;
 use arc_swap::ArcSwapOption;
 use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::key::Key;
-use kvd_core::placement::history::{Coverage, History};
+use kvd_core::placement::history::{ConfigCoverage, History};
 use kvd_core::placement::layout::{Keyspace, Layout};
 use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
@@ -45,7 +45,7 @@ impl Cluster {
     /// Looks up a keyspace by the name in a client request. An empty name means `default`.
     pub fn keyspace(&self, name: &str) -> Result<&Keyspace, Failure> {
         let name = if name.is_empty() { "default" } else { name };
-        self.layout.keyspace(name).ok_or_else(|| errors::keyspace_unknown(name, &self.layout))
+        self.layout.keyspace(name).ok_or_else(|| errors::keyspace_not_found(name, &self.layout))
     }
 
     /// Returns the name of a current or removed member, or the UID of an unknown node.
@@ -70,7 +70,7 @@ impl Cluster {
 
     /// Checks whether a coordinator that used the layouts in `known` has targeted every replica of
     /// `key` in this node's layout history.
-    pub fn covers(&self, key: &Key, known: &KnownLayouts) -> Coverage {
+    pub fn check_write_coverage(&self, key: &Key, known: &KnownLayouts) -> ConfigCoverage {
         self.history.check_write((known.newest, &known.sets), key.keyspace(), key.token())
     }
 }
@@ -114,7 +114,7 @@ impl Layouts {
 
     /// Returns a receiver that is notified when the snapshot is replaced or a peer reports that
     /// this node was removed.
-    pub fn changes(&self) -> watch::Receiver<()> {
+    pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 

@@ -24,7 +24,7 @@ pub struct Features {
     pub supported: Level,
     /// Notified when an announcement changes or a peer's digest differs.
     pub changed: Notify,
-    active: AtomicU32,
+    active_level: AtomicU32,
     /// The lowest protocol level that any member supports. Like `digest`, it is cached from `known`
     /// so that requests and heartbeats can read it without locking.
     lowest: AtomicU32,
@@ -39,7 +39,7 @@ impl Features {
         Self {
             supported,
             changed: Notify::new(),
-            active: AtomicU32::new(active.0),
+            active_level: AtomicU32::new(active.0),
             lowest: AtomicU32::new(Level::UNANNOUNCED.0),
             digest: AtomicU64::new(0),
             known: Mutex::default(),
@@ -48,13 +48,13 @@ impl Features {
     }
 
     /// Returns the cluster's active level, as persisted on this node.
-    pub fn active(&self) -> Level {
-        Level(self.active.load(Ordering::Acquire))
+    pub fn active_level(&self) -> Level {
+        Level(self.active_level.load(Ordering::Acquire))
     }
 
     /// Publishes the active level. The caller must have persisted it.
     pub fn set_active(&self, level: Level) {
-        self.active.store(level.0, Ordering::Release);
+        self.active_level.store(level.0, Ordering::Release);
     }
 
     /// Returns the time at which typed counters were enabled on this node, in Unix milliseconds, or
@@ -66,8 +66,8 @@ impl Features {
 
     /// Loads the time at which typed counters were enabled. If the active level has just enabled
     /// them, persists the current time instead.
-    pub fn record_typed_counters(&self, store: &Store) {
-        if self.active() < Feature::ObjectMetadata.level() {
+    pub fn init_typed_counters_timestamp(&self, store: &Store) {
+        if self.active_level() < Feature::ObjectMetadata.level() {
             return;
         }
         let stored = store.node_metadata(FACT_TYPED_COUNTERS).ok().flatten();
@@ -81,8 +81,8 @@ impl Features {
     }
 
     /// Returns the highest level whose features may be used.
-    pub fn usable(&self) -> Level {
-        self.active().usable(Level(self.lowest.load(Ordering::Relaxed)))
+    pub fn usable_level(&self) -> Level {
+        self.active_level().usable_level(Level(self.lowest.load(Ordering::Relaxed)))
     }
 
     /// Returns the digest of the known announcements.
@@ -139,10 +139,15 @@ impl Features {
         let needed = feature.level();
         let levels = self.peer_levels(cluster).chain([(me, self.supported)]);
         let behind: Vec<Uid> = levels.filter(|(_, it)| *it < needed).map(|(uid, _)| uid).collect();
-        let what = format!("{} requires protocol level {needed}", feature.description());
+        let message = format!("{} requires protocol level {needed}", feature.description());
         if behind.is_empty() {
-            let why = "every member supports that level, but the cluster has not activated it yet";
-            return upgrade_required(what, why.into(), "retry when a majority of nodes is up");
+            let reason =
+                "every member supports that level, but the cluster has not activated it yet";
+            return upgrade_required_error(
+                message,
+                reason.into(),
+                "retry when a majority of nodes is up",
+            );
         }
         let mut names = cluster.names_of(&behind);
         names.sort();
@@ -151,7 +156,7 @@ impl Features {
             named += &format!(" and {} more", names.len() - NAMED_MAX);
         }
         let advice = "upgrade these nodes, or raise their --protocol-level-max";
-        upgrade_required(what, format!("it is not supported by {named}"), advice)
+        upgrade_required_error(message, format!("it is not supported by {named}"), advice)
     }
 
     fn peer_levels(&self, cluster: &Cluster) -> impl Iterator<Item = (Uid, Level)> {
@@ -167,7 +172,7 @@ impl Features {
 
 /// Returns an error unless the node `name`, which supports protocol level `supported`, can take
 /// part in a cluster whose active level is `active`.
-pub fn require_admitted(
+pub fn require_compatible_level(
     name: impl FnOnce() -> String,
     supported: Level,
     active: Level,
@@ -176,18 +181,18 @@ pub fn require_admitted(
         return Ok(());
     }
     let name = name();
-    Err(upgrade_required(
+    Err(upgrade_required_error(
         format!("{name} must be upgraded"),
         format!("the cluster uses protocol level {active}, which {name} does not support"),
         "upgrade that node, or raise its --protocol-level-max",
     ))
 }
 
-fn upgrade_required(what: String, why: String, advice: &str) -> Failure {
+fn upgrade_required_error(message: String, reason: String, advice: &str) -> Failure {
     Box::new(ErrorDetail {
         code: ErrorCode::UpgradeRequired.into(),
-        what,
-        why,
+        what: message,
+        why: reason,
         outcome: Outcome::NotApplied.into(),
         state: "nothing was changed".into(),
         advice: format!("{advice}\nkvctl nodes list -o wide"),

@@ -1,7 +1,7 @@
 //! The node's data directory and the record of its current start.
 
 use arc_swap::ArcSwap;
-use kvd_core::membership::start::Start;
+use kvd_core::membership::start::StartAnnouncement;
 use kvd_storage::identity::DataDirectory;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// message.
 pub struct Identity {
     directory: Mutex<DataDirectory>,
-    start: ArcSwap<Start>,
+    start: ArcSwap<StartAnnouncement>,
 }
 
 impl Identity {
@@ -19,12 +19,12 @@ impl Identity {
     }
 
     /// Returns the start record (start count and incarnation) that this node reports to its peers.
-    pub fn start(&self) -> Start {
+    pub fn start(&self) -> StartAnnouncement {
         **self.start.load()
     }
 
     /// Locks and returns the data directory. The lock is held while its identity file is written.
-    pub fn directory(&self) -> MutexGuard<'_, DataDirectory> {
+    pub fn lock_directory(&self) -> MutexGuard<'_, DataDirectory> {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

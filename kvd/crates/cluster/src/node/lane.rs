@@ -81,18 +81,18 @@ impl CallError {
     }
 
     /// Returns a short description of the error, for use in per-replica results.
-    pub fn text(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
-            Self::NotSent(why) | Self::Lost(why) => why.clone(),
+            Self::NotSent(reason) | Self::Lost(reason) => reason.clone(),
             Self::Refused(detail) => match detail.why.as_str() {
                 "" => detail.what.clone(),
-                why => format!("{}: {why}", detail.what),
+                reason => format!("{}: {reason}", detail.what),
             },
         }
     }
 }
 
-type Reply = oneshot::Sender<Result<answer::Body, CallError>>;
+type ResponseSender = oneshot::Sender<Result<answer::Body, CallError>>;
 
 /// A call that is waiting to be sent.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ pub struct OutgoingCall {
     body: call::Body,
     trace: Option<Box<v1::Trace>>,
     deadline: Instant,
-    reply: Reply,
+    reply: ResponseSender,
     memory: OwnedSemaphorePermit,
 }
 
@@ -112,7 +112,7 @@ pub struct CallQueue {
     limits: LaneLimits,
     calls: mpsc::Sender<OutgoingCall>,
     memory: Arc<Semaphore>,
-    wakeup: Arc<Wakeup>,
+    wakeup: Arc<LinkWaker>,
 }
 
 /// The receiving end of a lane, from which a link takes calls.
@@ -120,22 +120,22 @@ pub struct CallQueue {
 pub struct CallReceiver {
     calls: mpsc::Receiver<OutgoingCall>,
     batch: VecDeque<OutgoingCall>,
-    wakeup: Arc<Wakeup>,
+    wakeup: Arc<LinkWaker>,
 }
 
 /// A notifier that wakes the link task when calls have been queued.
 #[derive(Debug, Default)]
-struct Wakeup {
+struct LinkWaker {
     link: Notify,
     /// Whether a task has already been scheduled to wake the link.
     is_due: AtomicBool,
 }
 
-impl Wakeup {
+impl LinkWaker {
     /// Wakes the link task after a call was queued. On a client thread, the wakeup is deferred
     /// until the other ready requests have run. Otherwise the higher-priority link thread would
     /// preempt the client thread and send each call in its own message.
-    fn after_call(self: &Arc<Self>) {
+    fn wake_link(self: &Arc<Self>) {
         if !threads::is_client_thread() {
             return self.link.notify_one();
         }
@@ -180,7 +180,7 @@ impl CallQueue {
         let Some(answer) = answer else {
             return Err(CallError::NotSent("has too many calls queued".into()));
         };
-        self.wakeup.after_call();
+        self.wakeup.wake_link();
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(CallError::Lost("connection lost".into())),
@@ -200,8 +200,10 @@ impl CallQueue {
         deadline: Instant,
     ) -> Option<ResponseReceiver> {
         let (reply, answer) = oneshot::channel();
-        let memory = Arc::clone(&self.memory).try_acquire_many_owned(self.kib(bytes)).ok()?;
-        let call = OutgoingCall { bytes, body, trace: Trace::for_peer(), deadline, reply, memory };
+        let memory =
+            Arc::clone(&self.memory).try_acquire_many_owned(self.memory_permits_for(bytes)).ok()?;
+        let call =
+            OutgoingCall { bytes, body, trace: Trace::current_to_wire(), deadline, reply, memory };
         self.calls.try_send(call).is_ok().then_some(answer)
     }
 
@@ -215,15 +217,18 @@ impl CallQueue {
     ) -> Option<ResponseReceiver> {
         let (reply, answer) = oneshot::channel();
         let enqueue = async {
-            let memory = Arc::clone(&self.memory).acquire_many_owned(self.kib(bytes)).await.ok()?;
-            let trace = Trace::for_peer();
+            let memory = Arc::clone(&self.memory)
+                .acquire_many_owned(self.memory_permits_for(bytes))
+                .await
+                .ok()?;
+            let trace = Trace::current_to_wire();
             self.calls.send(OutgoingCall { bytes, body, trace, deadline, reply, memory }).await.ok()
         };
         timeout_at(deadline.into(), enqueue).await.ok()??;
         Some(answer)
     }
 
-    fn kib(&self, bytes: usize) -> u32 {
+    fn memory_permits_for(&self, bytes: usize) -> u32 {
         (bytes / 1024 + 1).min(self.limits.kib) as u32
     }
 }
@@ -255,9 +260,9 @@ impl CallReceiver {
     }
 
     /// Fails all queued calls with [`CallError::NotSent`].
-    pub fn fail_all(&mut self, why: &str) {
+    pub fn fail_all(&mut self, reason: &str) {
         let refuse = |call: OutgoingCall| {
-            let _ = call.reply.send(Err(CallError::NotSent(why.to_owned()))); // the caller may have been cancelled
+            let _ = call.reply.send(Err(CallError::NotSent(reason.to_owned()))); // the caller may have been cancelled
         };
         self.batch.drain(..).for_each(refuse);
         while let Ok(call) = self.calls.try_recv() {
@@ -278,7 +283,7 @@ pub struct PendingCalls {
 struct PendingCall {
     since: Instant,
     deadline: Instant,
-    reply: Reply,
+    reply: ResponseSender,
     _memory: OwnedSemaphorePermit,
 }
 
@@ -306,7 +311,7 @@ impl PendingCalls {
         if reply.is_closed() || left.is_zero() {
             return None;
         }
-        let mut pending = lock(&self.pending);
+        let mut pending = lock_ignoring_poison(&self.pending);
         if pending.len() >= self.max {
             let _ = reply
                 .send(Err(CallError::NotSent("has too many calls awaiting a response".into())));
@@ -320,7 +325,7 @@ impl PendingCalls {
 
     /// Delivers a response to the waiting caller.
     pub fn complete(&self, answer: Answer) {
-        let Some(call) = lock(&self.pending).remove(&answer.id) else { return };
+        let Some(call) = lock_ignoring_poison(&self.pending).remove(&answer.id) else { return };
         let outcome = match answer.body {
             Some(answer::Body::Refused(detail)) => Err(CallError::Refused(detail)),
             Some(body) => Ok(body),
@@ -335,7 +340,7 @@ impl PendingCalls {
     /// and timed-out calls.
     pub fn prune(&self) -> PendingSummary {
         let (now, mut expired) = (clock::now(), None);
-        let mut pending = lock(&self.pending);
+        let mut pending = lock_ignoring_poison(&self.pending);
         pending.retain(|_, call| {
             if call.reply.is_closed() && call.deadline <= now {
                 expired = expired.max(Some(call.since));
@@ -346,14 +351,14 @@ impl PendingCalls {
     }
 
     /// Fails all pending calls with [`CallError::Lost`] after the connection has failed.
-    pub fn fail_all(&self, why: &str) {
-        for (_, call) in lock(&self.pending).drain() {
-            let _ = call.reply.send(Err(CallError::Lost(why.to_owned()))); // the caller may have been cancelled
+    pub fn fail_all(&self, reason: &str) {
+        for (_, call) in lock_ignoring_poison(&self.pending).drain() {
+            let _ = call.reply.send(Err(CallError::Lost(reason.to_owned()))); // the caller may have been cancelled
         }
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -363,11 +368,11 @@ mod tests {
     use proto::v1::{BeatAnswer, LayoutCall};
     use std::time::Duration;
 
-    fn body() -> call::Body {
+    fn sample_call_body() -> call::Body {
         call::Body::Layout(LayoutCall::default())
     }
 
-    fn in_ms(ms: u64) -> Instant {
+    fn deadline_after_ms(ms: u64) -> Instant {
         clock::now() + Duration::from_millis(ms)
     }
 
@@ -375,26 +380,26 @@ mod tests {
     async fn full_request_lane_fails_immediately_and_full_bulk_lane_waits() {
         let too_much = 200 << 20;
         let (requests, _waiting) = CallQueue::new(Lane::Requests);
-        let first = requests.call(body(), too_much, in_ms(60_000));
+        let first = requests.call(sample_call_body(), too_much, deadline_after_ms(60_000));
         tokio::pin!(first);
         assert!(
-            timeout_at(in_ms(50).into(), &mut first).await.is_err(),
+            timeout_at(deadline_after_ms(50).into(), &mut first).await.is_err(),
             "the first call is still queued"
         );
-        let second = requests.call(body(), 0, in_ms(60_000));
-        let second = timeout_at(in_ms(10_000).into(), second).await.unwrap();
+        let second = requests.call(sample_call_body(), 0, deadline_after_ms(60_000));
+        let second = timeout_at(deadline_after_ms(10_000).into(), second).await.unwrap();
         assert!(matches!(second, Err(CallError::NotSent(_))));
 
         let (bulk, mut waiting) = CallQueue::new(Lane::Bulk);
-        let first = bulk.call(body(), too_much, in_ms(60_000));
+        let first = bulk.call(sample_call_body(), too_much, deadline_after_ms(60_000));
         tokio::pin!(first);
-        assert!(timeout_at(in_ms(50).into(), &mut first).await.is_err());
-        let late = bulk.call(body(), 0, in_ms(50)).await;
+        assert!(timeout_at(deadline_after_ms(50).into(), &mut first).await.is_err());
+        let late = bulk.call(sample_call_body(), 0, deadline_after_ms(50)).await;
         assert!(
             matches!(late, Err(CallError::NotSent(_))),
             "the call fails only after its deadline"
         );
-        let second = bulk.call(body(), 0, in_ms(60_000));
+        let second = bulk.call(sample_call_body(), 0, deadline_after_ms(60_000));
         let carry = async {
             let sent = PendingCalls::new(Lane::Bulk, 1);
             for _ in 0..2 {
@@ -416,7 +421,7 @@ mod tests {
         let queue = Arc::new(queue);
         let ask = |queue: Arc<CallQueue>| async move {
             for _ in 0..200 {
-                queue.call(body(), 0, in_ms(30_000)).await.unwrap();
+                queue.call(sample_call_body(), 0, deadline_after_ms(30_000)).await.unwrap();
             }
         };
         let callers = (0..8).map(|_| clients.handle().spawn(ask(Arc::clone(&queue))));
@@ -443,7 +448,7 @@ mod tests {
             std::future::pending::<()>().await
         };
         tokio::select! {
-            lost = queue.call(body(), 0, in_ms(50)) => {
+            lost = queue.call(sample_call_body(), 0, deadline_after_ms(50)) => {
                 assert!(matches!(lost, Err(CallError::Lost(_))));
             }
             () = carry => {}

@@ -22,7 +22,7 @@ const AVERAGE_TTL: Duration = Duration::from_secs(5);
 
 /// Round-trip statistics for requests to one peer.
 #[derive(Debug, Default)]
-pub(super) struct Latency {
+pub(super) struct LatencyTracker {
     stats: Mutex<LatencyStats>,
 }
 
@@ -31,61 +31,61 @@ struct LatencyStats {
     /// The moving average of the round-trip time, or 0 before the first sample.
     recent_us: u64,
     /// The lowest value that the moving average has reached.
-    quickest_us: u64,
+    baseline_us: u64,
     last: Option<Instant>,
 }
 
-impl Latency {
+impl LatencyTracker {
     /// Records a round-trip time. Each sample has a weight of 1/8, so the average quickly follows a
     /// node that slows down.
     pub(super) fn record(&self, latest: Duration) {
-        lock(&self.stats).record(latest.as_micros() as u64, clock::now());
+        lock_ignoring_poison(&self.stats).record(latest.as_micros() as u64, clock::now());
     }
 
     /// Returns the average round-trip time in microseconds, or 0 before the first sample.
-    pub(super) fn recent_us(&self) -> u64 {
-        lock(&self.stats).recent_us
+    pub(super) fn average_us(&self) -> u64 {
+        lock_ignoring_poison(&self.stats).recent_us
     }
 
     /// Returns the average round-trip time in microseconds, or 0 if there is no recent sample.
-    pub(super) fn fresh_us(&self) -> u64 {
-        lock(&self.stats).fresh_us(clock::now())
+    pub(super) fn unexpired_average_us(&self) -> u64 {
+        lock_ignoring_poison(&self.stats).unexpired_average_us(clock::now())
     }
 
     /// Returns whether the peer's recent average latency is well above its baseline.
     pub(super) fn is_busy(&self) -> bool {
-        lock(&self.stats).is_busy(clock::now())
+        lock_ignoring_poison(&self.stats).is_busy(clock::now())
     }
 }
 
 impl LatencyStats {
     fn record(&mut self, latest_us: u64, now: Instant) {
         // Replace a stale average, because one sample with a weight of 1/8 would barely change it.
-        let is_old = self.fresh_us(now) == 0;
+        let is_old = self.unexpired_average_us(now) == 0;
         let mean_us = match self.recent_us {
             _ if is_old => latest_us,
             mean_us => mean_us - mean_us / 8 + latest_us / 8,
         };
         self.recent_us = mean_us.max(1);
-        self.quickest_us = match self.quickest_us {
+        self.baseline_us = match self.baseline_us {
             0 => self.recent_us,
             quickest_us => quickest_us.min(self.recent_us),
         };
         self.last = Some(now);
     }
 
-    fn fresh_us(&self, now: Instant) -> u64 {
+    fn unexpired_average_us(&self, now: Instant) -> u64 {
         let is_recent = self.last.is_some_and(|last| now.duration_since(last) < AVERAGE_TTL);
         if is_recent { self.recent_us } else { 0 }
     }
 
     fn is_busy(&self, now: Instant) -> bool {
         let is_recent = self.last.is_some_and(|last| now.duration_since(last) < BUSY_SAMPLE_TTL);
-        is_recent && self.recent_us > BUSY_FACTOR * self.quickest_us.max(BASELINE_MIN_US)
+        is_recent && self.recent_us > BUSY_FACTOR * self.baseline_us.max(BASELINE_MIN_US)
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -96,8 +96,11 @@ mod tests {
     #[test]
     fn peer_is_busy_while_latency_far_exceeds_its_baseline() {
         let now = clock::now();
-        let stats =
-            |recent_us, quickest_us| LatencyStats { recent_us, quickest_us, last: Some(now) };
+        let stats = |recent_us, quickest_us| LatencyStats {
+            recent_us,
+            baseline_us: quickest_us,
+            last: Some(now),
+        };
         assert!(!LatencyStats::default().is_busy(now), "a peer without samples is not busy");
         assert!(!stats(120_000, 30_000).is_busy(now) && stats(120_001, 30_000).is_busy(now));
         let quick = BUSY_FACTOR * BASELINE_MIN_US;
@@ -111,19 +114,19 @@ mod tests {
     #[test]
     fn latency_of_idle_peer_expires() {
         let (mut stats, now) = (LatencyStats::default(), clock::now());
-        assert_eq!(stats.fresh_us(now), 0);
+        assert_eq!(stats.unexpired_average_us(now), 0);
         stats.record(16_000, now);
-        assert_eq!(stats.fresh_us(now + AVERAGE_TTL / 2), 16_000);
-        assert_eq!(stats.fresh_us(now + AVERAGE_TTL), 0);
+        assert_eq!(stats.unexpired_average_us(now + AVERAGE_TTL / 2), 16_000);
+        assert_eq!(stats.unexpired_average_us(now + AVERAGE_TTL), 0);
     }
 
     #[test]
-    fn average_tracks_samples_and_minimum_is_kept() {
+    fn average_follows_samples_and_baseline_keeps_the_minimum() {
         let (mut stats, now) = (LatencyStats::default(), clock::now());
         stats.record(8_000, now);
-        assert_eq!((stats.recent_us, stats.quickest_us), (8_000, 8_000));
+        assert_eq!((stats.recent_us, stats.baseline_us), (8_000, 8_000));
         stats.record(800_000, now);
-        assert_eq!((stats.recent_us, stats.quickest_us), (107_000, 8_000));
+        assert_eq!((stats.recent_us, stats.baseline_us), (107_000, 8_000));
         assert!(stats.is_busy(now));
     }
 }

@@ -17,7 +17,7 @@ const LEASES_MAX: usize = 100_000;
 
 /// The local deadline of a lease.
 #[derive(Clone, Copy, Debug)]
-pub struct Deadline {
+pub struct LeaseDeadline {
     /// See [`Lease::origin`].
     pub origin: Dot,
     /// The time at which the lease expires.
@@ -28,7 +28,7 @@ pub struct Deadline {
 
 /// The lease deadlines that a node tracks, by key.
 #[derive(Debug, Default)]
-pub struct Leases(Mutex<BTreeMap<Key, Deadline>>);
+pub struct Leases(Mutex<BTreeMap<Key, LeaseDeadline>>);
 
 impl Leases {
     /// Updates the lease deadline of `key` from a register state that this node received at time
@@ -45,7 +45,7 @@ impl Leases {
             (None, _) if !has_room => {}
             (_, Some(Lease { origin, ttl_ms })) => {
                 let expires_at = seen + Duration::from_millis(ttl_ms);
-                leases.insert(key.clone(), Deadline { origin, expires_at, ballot });
+                leases.insert(key.clone(), LeaseDeadline { origin, expires_at, ballot });
             }
         }
     }
@@ -59,7 +59,7 @@ impl Leases {
     }
 
     /// Returns all leases that have expired.
-    pub fn expired(&self) -> Vec<(Key, Deadline)> {
+    pub fn expired(&self) -> Vec<(Key, LeaseDeadline)> {
         let now = clock::now();
         let leases = self.lock();
         let expired = leases.iter().filter(|(_, deadline)| deadline.expires_at <= now);
@@ -79,7 +79,7 @@ impl Leases {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Deadline>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, LeaseDeadline>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -90,7 +90,7 @@ mod tests {
     use kvd_core::id::{KeyspaceId, RequestId};
     use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, Proposer, encode_ttl};
 
-    fn add(register: &Register, time: u64, expired: Option<Dot>) -> Register {
+    fn apply_increment_with_ttl(register: &Register, time: u64, expired: Option<Dot>) -> Register {
         let what = Operation::Increment { delta: 1, ends_ms: Some(encode_ttl(1000)) };
         let (attempt, condition) = (Attempt::First, Condition::None);
         let change =
@@ -106,16 +106,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_newer_lease_moves_the_deadline() {
+    fn deadline_changes_only_for_a_newer_lease() {
         let key = Key::new(KeyspaceId::from_name("locks"), "k".into()).unwrap();
-        let first = add(&Register::default(), 1, None);
-        let second = add(&first, 2, first.version());
+        let first = apply_increment_with_ttl(&Register::default(), 1, None);
+        let second = apply_increment_with_ttl(&first, 2, first.version());
         let (leases, start) = (Leases::default(), clock::now());
         leases.record(&key, &second, start);
-        for state in [&add(&second, 3, None), &first, &Register::default(), &second] {
+        for state in
+            [&apply_increment_with_ttl(&second, 3, None), &first, &Register::default(), &second]
+        {
             leases.record(&key, state, start + Duration::from_secs(5));
             leases.remove(&key, first.version().unwrap());
-            let Deadline { origin, expires_at: ends, .. } = leases.lock()[&key];
+            let LeaseDeadline { origin, expires_at: ends, .. } = leases.lock()[&key];
             assert_eq!((Some(origin), ends), (second.version(), start + Duration::from_secs(1)));
         }
     }

@@ -109,7 +109,7 @@ impl Node {
         protocol_level: Level,
     ) -> Arc<Self> {
         let features = Features::new(protocol_level, directory.protocol_level());
-        features.record_typed_counters(&store);
+        features.init_typed_counters_timestamp(&store);
         Arc::new(Self {
             uid: directory.uid(),
             address,
@@ -137,7 +137,7 @@ impl Node {
     /// Returns the current cluster snapshot, or an error if the node does not belong to a cluster
     /// yet.
     pub fn cluster(&self) -> Result<Arc<Cluster>, Failure> {
-        self.layouts.cluster().ok_or_else(errors::not_initialized)
+        self.layouts.cluster().ok_or_else(errors::node_not_initialized)
     }
 
     /// Returns the node's name in the cluster, or its address if it does not belong to a cluster
@@ -161,7 +161,7 @@ impl Node {
     /// Returns whether `feature` may be used. The check is cheap enough for the request path. A
     /// feature above [`Level::UNANNOUNCED`] stays enabled once it is enabled, even across restarts.
     pub fn has_feature(&self, feature: Feature) -> bool {
-        feature.level() <= self.features.usable()
+        feature.level() <= self.features.usable_level()
     }
 
     /// Returns an error unless `feature` may be used. The error lists the nodes that must be
@@ -174,7 +174,7 @@ impl Node {
     }
 
     /// Builds the header that every message to another member carries.
-    pub fn stamp(&self, cluster: &Cluster, to: Uid) -> Stamp {
+    pub fn build_stamp(&self, cluster: &Cluster, to: Uid) -> Stamp {
         Stamp {
             cluster_id: cluster.id.to_bytes().to_vec().into(),
             uid: self.uid.to_bytes().to_vec().into(),
@@ -186,7 +186,7 @@ impl Node {
             to_uid: to.to_bytes().to_vec().into(),
             history: cluster.digest,
             protocol_level: self.features.supported.0,
-            active_level: self.features.active().0,
+            active_level: self.features.active_level().0,
         }
     }
 
@@ -196,11 +196,11 @@ impl Node {
     }
 
     /// Builds a heartbeat, which includes the node's statistics.
-    pub fn heartbeat(&self) -> Beat {
+    pub fn build_heartbeat(&self) -> Beat {
         let (stats, now_ms) = (Some(self.status()), clock::now_ms());
         Beat {
             stats,
-            version: wire::version(),
+            version: wire::kvd_version(),
             now_ms,
             protocol_level: self.features.supported.0,
             commit: proto::build::COMMIT.into(),
@@ -210,7 +210,7 @@ impl Node {
 
     /// Sets the callback that [`Self::status`] uses to collect statistics from subsystems outside
     /// this crate.
-    pub fn set_status(&self, status: impl Fn() -> NodeStats + Send + Sync + 'static) {
+    pub fn set_status_callback(&self, status: impl Fn() -> NodeStats + Send + Sync + 'static) {
         let _ = self.status.set(Box::new(status)); // called only once, at startup
     }
 
@@ -251,7 +251,7 @@ impl Node {
 
 /// Returns the deadline of a request that arrived at `since`. A `timeout_ms` of zero selects the
 /// default timeout.
-pub fn deadline(since: Instant, timeout_ms: u32) -> Instant {
+pub fn compute_deadline(since: Instant, timeout_ms: u32) -> Instant {
     let timeout = match timeout_ms {
         0 => DEADLINE_DEFAULT,
         ms => Duration::from_millis(ms.into()).min(DEADLINE_MAX),

@@ -2,7 +2,7 @@
 //! transport. Without a link, every call fails immediately, so a dead peer never delays a request.
 
 use super::lane::{CallError, CallQueue, CallReceiver, Lane};
-use super::latency::Latency;
+use super::latency::LatencyTracker;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::start::RecordedStart;
 use kvd_runtime::clock;
@@ -28,7 +28,7 @@ pub struct PeerHealth {
     /// The time at which the link was established, in Unix milliseconds, or 0 if there is no link.
     pub connected_ms: u64,
     /// The reason why the peer is not usable.
-    pub why: String,
+    pub unavailable_reason: String,
     /// The newest layout that the peer has reported.
     pub layout: Option<LayoutRef>,
     /// The peer's last heartbeat and the time at which it was received.
@@ -66,8 +66,8 @@ pub struct Peer {
     late: AtomicBool,
     /// The latency of all calls that clients wait for. `reads` tracks read calls separately,
     /// because they do not wait for a disk sync.
-    latency: Latency,
-    reads: Latency,
+    latency: LatencyTracker,
+    reads: LatencyTracker,
     /// Notified when the peer connects to this node, which cancels the reconnect backoff.
     pub reconnect: Notify,
     /// Notified when the request link fails, which also closes the bulk link.
@@ -103,8 +103,8 @@ impl Peer {
             receivers: Mutex::new(Some(LaneReceivers { requests, bulk })),
             usable: AtomicBool::new(false),
             late: AtomicBool::new(false),
-            latency: Latency::default(),
-            reads: Latency::default(),
+            latency: LatencyTracker::default(),
+            reads: LatencyTracker::default(),
             reconnect: Notify::new(),
             disconnected: Notify::new(),
             retired: CancellationToken::new(),
@@ -115,7 +115,7 @@ impl Peer {
             layouts: Mutex::default(),
             health: Mutex::new(PeerHealth {
                 connected_ms: 0,
-                why: "not connected yet".into(),
+                unavailable_reason: "not connected yet".into(),
                 layout: None,
                 beat: None,
             }),
@@ -124,7 +124,7 @@ impl Peer {
 
     /// Takes the receivers of the peer's lanes. Returns `None` if they have already been taken.
     pub fn take_receivers(&self) -> Option<LaneReceivers> {
-        lock(&self.receivers).take()
+        lock_ignoring_poison(&self.receivers).take()
     }
 
     /// Returns whether requests should be sent to the peer.
@@ -145,18 +145,18 @@ impl Peer {
     /// Returns the recent round-trip time of requests in microseconds, or 0 before the first
     /// request.
     pub fn latency_us(&self) -> u64 {
-        self.latency.recent_us()
+        self.latency.average_us()
     }
 
     /// Returns the recent read latency in microseconds, or 0 if it is unknown.
-    pub fn read_us(&self) -> u64 {
-        self.reads.fresh_us()
+    pub fn read_latency_us(&self) -> u64 {
+        self.reads.unexpired_average_us()
     }
 
     /// Returns the recent latency of all requests, including writes, in microseconds, or 0 if it is
     /// unknown.
-    pub fn write_us(&self) -> u64 {
-        self.latency.fresh_us()
+    pub fn write_latency_us(&self) -> u64 {
+        self.latency.unexpired_average_us()
     }
 
     /// Returns whether the peer is busy with requests, in which case background work should wait.
@@ -167,20 +167,20 @@ impl Peer {
     /// Returns whether client puts should be sent to the peer: it is usable and has not reported a
     /// full disk.
     pub fn accepts_puts(&self) -> bool {
-        self.is_usable() && !self.is_full()
+        self.is_usable() && !self.is_disk_full()
     }
 
     /// Returns the statistics from the peer's last heartbeat and the time at which it was received,
     /// in Unix milliseconds. Returns `None` if the heartbeat is stale.
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
-        let health = lock(&self.health);
+        let health = lock_ignoring_poison(&self.health);
         let (beat, at_ms) = health.beat.as_ref()?;
         let fresh = clock::now_ms().saturating_sub(*at_ms) < HEARTBEAT_TTL.as_millis() as u64;
         Some((beat.stats.clone().filter(|_| fresh)?, *at_ms))
     }
 
     /// Returns whether the peer recently reported a full disk, in which case it rejects puts.
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.has_reported(|stats| stats.disk_full)
     }
 
@@ -196,7 +196,7 @@ impl Peer {
 
     /// Returns whether the peer has a recent heartbeat whose statistics satisfy `predicate`.
     fn has_reported(&self, predicate: impl FnOnce(&NodeStats) -> bool) -> bool {
-        let health = lock(&self.health);
+        let health = lock_ignoring_poison(&self.health);
         let Some((beat, at_ms)) = &health.beat else { return false };
         let fresh = clock::now_ms().saturating_sub(*at_ms) < HEARTBEAT_TTL.as_millis() as u64;
         fresh && beat.stats.as_ref().is_some_and(predicate)
@@ -204,27 +204,31 @@ impl Peer {
 
     /// Returns a short reason why the peer is unusable or rejects puts.
     pub fn unavailable_reason(&self) -> String {
-        if self.is_usable() && self.is_full() {
+        if self.is_usable() && self.is_disk_full() {
             return "has a full disk".into();
         }
-        let health = lock(&self.health);
-        if health.why.is_empty() { "is not responding".into() } else { health.why.clone() }
+        let health = lock_ignoring_poison(&self.health);
+        if health.unavailable_reason.is_empty() {
+            "is not responding".into()
+        } else {
+            health.unavailable_reason.clone()
+        }
     }
 
     /// Returns the peer's latest known start record, including its last reported WAL position.
     pub fn latest_start(&self) -> Option<RecordedStart> {
-        *lock(&self.latest_start)
+        *lock_ignoring_poison(&self.latest_start)
     }
 
     /// Records that the peer has restarted.
     pub fn record_start(&self, start: RecordedStart) {
-        *lock(&self.latest_start) = Some(start);
+        *lock_ignoring_poison(&self.latest_start) = Some(start);
     }
 
     /// Records the WAL position that the peer reported, provided that `count` is its current start
     /// count.
     pub fn record_wal_position(&self, count: u64, position: u64) {
-        if let Some(seen) = &mut *lock(&self.latest_start)
+        if let Some(seen) = &mut *lock_ignoring_poison(&self.latest_start)
             && seen.count == count
         {
             seen.position = seen.position.max(position);
@@ -245,12 +249,12 @@ impl Peer {
 
     /// Returns the newest layout that the peer has reported.
     pub fn layout(&self) -> Option<LayoutRef> {
-        lock(&self.health).layout.clone()
+        lock_ignoring_poison(&self.health).layout.clone()
     }
 
     /// Returns a copy of the peer's link state.
     pub fn health(&self) -> PeerHealth {
-        lock(&self.health).clone()
+        lock_ignoring_poison(&self.health).clone()
     }
 
     /// Triggers an immediate reconnect if the peer is unusable. Called when the peer connects to
@@ -263,17 +267,17 @@ impl Peer {
 
     /// Returns the layouts that the peer is known to have.
     pub fn layouts(&self) -> BTreeSet<LayoutId> {
-        lock(&self.layouts).clone()
+        lock_ignoring_poison(&self.layouts).clone()
     }
 
     /// Records the layouts that the peer has.
     pub fn set_layouts(&self, layouts: BTreeSet<LayoutId>) {
-        *lock(&self.layouts) = layouts;
+        *lock_ignoring_poison(&self.layouts) = layouts;
     }
 
     /// Records a heartbeat and the layout that the peer reported with it.
     pub fn record_heartbeat(&self, beat: Beat, layout: LayoutRef) {
-        let mut health = lock(&self.health);
+        let mut health = lock_ignoring_poison(&self.health);
         health.beat = Some((beat, clock::now_ms()));
         health.layout = Some(layout);
     }
@@ -281,20 +285,20 @@ impl Peer {
     /// Returns the approximate clock skew between the peer and this node, based on the last
     /// heartbeat.
     pub fn clock_skew(&self) -> Option<Duration> {
-        let health = lock(&self.health);
-        let (beat, heard_ms) = health.beat.as_ref().filter(|(beat, _)| beat.now_ms > 0)?;
-        Some(Duration::from_millis(beat.now_ms.abs_diff(*heard_ms)))
+        let health = lock_ignoring_poison(&self.health);
+        let (beat, received_ms) = health.beat.as_ref().filter(|(beat, _)| beat.now_ms > 0)?;
+        Some(Duration::from_millis(beat.now_ms.abs_diff(*received_ms)))
     }
 
     /// Returns the announcements digest from the peer's last heartbeat, or `None` if it sent none.
     pub fn announcements_digest(&self) -> Option<u64> {
-        let health = lock(&self.health);
+        let health = lock_ignoring_poison(&self.health);
         health.beat.as_ref().map(|(beat, _)| beat.announcements_digest).filter(|it| *it != 0)
     }
 
     /// Records a heartbeat that the peer sent in response to a query.
     pub fn record_polled_heartbeat(&self, beat: Beat) {
-        lock(&self.health).beat = Some((beat, clock::now_ms()));
+        lock_ignoring_poison(&self.health).beat = Some((beat, clock::now_ms()));
     }
 
     /// Sends a call of approximately `bytes` bytes on the request lane, and waits for the response
@@ -354,8 +358,8 @@ impl Peer {
         self.ever_usable.store(true, Ordering::Relaxed);
         self.late.store(false, Ordering::Relaxed);
         if !self.usable.swap(true, Ordering::Relaxed) {
-            let mut health = lock(&self.health);
-            health.why.clear();
+            let mut health = lock_ignoring_poison(&self.health);
+            health.unavailable_reason.clear();
             if health.connected_ms == 0 {
                 health.connected_ms = clock::now_ms();
             }
@@ -366,17 +370,18 @@ impl Peer {
     /// becomes usable again when it next sends a message.
     pub fn mark_silent(&self, silent: Duration) {
         if self.usable.swap(false, Ordering::Relaxed) {
-            lock(&self.health).why = format!("did not respond for {} ms", silent.as_millis());
+            lock_ignoring_poison(&self.health).unavailable_reason =
+                format!("did not respond for {} ms", silent.as_millis());
         }
     }
 
     /// Records that the request link failed or could not be opened. Returns whether a link had been
     /// established.
-    pub fn mark_disconnected(&self, why: &str) -> bool {
+    pub fn mark_disconnected(&self, reason: &str) -> bool {
         self.usable.store(false, Ordering::Relaxed);
         self.disconnected.notify_waiters();
-        let mut health = lock(&self.health);
-        why.clone_into(&mut health.why);
+        let mut health = lock_ignoring_poison(&self.health);
+        reason.clone_into(&mut health.unavailable_reason);
         std::mem::take(&mut health.connected_ms) != 0
     }
 
@@ -388,7 +393,7 @@ impl Peer {
     /// Records the layout and history digest from a message's stamp.
     pub fn record_layout(&self, stamp: &Stamp) {
         self.history_digest.store(stamp.history, Ordering::Relaxed);
-        let mut health = lock(&self.health);
+        let mut health = lock_ignoring_poison(&self.health);
         if health.layout.as_ref().is_none_or(|known| known.id != stamp.layout_id) {
             health.layout =
                 Some(LayoutRef { id: stamp.layout_id.clone(), depth: stamp.layout_depth });
@@ -396,6 +401,6 @@ impl Peer {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -11,7 +11,7 @@ use proto::v1::NodeState;
 use std::collections::BTreeSet;
 
 /// Returns the liveness state of a member, as this node sees it.
-pub fn state_of(node: &Node, cluster: &Cluster, uid: Uid) -> NodeState {
+pub fn get_member_state(node: &Node, cluster: &Cluster, uid: Uid) -> NodeState {
     match cluster.peers.get(&uid) {
         _ if uid == node.uid => NodeState::Up,
         Some(_) => state_to_wire(node.liveness.get(uid).state.suspect_as_up()),
@@ -20,7 +20,7 @@ pub fn state_of(node: &Node, cluster: &Cluster, uid: Uid) -> NodeState {
 }
 
 /// Returns the members of the active layouts that this node considers up or suspect.
-pub fn up_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
+pub fn list_up_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     let is_up = |uid: &Uid| {
         let state = node.liveness.get(*uid).state;
         *uid == node.uid || matches!(state, State::Up | State::Suspect)
@@ -30,14 +30,14 @@ pub fn up_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
 
 /// Groups the nodes in `up` by their last reported status: whether they count toward read quorums,
 /// have a full disk, or are drained.
-pub fn member_status(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> NodeStates {
+pub fn classify_members(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> NodeStates {
     let select = |own: bool, reported: fn(&Peer) -> bool| {
         let matches_status = |uid: &Uid| cluster.peers.get(uid).map_or(own, |peer| reported(peer));
         up.iter().copied().filter(matches_status).collect()
     };
     NodeStates {
         read_eligible: select(node.read_eligibility.is_eligible(), |peer| !peer.has_lost_data()),
-        full: select(node.admission.is_disk_full(), Peer::is_full),
+        full: select(node.admission.is_disk_full(), Peer::is_disk_full),
         drained: select(node.admission.is_closed(), Peer::is_draining),
         up,
     }

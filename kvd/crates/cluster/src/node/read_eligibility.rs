@@ -30,7 +30,7 @@ impl ReadEligibility {
 
     /// Excludes the node from read quorums. The caller has already persisted the data-loss flag.
     pub fn revoke(&self) {
-        *lock(&self.revoked_at) = clock::now();
+        *lock_ignoring_poison(&self.revoked_at) = clock::now();
         self.eligible.store(false, Ordering::Release);
     }
 
@@ -41,10 +41,10 @@ impl ReadEligibility {
 
     /// Returns the time at which the node was excluded from read quorums.
     pub fn revoked_at(&self) -> Instant {
-        *lock(&self.revoked_at)
+        *lock_ignoring_poison(&self.revoked_at)
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

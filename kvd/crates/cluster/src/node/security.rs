@@ -52,7 +52,7 @@ impl Security {
     }
 
     /// Returns the settings for connecting to the peer at `address`.
-    pub fn dial(&self, address: &str) -> Dial {
+    pub fn dial_options(&self, address: &str) -> Dial {
         let tls = self.tls.as_ref().map(|tls| tls.current().client.clone());
         Dial { tls, from: self.source_address_for(address) }
     }

@@ -1,7 +1,7 @@
 //! Sends the same admin call to one member or to all members, to start a task or query its
 //! progress.
 
-use super::{Cluster, Node, deadline};
+use super::{Cluster, Node, compute_deadline};
 use kvd_core::placement::layout::Member;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// member's response or error message, sorted by member name.
 pub async fn call_members<T>(
     node: &Arc<Node>,
-    named: &str,
+    name: &str,
     body: call::Body,
     local: impl Fn() -> T,
     decode: impl Fn(answer::Body) -> Option<T>,
@@ -25,9 +25,9 @@ pub async fn call_members<T>(
         is_known && !(leaves && cluster.history.has_acknowledged_head(member.uid))
     };
     let mut members = cluster.history.members();
-    members.retain(|member| is_participant(member) && (named.is_empty() || member.name == named));
+    members.retain(|member| is_participant(member) && (name.is_empty() || member.name == name));
     if members.is_empty() {
-        return Err(errors::node_unknown(named));
+        return Err(errors::node_not_found(name));
     }
     Ok(call_each(&cluster, members.iter(), body, local, decode).await)
 }
@@ -60,11 +60,11 @@ async fn call_each<'a, T>(
         let (local, decode) = (&local, &decode);
         async move {
             let Some(peer) = peer else { return (member.name.clone(), Ok(local())) };
-            let outcome = match peer.call(body, 0, deadline(clock::now(), 0)).await {
+            let outcome = match peer.call(body, 0, compute_deadline(clock::now(), 0)).await {
                 Ok(answer) => {
                     decode(answer).ok_or_else(|| "sent an unexpected response type".into())
                 }
-                Err(error) => Err(error.text()),
+                Err(error) => Err(error.describe()),
             };
             (member.name.clone(), outcome)
         }

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, LayoutId};
 use kvd_core::key::Key;
-use kvd_core::membership::start::Start;
+use kvd_core::membership::start::StartAnnouncement;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Layout, LayoutError, Mode};
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, Compression, LayoutRef, NodeStart};
 
 /// Returns the kvd version that this node reports.
-pub fn version() -> String {
+pub fn kvd_version() -> String {
     env!("CARGO_PKG_VERSION").to_owned()
 }
 
@@ -21,26 +21,31 @@ pub fn key_from_peer(keyspace: u64, key: Bytes) -> Result<Key, Failure> {
 }
 
 /// Parses a layout ID. Returns `None` if it is absent or malformed.
-pub fn layout_id(bytes: &[u8]) -> Option<LayoutId> {
+pub fn parse_layout_id(bytes: &[u8]) -> Option<LayoutId> {
     bytes.try_into().map(LayoutId::from_bytes).ok()
 }
 
 /// Returns the ID and depth that identify a layout.
-pub fn layout_ref(layout: &Layout) -> LayoutRef {
+pub fn layout_to_ref(layout: &Layout) -> LayoutRef {
     LayoutRef { id: layout.id().to_bytes().to_vec().into(), depth: layout.depth() }
 }
 
 /// Converts a node's start record to its wire form.
-pub fn start_to_wire(start: Start) -> NodeStart {
-    let Start { count, incarnation, recovered, knows_loss } = start;
+pub fn start_to_wire(start: StartAnnouncement) -> NodeStart {
+    let StartAnnouncement { count, incarnation, recovered, knows_loss } = start;
     NodeStart { count, incarnation: incarnation.to_bytes().to_vec().into(), recovered, knows_loss }
 }
 
 /// Decodes a node's start record. Returns `None` if the record is absent or malformed.
-pub fn start_from_wire(start: Option<&NodeStart>) -> Option<Start> {
+pub fn start_from_wire(start: Option<&NodeStart>) -> Option<StartAnnouncement> {
     let NodeStart { count, incarnation, recovered, knows_loss } = start?;
     let incarnation = Incarnation::from_slice(incarnation)?;
-    Some(Start { count: *count, incarnation, recovered: *recovered, knows_loss: *knows_loss })
+    Some(StartAnnouncement {
+        count: *count,
+        incarnation,
+        recovered: *recovered,
+        knows_loss: *knows_loss,
+    })
 }
 
 /// Returns whether two start records have the same start count and incarnation.
@@ -93,9 +98,9 @@ pub fn keyspace_from_wire(requested: v1::Keyspace) -> Result<Keyspace, Failure> 
             ConflictPolicy::Linearizable
         }
         Ok(v1::Conflicts::Newest) if is_linearizable => {
-            let why = "last-write-wins does not apply to a linearizable keyspace, which has no \
+            let reason = "last-write-wins does not apply to a linearizable keyspace, which has no \
                  concurrent writes";
-            return Err(errors::invalid_argument("cannot create the keyspace", why));
+            return Err(errors::invalid_argument("cannot create the keyspace", reason));
         }
         Ok(v1::Conflicts::Unspecified | v1::Conflicts::Siblings) => ConflictPolicy::Siblings,
         Ok(v1::Conflicts::Newest) => ConflictPolicy::LastWriteWins,
@@ -143,7 +148,7 @@ pub fn keyspace_from_wire(requested: v1::Keyspace) -> Result<Keyspace, Failure> 
         generation: 0,
         original_name: None,
     };
-    keyspace.check().map_err(|error| errors::layout_rejected(&error))?;
+    keyspace.validate().map_err(|error| errors::layout_rejected(&error))?;
     Ok(keyspace)
 }
 
@@ -165,7 +170,7 @@ pub fn mode_from_wire(requested: Option<i32>, current: Mode) -> Mode {
 }
 
 /// Returns the requested N, R or W, or `current` if none is specified. A value that is too large is
-/// rejected later by [`Keyspace::check`].
-pub fn count_from_wire(requested: Option<u32>, current: u8) -> u8 {
+/// rejected later by [`Keyspace::validate`].
+pub fn replica_count_from_wire(requested: Option<u32>, current: u8) -> u8 {
     requested.map_or(current, |requested| u8::try_from(requested).unwrap_or(u8::MAX))
 }

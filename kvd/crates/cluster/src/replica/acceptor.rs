@@ -1,17 +1,17 @@
 //! The Paxos acceptor. This module sends prepare and accept requests to local or remote replicas,
 //! and handles such requests from peers.
 
-use super::wire_layout;
+use super::layout_id_to_wire;
 use crate::membership::exchange;
 use crate::node::lane::CallError;
-use crate::node::wire::{key_from_peer, layout_id};
+use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
-use crate::store_errors::store_failure;
+use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -27,7 +27,7 @@ pub struct AcceptorResponse {
     pub register: Register,
     /// The number of times that the acceptor's node has started.
     pub starts: u64,
-    /// See [`kvd_storage::Store::collected_through`].
+    /// See [`kvd_storage::Store::max_collected_ballot_time`].
     pub collected: u64,
 }
 
@@ -41,11 +41,11 @@ pub async fn call_acceptor(
     (cluster, known): (&Cluster, &KnownLayouts),
     target: Uid,
     key: &Key,
-    (ask, promises): (AcceptorRequest, &Promises),
+    (request, promises): (AcceptorRequest, &Promises),
     deadline: Instant,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, CallError> {
     if target == node.uid {
-        return apply_local(node, target, key, (ask, promises), known)
+        return apply_local(node, target, key, (request, promises), known)
             .await
             .map_err(CallError::Refused);
     }
@@ -53,10 +53,10 @@ pub async fn call_acceptor(
         .peers
         .get(&target)
         .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
-    let (ballot, object, next) = match &ask {
+    let (ballot, object, next) = match &request {
         AcceptorRequest::Promise(ballot) => (ballot, Bytes::new(), None),
         AcceptorRequest::Accept { ballot, register, next } => {
-            (ballot, register.object().encode().into(), Some(to_wire(*next)))
+            (ballot, register.object().encode().into(), Some(ballot_to_wire(*next)))
         }
     };
     let bytes = object.len() + key.bytes().len();
@@ -67,9 +67,9 @@ pub async fn call_acceptor(
     let body = call::Body::Decide(DecideCall {
         keyspace: key.keyspace().0,
         key: key.bytes().clone(),
-        layout_id: wire_layout(Some(known.newest)),
-        sets: known.sets.iter().map(|id| wire_layout(Some(*id))).collect(),
-        ballot: Some(to_wire(*ballot)),
+        layout_id: layout_id_to_wire(Some(known.newest)),
+        sets: known.sets.iter().map(|id| layout_id_to_wire(Some(*id))).collect(),
+        ballot: Some(ballot_to_wire(*ballot)),
         object,
         promises: promises.iter().map(promise).collect(),
         next,
@@ -77,7 +77,7 @@ pub async fn call_acceptor(
     });
     match peer.call(body, bytes, deadline).await? {
         answer::Body::Decide(DecideAnswer { above: Some(above), .. }) => {
-            Ok(Err(BallotRejected(from_wire(&above))))
+            Ok(Err(BallotRejected(ballot_from_wire(&above))))
         }
         answer::Body::Decide(DecideAnswer { object, starts, collected, .. }) => {
             let register = decode_register(object).map_err(|error| CallError::Lost(error.what))?;
@@ -113,24 +113,27 @@ pub async fn handle_call(
     item: DecideCall,
 ) -> Result<answer::Body, Failure> {
     let key = key_from_peer(item.keyspace, item.key)?;
-    let invalid = |why: &str| errors::invalid_argument("invalid Paxos request", why);
-    let ballot = from_wire(&item.ballot.ok_or_else(|| invalid("the ballot is missing"))?);
-    let newest = layout_id(&item.layout_id).ok_or_else(|| invalid("the layout ID is missing"))?;
-    let known =
-        KnownLayouts { newest, sets: item.sets.iter().filter_map(|id| layout_id(id)).collect() };
-    let ask = match item.object.is_empty() {
+    let invalid = |reason: &str| errors::invalid_argument("invalid Paxos request", reason);
+    let ballot = ballot_from_wire(&item.ballot.ok_or_else(|| invalid("the ballot is missing"))?);
+    let newest =
+        parse_layout_id(&item.layout_id).ok_or_else(|| invalid("the layout ID is missing"))?;
+    let known = KnownLayouts {
+        newest,
+        sets: item.sets.iter().filter_map(|id| parse_layout_id(id)).collect(),
+    };
+    let request = match item.object.is_empty() {
         true => AcceptorRequest::Promise(ballot),
         false => {
-            let next = item.next.as_ref().map_or(ballot, from_wire);
+            let next = item.next.as_ref().map_or(ballot, ballot_from_wire);
             AcceptorRequest::Accept { ballot, register: decode_register(item.object)?, next }
         }
     };
     let promise = |item: &Promise| Some((Uid::from_slice(&item.uid)?, item.starts));
     let promises = item.promises.iter().filter_map(promise).collect();
-    let response = apply_local(node, from, &key, (ask, &promises), &known).await?;
+    let response = apply_local(node, from, &key, (request, &promises), &known).await?;
     Ok(answer::Body::Decide(match response {
         Err(BallotRejected(above)) => {
-            DecideAnswer { above: Some(to_wire(above)), ..DecideAnswer::default() }
+            DecideAnswer { above: Some(ballot_to_wire(above)), ..DecideAnswer::default() }
         }
         Ok(AcceptorResponse { register, starts, collected }) => {
             DecideAnswer { object: encode_register(&register), above: None, starts, collected }
@@ -142,14 +145,14 @@ async fn apply_local(
     node: &Arc<Node>,
     from: Uid,
     key: &Key,
-    (ask, promises): (AcceptorRequest, &Promises),
+    (request, promises): (AcceptorRequest, &Promises),
     known: &KnownLayouts,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, Failure> {
     // Check the layout both before and after the write, because a write under a superseded layout
     // must not count.
     check_layout(node, from, key, known).await?;
     if !node.read_eligibility.is_eligible() {
-        return Err(errors::excluded_from_quorums());
+        return Err(errors::node_excluded_from_quorums());
     }
     let cluster = node.cluster()?;
     let starts = node.identity.start().count;
@@ -162,20 +165,20 @@ async fn apply_local(
     if promises.iter().any(|(uid, then)| starts_of(uid).is_some_and(|now| now > *then)) {
         return Ok(Err(BallotRejected(Ballot::default())));
     }
-    let taken = match &ask {
+    let taken = match &request {
         AcceptorRequest::Accept { register, .. } => Some((register.clone(), clock::now())),
         AcceptorRequest::Promise(_) => None,
     };
-    let (decided, synced) = node.store.apply_paxos_request(key.clone(), ask);
-    let decided = decided.await.map_err(|_| errors::storage_dropped())?;
-    let decided = decided.map_err(|error| store_failure(&error))?;
-    let synced = synced.await.map_err(|_| errors::storage_dropped())?;
-    synced.map_err(|error| store_failure(&error))?;
+    let (decided, synced) = node.store.apply_paxos_request(key.clone(), request);
+    let decided = decided.await.map_err(|_| errors::storage_writer_exited())?;
+    let decided = decided.map_err(|error| store_error_to_failure(&error))?;
+    let synced = synced.await.map_err(|_| errors::storage_writer_exited())?;
+    synced.map_err(|error| store_error_to_failure(&error))?;
     check_layout(node, from, key, known).await?;
     if let (Some((taken, seen)), Ok(_)) = (taken, &decided) {
         node.leases.record(key, &taken, seen);
     }
-    let collected = node.store.collected_through(key);
+    let collected = node.store.max_collected_ballot_time(key);
     Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
 }
 
@@ -188,26 +191,26 @@ async fn check_layout(
     known: &KnownLayouts,
 ) -> Result<(), Failure> {
     let cluster = node.cluster()?;
-    let mut covers = cluster.covers(key, known);
-    if covers == Coverage::Ahead
+    let mut covers = cluster.check_write_coverage(key, known);
+    if covers == ConfigCoverage::Ahead
         && from != node.uid
         && Box::pin(exchange::fetch_layout(node, from, known.newest)).await
     {
-        covers = node.cluster()?.covers(key, known);
+        covers = node.cluster()?.check_write_coverage(key, known);
     }
-    if covers != Coverage::Known {
+    if covers != ConfigCoverage::Known {
         return Err(errors::coordinator_layout_stale());
     }
-    match cluster.history.is_foreign(node.uid, key.keyspace(), key.token()) {
+    match cluster.history.is_foreign_key(node.uid, key.keyspace(), key.token()) {
         true => Err(errors::layout_stale()),
         false => Ok(()),
     }
 }
 
-fn to_wire(ballot: Ballot) -> v1::Ballot {
+fn ballot_to_wire(ballot: Ballot) -> v1::Ballot {
     v1::Ballot { time: ballot.time, tag: ballot.tag }
 }
 
-fn from_wire(ballot: &v1::Ballot) -> Ballot {
+fn ballot_from_wire(ballot: &v1::Ballot) -> Ballot {
     Ballot { time: ballot.time, tag: ballot.tag }
 }

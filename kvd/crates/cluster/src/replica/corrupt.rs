@@ -1,9 +1,9 @@
 //! Repairs this node's corrupt copies from the other replicas. Drives `kvd_core::repair::heal`.
 
-use super::{ReplicaCopy, read_call, read_copy, read_remote};
+use super::{ReplicaCopy, build_read_call, read_copy, read_remote};
 use crate::node::lane::{CallError, Lane};
-use crate::node::{Cluster, Node, deadline};
-use crate::store_errors::store_failure;
+use crate::node::{Cluster, Node, compute_deadline};
+use crate::store_errors::store_error_to_failure;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_core::id::{LayoutId, Uid};
@@ -29,7 +29,7 @@ const BATCH_KEYS: usize = 64;
 
 /// Returns the deadline for a repair that runs as part of a request. The repair gets half of the
 /// remaining time, so that the request can still report a failure.
-pub fn repair_deadline(deadline: Instant) -> Instant {
+pub fn compute_repair_deadline(deadline: Instant) -> Instant {
     let now = clock::now();
     now + deadline.saturating_duration_since(now) / 2
 }
@@ -49,7 +49,7 @@ pub async fn repair_copy(
         Ok(Some(copy)) if copy.is_partial() => copy,
         Ok(copy) => return Ok(copy.unwrap_or_default()),
         Err(StoreError::BadRecord) => Object::corrupt(),
-        Err(error) => return Err(store_failure(&error)),
+        Err(error) => return Err(store_error_to_failure(&error)),
     };
     let cluster = node.cluster()?;
     let others = RebuildSources::for_key(node.uid, &cluster.history, key.keyspace(), key.token());
@@ -57,8 +57,9 @@ pub async fn repair_copy(
     let mut healing = Rebuild::new(&others, left);
     let counted = others.replicas.iter().map(|uid| (*uid, Some(others.read_layout)));
     let fetches = counted.chain(others.extra_nodes.iter().map(|uid| (*uid, None)));
-    let fetches = fetches
-        .map(|(target, under)| fetch_copy(node, &cluster, (lane, target), key, under, until));
+    let fetches = fetches.map(|(target, read_layout)| {
+        fetch_copy(node, &cluster, (lane, target), key, read_layout, until)
+    });
     let mut fetches: FuturesUnordered<_> = fetches.collect();
     let mut until = until;
     while let Ok(Some((from, response))) =
@@ -72,23 +73,25 @@ pub async fn repair_copy(
         }
     }
     drop(fetches);
-    let shown = key.bytes().escape_ascii();
-    match healing.outcome() {
+    let escaped_key = key.bytes().escape_ascii();
+    match healing.into_outcome() {
         RebuildOutcome::Complete(join) => {
             let synced = node.store.repair_copy(key.clone(), join).await;
-            let synced = synced.map_err(|_| errors::storage_dropped())?;
-            synced.map_err(|error| store_failure(&error))?;
-            tracing::info!(key = %shown, "repaired corrupt record from other replicas");
-            let copy = node.store.read(key).map_err(|error| store_failure(&error))?;
+            let synced = synced.map_err(|_| errors::storage_writer_exited())?;
+            synced.map_err(|error| store_error_to_failure(&error))?;
+            tracing::info!(key = %escaped_key, "repaired corrupt record from other replicas");
+            let copy = node.store.read(key).map_err(|error| store_error_to_failure(&error))?;
             Ok(copy.unwrap_or_default())
         }
         RebuildOutcome::Unrecoverable => {
-            tracing::error!(key = %shown, "cannot repair corrupt record: no other node has this key");
+            tracing::error!(key = %escaped_key, "cannot repair corrupt record: no other node has this key");
             Ok(Object::corrupt())
         }
         RebuildOutcome::Pending(silent) => {
             let silent = cluster.names_of(&silent).join(", ");
-            Err(errors::corrupt_copy(format!("repairing the copy requires a response from {silent}")))
+            Err(errors::corrupt_copy(format!(
+                "repairing the copy requires a response from {silent}"
+            )))
         }
     }
 }
@@ -101,14 +104,14 @@ pub async fn read_with_repair(
     cluster: &Cluster,
     (lane, target): (Lane, Uid),
     key: &Key,
-    under: Option<LayoutId>,
+    read_layout: Option<LayoutId>,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
     if target != node.uid {
-        let ask = ReadCall { heal: true, ..read_call(key, under) };
-        return read_remote(cluster, (lane, target), ask, deadline).await;
+        let request = ReadCall { heal: true, ..build_read_call(key, read_layout) };
+        return read_remote(cluster, (lane, target), request, deadline).await;
     }
-    let held = read_copy(node, cluster, (lane, target), key, under, deadline).await;
+    let held = read_copy(node, cluster, (lane, target), key, read_layout, deadline).await;
     let is_intact = match &held {
         Ok(held) => !held.object.is_partial(),
         Err(error) => !error.is_corrupt_copy(),
@@ -116,12 +119,12 @@ pub async fn read_with_repair(
     if is_intact {
         return held;
     }
-    let healed = Box::pin(repair_copy(node, key, lane, repair_deadline(deadline))).await;
-    match (read_copy(node, cluster, (lane, target), key, under, deadline).await, healed) {
+    let healed = Box::pin(repair_copy(node, key, lane, compute_repair_deadline(deadline))).await;
+    match (read_copy(node, cluster, (lane, target), key, read_layout, deadline).await, healed) {
         (Err(error), Ok(object)) if error.is_corrupt_copy() => {
             Ok(ReplicaCopy { object, counts_for_quorum: false })
         }
-        (Err(error), Err(why)) if error.is_corrupt_copy() => Err(CallError::Refused(why)),
+        (Err(error), Err(failure)) if error.is_corrupt_copy() => Err(CallError::Refused(failure)),
         (held, _) => held,
     }
 }
@@ -131,14 +134,15 @@ pub async fn read_with_repair(
 pub async fn repair_in_background(node: &Arc<Node>, keys: &[Key]) -> Vec<Result<Object, Failure>> {
     let mut copies = Vec::with_capacity(keys.len());
     for keys in keys.chunks(BATCH_KEYS) {
-        copies.extend(repair_all(node, keys, Lane::Bulk, deadline(clock::now(), 0)).await);
+        copies
+            .extend(repair_copies(node, keys, Lane::Bulk, compute_deadline(clock::now(), 0)).await);
     }
     copies
 }
 
 /// Repairs the local copies of `keys` concurrently, and returns the [`repair_copy`] result for each
 /// key.
-pub async fn repair_all(
+pub async fn repair_copies(
     node: &Arc<Node>,
     keys: &[Key],
     lane: Lane,
@@ -158,11 +162,11 @@ async fn fetch_copy(
     cluster: &Cluster,
     (lane, target): (Lane, Uid),
     key: &Key,
-    under: Option<LayoutId>,
+    read_layout: Option<LayoutId>,
     until: Instant,
 ) -> (Uid, Option<(Object, bool)>) {
-    let response = match read_copy(node, cluster, (lane, target), key, under, until).await {
-        Ok(held) => Some((held.object, held.counts_for_quorum && under.is_some())),
+    let response = match read_copy(node, cluster, (lane, target), key, read_layout, until).await {
+        Ok(held) => Some((held.object, held.counts_for_quorum && read_layout.is_some())),
         Err(error) if error.is_corrupt_copy() => Some((Object::corrupt(), false)),
         Err(_) => None,
     };

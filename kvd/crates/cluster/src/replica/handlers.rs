@@ -1,14 +1,14 @@
 //! Handles calls from peers that read or write this node's copy of a key.
 
-use super::{corrupt, merged_hints, store_hint_local};
+use super::{corrupt, load_merged_hints, store_hint_local};
 use crate::membership::exchange;
 use crate::node::lane::Lane;
-use crate::node::wire::{key_from_peer, layout_id};
+use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
-use crate::store_errors::store_failure;
+use crate::store_errors::store_error_to_failure;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
 use kvd_storage::{Completion, EncodedCopy, StoreError};
@@ -22,7 +22,7 @@ use std::time::Instant;
 /// Handles a peer's read by returning the local copy of a key, or the hints stored for it. Fails if
 /// this node no longer serves reads for the caller's layout. Returns `None` if the read must take
 /// the slow path, because the caller has a newer layout or the copy must be repaired first.
-pub fn read(
+pub fn read_fast_path(
     node: &Node,
     cluster: &Cluster,
     request: &ReadCall,
@@ -32,7 +32,7 @@ pub fn read(
         Err(failure) => return Some(Err(failure)),
     };
     if request.with_hints {
-        let hints = merged_hints(node, cluster, &key);
+        let hints = load_merged_hints(node, cluster, &key);
         let object = hints.map(|object| object.encode().into()).unwrap_or_default();
         return Some(Ok(answer::Body::Read(ReadAnswer { object, ..ReadAnswer::default() })));
     }
@@ -40,7 +40,7 @@ pub fn read(
     // this copy.
     let no_vote = !node.read_eligibility.is_eligible();
     let copy = match request.outline {
-        true => node.store.read_outlined(&key),
+        true => node.store.read_outline_or_full(&key),
         false => node.store.read_encoded(&key).map(|copy| copy.map(EncodedCopy::Full)),
     };
     let mut answer = ReadAnswer::default();
@@ -52,16 +52,17 @@ pub fn read(
         }
         Ok(Some(_)) => return None,
         Err(StoreError::BadRecord) if request.heal => return None,
-        Err(error) => return Some(Err(store_failure(&error))),
+        Err(error) => return Some(Err(store_error_to_failure(&error))),
     }
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
     let now = node.cluster().ok()?;
-    let may_read = |under| now.history.check_read(node.uid, under, key.keyspace(), key.token());
-    match layout_id(&request.layout_id).map(may_read) {
-        None | Some(Coverage::Known) => {}
-        Some(Coverage::Stale) => return Some(Err(errors::replica_closed())),
-        Some(Coverage::Ahead) => return None,
+    let may_read =
+        |read_layout| now.history.check_read(node.uid, read_layout, key.keyspace(), key.token());
+    match parse_layout_id(&request.layout_id).map(may_read) {
+        None | Some(ConfigCoverage::Known) => {}
+        Some(ConfigCoverage::Stale) => return Some(Err(errors::replica_closed_for_reads())),
+        Some(ConfigCoverage::Ahead) => return None,
     }
     answer.no_vote = no_vote || !node.read_eligibility.is_eligible() || answer.partial;
     Some(Ok(answer::Body::Read(answer)))
@@ -75,8 +76,8 @@ pub async fn read_slow_path(
     request: ReadCall,
     (lane, until): (Lane, Instant),
 ) -> Result<answer::Body, Failure> {
-    if let Some(under) = layout_id(&request.layout_id) {
-        exchange::fetch_layout(node, from, under).await;
+    if let Some(read_layout) = parse_layout_id(&request.layout_id) {
+        exchange::fetch_layout(node, from, read_layout).await;
     }
     let healed = match request.heal {
         true => {
@@ -86,8 +87,8 @@ pub async fn read_slow_path(
         false => Ok(Object::default()),
     };
     let cluster = node.cluster()?;
-    let read = read(node, &cluster, &ReadCall { heal: false, ..request });
-    match (read.unwrap_or_else(|| Err(errors::replica_closed())), healed) {
+    let read = read_fast_path(node, &cluster, &ReadCall { heal: false, ..request });
+    match (read.unwrap_or_else(|| Err(errors::replica_closed_for_reads())), healed) {
         (Err(error), healed) if error.code() == ErrorCode::RecordBad => {
             healed?;
             let corrupt_answer =
@@ -177,7 +178,10 @@ fn merge_outline(
 }
 
 async fn await_store<T>(answer: Completion<T>) -> Result<T, Failure> {
-    answer.await.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
+    answer
+        .await
+        .map_err(|_| errors::storage_writer_exited())?
+        .map_err(|error| store_error_to_failure(&error))
 }
 
 /// Checks that reads will still find a merged object on this node. The check must run after the
@@ -189,18 +193,20 @@ async fn check_placement(
     request: &MergeCall,
 ) -> Result<(), Failure> {
     let cluster = node.cluster()?;
-    let is_foreign = cluster.history.is_foreign(node.uid, key.keyspace(), key.token());
+    let is_foreign = cluster.history.is_foreign_key(node.uid, key.keyspace(), key.token());
     if is_foreign {
         node.has_stray.store(true, Ordering::Relaxed);
     }
-    if let Some(newest) = layout_id(&request.layout_id) {
-        let sets = request.sets.iter().filter_map(|id| layout_id(id)).collect();
+    if let Some(newest) = parse_layout_id(&request.layout_id) {
+        let sets = request.sets.iter().filter_map(|id| parse_layout_id(id)).collect();
         let known = KnownLayouts { newest, sets };
-        let mut covers = cluster.covers(key, &known);
-        if covers == Coverage::Ahead && Box::pin(exchange::fetch_layout(node, from, newest)).await {
-            covers = node.cluster()?.covers(key, &known);
+        let mut covers = cluster.check_write_coverage(key, &known);
+        if covers == ConfigCoverage::Ahead
+            && Box::pin(exchange::fetch_layout(node, from, newest)).await
+        {
+            covers = node.cluster()?.check_write_coverage(key, &known);
         }
-        if covers != Coverage::Known {
+        if covers != ConfigCoverage::Known {
             return Err(errors::coordinator_layout_stale());
         }
     } else if is_foreign {

@@ -3,8 +3,8 @@
 //! per key.
 
 use crate::node::Node;
-use crate::node::wire::{key_from_peer, layout_id};
-use crate::store_errors::store_failure;
+use crate::node::wire::{key_from_peer, parse_layout_id};
+use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use kvd_core::id::LayoutId;
 use kvd_core::key::Key;
@@ -26,7 +26,7 @@ fn is_only_active_layout(node: &Node, id: Option<LayoutId>) -> bool {
 
 /// Merges objects into the local copies, and waits until they are durable.
 pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::Body, Failure> {
-    let layout = layout_id(&request.layout_id);
+    let layout = parse_layout_id(&request.layout_id);
     if !is_only_active_layout(node, layout) {
         return Err(errors::coordinator_layout_stale());
     }
@@ -46,7 +46,9 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
         objects.iter().filter_map(|(key, object)| Some((key.clone(), object.ranked_write()?)));
     let ranked: Vec<_> = ranked.collect();
     let synced = node.store.merge_all(objects).await;
-    synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))?;
+    synced
+        .map_err(|_| errors::storage_writer_exited())?
+        .map_err(|error| store_error_to_failure(&error))?;
     // Check again after the write, because a layout learned in the meantime may already have moved
     // reads elsewhere.
     if !is_only_active_layout(node, layout) {
@@ -64,7 +66,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
 pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Body, Failure> {
     let keys = request.keys.into_iter().map(|key| key_from_peer(request.keyspace, key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
-    let objects = read_copies(node, keys, layout_id(&request.layout_id), |node, key| {
+    let objects = read_copies(node, keys, parse_layout_id(&request.layout_id), |node, key| {
         Ok(match node.store.read_encoded(key)? {
             Some(copy) if copy.is_partial => return Err(StoreError::BadRecord),
             Some(copy) => (copy.object.len(), copy.object),
@@ -113,13 +115,14 @@ async fn read_copies<T: Send + 'static>(
         }
         Ok(found)
     });
-    let found = walk.await.map_err(|_| errors::internal("the batch read task was aborted"))?;
-    let found = found.map_err(|error: StoreError| store_failure(&error))?;
+    let found =
+        walk.await.map_err(|_| errors::internal_error("the batch read task was aborted"))?;
+    let found = found.map_err(|error: StoreError| store_error_to_failure(&error))?;
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
     match was_eligible && node.read_eligibility.is_eligible() && is_only_active_layout(node, layout)
     {
         true => Ok(found),
-        false => Err(errors::replica_closed()),
+        false => Err(errors::replica_closed_for_reads()),
     }
 }

@@ -17,12 +17,12 @@ pub mod selection;
 
 use crate::node::lane::{CallError, Lane};
 use crate::node::{Cluster, KnownLayouts, Node};
-use crate::store_errors::store_failure;
+use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::preference;
 use kvd_core::placement::preference::WriteSet;
 use kvd_core::version::object::{DecodeError, Object, Outline, Rank};
@@ -65,10 +65,10 @@ pub async fn read_hints(
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
     if target == node.uid {
-        let object = merged_hints(node, cluster, key).unwrap_or_default();
+        let object = load_merged_hints(node, cluster, key).unwrap_or_default();
         return Ok(ReplicaCopy { object, counts_for_quorum: true });
     }
-    let request = ReadCall { with_hints: true, ..read_call(key, None) };
+    let request = ReadCall { with_hints: true, ..build_read_call(key, None) };
     read_remote(cluster, (Lane::Requests, target), request, deadline).await
 }
 
@@ -80,33 +80,34 @@ pub async fn read_copy(
     cluster: &Cluster,
     (lane, target): (Lane, Uid),
     key: &Key,
-    under: Option<LayoutId>,
+    read_layout: Option<LayoutId>,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
     if target == node.uid {
         let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
         let object = node.store.read(key);
-        let object = object.map_err(|error| CallError::Refused(store_failure(&error)))?;
-        if under.is_some_and(|under| !may_read(node, key, under)) {
-            return Err(CallError::Refused(errors::replica_closed()));
+        let object = object.map_err(|error| CallError::Refused(store_error_to_failure(&error)))?;
+        if read_layout.is_some_and(|read_layout| !may_read(node, key, read_layout)) {
+            return Err(CallError::Refused(errors::replica_closed_for_reads()));
         }
         let object = object.unwrap_or_default();
         let counts_for_quorum =
             was_eligible && node.read_eligibility.is_eligible() && !object.is_partial();
         return Ok(ReplicaCopy { object, counts_for_quorum });
     }
-    read_remote(cluster, (lane, target), read_call(key, under), deadline).await
+    read_remote(cluster, (lane, target), build_read_call(key, read_layout), deadline).await
 }
 
 /// Returns whether this node may serve reads of `key` as a replica in `read_layout`.
-fn may_read(node: &Node, key: &Key, under: LayoutId) -> bool {
+fn may_read(node: &Node, key: &Key, read_layout: LayoutId) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
     let (keyspace, token) = (key.keyspace(), key.token());
-    cluster.history.check_read(node.uid, under, keyspace, token) == Coverage::Known
+    cluster.history.check_read(node.uid, read_layout, keyspace, token) == ConfigCoverage::Known
 }
 
-fn read_call(key: &Key, under: Option<LayoutId>) -> ReadCall {
-    let (keyspace, key, layout_id) = (key.keyspace().0, key.bytes().clone(), wire_layout(under));
+fn build_read_call(key: &Key, read_layout: Option<LayoutId>) -> ReadCall {
+    let (keyspace, key, layout_id) =
+        (key.keyspace().0, key.bytes().clone(), layout_id_to_wire(read_layout));
     ReadCall { keyspace, key, layout_id, ..ReadCall::default() }
 }
 
@@ -145,11 +146,11 @@ fn decode_copy(answer: ReadAnswer) -> Result<ReplicaCopy, CallError> {
 fn decode_object(bytes: Bytes) -> Result<Object, CallError> {
     match bytes.is_empty() {
         true => Ok(Object::default()),
-        false => Object::decode(bytes).map_err(decode_error),
+        false => Object::decode(bytes).map_err(decode_error_to_call_error),
     }
 }
 
-fn decode_error(error: DecodeError) -> CallError {
+fn decode_error_to_call_error(error: DecodeError) -> CallError {
     CallError::Lost(format!("sent an invalid copy: {error}"))
 }
 
@@ -167,15 +168,15 @@ pub async fn read_outline(
     cluster: &Cluster,
     target: Uid,
     key: &Key,
-    under: Option<LayoutId>,
+    read_layout: Option<LayoutId>,
     deadline: Instant,
 ) -> Result<OutlineOrCopy, CallError> {
-    let request = ReadCall { heal: true, outline: true, ..read_call(key, under) };
+    let request = ReadCall { heal: true, outline: true, ..build_read_call(key, read_layout) };
     let answer = send_read(cluster, (Lane::Requests, target), request, deadline).await?;
     if answer.outline.is_empty() {
         return decode_copy(answer).map(OutlineOrCopy::Copy);
     }
-    let outline = Outline::decode(answer.outline).map_err(decode_error)?;
+    let outline = Outline::decode(answer.outline).map_err(decode_error_to_call_error)?;
     Ok(OutlineOrCopy::Outline(outline, !answer.no_vote))
 }
 
@@ -209,23 +210,23 @@ pub async fn write_remote(
 ) -> Result<Option<Rank>, CallError> {
     let (keyspace, key) = (key.keyspace().0, key.bytes().clone());
     let sets = known.iter().flat_map(|known| known.sets.iter());
-    let sets = sets.map(|id| wire_layout(Some(*id))).collect();
-    let layout_id = wire_layout(known.map(|known| known.newest));
+    let sets = sets.map(|id| layout_id_to_wire(Some(*id))).collect();
+    let layout_id = layout_id_to_wire(known.map(|known| known.newest));
     let merge = MergeCall { keyspace, key, layout_id, sets, ..MergeCall::default() };
     if let Some(outline) = outline {
         let bytes = outline.len();
         let body = call::Body::Merge(MergeCall { outline, ..merge.clone() });
         let stored = send_write(cluster, (lane, target), body, bytes, deadline).await?;
         if !stored.needs_object {
-            return Ok(newer_rank(&stored));
+            return Ok(extract_newer_rank(&stored));
         }
     }
     let bytes = object.len();
     let body = call::Body::Merge(MergeCall { object, ..merge });
-    Ok(newer_rank(&send_write(cluster, (lane, target), body, bytes, deadline).await?))
+    Ok(extract_newer_rank(&send_write(cluster, (lane, target), body, bytes, deadline).await?))
 }
 
-fn newer_rank(stored: &MergeAnswer) -> Option<Rank> {
+fn extract_newer_rank(stored: &MergeAnswer) -> Option<Rank> {
     (stored.newest > 0).then_some(Rank(stored.newest))
 }
 
@@ -244,7 +245,7 @@ pub async fn merge_many_remote(
         keyspace: keys.first().map_or(0, |key| key.keyspace().0),
         keys: keys.iter().map(|key| key.bytes().clone()).collect(),
         objects,
-        layout_id: wire_layout(Some(cluster.layout.id())),
+        layout_id: layout_id_to_wire(Some(cluster.layout.id())),
     });
     let peer = cluster
         .peers
@@ -267,7 +268,7 @@ pub async fn read_many_remote(
     let body = call::Body::ReadMany(ReadManyCall {
         keyspace: keys.first().map_or(0, |key| key.keyspace().0),
         keys: keys.iter().map(|key| key.bytes().clone()).collect(),
-        layout_id: wire_layout(Some(cluster.layout.id())),
+        layout_id: layout_id_to_wire(Some(cluster.layout.id())),
     });
     let bytes = keys.iter().map(|key| key.bytes().len()).sum();
     let peer = cluster
@@ -296,7 +297,7 @@ pub async fn store_hint_remote(
     send_write(cluster, (Lane::Requests, target), body, bytes, deadline).await.map(drop)
 }
 
-fn wire_layout(layout: Option<LayoutId>) -> Bytes {
+fn layout_id_to_wire(layout: Option<LayoutId>) -> Bytes {
     layout.map(|id| id.to_bytes().to_vec().into()).unwrap_or_default()
 }
 
@@ -327,29 +328,34 @@ pub async fn store_hint_local(
     object: Object,
 ) -> Result<(), Failure> {
     let synced = node.store.store_hint(primary, key.clone(), object, clock::now_ms()).await;
-    synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
+    synced
+        .map_err(|_| errors::storage_writer_exited())?
+        .map_err(|error| store_error_to_failure(&error))
 }
 
 /// Merges an object into the local copy, and waits until it is durable.
 pub async fn merge_local(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
     node.leases.record_copy(key, &object);
     let synced = node.store.merge(key.clone(), object).await;
-    synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
+    synced
+        .map_err(|_| errors::storage_writer_exited())?
+        .map_err(|error| store_error_to_failure(&error))
 }
 
 /// Merges all hints that this node stores for `key`, regardless of their target replica. Returns
 /// `None` if there are no hints.
-pub fn merged_hints(node: &Node, cluster: &Cluster, key: &Key) -> Option<Object> {
+pub fn load_merged_hints(node: &Node, cluster: &Cluster, key: &Key) -> Option<Object> {
     let held = node.store.hint_totals();
     if held.is_empty() {
         return None;
     }
     let keyspace = cluster.layout.keyspace_by_id(key.keyspace())?;
-    let parties = preference::replica_sets(&cluster.history, keyspace.id(), key.token(), None)?;
-    let primaries = parties.primaries;
+    let replica_sets =
+        preference::compute_replica_sets(&cluster.history, keyspace.id(), key.token(), None)?;
+    let primaries = replica_sets.primaries;
     let mut merged = Object::default();
     for primary in primaries.iter().filter(|primary| held.contains_key(primary)) {
-        if let Ok(Some(object)) = node.store.hint(*primary, key) {
+        if let Ok(Some(object)) = node.store.read_hint(*primary, key) {
             merged.merge(&object);
         }
     }
@@ -365,10 +371,11 @@ pub async fn write_to_replicas(
     object: &Object,
     until: Instant,
 ) -> Result<(), String> {
-    let parties = preference::replica_sets(&cluster.history, key.keyspace(), key.token(), None);
-    let Some(parties) = parties else { return Ok(()) }; // the keyspace was dropped
+    let replica_sets =
+        preference::compute_replica_sets(&cluster.history, key.keyspace(), key.token(), None);
+    let Some(replica_sets) = replica_sets else { return Ok(()) }; // the keyspace was dropped
     let encoded: Bytes = object.encode().into();
-    let sent = parties.primaries.iter().map(|primary| {
+    let sent = replica_sets.primaries.iter().map(|primary| {
         let (key, encoded) = (key.clone(), encoded.clone());
         async move {
             let merged = match *primary == node.uid {
@@ -389,8 +396,10 @@ pub async fn write_to_replicas(
     let met = |set: &WriteSet| {
         set.members.iter().filter(|uid| stored.contains(uid)).count() >= set.needed.into()
     };
-    match parties.write.iter().all(met) {
+    match replica_sets.write.iter().all(met) {
         true => Ok(()),
-        false => Err("write quorum not met: too few replicas of the key acknowledged the write".into()),
+        false => {
+            Err("write quorum not met: too few replicas of the key acknowledged the write".into())
+        }
     }
 }

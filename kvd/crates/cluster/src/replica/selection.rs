@@ -12,7 +12,7 @@ const HEDGE_MIN: Duration = Duration::from_millis(4);
 const HEDGE_MAX: Duration = Duration::from_millis(200);
 
 /// Ranks a node as a request target, based on its health and recent latency.
-pub fn rank(
+pub fn rank_node(
     node: &Node,
     cluster: &Cluster,
     uid: Uid,
@@ -25,13 +25,13 @@ pub fn rank(
         Some(peer) if peer.has_lost_data() || peer.is_draining() || peer.is_late() => {
             NodeRank::Deprioritized
         }
-        Some(peer) => NodeRank::up(latency_us(peer)),
+        Some(peer) => NodeRank::from_latency(latency_us(peer)),
     }
 }
 
 /// Returns the delay before a hedged request is sent. The delay is four times the average latency
 /// of the slowest usable node in `primaries`.
-pub fn hedge_delay(
+pub fn compute_hedge_delay(
     cluster: &Cluster,
     primaries: &[Uid],
     latency_us: impl Fn(&Peer) -> u64,

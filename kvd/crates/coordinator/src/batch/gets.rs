@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, Node, deadline};
-use kvd_cluster::replica::selection::{hedge_delay, mark_late, rank};
+use kvd_cluster::node::{Cluster, Node, compute_deadline};
+use kvd_cluster::replica::selection::{compute_hedge_delay, mark_late, rank_node};
 use kvd_cluster::replica::{many, read_many_remote};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
@@ -66,9 +66,9 @@ pub(super) async fn get_all(
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
     let quorum = Quorum::new(keyspace.n, "R", request.r, keyspace.r);
-    let quorum = quorum.map_err(|error| errors::quorum_invalid(&error))?;
+    let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
     let keys = std::mem::take(&mut request.keys);
-    let until = deadline(started, request.timeout_ms);
+    let until = compute_deadline(started, request.timeout_ms);
     let node = Arc::clone(node);
     let reader = BatchReader { purpose, node, cluster, keyspace, request, quorum, started, until };
     Ok(reader.run(keys).await)
@@ -82,9 +82,9 @@ impl BatchReader {
             match Key::new(self.keyspace.id(), bytes) {
                 Err(error) => outcomes_by_index.push((
                     at,
-                    failed_outcome(*errors::into_read_failure(errors::invalid_key(&error))),
+                    failure_to_outcome(*errors::into_read_failure(errors::invalid_key(&error))),
                 )),
-                Ok(key) => match self.readers(&key) {
+                Ok(key) => match self.select_readers(&key) {
                     Some(readers) => {
                         batched.push((at, key));
                         reader_sets.push(readers);
@@ -113,20 +113,20 @@ impl BatchReader {
 
     /// Returns the replicas to read for a key, or `None` if the key cannot be read as part of a
     /// batch.
-    fn readers(&self, key: &Key) -> Option<BatchReaders> {
+    fn select_readers(&self, key: &Key) -> Option<BatchReaders> {
         let Self { node, cluster, .. } = self;
-        let parties =
-            preference::replica_sets(&cluster.history, key.keyspace(), key.token(), None)?;
+        let replica_sets =
+            preference::compute_replica_sets(&cluster.history, key.keyspace(), key.token(), None)?;
         // While a replica is down, fallbacks may hold hints for it.
         let may_be_elsewhere = self.keyspace.mode == Mode::Sloppy
-            && cluster.layout.members().len() > parties.primaries.len()
-            && !parties.primaries.iter().all(|uid| cluster.is_usable(*uid));
+            && cluster.layout.members().len() > replica_sets.primaries.len()
+            && !replica_sets.primaries.iter().all(|uid| cluster.is_usable(*uid));
         if !cluster.history.is_settled() || may_be_elsewhere || self.keyspace.is_linearizable() {
             return None;
         }
         let (mode, needed) = (self.keyspace.mode, self.quorum.needed);
-        let rank_of = |uid| rank(node, cluster, uid, Peer::read_us);
-        route::batch_readers(&parties, mode, needed, rank_of)
+        let rank_of = |uid| rank_node(node, cluster, uid, Peer::read_latency_us);
+        route::select_batch_readers(&replica_sets, mode, needed, rank_of)
     }
 
     /// Reads many keys with batched calls to each replica. Returns the completed gets, and the keys
@@ -155,8 +155,8 @@ impl BatchReader {
             tokio::select! {
                 biased;
                 Some((from, indexes, response)) = calls.next() => match response {
-                    Some(copies) => read.reply(from, &indexes, copies),
-                    None => read.fail(from, &indexes),
+                    Some(copies) => read.record_reply(from, &indexes, copies),
+                    None => read.record_failure(from, &indexes),
                 },
                 () = &mut late => {
                     late.as_mut().reset((clock::now() + late_after).into());
@@ -188,7 +188,7 @@ impl BatchReader {
                     let found = Some(get_outcome::Outcome::Found(found));
                     GetOutcome { outcome: found, held_by: held_by as u32 }
                 }
-                Err(failure) => failed_outcome(*failure),
+                Err(failure) => failure_to_outcome(*failure),
             };
             found.push((at, outcome));
         }
@@ -199,12 +199,12 @@ impl BatchReader {
     /// number of keys. A peer with no recent read samples is assumed to be slow, so that it does
     /// not trigger a premature hedge.
     fn hedge_delay_for(&self, keys: usize) -> Duration {
-        let usual_us = |peer: &Peer| match peer.read_us() {
+        let usual_us = |peer: &Peer| match peer.read_latency_us() {
             0 => UNKNOWN_LATENCY_US,
             one_us => one_us * keys.min(CALL_KEYS_MAX) as u64,
         };
         let peers: Vec<Uid> = self.cluster.peers.keys().copied().collect();
-        hedge_delay(&self.cluster, &peers, usual_us)
+        compute_hedge_delay(&self.cluster, &peers, usual_us)
     }
 
     /// Requests the copies of `keys` from one node. `indexes` holds their positions in the batch.
@@ -232,9 +232,9 @@ impl BatchReader {
             return Ok(GetReply::default());
         }
         let sealer = &self.cluster.sealer;
-        let visible = response::visible(key, object, now_ms);
+        let visible = response::collect_visible_values(key, object, now_ms);
         let sibling = |it| {
-            Ok(response::sibling(
+            Ok(response::build_sibling(
                 (&self.node, sealer),
                 key,
                 it,
@@ -242,7 +242,7 @@ impl BatchReader {
             ))
         };
         let siblings = visible.iter().map(sibling).collect::<Result<_, Failure>>()?;
-        let context = sealer.seal_context(key, &object.context(self.purpose.scope(now_ms)));
+        let context = sealer.seal_context(key, &object.context(self.purpose.context_scope(now_ms)));
         Ok(GetReply { siblings, context, ..GetReply::default() })
     }
 
@@ -255,7 +255,9 @@ impl BatchReader {
             explain: true,
             ..GetRequest::default()
         };
-        let outcome = match get::get_for(self.purpose, &self.node, request, self.started).await {
+        let outcome = match get::get_with_purpose(self.purpose, &self.node, request, self.started)
+            .await
+        {
             Ok(GetReply { siblings, context, replicas, .. }) => {
                 let held_by = match self.keyspace.is_linearizable() {
                     // A linearizable read lists no replicas, but only returns what a majority holds.
@@ -267,12 +269,12 @@ impl BatchReader {
                 let found = Some(get_outcome::Outcome::Found(found));
                 GetOutcome { outcome: found, held_by: held_by as u32 }
             }
-            Err(failure) => failed_outcome(*failure),
+            Err(failure) => failure_to_outcome(*failure),
         };
         (at, outcome)
     }
 }
 
-fn failed_outcome(failure: ErrorDetail) -> GetOutcome {
+fn failure_to_outcome(failure: ErrorDetail) -> GetOutcome {
     GetOutcome { outcome: Some(get_outcome::Outcome::Failed(failure)), held_by: 0 }
 }

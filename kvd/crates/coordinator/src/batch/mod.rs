@@ -10,7 +10,7 @@ mod puts;
 
 use crate::response::ReadPurpose;
 use crate::write::ClientWrite;
-use kvd_cluster::node::{Node, deadline};
+use kvd_cluster::node::{Node, compute_deadline};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{
     CoordinateManyAnswer, CoordinateManyCall, GetManyReply, GetManyRequest, PutOutcome, PutRequest,
@@ -54,8 +54,8 @@ impl BatchExecutor {
         timeout_ms: u32,
         started: Instant,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
-        check_size(puts.len())?;
-        let _permit = self.acquire(deadline(started, timeout_ms)).await?;
+        check_batch_size(puts.len())?;
+        let _permit = self.acquire_permit(compute_deadline(started, timeout_ms)).await?;
         let items = puts.into_iter().enumerate().map(|(index, put)| {
             let request = ClientWrite::Put(PutRequest { timeout_ms, explain: false, ..put });
             BatchPut { index, request, forwarded: None, started }
@@ -66,7 +66,7 @@ impl BatchExecutor {
     /// Coordinates a batch of puts that another node forwarded. Forwarded puts are never forwarded
     /// again.
     pub async fn coordinate(&self, call: CoordinateManyCall) -> Result<answer::Body, Failure> {
-        check_size(call.writes.len())?;
+        check_batch_size(call.writes.len())?;
         let admitted = self.node.admission.admit()?;
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
@@ -95,19 +95,19 @@ impl BatchExecutor {
         request: GetManyRequest,
         started: Instant,
     ) -> Result<GetManyReply, Failure> {
-        check_size(request.keys.len())?;
-        let _permit = self.acquire(deadline(started, request.timeout_ms)).await?;
-        gets::get_all(ReadPurpose::Show, &self.node, request, started).await
+        check_batch_size(request.keys.len())?;
+        let _permit = self.acquire_permit(compute_deadline(started, request.timeout_ms)).await?;
+        gets::get_all(ReadPurpose::ReturnValues, &self.node, request, started).await
     }
 
-    async fn acquire(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Failure> {
+    async fn acquire_permit(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Failure> {
         let permit = tokio::time::timeout_at(deadline.into(), self.permits.acquire()).await;
         let permit = permit.ok().and_then(Result::ok);
-        permit.ok_or_else(|| errors::overloaded("too many batch requests are queued"))
+        permit.ok_or_else(|| errors::node_overloaded("too many batch requests are queued"))
     }
 }
 
-fn check_size(keys: usize) -> Result<(), Failure> {
+fn check_batch_size(keys: usize) -> Result<(), Failure> {
     match keys {
         ..=KEYS_MAX => Ok(()),
         _ => Err(errors::invalid_argument(

@@ -9,8 +9,8 @@ use crate::write::{ClientWrite, Precedence, ValidatedWrite};
 use crate::{put, value};
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use futures_util::stream::{self, StreamExt};
-use kvd_cluster::node::{Node, deadline};
-use kvd_cluster::store_errors::store_failure;
+use kvd_cluster::node::{Node, compute_deadline};
+use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::ConflictPolicy;
 use kvd_core::quorum::route::Coordinator;
@@ -47,7 +47,7 @@ pub(super) struct BatchPut {
 type IndexedResult = (usize, Result<WriteReply, Failure>);
 
 /// The route that a put takes: a local group, a forwarded group, or an individual write.
-enum Route {
+enum PutRoute {
     /// This node coordinates the put as part of a group.
     Local(Box<WritePlan>),
     /// The given replica coordinates the put as part of a group.
@@ -95,21 +95,25 @@ async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<BatchPut>) -> Vec<Ve
     let mut individual = Vec::new();
     for mut item in items {
         item.request.ensure_request_id();
-        match route(node, &item) {
-            Ok(Route::Local(plan)) => {
+        match choose_route(node, &item) {
+            Ok(PutRoute::Local(plan)) => {
                 local.entry(plan.write.key.keyspace()).or_default().push((item, *plan));
             }
-            Ok(Route::Forward(to, write)) => forwarded.entry(to).or_default().push((item, *write)),
-            Ok(Route::Individual) => individual.push((item, RemainingWork::Write)),
+            Ok(PutRoute::Forward(to, write)) => {
+                forwarded.entry(to).or_default().push((item, *write))
+            }
+            Ok(PutRoute::Individual) => individual.push((item, RemainingWork::Write)),
             Err(failure) => individual.push((item, RemainingWork::Done(Err(failure)))),
         }
     }
     let mut groups: Vec<BoxFuture<'_, Vec<(BatchPut, RemainingWork)>>> = Vec::new();
-    for puts in local.into_values().flat_map(split) {
+    for puts in local.into_values().flat_map(split_into_groups) {
         groups.push(coordinate_group(node, puts).boxed());
     }
     for (replica, puts) in forwarded {
-        groups.extend(split(puts).into_iter().map(|puts| forward_group(replica, puts).boxed()));
+        groups.extend(
+            split_into_groups(puts).into_iter().map(|puts| forward_group(replica, puts).boxed()),
+        );
     }
     groups.push(std::future::ready(individual).boxed());
     join_all(groups.into_iter().map(|group| complete_group(node, group))).await
@@ -134,7 +138,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
         // A reply may cover only the first keys.
         while let Some(first) = items.first() {
             let keys = items.iter().map(|item| item.request.fields().key.clone()).collect();
-            let until = deadline(first.started, first.request.fields().timeout_ms);
+            let until = compute_deadline(first.started, first.request.fields().timeout_ms);
             // Leave the other half of the time for the puts.
             let timeout = until.saturating_duration_since(clock::now()) / 2;
             let timeout_ms = timeout.as_millis().max(1) as u32;
@@ -159,44 +163,52 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
 
 /// Chooses the route for a put. A put can join a group only if it needs neither a preliminary read
 /// nor a fallback, and no layout transition is in progress.
-fn route(node: &Node, item: &BatchPut) -> Result<Route, Failure> {
+fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
     let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
         || put.value_len() > VALUE_BYTES_MAX
     {
-        return Ok(Route::Individual);
+        return Ok(PutRoute::Individual);
     }
     let write = item.request.validate(node, item.precedence(), item.started)?;
     let is_lww = write.intent.record.rank.is_some();
     let needs_context = !is_forwarded && !is_lww && item.request.replaces_current_values();
-    if needs_context || write.intent.needs_read() || !write.cluster.history.is_settled() {
-        return Ok(Route::Individual);
+    if needs_context || write.intent.needs_replica_read() || !write.cluster.history.is_settled() {
+        return Ok(PutRoute::Individual);
     }
-    let parties = write.replica_sets()?;
-    match write.writer(node, &parties, is_forwarded).coordinator(|uid| write.is_reachable(uid)) {
+    let replica_sets = write.replica_sets()?;
+    match write
+        .routing(node, &replica_sets, is_forwarded)
+        .choose_coordinator(|uid| write.is_reachable(uid))
+    {
         Coordinator::Local if !node.admission.is_disk_full() => {
-            if let Ok((state, steps)) = Write::start(write.spec(node, &parties))
+            if let Ok((state, steps)) = Write::start(write.build_write_spec(node, &replica_sets))
                 && !state.may_use_fallbacks()
             {
-                return Ok(Route::Local(Box::new(WritePlan { write, parties, state, steps })));
+                return Ok(PutRoute::Local(Box::new(WritePlan {
+                    write,
+                    replica_sets,
+                    state,
+                    steps,
+                })));
             }
         }
         Coordinator::Replica => {
-            if let Some(&replica) = write.coordinators(node, &parties).first()
+            if let Some(&replica) = write.rank_coordinators(node, &replica_sets).first()
                 && let Some(peer) = write.cluster.peers.get(&replica)
                 && peer.accepts_puts()
                 && !peer.is_draining()
             {
-                return Ok(Route::Forward(replica, Box::new(write)));
+                return Ok(PutRoute::Forward(replica, Box::new(write)));
             }
         }
         Coordinator::Local | Coordinator::Reject => {}
     }
-    Ok(Route::Individual)
+    Ok(PutRoute::Individual)
 }
 
 /// Splits puts into non-empty groups that each fit into one call.
-fn split<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
+fn split_into_groups<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
     let (mut groups, mut bytes) = (Vec::<Vec<_>>::new(), 0);
     for put in puts {
         let length = put.0.request.fields().value_len();
@@ -231,11 +243,11 @@ async fn coordinate_group(
     let applied = match tokio::time::timeout_at(plans[0].write.deadline.into(), &mut applied).await
     {
         Ok(Ok(Ok(applied))) => applied,
-        Ok(Ok(Err(error))) => return fail_all(items, &store_failure(&error)),
-        Ok(Err(_)) => return fail_all(items, &errors::storage_dropped()),
+        Ok(Ok(Err(error))) => return fail_all(items, &store_error_to_failure(&error)),
+        Ok(Err(_)) => return fail_all(items, &errors::storage_writer_exited()),
         Err(_) => {
             let applied = applied.map(|late| late.ok().and_then(Result::ok).unwrap_or_default());
-            let failures = replication::abandon(node, plans, applied.boxed());
+            let failures = replication::abandon_writes(node, plans, applied.boxed());
             return items.into_iter().zip(failures.into_iter().map(failed)).collect();
         }
     };
@@ -250,10 +262,11 @@ async fn coordinate_group(
             Err(StoreError::Refused(WriteRejection::NeedsRead)) => {
                 remaining.push((item, RemainingWork::Write));
             }
-            Err(error) => remaining.push((item, failed(store_failure(&error)))),
+            Err(error) => remaining.push((item, failed(store_error_to_failure(&error)))),
         }
     }
-    let results = replication::replicate_batch(node, stored, replication::local_sync(synced)).await;
+    let results =
+        replication::replicate_batch(node, stored, replication::share_local_sync(synced)).await;
     remaining
         .extend(stored_items.into_iter().zip(results.into_iter().map(RemainingWork::Replication)));
     remaining
@@ -299,7 +312,9 @@ impl BatchPut {
                 RemainingWork::Write => break 'result self.write_individually(node).await,
                 RemainingWork::Retry(forwarder) => {
                     let result = self.write_individually(node).await;
-                    let qualify = |failure| request.with_retry_details(forwarder.qualify(failure));
+                    let qualify = |failure| {
+                        request.with_retry_details(forwarder.mark_unknown_if_in_doubt(failure))
+                    };
                     break 'result result.map_err(qualify);
                 }
                 RemainingWork::Replication(BatchedPutResult::Unfinished(unfinished)) => {
@@ -309,7 +324,7 @@ impl BatchPut {
                 RemainingWork::Replication(BatchedPutResult::Acknowledged(reply)) => Ok(reply),
                 RemainingWork::Done(result) => result,
             };
-            put::finish(node, request, result, is_from_client, started).await
+            put::finalize_write(node, request, result, is_from_client, started).await
         };
         if !is_from_client {
             return (self.index, result);

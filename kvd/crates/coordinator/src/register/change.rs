@@ -14,12 +14,12 @@ use kvd_core::quorum::sizes::Quorum;
 use kvd_core::version::object::{Record, WriteAction};
 use kvd_core::version::vector::Clock;
 use kvd_net::errors::{self, Failure};
-use kvd_storage::record::value_checksum;
+use kvd_storage::record::compute_value_checksum;
 use proto::v1::OnlyIf;
 use std::time::Instant;
 
 /// Converts a client's write into the change to apply to the key's register.
-pub(super) async fn to_change(
+pub(super) async fn build_change(
     (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
     write: &ClientWrite,
     key: &Key,
@@ -27,9 +27,10 @@ pub(super) async fn to_change(
 ) -> Result<Change, Failure> {
     let fields = write.fields();
     let request = fields.parse_request_id()?;
-    let ends_ms = || Ok::<_, Failure>(ttl::ttl_ms(keyspace, fields.ttl_ms)?.map(encode_ttl));
+    let ends_ms =
+        || Ok::<_, Failure>(ttl::resolve_ttl_ms(keyspace, fields.ttl_ms)?.map(encode_ttl));
     let record = |value, ends_ms| {
-        let checksum = value_checksum(key.bytes(), fields.value.map(|value| &value[..]));
+        let checksum = compute_value_checksum(key.bytes(), fields.value.map(|value| &value[..]));
         Operation::Write(Record { value, request, checksum, rank: None, expires_at_ms: ends_ms })
     };
     let what = match write {
@@ -84,7 +85,7 @@ pub(super) async fn to_change(
 /// Returns the context that a client must send when it retries this write. An unconditional write
 /// gets a context that matches any version, because over HTTP an empty context would require the
 /// key to be absent.
-pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
+pub(super) fn build_retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     let WriteFields { action, keyspace, key, only_if, context, .. } = write.fields();
     let any_version = || {
         let cluster = node.cluster().ok()?;
@@ -100,13 +101,13 @@ pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
 
 /// Returns the quorum requirement for the requested R or W. Values below a majority are raised to a
 /// majority.
-pub(super) fn quorum(
+pub(super) fn resolve_quorum_requirement(
     keyspace: &Keyspace,
     name: &'static str,
     requested: Option<u32>,
 ) -> Result<QuorumRequirement, Failure> {
     let quorum = Quorum::new(keyspace.n, name, requested, keyspace.w);
-    let needed = quorum.map_err(|error| errors::quorum_invalid(&error))?.needed;
+    let needed = quorum.map_err(|error| errors::invalid_quorum(&error))?.needed;
     Ok(if needed > keyspace.w {
         QuorumRequirement::AtLeast(needed)
     } else {
@@ -117,7 +118,7 @@ pub(super) fn quorum(
 /// Combines `contexts` into one context that matches a version if any of them does. Contexts that
 /// are invalid for the key are ignored, unless all of them are invalid, in which case an error is
 /// returned.
-pub fn union_of_contexts(
+pub fn merge_contexts(
     node: &Node,
     keyspace: &str,
     key: &Bytes,

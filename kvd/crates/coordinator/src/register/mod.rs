@@ -4,26 +4,26 @@
 
 mod change;
 
-pub use change::union_of_contexts;
+pub use change::merge_contexts;
 
 use super::forward::Forwarder;
 use super::value;
-use super::write::{ClientWrite, Precedence, too_few_replicas};
+use super::write::{ClientWrite, Precedence, too_few_replicas_error};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, Node, deadline};
+use kvd_cluster::node::{Cluster, Node, compute_deadline};
 use kvd_cluster::proposer::{Decision, QuorumRequirement, decide, lock_key};
 use kvd_cluster::replica::acceptor::decode_register;
 use kvd_cluster::replica::read_copy;
-use kvd_cluster::replica::selection::hedge_delay;
+use kvd_cluster::replica::selection::compute_hedge_delay;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::change::{Attempt, Change, Outcome};
 use kvd_core::paxos::{Ballot, Lease, Register};
 use kvd_core::placement::preference::{self, ReplicaSets};
-use kvd_core::quorum::forward::Policy;
+use kvd_core::quorum::forward::ForwardPolicy;
 use kvd_core::quorum::route;
 use kvd_core::value::Value;
 use kvd_core::version::vector::Clock;
@@ -53,7 +53,7 @@ pub(crate) async fn write(
 ) -> Result<WriteReply, Failure> {
     forward_or_propose(node, request, may_forward, started).await.map_err(|failure| {
         let request_id = request.fields().request_id.clone();
-        errors::with_retry_info(failure, change::retry_context(node, request), request_id)
+        errors::with_retry_info(failure, change::build_retry_context(node, request), request_id)
     })
 }
 
@@ -64,33 +64,39 @@ async fn forward_or_propose(
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     let fields = request.fields();
-    let until = deadline(started, fields.timeout_ms);
+    let until = compute_deadline(started, fields.timeout_ms);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(fields.keyspace)?;
     if !keyspace.is_linearizable() {
-        return Err(errors::not_linearizable(&keyspace.name));
+        return Err(errors::keyspace_not_linearizable(&keyspace.name));
     }
-    let key = fields.validate_record(keyspace)?;
+    let key = fields.validate_key_and_value(keyspace)?;
     if fields.strict == Some(false) {
-        return Err(errors::sloppy_in_linearizable(&keyspace.name));
+        return Err(errors::sloppy_quorum_unsupported(&keyspace.name));
     }
-    let required = change::quorum(keyspace, "W", fields.w)?;
-    let mut change = change::to_change((node, &cluster, keyspace), request, &key, until).await?;
-    let parties = replica_sets(&cluster, &key, required)?;
+    let required = change::resolve_quorum_requirement(keyspace, "W", fields.w)?;
+    let mut change = change::build_change((node, &cluster, keyspace), request, &key, until).await?;
+    let replica_sets = lookup_replica_sets(&cluster, &key, required)?;
     // A delete is always admitted, so that locks can be released and space reclaimed.
     if fields.value.is_some() {
-        if node.admission.is_disk_full() && parties.primaries.contains(&node.uid) {
+        if node.admission.is_disk_full() && replica_sets.primaries.contains(&node.uid) {
             return Err(errors::disk_full(&cluster.name_of(node.uid)));
         }
-        let is_full = |uid| cluster.peers.get(&uid).is_some_and(|peer| peer.is_full());
+        let is_full = |uid| cluster.peers.get(&uid).is_some_and(|peer| peer.is_disk_full());
         let is_up = |uid| uid == node.uid || cluster.is_usable(uid);
-        if route::lacks_disk_space(&parties, is_up, is_full) {
-            let needed = parties.write[0].needed;
-            return Err(too_few_replicas(&cluster, (fields.verb, &key), &parties, needed, started));
+        if route::lacks_disk_space(&replica_sets, is_up, is_full) {
+            let needed = replica_sets.write[0].needed;
+            return Err(too_few_replicas_error(
+                &cluster,
+                (fields.verb, &key),
+                &replica_sets,
+                needed,
+                started,
+            ));
         }
     }
-    let mut forwarder = Forwarder::new(Policy::Linearizable);
-    if may_forward && let Some(proposer) = remote_proposer(node, &cluster, &parties) {
+    let mut forwarder = Forwarder::new(ForwardPolicy::Linearizable);
+    if may_forward && let Some(proposer) = find_remote_proposer(node, &cluster, &replica_sets) {
         let request = (request, Precedence::default());
         if let Some(result) = forwarder.send(&cluster, &[proposer], request, until).await {
             return result;
@@ -104,17 +110,20 @@ async fn forward_or_propose(
         let mut guard = lock_key(node, &key, until).await?;
         decide(node, &mut guard, &key, change, required, (started, until)).await
     };
-    let decided = decided.await.map_err(|failure| forwarder.qualify(failure))?;
+    let decided = decided.await.map_err(|failure| forwarder.mark_unknown_if_in_doubt(failure))?;
     // Without a request history the rejection is not recorded, so the forwarded attempt may still
     // be applied.
-    if forwarder.is_in_doubt() && decided.done.is_refusal() && !decided.register.has_history() {
+    if forwarder.is_in_doubt()
+        && decided.done.is_decided_without_write()
+        && !decided.register.has_history()
+    {
         return Err(errors::write_still_pending(key.bytes()));
     }
-    reply((node, &cluster), &key, decided, (required, fields.explain))
+    build_write_reply((node, &cluster), &key, decided, (required, fields.explain))
 }
 
 /// Returns the preferred proposer for a key, or `None` if the proposal should run on this node.
-fn remote_proposer(node: &Node, cluster: &Cluster, parties: &ReplicaSets) -> Option<Uid> {
+fn find_remote_proposer(node: &Node, cluster: &Cluster, replica_sets: &ReplicaSets) -> Option<Uid> {
     let peer = |uid| cluster.peers.get(&uid);
     let is_ready = |uid| match uid == node.uid {
         true => node.read_eligibility.is_eligible(),
@@ -122,21 +131,26 @@ fn remote_proposer(node: &Node, cluster: &Cluster, parties: &ReplicaSets) -> Opt
             peer(uid).is_some_and(|it| it.is_usable() && !it.is_draining() && !it.has_lost_data())
         }
     };
-    let is_full = |uid| peer(uid).map_or_else(|| node.admission.is_disk_full(), |it| it.is_full());
-    route::proposer(parties, is_ready, is_full).filter(|uid| *uid != node.uid)
+    let is_full =
+        |uid| peer(uid).map_or_else(|| node.admission.is_disk_full(), |it| it.is_disk_full());
+    route::select_proposer(replica_sets, is_ready, is_full).filter(|uid| *uid != node.uid)
 }
 
-fn replica_sets(
+fn lookup_replica_sets(
     cluster: &Cluster,
     key: &Key,
     required: QuorumRequirement,
 ) -> Result<ReplicaSets, Failure> {
-    let parties =
-        preference::replica_sets(&cluster.history, key.keyspace(), key.token(), required.quorum());
-    parties.ok_or_else(errors::layout_stale)
+    let replica_sets = preference::compute_replica_sets(
+        &cluster.history,
+        key.keyspace(),
+        key.token(),
+        required.quorum(),
+    );
+    replica_sets.ok_or_else(errors::layout_stale)
 }
 
-fn reply(
+fn build_write_reply(
     (node, cluster): (&Node, &Cluster),
     key: &Key,
     decided: Decision,
@@ -150,23 +164,23 @@ fn reply(
         Outcome::ConditionFailed => {
             return Err(errors::condition_failed(
                 key.bytes(),
-                current_value(cluster, key, &register)?,
+                decode_current_value(cluster, key, &register)?,
             ));
         }
-        Outcome::NotANumber => return Err(errors::not_a_number(key.bytes())),
+        Outcome::NotANumber => return Err(errors::value_not_a_number(key.bytes())),
         Outcome::Evicted => return Err(errors::request_history_expired(key.bytes())),
-        Outcome::Fenced => return Err(errors::fenced(key.bytes())),
+        Outcome::Fenced => return Err(errors::write_fenced(key.bytes())),
     };
     let context =
         if name == register.version() { register.context() } else { Clock::from_dots(name) };
     // The write is decided, so a concurrent layout change must not turn it into an error.
-    let quorum =
-        replica_sets(cluster, key, required).map(|parties| quorum(&parties, cluster, &holders));
+    let quorum = lookup_replica_sets(cluster, key, required)
+        .map(|replica_sets| build_quorum(&replica_sets, cluster, &holders));
     let quorum = quorum.unwrap_or_default();
     Ok(WriteReply {
-        context: seal(cluster, key, &context),
-        dot: name.map(super::wire_dot),
-        replicas: replica_statuses(&quorum, replica_answer::Verdict::Acked, explain),
+        context: seal_context(cluster, key, &context),
+        dot: name.map(super::dot_to_wire),
+        replicas: build_replica_statuses(&quorum, replica_answer::Verdict::Acked, explain),
         quorum: Some(quorum),
         siblings: register.value().is_some().into(),
         coordinator: cluster.name_of(node.uid),
@@ -176,11 +190,11 @@ fn reply(
     })
 }
 
-fn quorum(parties: &ReplicaSets, cluster: &Cluster, holders: &[Uid]) -> Quorum {
-    let missing = parties.primaries.iter().filter(|uid| !holders.contains(uid));
+fn build_quorum(replica_sets: &ReplicaSets, cluster: &Cluster, holders: &[Uid]) -> Quorum {
+    let missing = replica_sets.primaries.iter().filter(|uid| !holders.contains(uid));
     Quorum {
-        n: parties.primaries.len() as u32,
-        needed: parties.write[0].needed.into(),
+        n: replica_sets.primaries.len() as u32,
+        needed: replica_sets.write[0].needed.into(),
         replied: cluster.names_of(holders),
         missing: cluster.names_of(missing),
         ..Quorum::default()
@@ -189,7 +203,7 @@ fn quorum(parties: &ReplicaSets, cluster: &Cluster, holders: &[Uid]) -> Quorum {
 
 /// Returns the status of each replica if `explain` is set, and an empty list otherwise. The
 /// replicas that formed the quorum are reported with `verdict`.
-fn replica_statuses(
+fn build_replica_statuses(
     quorum: &Quorum,
     verdict: replica_answer::Verdict,
     explain: bool,
@@ -204,21 +218,21 @@ fn replica_statuses(
     replied.chain(others).filter(|_| explain).map(answer).collect()
 }
 
-fn seal(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
+fn seal_context(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
     cluster.sealer.seal(key, seen).into()
 }
 
 /// Builds the `Sibling` message for a register's current value. The value bytes are left empty for
 /// the caller to fill in.
-pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Option<Sibling> {
+pub(super) fn build_sibling(cluster: &Cluster, key: &Key, register: &Register) -> Option<Sibling> {
     let (record, name) = (register.value()?, register.version()?);
     let written_at_ms = name.counter.ms();
     Some(Sibling {
         value: Bytes::new(),
-        dot: Some(super::wire_dot(name)),
+        dot: Some(super::dot_to_wire(name)),
         written_at_ms,
         checksum: record.checksum,
-        context: seal(cluster, key, &register.context()),
+        context: seal_context(cluster, key, &register.context()),
         expires_at_ms: register.lease().map_or(0, Lease::expires_at_ms),
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: name.counter.0,
@@ -228,12 +242,12 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
 }
 
 /// Returns the register's current value, for inclusion in a precondition failure.
-fn current_value(
+fn decode_current_value(
     cluster: &Cluster,
     key: &Key,
     register: &Register,
 ) -> Result<Option<Sibling>, Failure> {
-    let Some(mut sibling_value) = sibling(cluster, key, register) else { return Ok(None) };
+    let Some(mut sibling_value) = build_sibling(cluster, key, register) else { return Ok(None) };
     if let Some(record) =
         register.value().filter(|_| sibling_value.size <= ERROR_VALUE_BYTES_MAX as u64)
     {
@@ -249,25 +263,26 @@ pub async fn get(
     request: GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
-    let until = deadline(started, request.timeout_ms);
+    let until = compute_deadline(started, request.timeout_ms);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
     let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
-    let required = change::quorum(keyspace, "R", request.r)?;
-    let (register, holders) = read(node, &cluster, (&key, required), (started, until)).await?;
-    let mut siblings = Vec::from_iter(sibling(&cluster, &key, &register));
-    if let (Some(shown), Some(record), false) =
+    let required = change::resolve_quorum_requirement(keyspace, "R", request.r)?;
+    let (register, holders) =
+        read_register(node, &cluster, (&key, required), (started, until)).await?;
+    let mut siblings = Vec::from_iter(build_sibling(&cluster, &key, &register));
+    if let (Some(first_sibling), Some(record), false) =
         (siblings.first_mut(), register.value(), request.without_values)
     {
         let values = value::decode_all(&key, vec![record.clone()], until).await?;
-        shown.value = values.into_iter().next().unwrap_or_default();
+        first_sibling.value = values.into_iter().next().unwrap_or_default();
     }
-    let quorum = quorum(&replica_sets(&cluster, &key, required)?, &cluster, &holders);
+    let quorum = build_quorum(&lookup_replica_sets(&cluster, &key, required)?, &cluster, &holders);
     Ok(GetReply {
         siblings,
         // Never empty: a write without a context is unconditional.
-        context: seal(&cluster, &key, &register.context()),
-        replicas: replica_statuses(&quorum, replica_answer::Verdict::Match, request.explain),
+        context: seal_context(&cluster, &key, &register.context()),
+        replicas: build_replica_statuses(&quorum, replica_answer::Verdict::Match, request.explain),
         quorum: Some(quorum),
         coordinator: cluster.name_of(node.uid),
     })
@@ -281,12 +296,12 @@ pub(super) async fn read_decided(
     key: &Key,
     times: (Instant, Instant),
 ) -> Result<Register, Failure> {
-    Ok(read(node, cluster, (key, QuorumRequirement::Majority), times).await?.0)
+    Ok(read_register(node, cluster, (key, QuorumRequirement::Majority), times).await?.0)
 }
 
 /// Reads the decided state of a key. If a majority already agrees, no Paxos round or write is
 /// needed.
-async fn read(
+async fn read_register(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
     (key, required): (&Key, QuorumRequirement),
@@ -296,8 +311,8 @@ async fn read(
         return Ok(found);
     }
     if required.quorum().is_none()
-        && let Ok(parties) = replica_sets(cluster, key, required)
-        && let Some(on) = remote_proposer(node, cluster, &parties)
+        && let Ok(replica_sets) = lookup_replica_sets(cluster, key, required)
+        && let Some(on) = find_remote_proposer(node, cluster, &replica_sets)
         && let Some(peer) = cluster.peers.get(&on)
     {
         let time_limit = until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
@@ -322,24 +337,25 @@ async fn read_if_quorum_agrees(
     (key, required): (&Key, QuorumRequirement),
     until: Instant,
 ) -> Option<(Register, Vec<Uid>)> {
-    let parties = replica_sets(cluster, key, required).ok()?;
+    let replica_sets = lookup_replica_sets(cluster, key, required).ok()?;
     if !cluster.history.is_settled() {
         return None;
     }
-    let rank =
-        |uid: &Uid| kvd_cluster::replica::selection::rank(node, cluster, *uid, Peer::read_us);
-    let mut targets = parties.read.clone();
+    let rank = |uid: &Uid| {
+        kvd_cluster::replica::selection::rank_node(node, cluster, *uid, Peer::read_latency_us)
+    };
+    let mut targets = replica_sets.read.clone();
     targets.sort_by_cached_key(rank);
-    let needed = usize::from(parties.write[0].needed);
+    let needed = usize::from(replica_sets.write[0].needed);
     let mut later = targets.split_off(needed.min(targets.len()));
-    let under = Some(parties.read_layout);
+    let under = Some(replica_sets.read_layout);
     let time_limit =
         clock::now() + until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
     let ask = |on: Uid| async move {
         let copy = read_copy(node, cluster, (Lane::Requests, on), key, under, time_limit).await;
         (on, copy.ok().filter(|copy| copy.counts_for_quorum))
     };
-    let hedge = tokio::time::sleep(hedge_delay(cluster, &targets, Peer::read_us));
+    let hedge = tokio::time::sleep(compute_hedge_delay(cluster, &targets, Peer::read_latency_us));
     tokio::pin!(hedge);
     let mut responses: FuturesUnordered<_> = targets.into_iter().map(ask).collect();
     let mut found: BTreeMap<Ballot, (Register, Vec<Uid>)> = BTreeMap::new();

@@ -9,13 +9,13 @@ use std::time::Instant;
 /// timeout has elapsed. An empty page is useless to the client, so the scan then continues
 /// ("overtime") until 7/8 of the timeout has elapsed.
 #[derive(Clone, Copy)]
-pub(super) struct Budget {
+pub(super) struct ScanTimeBudget {
     half: Instant,
     end: Instant,
 }
 
-impl Budget {
-    pub(super) fn until(deadline: Instant) -> Self {
+impl ScanTimeBudget {
+    pub(super) fn from_deadline(deadline: Instant) -> Self {
         let now = clock::now();
         let left = deadline.saturating_duration_since(now);
         Self { half: now + left / 2, end: now + left * 7 / 8 }
@@ -23,7 +23,7 @@ impl Budget {
 
     /// Returns whether the time budget is exhausted, in which case the page must be returned
     /// immediately.
-    pub(super) fn is_spent(self, page: &PageBuilder) -> bool {
+    pub(super) fn is_exhausted(self, page: &PageBuilder) -> bool {
         clock::now() >= if page.keys.is_empty() { self.end } else { self.half }
     }
 

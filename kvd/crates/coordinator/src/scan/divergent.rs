@@ -19,13 +19,13 @@ use std::time::Instant;
 const CONCURRENT_GETS_MAX: usize = 16;
 
 /// Returns the page with every divergent key replaced by the result of a get.
-pub(super) async fn resolve(
+pub(super) async fn resolve_divergent_keys(
     node: &Arc<Node>,
     keyspace: &str,
-    joined: MergedPage,
+    merged: MergedPage,
     deadline: Instant,
 ) -> Result<Page, Failure> {
-    let MergedPage { mut page, divergent: unlike } = joined;
+    let MergedPage { mut page, divergent: unlike } = merged;
     let read = |key: Bytes| async move {
         let left = deadline.saturating_duration_since(clock::now());
         let request = GetRequest {

@@ -10,8 +10,8 @@ pub use replica::handle_scan_call;
 
 use super::value;
 use bytes::Bytes;
-use kvd_cluster::node::{Cluster, Node, deadline};
-use kvd_core::key::{Key, group};
+use kvd_cluster::node::{Cluster, Node, compute_deadline};
+use kvd_core::key::{Key, extract_group_prefix};
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::quorum::scan::{Order, Range, ScanPosition};
 use kvd_net::errors::{self, Failure};
@@ -19,7 +19,7 @@ use kvd_runtime::clock;
 use page::{PageBuilder, ResponseSummary};
 use proto::token::Token;
 use proto::v1::{ScanReply, ScanRequest};
-use replica::Selection;
+use replica::KeySelection;
 use scanner::Scanner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,10 +77,10 @@ async fn scan_page(
     request: ScanRequest,
     started: Instant,
 ) -> Result<ScanReply, Failure> {
-    let deadline = deadline(started, request.timeout_ms);
+    let deadline = compute_deadline(started, request.timeout_ms);
     let half = started + deadline.saturating_duration_since(started) / 2;
     let permit = tokio::time::timeout_at(half.into(), scans.build_permits.acquire()).await;
-    let _permit = permit.map_err(|_| errors::overloaded("too many scans are queued"))?;
+    let _permit = permit.map_err(|_| errors::node_overloaded("too many scans are queued"))?;
     let node = Arc::clone(&scans.node);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
@@ -98,11 +98,11 @@ async fn scan_page(
         is_full: false,
     };
     let cursor = parse_cursor(&request.cursor)?;
-    let (selection, from, end) = match group_range(&keyspace, &request, cursor.as_ref())? {
-        Some((token, range)) => (Selection::Group(range), (token, Bytes::new()), token),
+    let (selection, from, end) = match resolve_group_range(&keyspace, &request, cursor.as_ref())? {
+        Some((token, range)) => (KeySelection::Group(range), (token, Bytes::new()), token),
         None => {
-            let (first, last) = token_range(&cluster, request.partition)?;
-            (Selection::Prefix(request.prefix), cursor.unwrap_or((first, Bytes::new())), last)
+            let (first, last) = resolve_token_range(&cluster, request.partition)?;
+            (KeySelection::Prefix(request.prefix), cursor.unwrap_or((first, Bytes::new())), last)
         }
     };
     let mut scanner = Scanner {
@@ -121,18 +121,21 @@ async fn scan_page(
     let next = scanner.run().await?;
     let Scanner { cluster, keyspace, page, responses, .. } = scanner;
     let bytes = page.bytes;
-    let reply = move || page.reply((&node, &cluster, &keyspace), &responses, next);
+    let reply = move || page.into_reply((&node, &cluster, &keyspace), &responses, next);
     value::run_or_offload(deadline, bytes, reply).await?
 }
 
 /// Returns the first and last token of one partition, or of the whole ring if none is specified.
-fn token_range(cluster: &Cluster, only: Option<u32>) -> Result<(Token, Token), Failure> {
+fn resolve_token_range(
+    cluster: &Cluster,
+    partition_filter: Option<u32>,
+) -> Result<(Token, Token), Failure> {
     let bits = cluster.layout.partition_bits();
     let last = (1 << bits) - 1;
-    match only {
+    match partition_filter {
         Some(partition) if partition > last => {
-            let why = format!("partition {partition} is outside the valid range 0 to {last}");
-            Err(errors::invalid_argument("the partition does not exist", why))
+            let reason = format!("partition {partition} is outside the valid range 0 to {last}");
+            Err(errors::invalid_argument("the partition does not exist", reason))
         }
         Some(partition) => Ok(Token::range(partition, bits)),
         None => Ok((Token(0), Token(u128::MAX))),
@@ -141,7 +144,7 @@ fn token_range(cluster: &Cluster, only: Option<u32>) -> Result<(Token, Token), F
 
 /// Returns the token and the requested range of a key group, or `None` if the scan is not limited
 /// to one group.
-fn group_range(
+fn resolve_group_range(
     keyspace: &Keyspace,
     request: &ScanRequest,
     cursor: Option<&ScanPosition>,
@@ -154,7 +157,8 @@ fn group_range(
             _ => Err(errors::keys_not_ordered(keyspace)),
         };
     };
-    let group_name = group(keyspace.id(), &request.prefix).map(Bytes::copy_from_slice);
+    let group_name =
+        extract_group_prefix(keyspace.id(), &request.prefix).map(Bytes::copy_from_slice);
     let group_key = Key::new(keyspace.id(), group_name.unwrap_or_default());
     let group_key = group_key.map_err(|error| errors::invalid_key(&error))?;
     let range = match cursor {

@@ -5,10 +5,10 @@ use super::LIMIT_MAX;
 use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::key::{Key, token};
+use kvd_core::key::{Key, compute_token};
 use kvd_core::paxos::Register;
 use kvd_core::placement::layout::Keyspace;
-use kvd_core::quorum::scan::{ScanPosition, fetch_limit};
+use kvd_core::quorum::scan::{ScanPosition, compute_fetch_limit};
 use kvd_core::version::object::{ContextScope, Object};
 use kvd_net::errors::Failure;
 use prost::Message;
@@ -59,7 +59,7 @@ impl ResponseSummary {
     }
 
     /// Returns one message for each replica that failed.
-    pub(super) fn reasons(&self, cluster: &Cluster) -> Vec<String> {
+    pub(super) fn failure_messages(&self, cluster: &Cluster) -> Vec<String> {
         let why = |(uid, why): (&Uid, &String)| format!("{} {why}", cluster.name_of(*uid));
         self.missing.iter().map(why).collect()
     }
@@ -73,7 +73,7 @@ impl PageBuilder {
 
     /// Returns the number of records to request from each replica in the next round.
     pub(super) fn fetch_limit(&self) -> u32 {
-        fetch_limit(self.remaining_capacity(), self.skipped).min(LIMIT_MAX as usize) as u32
+        compute_fetch_limit(self.remaining_capacity(), self.skipped).min(LIMIT_MAX as usize) as u32
     }
 
     /// Adds the entries that have live values to the page. If the page fills up first, returns the
@@ -85,8 +85,8 @@ impl PageBuilder {
                 self.skipped += 1;
                 continue;
             }
-            let shown = if self.without_values { 0 } else { object.uncompressed_len() };
-            let bytes = self.bytes + key.len() + shown;
+            let value_bytes = if self.without_values { 0 } else { object.uncompressed_len() };
+            let bytes = self.bytes + key.len() + value_bytes;
             if self.keys.len() >= self.limit || (bytes > PAGE_BYTES_MAX && !self.keys.is_empty()) {
                 self.is_full = true;
                 return Some(self.position_before(&key, self.keys.last().map(|(last, _)| last)));
@@ -100,12 +100,12 @@ impl PageBuilder {
 
     /// Returns a scan position before `key` but after `last`. The two keys may have the same token.
     fn position_before(&self, key: &Bytes, last: Option<&Bytes>) -> ScanPosition {
-        let last = last.map(|last| (token(self.keyspace, last), last.clone()));
-        last.into_iter().fold((token(self.keyspace, key), Bytes::new()), ScanPosition::max)
+        let last = last.map(|last| (compute_token(self.keyspace, last), last.clone()));
+        last.into_iter().fold((compute_token(self.keyspace, key), Bytes::new()), ScanPosition::max)
     }
 
     /// Builds the reply, including the cursor for the next page.
-    pub(super) fn reply(
+    pub(super) fn into_reply(
         mut self,
         (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
         responses: &ResponseSummary,
@@ -116,16 +116,16 @@ impl PageBuilder {
             let key = Key::new(keyspace.id(), bytes.clone()).ok()?; // skip an invalid key from a peer
             if keyspace.is_linearizable() {
                 return self
-                    .register_item(cluster, &key, Register::from_object(object))
+                    .build_register_item(cluster, &key, Register::from_object(object))
                     .transpose();
             }
-            let visible = response::visible(&key, &object, self.now_ms);
+            let visible = response::collect_visible_values(&key, &object, self.now_ms);
             let siblings = visible.iter().map(|it| {
                 let value = match self.without_values {
                     true => Bytes::new(),
                     false => value::decode_verified(&key, &it.record)?,
                 };
-                Ok(response::sibling((node, &cluster.sealer), &key, it, value))
+                Ok(response::build_sibling((node, &cluster.sealer), &key, it, value))
             });
             let siblings = siblings.collect::<Result<_, Failure>>();
             let context = object.context(ContextScope::VisibleAt(self.now_ms));
@@ -145,13 +145,15 @@ impl PageBuilder {
         })
     }
 
-    fn register_item(
+    fn build_register_item(
         &self,
         cluster: &Cluster,
         key: &Key,
         state: Register,
     ) -> Result<Option<ScanItem>, Failure> {
-        let Some(mut sibling) = register::sibling(cluster, key, &state) else { return Ok(None) };
+        let Some(mut sibling) = register::build_sibling(cluster, key, &state) else {
+            return Ok(None);
+        };
         if let Some(record) = state.value().filter(|_| !self.without_values) {
             sibling.value = value::decode_verified(key, record)?;
         }

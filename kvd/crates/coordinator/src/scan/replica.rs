@@ -4,12 +4,12 @@ use super::{LIMIT_MAX, ScanExecutor};
 use bytes::Bytes;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::{CallError, Lane};
-use kvd_cluster::node::wire::layout_id;
+use kvd_cluster::node::wire::parse_layout_id;
 use kvd_cluster::replica::corrupt;
-use kvd_cluster::store_errors::store_failure;
+use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::key::Key;
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::quorum::pages::PageEntry;
 use kvd_core::quorum::scan::{Order, Page, Range, ScanPosition};
 use kvd_core::version::object::{Object, Outline};
@@ -31,7 +31,7 @@ pub(super) struct PageRequest {
     pub(super) keyspace: KeyspaceId,
     pub(super) from: ScanPosition,
     pub(super) to: Token,
-    pub(super) selection: Selection,
+    pub(super) selection: KeySelection,
     /// Whether to omit the values, because another replica sends them.
     pub(super) outlines: bool,
     pub(super) limit: u32,
@@ -39,7 +39,7 @@ pub(super) struct PageRequest {
 
 /// The filter that selects which keys a scan returns.
 #[derive(Clone, Debug)]
-pub(super) enum Selection {
+pub(super) enum KeySelection {
     /// All keys that start with the given prefix.
     Prefix(Bytes),
     /// A key range within one key group.
@@ -52,10 +52,10 @@ pub(super) enum Selection {
 pub(super) type PageResponse = (Page<PageEntry>, Option<Token>);
 
 impl PageRequest {
-    fn to_wire(&self, under: LayoutId) -> ScanCall {
+    fn to_wire(&self, read_layout: LayoutId) -> ScanCall {
         let (prefix, group) = match &self.selection {
-            Selection::Prefix(prefix) => (prefix.clone(), None),
-            Selection::Group(Range { low, high, order }) => {
+            KeySelection::Prefix(prefix) => (prefix.clone(), None),
+            KeySelection::Group(Range { low, high, order }) => {
                 let (low, high, reverse) = (low.clone(), high.clone(), *order == Order::Descending);
                 (Bytes::new(), Some(KeyRange { low, high, reverse }))
             }
@@ -67,7 +67,7 @@ impl PageRequest {
             to_token: self.to.to_bytes().to_vec().into(),
             limit: self.limit,
             prefix,
-            layout_id: under.to_bytes().to_vec().into(),
+            layout_id: read_layout.to_bytes().to_vec().into(),
             transfer: false,
             group,
             outline: self.outlines,
@@ -83,10 +83,10 @@ impl PageRequest {
             ));
         };
         let selection = match wire_call.group {
-            None => Selection::Prefix(wire_call.prefix),
+            None => KeySelection::Prefix(wire_call.prefix),
             Some(KeyRange { low, high, reverse }) => {
                 let order = if reverse { Order::Descending } else { Order::Ascending };
-                Selection::Group(Range { low, high, order })
+                KeySelection::Group(Range { low, high, order })
             }
         };
         let (keyspace, from) = (KeyspaceId(wire_call.keyspace), (from, wire_call.after_key));
@@ -108,22 +108,24 @@ pub async fn handle_scan_call(
     wire_call: ScanCall,
 ) -> Result<ScanAnswer, Failure> {
     let node = &scans.node;
-    let under = layout_id(&wire_call.layout_id);
+    let read_layout = parse_layout_id(&wire_call.layout_id);
     let request = PageRequest::from_wire(wire_call)?;
     let (keyspace, token) = (request.keyspace, request.from.0);
     let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
-    let read = local_page(scans, request).await;
-    let (page, nothing_through) = read.map_err(|error| store_failure(&error))?;
+    let read = read_local_page(scans, request).await;
+    let (page, nothing_through) = read.map_err(|error| store_error_to_failure(&error))?;
     let mut is_sure = false;
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
-    if let Some(under) = under {
+    if let Some(read_layout) = read_layout {
         let cluster = node.cluster()?;
-        if cluster.history.check_read(node.uid, under, keyspace, token) != Coverage::Known {
+        if cluster.history.check_read(node.uid, read_layout, keyspace, token)
+            != ConfigCoverage::Known
+        {
             tracing::debug!(%sender, "rejected scan: this node no longer serves reads under the requested layout");
-            return Err(errors::replica_closed());
+            return Err(errors::replica_closed_for_reads());
         }
-        is_sure = is_only_read_layout(&cluster, under);
+        is_sure = is_only_read_layout(&cluster, read_layout);
     }
     let entry = |(key, copy): (Bytes, PageEntry)| match copy {
         PageEntry::Full(object) => {
@@ -157,7 +159,7 @@ pub async fn handle_scan_call(
 pub(super) async fn read_page(
     scans: &Arc<ScanExecutor>,
     cluster: &Cluster,
-    (target, under): (Uid, LayoutId),
+    (target, read_layout): (Uid, LayoutId),
     request: PageRequest,
     until: Instant,
 ) -> Result<PageResponse, CallError> {
@@ -167,19 +169,19 @@ pub(super) async fn read_page(
             return Err(CallError::NotSent("is excluded from read quorums".into()));
         }
         let (keyspace, token) = (request.keyspace, request.from.0);
-        let response = local_page(scans, request).await;
+        let response = read_local_page(scans, request).await;
         let now = node.cluster().map_err(CallError::Refused)?;
-        if now.history.check_read(target, under, keyspace, token) != Coverage::Known {
-            return Err(CallError::Refused(errors::replica_closed()));
+        if now.history.check_read(target, read_layout, keyspace, token) != ConfigCoverage::Known {
+            return Err(CallError::Refused(errors::replica_closed_for_reads()));
         }
         let (page, empty_through) =
-            response.map_err(|error| CallError::Refused(store_failure(&error)))?;
-        return Ok((page, empty_through.filter(|_| is_only_read_layout(&now, under))));
+            response.map_err(|error| CallError::Refused(store_error_to_failure(&error)))?;
+        return Ok((page, empty_through.filter(|_| is_only_read_layout(&now, read_layout))));
     }
     let Some(peer) = cluster.peers.get(&target) else {
         return Err(CallError::NotSent("is not a cluster member".into()));
     };
-    match peer.call(call::Body::Scan(request.to_wire(under)), 0, until).await? {
+    match peer.call(call::Body::Scan(request.to_wire(read_layout)), 0, until).await? {
         answer::Body::Scan(ScanAnswer { no_vote: true, .. }) => {
             Err(CallError::Lost("is excluded from read quorums".into()))
         }
@@ -190,11 +192,11 @@ pub(super) async fn read_page(
 
 /// Returns whether `read_layout` is the only active layout, so that it determines the read replicas
 /// of every partition.
-fn is_only_read_layout(cluster: &Cluster, under: LayoutId) -> bool {
-    cluster.history.is_settled() && cluster.layout.id() == under
+fn is_only_read_layout(cluster: &Cluster, read_layout: LayoutId) -> bool {
+    cluster.history.is_settled() && cluster.layout.id() == read_layout
 }
 
-async fn local_page(
+async fn read_local_page(
     scans: &Arc<ScanExecutor>,
     request: PageRequest,
 ) -> Result<PageResponse, StoreError> {
@@ -204,17 +206,17 @@ async fn local_page(
     let limit = limit.min(LIMIT_MAX) as usize;
     // Use a blocking thread, because a page may read thousands of uncached records.
     let walk = tokio::task::spawn_blocking(move || match selection {
-        Selection::Group(range) => {
+        KeySelection::Group(range) => {
             Ok((store.scan_group(keyspace, (to, &range), outlines, limit)?, None))
         }
-        Selection::Prefix(prefix) => {
+        KeySelection::Prefix(prefix) => {
             let page = match outlines {
-                true => store.scan_outlined(keyspace, &from, to, &prefix, limit)?,
+                true => store.scan_outlines(keyspace, &from, to, &prefix, limit)?,
                 false => store.scan(keyspace, &from, to, &prefix, limit)?.into(),
             };
             let nothing_through = match page.through {
                 Some(_) => None,
-                None => Some(store.empty_through(keyspace, to)?),
+                None => Some(store.find_end_of_empty_range(keyspace, to)?),
             };
             Ok::<_, StoreError>((page, nothing_through))
         }
@@ -228,7 +230,7 @@ async fn local_page(
         partial.filter_map(|(key, copy)| Some((Key::new(keyspace, key.clone()).ok()?, copy)));
     let (keys, copies): (Vec<Key>, Vec<&mut PageEntry>) = partial.unzip();
     let healed =
-        corrupt::repair_all(&scans.node, &keys, Lane::Requests, clock::now() + REPAIR_TIMEOUT)
+        corrupt::repair_copies(&scans.node, &keys, Lane::Requests, clock::now() + REPAIR_TIMEOUT)
             .await;
     for (copy, healed) in copies.into_iter().zip(healed) {
         // If the repair failed, the copy stays marked as partial, so it proves nothing about the

@@ -9,20 +9,20 @@
 //! | a replica has a newer layout | it counts as missing | the round restarts under that layout |
 //! | the replicas disagree on a key | the merged copy is used, except for registers | the key is read with a get |
 
-use super::budget::Budget;
+use super::budget::ScanTimeBudget;
 use super::page::{PageBuilder, ResponseSummary};
-use super::replica::{PageRequest, PageResponse, Selection, read_page};
+use super::replica::{KeySelection, PageRequest, PageResponse, read_page};
 use super::{ScanExecutor, divergent};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kvd_cluster::membership::exchange::catch_up;
+use kvd_cluster::membership::exchange::catch_up_layouts;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::replica::is_layout_error;
-use kvd_cluster::replica::selection::rank;
+use kvd_cluster::replica::selection::rank_node;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::layout::{Keyspace, Mode};
 use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_core::quorum::pages::PageCollector;
@@ -44,7 +44,7 @@ pub(super) struct Scanner {
     pub(super) cluster: Arc<Cluster>,
     pub(super) keyspace: Keyspace,
     /// The keys to return. The range of a key group shrinks as the scan advances.
-    pub(super) selection: Selection,
+    pub(super) selection: KeySelection,
     /// The position after which the next round starts. In a key group scan, this stays at the
     /// group's token.
     pub(super) from: ScanPosition,
@@ -70,7 +70,7 @@ impl Scanner {
     /// Runs scan rounds until the page is full or the time budget is exhausted. Returns the cursor
     /// for the next page, or `None` if the scan is complete.
     pub(super) async fn run(&mut self) -> Result<Option<ScanPosition>, Failure> {
-        let budget = Budget::until(self.deadline);
+        let budget = ScanTimeBudget::from_deadline(self.deadline);
         let mut cursor = None;
         loop {
             let is_overtime = cursor.is_some() && budget.is_overtime();
@@ -83,7 +83,7 @@ impl Scanner {
                 RoundResult::Page(page) => {
                     let through = self.page.add_entries(page.entries).or(page.through);
                     cursor = self.advance(through);
-                    if cursor.is_none() || self.page.is_full || budget.is_spent(&self.page) {
+                    if cursor.is_none() || self.page.is_full || budget.is_exhausted(&self.page) {
                         return Ok(cursor);
                     }
                 }
@@ -98,12 +98,12 @@ impl Scanner {
     /// Advances the scan position past `through`, or past the round's entire range if `through` is
     /// `None`. Returns the new cursor, or `None` if the scan is complete.
     fn advance(&mut self, through: Option<ScanPosition>) -> Option<ScanPosition> {
-        if let Selection::Group(range) = &mut self.selection {
+        if let KeySelection::Group(range) = &mut self.selection {
             let (token, key) = through?;
             *range = range.clone().after(&key);
             return Some((token, key));
         }
-        let (_, last) = self.round_tokens();
+        let (_, last) = self.round_token_range();
         self.from =
             through.or_else(|| (last < self.end).then(|| (Token(last.0 + 1), Bytes::new())))?;
         Some(self.from.clone())
@@ -111,27 +111,27 @@ impl Scanner {
 
     /// Returns the first and the last token of the partition or key group that the next round
     /// reads.
-    fn round_tokens(&self) -> (Token, Token) {
+    fn round_token_range(&self) -> (Token, Token) {
         let bits = self.cluster.layout.partition_bits();
         match self.selection {
-            Selection::Prefix(_) => Token::range(self.from.0.partition(bits), bits),
-            Selection::Group(_) => (self.end, self.end),
+            KeySelection::Prefix(_) => Token::range(self.from.0.partition(bits), bits),
+            KeySelection::Group(_) => (self.end, self.end),
         }
     }
 
-    fn is_group(&self) -> bool {
-        matches!(self.selection, Selection::Group(_))
+    fn is_group_scan(&self) -> bool {
+        matches!(self.selection, KeySelection::Group(_))
     }
 
     fn order(&self) -> Order {
         match &self.selection {
-            Selection::Prefix(_) => Order::Ascending,
-            Selection::Group(range) => range.order,
+            KeySelection::Prefix(_) => Order::Ascending,
+            KeySelection::Group(range) => range.order,
         }
     }
 
     async fn update_layout(&mut self, from: Uid) -> Result<(), Failure> {
-        catch_up(&self.scans.node, &self.cluster, Some(from)).await;
+        catch_up_layouts(&self.scans.node, &self.cluster, Some(from)).await;
         let now = self.scans.node.cluster()?;
         if now.digest == self.cluster.digest {
             // Another request is exchanging layouts with that node.
@@ -142,38 +142,45 @@ impl Scanner {
     }
 
     async fn run_round(&mut self) -> Result<(RoundResult, ResponseSummary), Failure> {
-        let (keyspace, (token, _)) = (self.keyspace.id(), self.round_tokens());
-        let parties = match preference::replica_sets(&self.cluster.history, keyspace, token, None) {
-            Some(parties) => parties,
-            None if self.is_group() => return Err(errors::layout_stale()),
-            None => return Ok((RoundResult::Page(Page::default()), ResponseSummary::default())),
-        };
-        let (pages, missing) = match self.read_replicas(&parties).await {
+        let (keyspace, (token, _)) = (self.keyspace.id(), self.round_token_range());
+        let replica_sets =
+            match preference::compute_replica_sets(&self.cluster.history, keyspace, token, None) {
+                Some(replica_sets) => replica_sets,
+                None if self.is_group_scan() => return Err(errors::layout_stale()),
+                None => {
+                    return Ok((RoundResult::Page(Page::default()), ResponseSummary::default()));
+                }
+            };
+        let (pages, missing) = match self.read_replicas(&replica_sets).await {
             Ok(read) => read,
             Err(replica) => return Ok((RoundResult::Stale(replica), ResponseSummary::default())),
         };
         // A page with corrupt copies does not prove that a key is absent.
         let is_intact = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
         let intact = pages.iter().filter(is_intact).count();
-        let responses = ResponseSummary { missing, complete: intact >= usize::from(parties.r) };
-        let is_strict = self.is_group() && self.keyspace.mode == Mode::Strict;
+        let responses =
+            ResponseSummary { missing, complete: intact >= usize::from(replica_sets.r) };
+        let is_strict = self.is_group_scan() && self.keyspace.mode == Mode::Strict;
         if !responses.complete && (is_strict || self.require_complete) {
             let partition = self.cluster.layout.partition_of(token);
-            let reasons = responses.reasons(&self.cluster);
-            return Err(errors::scan_quorum_unmet(partition, (intact, parties.r), &reasons));
+            let reasons = responses.failure_messages(&self.cluster);
+            return Err(errors::scan_quorum_unmet(partition, (intact, replica_sets.r), &reasons));
         }
         let mut merged = merge_pages(keyspace, pages, self.order());
         // The newest copy of a register may be a proposal that was never decided.
-        let resolves = self.is_group() || (responses.complete && self.keyspace.is_linearizable());
+        let resolves =
+            self.is_group_scan() || (responses.complete && self.keyspace.is_linearizable());
         if !resolves {
             return Ok((RoundResult::Page(merged.page), responses));
         }
         merged.truncate(keyspace, self.page.remaining_capacity(), self.page.now_ms);
         let node = &self.scans.node;
-        let page = divergent::resolve(node, &self.keyspace.name, merged, self.deadline).await?;
-        let known = (self.cluster.layout.id(), &parties.origins[..]);
+        let page =
+            divergent::resolve_divergent_keys(node, &self.keyspace.name, merged, self.deadline)
+                .await?;
+        let known = (self.cluster.layout.id(), &replica_sets.origins[..]);
         if is_strict
-            && node.cluster()?.history.check_write(known, keyspace, token) != Coverage::Known
+            && node.cluster()?.history.check_write(known, keyspace, token) != ConfigCoverage::Known
         {
             return Ok((RoundResult::Stale(node.uid), responses));
         }
@@ -185,22 +192,24 @@ impl Scanner {
     /// scan, returns that replica's UID as the error.
     async fn read_replicas(
         &mut self,
-        parties: &ReplicaSets,
+        replica_sets: &ReplicaSets,
     ) -> Result<(Vec<Page>, BTreeMap<Uid, String>), Uid> {
-        let rank = |uid| rank(&self.scans.node, &self.cluster, uid, Peer::read_us);
-        let mut replicas = route::readers(parties, self.keyspace.mode, parties.r, rank).into_iter();
-        let (layout, (_, last)) = (parties.read_layout, self.round_tokens());
+        let rank = |uid| rank_node(&self.scans.node, &self.cluster, uid, Peer::read_latency_us);
+        let mut replicas =
+            route::select_readers(replica_sets, self.keyspace.mode, replica_sets.r, rank)
+                .into_iter();
+        let (layout, (_, last)) = (replica_sets.read_layout, self.round_token_range());
         let (mut pages, mut missing) =
             (PageCollector::new(self.keyspace.id(), self.order()), BTreeMap::new());
         // Only the first replica sends values, because most copies are equal.
-        let first = replicas.by_ref().take(parties.r.into()).enumerate();
+        let first = replicas.by_ref().take(replica_sets.r.into()).enumerate();
         let mut requests: FuturesUnordered<_> =
-            first.map(|(index, uid)| self.request(uid, layout, index > 0)).collect();
+            first.map(|(index, uid)| self.request_page(uid, layout, index > 0)).collect();
         while let Some((uid, response)) = requests.next().await {
             let error = match response {
                 Ok((page, empty_through)) => {
                     let is_corrupt = page.entries.iter().any(|(_, copy)| copy.is_partial());
-                    if !(is_corrupt && self.is_group()) {
+                    if !(is_corrupt && self.is_group_scan()) {
                         pages.add(uid, page);
                     }
                     if let Some(through) = empty_through {
@@ -209,24 +218,27 @@ impl Scanner {
                     }
                     is_corrupt.then(|| "has corrupt copies".to_owned())
                 }
-                Err(error) if self.is_group() && is_layout_error(&error) => return Err(uid),
-                Err(error) => Some(error.text()),
+                Err(error) if self.is_group_scan() && is_layout_error(&error) => return Err(uid),
+                Err(error) => Some(error.describe()),
             };
             if let Some(error) = error {
                 missing.insert(uid, error);
-                requests.extend(replicas.next().map(|uid| self.request(uid, layout, false)));
+                requests.extend(replicas.next().map(|uid| self.request_page(uid, layout, false)));
             }
             if requests.is_empty() {
                 // These replicas have values that no other replica sent.
                 requests.extend(
-                    pages.fill_values().into_iter().map(|uid| self.request(uid, layout, false)),
+                    pages
+                        .fill_values()
+                        .into_iter()
+                        .map(|uid| self.request_page(uid, layout, false)),
                 );
             }
         }
         Ok((pages.into_full_pages(), missing))
     }
 
-    fn request(
+    fn request_page(
         &self,
         replica: Uid,
         layout: LayoutId,
@@ -236,7 +248,7 @@ impl Scanner {
         let request = PageRequest {
             keyspace: self.keyspace.id(),
             from: self.from.clone(),
-            to: self.round_tokens().1,
+            to: self.round_token_range().1,
             selection: self.selection.clone(),
             outlines,
             limit: self.page.fetch_limit(),

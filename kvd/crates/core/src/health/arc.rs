@@ -1,7 +1,9 @@
 //! Computes the replication lag of each replica of a partition. The input is the hint counts that
 //! every node reports for each arc (fixed-size segment) of the ring.
 
-use crate::health::lag::{HintStats, LagReport, SyncStatus, earlier, sync_status_by_peer};
+use crate::health::lag::{
+    HintStats, LagReport, SyncStatus, collect_sync_status_by_peer, earliest_nonzero_time,
+};
 use crate::id::Uid;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -57,16 +59,18 @@ pub struct PartitionLags<'a> {
 
 impl<'a> PartitionLags<'a> {
     /// Builds the lag index from the reports of all members.
-    pub fn new(asked: &'a [MemberReport]) -> Self {
-        let report: Vec<_> = asked
+    pub fn new(member_reports: &'a [MemberReport]) -> Self {
+        let report: Vec<_> = member_reports
             .iter()
             .map(|it| {
                 (it.node, it.name.clone(), it.report.as_ref().map(|(report, _)| report.clone()))
             })
             .collect();
-        let checks =
-            asked.iter().map(|it| (it.node, sync_status_by_peer(it.node, &report))).collect();
-        Self { reports: asked, checks }
+        let checks = member_reports
+            .iter()
+            .map(|it| (it.node, collect_sync_status_by_peer(it.node, &report)))
+            .collect();
+        Self { reports: member_reports, checks }
     }
 
     /// Returns the replication lag of `target` in `partition`. The ring has 2^`bits` partitions,
@@ -74,8 +78,10 @@ impl<'a> PartitionLags<'a> {
     /// arc's lag is attributed to each of them.
     pub fn lag(&self, target: Uid, partition: u32, bits: u32, replicas: &[Uid]) -> ReplicaLag {
         let mut lag = ReplicaLag { is_complete: true, ..ReplicaLag::default() };
-        for asked in self.reports.iter().filter(|asked| asked.node != target) {
-            let Some((report, arcs)) = &asked.report else {
+        for member_reports in
+            self.reports.iter().filter(|member_reports| member_reports.node != target)
+        {
+            let Some((report, arcs)) = &member_reports.report else {
                 lag.is_complete = false;
                 continue;
             };
@@ -84,10 +90,10 @@ impl<'a> PartitionLags<'a> {
             match arcs.get(&target) {
                 None => lag.is_complete &= total.keys == 0, // the hints have not been counted by arc yet
                 Some(arcs) => {
-                    for (_, kept) in arcs.range(overlapping_arcs(partition, bits)) {
-                        lag.keys += kept.keys;
-                        lag.bytes += kept.bytes;
-                        lag.since_ms = earlier(lag.since_ms, kept.since_ms);
+                    for (_, stats) in arcs.range(find_overlapping_arcs(partition, bits)) {
+                        lag.keys += stats.keys;
+                        lag.bytes += stats.bytes;
+                        lag.since_ms = earliest_nonzero_time(lag.since_ms, stats.since_ms);
                     }
                 }
             }
@@ -104,7 +110,7 @@ impl<'a> PartitionLags<'a> {
 }
 
 /// Returns the range of arcs that overlap `partition` on a ring with 2^`bits` partitions.
-fn overlapping_arcs(partition: u32, bits: u32) -> RangeInclusive<u16> {
+fn find_overlapping_arcs(partition: u32, bits: u32) -> RangeInclusive<u16> {
     let (first, last) = match bits <= ARC_BITS {
         true => {
             let each = ARC_BITS - bits;
@@ -121,15 +127,17 @@ mod tests {
 
     const LAGGING_NODE: Uid = Uid(9);
 
-    fn hint_stats(keys: u64, since_ms: u64) -> HintStats {
+    fn make_hint_stats(keys: u64, since_ms: u64) -> HintStats {
         HintStats { keys, bytes: keys * 10, since_ms, ..HintStats::default() }
     }
 
     /// Returns a report in which node `i` holds the hints in `arcs` for node 9 and was last in sync
     /// with it at time 100 + `i`.
-    fn member_report(i: u64, arcs: &[(u16, HintStats)]) -> MemberReport {
-        let total =
-            HintStats { keys: arcs.iter().map(|(_, kept)| kept.keys).sum(), ..hint_stats(0, 1) };
+    fn make_member_report(i: u64, arcs: &[(u16, HintStats)]) -> MemberReport {
+        let total = HintStats {
+            keys: arcs.iter().map(|(_, stats)| stats.keys).sum(),
+            ..make_hint_stats(0, 1)
+        };
         let check = SyncStatus { matched_at_ms: Some(100 + i), ..SyncStatus::default() };
         let report = LagReport {
             hints: [(LAGGING_NODE, total)].into(),
@@ -139,24 +147,24 @@ mod tests {
         MemberReport { node: Uid(i.into()), name: format!("n{i}"), report: Some((report, arcs)) }
     }
 
-    fn no_response(i: u64) -> MemberReport {
+    fn make_unresponsive_member(i: u64) -> MemberReport {
         MemberReport { node: Uid(i.into()), name: format!("n{i}"), report: None }
     }
 
     #[test]
     fn partition_maps_to_overlapping_arcs() {
-        assert_eq!(overlapping_arcs(255, 8), 1020..=1023);
-        assert_eq!(overlapping_arcs(3, 10), 3..=3);
-        assert_eq!(overlapping_arcs(1, 1), 512..=1023);
-        assert_eq!((overlapping_arcs(7, 12), overlapping_arcs(8, 12)), (1..=1, 2..=2));
+        assert_eq!(find_overlapping_arcs(255, 8), 1020..=1023);
+        assert_eq!(find_overlapping_arcs(3, 10), 3..=3);
+        assert_eq!(find_overlapping_arcs(1, 1), 512..=1023);
+        assert_eq!((find_overlapping_arcs(7, 12), find_overlapping_arcs(8, 12)), (1..=1, 2..=2));
     }
 
     #[test]
     fn hints_from_all_nodes_are_summed_per_partition() {
         let all = [
-            member_report(1, &[(4, hint_stats(2, 700)), (9, hint_stats(5, 300))]),
-            member_report(2, &[(7, hint_stats(1, 500))]),
-            no_response(9), // the lagging node's own report is not needed
+            make_member_report(1, &[(4, make_hint_stats(2, 700)), (9, make_hint_stats(5, 300))]),
+            make_member_report(2, &[(7, make_hint_stats(1, 500))]),
+            make_unresponsive_member(9), // the lagging node's own report is not needed
         ];
         let joined = PartitionLags::new(&all);
         let replicas = [Uid(1), LAGGING_NODE, Uid(2)];
@@ -167,27 +175,31 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_uncounted_report_makes_lag_unknown() {
+    fn lag_is_incomplete_if_a_report_is_missing_or_partial() {
         let replicas = [Uid(1), LAGGING_NODE];
         let lag = |all: &[MemberReport]| PartitionLags::new(all).lag(LAGGING_NODE, 1, 8, &replicas);
-        assert!(!lag(&[member_report(1, &[]), no_response(2)]).is_complete);
-        let partly = lag(&[member_report(1, &[(4, hint_stats(2, 700))]), no_response(2)]);
+        assert!(!lag(&[make_member_report(1, &[]), make_unresponsive_member(2)]).is_complete);
+        let partly = lag(&[
+            make_member_report(1, &[(4, make_hint_stats(2, 700))]),
+            make_unresponsive_member(2),
+        ]);
         assert_eq!(
             (partly.since_ms, partly.is_complete),
             (700, false),
             "the lag should be a lower bound"
         );
-        let mut counting = member_report(1, &[(4, hint_stats(2, 700))]);
+        let mut counting = make_member_report(1, &[(4, make_hint_stats(2, 700))]);
         counting.report.as_mut().unwrap().1.clear();
         assert!(!lag(&[counting]).is_complete);
-        let mut full = member_report(1, &[]);
+        let mut full = make_member_report(1, &[]);
         full.report.as_mut().unwrap().0.hints.get_mut(&LAGGING_NODE).unwrap().overflowed = true;
         assert!(!lag(&[full]).is_complete);
     }
 
     #[test]
-    fn checked_time_is_oldest_match_with_other_replicas_of_partition() {
-        let all = [member_report(1, &[]), member_report(2, &[]), no_response(9)];
+    fn last_verified_time_is_oldest_among_partition_replicas() {
+        let all =
+            [make_member_report(1, &[]), make_member_report(2, &[]), make_unresponsive_member(9)];
         let joined = PartitionLags::new(&all);
         let checked = |replicas: &[Uid]| joined.lag(LAGGING_NODE, 0, 8, replicas).checked_at_ms;
         assert_eq!(checked(&[Uid(1), LAGGING_NODE, Uid(2)]), Some(101));
@@ -197,7 +209,7 @@ mod tests {
             None,
             "one replica was never compared"
         );
-        let mut divergent = member_report(1, &[]);
+        let mut divergent = make_member_report(1, &[]);
         divergent
             .report
             .as_mut()
@@ -207,7 +219,7 @@ mod tests {
             .get_mut(&LAGGING_NODE)
             .unwrap()
             .differing = 4;
-        let lag = PartitionLags::new(&[divergent, no_response(9)]).lag(
+        let lag = PartitionLags::new(&[divergent, make_unresponsive_member(9)]).lag(
             LAGGING_NODE,
             0,
             8,

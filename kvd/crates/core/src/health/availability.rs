@@ -41,9 +41,10 @@ pub struct NodeStatesView<'a> {
 
 impl<'a> NodeStatesView<'a> {
     /// Creates a view of the node states with no node additionally treated as down.
-    pub fn new(present: &'a NodeStates) -> Self {
-        let serving = present.up.iter().filter(|uid| !present.drained.contains(uid)).count();
-        Self { states: present, stopped: None, serving: serving as i32 }
+    pub fn new(node_states: &'a NodeStates) -> Self {
+        let serving =
+            node_states.up.iter().filter(|uid| !node_states.drained.contains(uid)).count();
+        Self { states: node_states, stopped: None, serving: serving as i32 }
     }
 
     /// Returns a view in which the given node is down.
@@ -103,7 +104,7 @@ pub struct PartitionAvailability {
 
 impl PartitionAvailability {
     /// Returns whether some gets or puts fail.
-    pub fn fails(&self) -> bool {
+    pub fn has_failures(&self) -> bool {
         self.gets.fail || self.puts.fail
     }
 
@@ -133,7 +134,7 @@ pub struct Partition<'a> {
 
 /// Returns an iterator over the partitions of a keyspace, in ring order. `keyspace` is the
 /// definition from the newest layout, optionally with a different R, W or mode.
-pub fn partitions<'a>(
+pub fn iter_partitions<'a>(
     history: &'a History,
     keyspace: &'a Keyspace,
 ) -> impl Iterator<Item = Partition<'a>> + 'a {
@@ -153,9 +154,9 @@ impl<'a> Partition<'a> {
         // Fast path: most partitions have a single replica set.
         let is_open = history.partitions_in_transition().binary_search(&(id, partition)).is_ok();
         let replica_sets = match is_open {
-            false => stable_replica_sets(history, keyspace, token),
+            false => build_stable_replica_sets(history, keyspace, token),
             true => {
-                let replica_sets = preference::replica_sets(
+                let replica_sets = preference::compute_replica_sets(
                     history,
                     id,
                     token,
@@ -175,63 +176,69 @@ impl<'a> Partition<'a> {
     }
 
     /// Returns the number of complete copies of the partition on the nodes in `up`.
-    pub fn copies(&self, up: &BTreeSet<Uid>) -> u8 {
+    pub fn count_live_copies(&self, up: &BTreeSet<Uid>) -> u8 {
         self.replica_sets.read.iter().filter(|uid| up.contains(uid)).count() as u8
     }
 
     /// Returns the availability of gets and puts in this partition.
     pub fn availability(&self, nodes: &NodeStatesView<'_>) -> PartitionAvailability {
-        PartitionAvailability { gets: self.gets(nodes), puts: self.puts(nodes) }
+        PartitionAvailability {
+            gets: self.get_availability(nodes),
+            puts: self.put_availability(nodes),
+        }
     }
 
-    fn gets(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+    fn get_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
         let (read, r) = (&self.replica_sets.read, i32::from(self.r));
         if self.mode == Mode::Strict {
-            let voters =
-                count(&self.replica_sets.readers(self.r), |uid| nodes.is_read_eligible(uid));
+            let voters = count_matching(&self.replica_sets.strict_read_candidates(self.r), |uid| {
+                nodes.is_read_eligible(uid)
+            });
             // A result must be stored on W replicas of every other set before it is returned.
             let others = self.replica_sets.write[1..].iter();
-            let held = others.map(|set| quorum_surplus(set, |uid| nodes.is_up(uid)));
+            let held = others.map(|set| compute_quorum_surplus(set, |uid| nodes.is_up(uid)));
             let spare = held.chain([voters - r, nodes.serving - 1]).min().unwrap_or(0);
             return RequestAvailability { fail: spare < 0, spare };
         }
         // Only a replica that counts toward read quorums can confirm that a key is absent.
-        let voters = count(read, |uid| nodes.is_read_eligible(uid));
-        let readers = count(read, |uid| nodes.is_up(uid));
+        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid));
+        let readers = count_matching(read, |uid| nodes.is_up(uid));
         let spare = (readers - r).min(voters - 1).min(nodes.serving - 1);
         let refused = voters < 1 || nodes.serving < 1 || (read.len() as i32) < r;
-        let is_short = || readers + count(&self.fallbacks(), |uid| nodes.is_up(uid)) < r;
+        let is_short = || readers + count_matching(&self.fallbacks(), |uid| nodes.is_up(uid)) < r;
         RequestAvailability { fail: spare < 0 && (refused || is_short()), spare }
     }
 
-    fn puts(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+    fn put_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
         let primaries = &self.replica_sets.primaries;
-        let coordinators = count(primaries, |uid| nodes.can_coordinate(uid));
+        let coordinators = count_matching(primaries, |uid| nodes.can_coordinate(uid));
         let stored = self
             .replica_sets
             .write
             .iter()
-            .map(|set| quorum_surplus(set, |uid| nodes.accepts_puts(uid)));
+            .map(|set| compute_quorum_surplus(set, |uid| nodes.accepts_puts(uid)));
         let spare = stored.chain([coordinators - 1]).min().unwrap_or(0);
         let fail = match self.mode {
             _ if spare >= 0 => false,
             Mode::Strict => true,
             Mode::Sloppy if coordinators > 0 => !self.reaches_quorum_with(
                 nodes,
-                count(&self.fallbacks(), |uid| nodes.accepts_puts(uid)),
+                count_matching(&self.fallbacks(), |uid| nodes.accepts_puts(uid)),
             ),
             // If any replica is up, the put is forwarded to it, even though it rejects the put.
             Mode::Sloppy if primaries.iter().any(|uid| nodes.is_up(*uid)) => true,
-            Mode::Sloppy => !self.reaches_quorum_with(nodes, self.copies_without_replicas(nodes)),
+            Mode::Sloppy => {
+                !self.reaches_quorum_with(nodes, self.count_fallback_only_copies(nodes))
+            }
         };
         RequestAvailability { fail, spare }
     }
 
     /// Returns the number of non-replica nodes that are guaranteed to store a put when all replicas
     /// are down, regardless of which node coordinates the put.
-    fn copies_without_replicas(&self, nodes: &NodeStatesView<'_>) -> i32 {
+    fn count_fallback_only_copies(&self, nodes: &NodeStatesView<'_>) -> i32 {
         let fallback_nodes = self.fallbacks();
-        let stored = count(&fallback_nodes, |uid| nodes.accepts_puts(uid));
+        let stored = count_matching(&fallback_nodes, |uid| nodes.accepts_puts(uid));
         match fallback_nodes.iter().any(|uid| nodes.can_coordinate(*uid)) {
             true => stored,
             false if self.non_replicas().any(|uid| nodes.can_coordinate(uid)) => stored + 1,
@@ -243,15 +250,15 @@ impl<'a> Partition<'a> {
     /// fallbacks. Fallbacks are assigned to unavailable replicas in preference-list order. Because
     /// the order depends on the key, every rotation of the list is checked.
     fn reaches_quorum_with(&self, nodes: &NodeStatesView<'_>, fallbacks: i32) -> bool {
-        let ReplicaSets { write, primaries: homes, .. } = &self.replica_sets;
+        let ReplicaSets { write, primaries: primary_replicas, .. } = &self.replica_sets;
         let turning = write[0].members.len();
         (0..turning).all(|turn| {
-            let mut order = homes.clone();
+            let mut order = primary_replicas.clone();
             order[..turning].rotate_left(turn);
             order.retain(|uid| !nodes.accepts_puts(*uid));
             order.truncate(fallbacks as usize);
             let stored = |uid| nodes.accepts_puts(uid) || order.contains(&uid);
-            write.iter().all(|set| quorum_surplus(set, stored) >= 0)
+            write.iter().all(|set| compute_quorum_surplus(set, stored) >= 0)
         })
     }
 
@@ -268,7 +275,7 @@ impl<'a> Partition<'a> {
             return others; // faster than computing the preference order
         }
         let head = self.history.head();
-        preference::fallbacks_for(head, self.keyspace, self.token, &self.replica_sets.primaries)
+        preference::find_fallbacks(head, self.keyspace, self.token, &self.replica_sets.primaries)
     }
 
     /// Returns the number of additional node failures that gets and puts can tolerate, as `(gets,
@@ -291,19 +298,19 @@ impl<'a> Partition<'a> {
 
     fn get_fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> i32 {
         let read = &self.replica_sets.read;
-        let answer =
-            count(read, |uid| nodes.is_up(uid)) + count(&self.fallbacks(), |uid| nodes.is_up(uid));
-        let voters = count(read, |uid| nodes.is_read_eligible(uid));
+        let answer = count_matching(read, |uid| nodes.is_up(uid))
+            + count_matching(&self.fallbacks(), |uid| nodes.is_up(uid));
+        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid));
         (answer - i32::from(self.r)).min(voters - 1).min(nodes.serving - 1)
     }
 
     fn put_fault_tolerance(&self, set: &WriteSet, nodes: &NodeStatesView<'_>) -> i32 {
         let primaries = &self.replica_sets.primaries;
-        let store = quorum_surplus(set, |uid| nodes.accepts_puts(uid))
-            + count(&self.fallbacks(), |uid| nodes.accepts_puts(uid));
-        let coordinators = count(primaries, |uid| nodes.can_coordinate(uid));
+        let store = compute_quorum_surplus(set, |uid| nodes.accepts_puts(uid))
+            + count_matching(&self.fallbacks(), |uid| nodes.accepts_puts(uid));
+        let coordinators = count_matching(primaries, |uid| nodes.can_coordinate(uid));
         // Non-replicas coordinate only if no replica is up.
-        let all_do = coordinators == count(primaries, |uid| nodes.is_up(uid));
+        let all_do = coordinators == count_matching(primaries, |uid| nodes.is_up(uid));
         let others = if all_do {
             self.non_replicas().filter(|uid| nodes.can_coordinate(*uid)).count()
         } else {
@@ -314,7 +321,7 @@ impl<'a> Partition<'a> {
 }
 
 /// Returns the replica sets of a partition that is not in a layout transition.
-fn stable_replica_sets(history: &History, keyspace: &Keyspace, token: Token) -> ReplicaSets {
+fn build_stable_replica_sets(history: &History, keyspace: &Keyspace, token: Token) -> ReplicaSets {
     let head = history.head();
     let row = head.replicas(keyspace.n, head.partition_of(token));
     let row: Vec<Uid> = row.map(|member| member.uid).collect();
@@ -330,20 +337,20 @@ fn stable_replica_sets(history: &History, keyspace: &Keyspace, token: Token) -> 
     }
 }
 
-fn count(uids: &[Uid], predicate: impl Fn(Uid) -> bool) -> i32 {
+fn count_matching(uids: &[Uid], predicate: impl Fn(Uid) -> bool) -> i32 {
     uids.iter().filter(|uid| predicate(**uid)).count() as i32
 }
 
 /// Returns the number of members of `set` that satisfy `predicate`, minus the set's write quorum.
-fn quorum_surplus(set: &WriteSet, predicate: impl Fn(Uid) -> bool) -> i32 {
-    count(&set.members, predicate) - i32::from(set.needed)
+fn compute_quorum_surplus(set: &WriteSet, predicate: impl Fn(Uid) -> bool) -> i32 {
+    count_matching(&set.members, predicate) - i32::from(set.needed)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::id::RequestId;
-    use crate::placement::layout::samples::{keyspace, members};
+    use crate::placement::layout::samples::{sample_keyspace, sample_members};
     use crate::placement::layout::{Change, Layout};
     use crate::quorum::read::{Read, ReadStep};
     use crate::quorum::route::{self, Coordinator, NodeRank, WriteRouting};
@@ -379,7 +386,8 @@ mod tests {
 
         fn replica_sets(&self) -> ReplicaSets {
             let w = Some(self.keyspace.w);
-            preference::replica_sets(self.history, self.keyspace.id(), self.token, w).unwrap()
+            preference::compute_replica_sets(self.history, self.keyspace.id(), self.token, w)
+                .unwrap()
         }
 
         /// Returns the layout, keyspace and token that locate the key.
@@ -401,13 +409,15 @@ mod tests {
                 is_leaving: self.history.head().member(at).is_none(),
             };
             let is_up = |uid| self.is_up(uid);
-            match writer.coordinator(is_up) {
+            match writer.choose_coordinator(is_up) {
                 Coordinator::Local => self.coordinate(at),
                 Coordinator::Reject => panic!("puts should be forwarded only to replicas"),
                 Coordinator::Replica => {
                     let takes = |home: &Uid| self.entry_nodes().any(|uid| uid == *home);
-                    let mut order =
-                        writer.forward_order(|_| NodeRank::up(0)).into_iter().filter(takes);
+                    let mut order = writer
+                        .forward_order(|_| NodeRank::from_latency(0))
+                        .into_iter()
+                        .filter(takes);
                     let given = order.find_map(|home| self.put(home, true));
                     let may_coordinate_as_fallback = writer.can_coordinate_as_last_resort(is_up);
                     given.or_else(|| {
@@ -423,7 +433,7 @@ mod tests {
             }
             let takes = |uid: Uid| self.is_up(uid) && !self.is_full(uid);
             let replica_sets = self.replica_sets();
-            let spec = route::write_spec(
+            let spec = route::build_write_spec(
                 self.key_location(),
                 (at, &replica_sets, self.keyspace.mode),
                 takes,
@@ -433,7 +443,7 @@ mod tests {
                 WriteStep::Send(to) | WriteStep::SendHinted { to, .. } => Some(*to),
                 _ => None,
             });
-            let mut ends = stored.chain([at]).flat_map(|uid| write.ack(uid));
+            let mut ends = stored.chain([at]).flat_map(|uid| write.record_ack(uid));
             Some(ends.any(|step| step == WriteStep::Respond))
         }
 
@@ -444,11 +454,11 @@ mod tests {
             let own = (self.keyspace.r, self.keyspace.w);
             let default = self.history.head().keyspace_by_id(self.keyspace.id()).unwrap();
             let asked = (own != (default.r, default.w)).then_some(self.keyspace.r);
-            let spec = route::read_spec(
+            let spec = route::build_read_spec(
                 self.key_location(),
                 (7, asked),
                 (&replica_sets, self.keyspace.mode),
-                |_| NodeRank::up(0),
+                |_| NodeRank::from_latency(0),
                 |uid| uid == at || self.is_up(uid),
             );
             let Ok(spec) = spec else { return false };
@@ -458,13 +468,17 @@ mod tests {
                 steps.extend(match step {
                     ReadStep::Respond => return true,
                     ReadStep::Fail => return false,
-                    ReadStep::Query(uid) if !self.is_up(uid) => read.fail(uid),
+                    ReadStep::Query(uid) if !self.is_up(uid) => read.record_failure(uid),
                     ReadStep::Query(uid) => {
-                        let copy = if holders.contains(&uid) { value() } else { Object::default() };
+                        let copy = if holders.contains(&uid) {
+                            sample_object()
+                        } else {
+                            Object::default()
+                        };
                         match primaries.contains(&uid) && !self.states.read_eligible.contains(&uid)
                         {
-                            true => read.reply_ineligible(uid, copy),
-                            false => read.reply(uid, copy),
+                            true => read.record_ineligible_reply(uid, copy),
+                            false => read.record_reply(uid, copy),
                         }
                     }
                     ReadStep::Repair(uid) => read.record_repair(uid, self.is_up(uid)),
@@ -474,7 +488,7 @@ mod tests {
         }
     }
 
-    fn value() -> Object {
+    fn sample_object() -> Object {
         let dot = Dot { actor: Actor(1), counter: Counter(1) };
         let mut clock = Clock::new();
         clock.advance(dot);
@@ -493,13 +507,13 @@ mod tests {
     static HISTORIES: LazyLock<Vec<History>> = LazyLock::new(|| {
         let settled = [(1, 1), (2, 2), (3, 3), (4, 2), (5, 3), (6, 1), (7, 5), (24, 3)];
         let first = |(nodes, n): (usize, u8)| {
-            let members = members(&vec![1; nodes], 1, 0);
-            History::new(Layout::genesis("test", members, keyspace("default", n)).unwrap())
+            let members = sample_members(&vec![1; nodes], 1, 0);
+            History::new(Layout::genesis("test", members, sample_keyspace("default", n)).unwrap())
         };
         let mut histories: Vec<History> = settled.map(first).into();
         for (nodes, n) in [(3, 3), (5, 3), (4, 2)] {
             let before = first((nodes, n));
-            let mut more = members(&vec![1; nodes + 1], 1, 0);
+            let mut more = sample_members(&vec![1; nodes + 1], 1, 0);
             more.retain(|member| before.head().member(member.uid).is_none());
             let child =
                 before.head().with_changes(&[Change::Add(more.remove(0))], Vec::new(), None);
@@ -534,17 +548,17 @@ mod tests {
         /// Sends requests to every node, for every rotation of the preference list. Returns whether
         /// any get failed and whether any put failed.
         fn run_requests(&self) -> (bool, bool) {
-            let Self { keyspace, states: present, .. } = self;
+            let Self { keyspace, states: node_states, .. } = self;
             let (mut gets_fail, mut puts_fail) = (false, false);
             for turn in 0..u128::from(keyspace.n) {
                 let token = Token::range(self.partition, self.history().partition_bits()).0;
                 let token = Token(token.0 + turn);
                 let world =
-                    TestCluster { history: self.history(), keyspace, states: present, token };
+                    TestCluster { history: self.history(), keyspace, states: node_states, token };
                 let primaries: BTreeSet<Uid> = world.replica_sets().primaries.into_iter().collect();
                 // In a strict keyspace, the replicas that are up agree. In a sloppy one, the
                 // replicas that are down may have newer data.
-                let down = primaries.difference(&present.up).copied().collect();
+                let down = primaries.difference(&node_states.up).copied().collect();
                 let holders = [primaries, down];
                 let holders = &holders[..if keyspace.mode == Mode::Strict { 1 } else { 2 }];
                 let get_fails = |at: Uid| holders.iter().any(|holders| !world.get(at, holders));
@@ -560,7 +574,7 @@ mod tests {
     }
 
     /// Generates scenarios that range from a healthy cluster to one with almost all nodes down.
-    fn scenarios() -> impl Strategy<Value = Scenario> {
+    fn arbitrary_scenario() -> impl Strategy<Value = Scenario> {
         let odds = prop::collection::vec(prop::array::uniform4(0u8..10), 25);
         let quorum = (1u8..=5, 1u8..=5, any::<bool>());
         let all = (0..HISTORIES.len(), 0u32..256, 0u8..10, quorum, odds);
@@ -573,13 +587,13 @@ mod tests {
                 let chosen = members.iter().zip(&odds).filter(|(_, odds)| predicate(odds));
                 chosen.map(|(member, _)| member.uid).collect()
             };
-            let present = NodeStates {
+            let node_states = NodeStates {
                 up: those(&|odds| odds[0] >= bad),
                 read_eligible: those(&|odds| odds[0] >= bad && odds[1] >= bad / 3),
                 full: those(&|odds| odds[2] < bad / 3),
                 drained: those(&|odds| odds[3] < bad / 2),
             };
-            Scenario { history, keyspace, states: present, partition }
+            Scenario { history, keyspace, states: node_states, partition }
         })
     }
 
@@ -587,12 +601,12 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
 
         #[test]
-        fn predicted_availability_matches_actual_requests(state in scenarios()) {
+        fn predicted_availability_matches_actual_requests(state in arbitrary_scenario()) {
             let predicted = state.partition().availability(&NodeStatesView::new(&state.states));
             prop_assert_eq!((predicted.gets.fail, predicted.puts.fail), state.run_requests(), "{:?}", predicted);
             // Fallbacks make up for missing replicas only in sloppy keyspaces.
             let is_strict = state.keyspace.mode == Mode::Strict;
-            prop_assert!(predicted.is_below_quorum() == predicted.fails() || (predicted.is_below_quorum() && !is_strict));
+            prop_assert!(predicted.is_below_quorum() == predicted.has_failures() || (predicted.is_below_quorum() && !is_strict));
         }
     }
 
@@ -600,9 +614,9 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(500))]
 
         #[test]
-        fn fault_tolerance_matches_exhaustive_search(state in scenarios()) {
-            let Scenario { states: present, .. } = &state;
-            let (partition, up) = (state.partition(), present.up.iter().copied());
+        fn fault_tolerance_matches_exhaustive_search(state in arbitrary_scenario()) {
+            let Scenario { states: node_states, .. } = &state;
+            let (partition, up) = (state.partition(), node_states.up.iter().copied());
             let up: Vec<Uid> = up.collect();
             if up.len() > 6 {
                 return Ok(());
@@ -610,7 +624,7 @@ mod tests {
             let (mut gets, mut puts) = (usize::MAX, usize::MAX);
             for failed_mask in 0_u32..1 << up.len() {
                 let is_gone = |uid: &Uid| (0..up.len()).any(|at| failed_mask >> at & 1 == 1 && up[at] == *uid);
-                let mut left = present.clone();
+                let mut left = node_states.clone();
                 left.up.retain(|uid| !is_gone(uid));
                 left.read_eligible.retain(|uid| !is_gone(uid));
                 let (then, lost) = (partition.availability(&NodeStatesView::new(&left)), failed_mask.count_ones() as usize);
@@ -618,7 +632,7 @@ mod tests {
                 puts = if then.puts.fail { puts.min(lost) } else { puts };
             }
             let is_exact = partition.replica_sets.write.len() == 1 && partition.non_replicas().count() <= FALLBACKS_MAX;
-            let predicted = partition.fault_tolerance(&NodeStatesView::new(present));
+            let predicted = partition.fault_tolerance(&NodeStatesView::new(node_states));
             for (predicted, fewest) in [(predicted.0, gets), (predicted.1, puts)] {
                 let most = fewest.saturating_sub(1);
                 prop_assert!(usize::from(predicted) <= most, "predicted tolerance {}, actual tolerance {}", predicted, most);

@@ -69,22 +69,22 @@ pub struct Lag {
 
 /// Estimates the lag of `target` from the latest report of every member. A report is `None` if the
 /// member has not responded recently.
-pub fn estimate(target: Uid, reported: &[(Uid, String, Option<LagReport>)]) -> Lag {
+pub fn estimate_lag(target: Uid, reports: &[(Uid, String, Option<LagReport>)]) -> Lag {
     let mut lag = Lag::default();
-    for (_, name, reported) in reported.iter().filter(|(node, ..)| *node != target) {
-        let Some(reported) = reported else {
+    for (_, name, reports) in reports.iter().filter(|(node, ..)| *node != target) {
+        let Some(reports) = reports else {
             lag.unresponsive.push(name.clone());
             continue;
         };
-        let Some(kept) = reported.hints.get(&target) else { continue };
-        lag.keys += kept.keys;
-        lag.bytes += kept.bytes;
-        lag.exceeds_hints |= kept.overflowed;
-        lag.since_ms = earlier(lag.since_ms, kept.since_ms);
+        let Some(hints_held) = reports.hints.get(&target) else { continue };
+        lag.keys += hints_held.keys;
+        lag.bytes += hints_held.bytes;
+        lag.exceeds_hints |= hints_held.overflowed;
+        lag.since_ms = earliest_nonzero_time(lag.since_ms, hints_held.since_ms);
     }
-    let checks = sync_status_by_peer(target, reported);
+    let checks = collect_sync_status_by_peer(target, reports);
     lag.differing = checks.values().map(|check| check.differing).sum();
-    let unsure = reported.iter().any(|(node, _, reported)| *node == target && reported.is_none())
+    let unsure = reports.iter().any(|(node, _, reports)| *node == target && reports.is_none())
         && !lag.unresponsive.is_empty();
     if !unsure {
         lag.checked_at_ms = checks.values().map(|check| check.matched_at_ms).min().flatten();
@@ -94,7 +94,7 @@ pub fn estimate(target: Uid, reported: &[(Uid, String, Option<LagReport>)]) -> L
         // sync.
         let divergent = checks.values().filter(|check| check.differing > 0);
         let since = divergent.filter_map(|check| check.matched_at_ms).min();
-        lag.since_ms = earlier(lag.since_ms, since.unwrap_or(0));
+        lag.since_ms = earliest_nonzero_time(lag.since_ms, since.unwrap_or(0));
         lag.exceeds_hints |= since.is_none();
     }
     lag
@@ -103,9 +103,9 @@ pub fn estimate(target: Uid, reported: &[(Uid, String, Option<LagReport>)]) -> L
 /// Returns the anti-entropy status between `target` and each node that shares a partition with it.
 /// Either node of a pair can run a round, so the two reports are merged: the result has the more
 /// recent in-sync time, and the divergent key count from the more recent round.
-pub(super) fn sync_status_by_peer(
+pub(super) fn collect_sync_status_by_peer(
     target: Uid,
-    reported: &[(Uid, String, Option<LagReport>)],
+    reports: &[(Uid, String, Option<LagReport>)],
 ) -> BTreeMap<Uid, SyncStatus> {
     let mut checks: BTreeMap<Uid, SyncStatus> = BTreeMap::new();
     let mut add = |other: Uid, check: &SyncStatus| {
@@ -115,12 +115,12 @@ pub(super) fn sync_status_by_peer(
             (known.tried_at_ms, known.differing) = (check.tried_at_ms, check.differing);
         }
     };
-    for (node, _, reported) in reported {
-        let Some(reported) = reported else { continue };
+    for (node, _, reports) in reports {
+        let Some(reports) = reports else { continue };
         match *node == target {
-            true => reported.sync_status.iter().for_each(|(other, check)| add(*other, check)),
+            true => reports.sync_status.iter().for_each(|(other, check)| add(*other, check)),
             false => {
-                reported.sync_status.get(&target).into_iter().for_each(|check| add(*node, check))
+                reports.sync_status.get(&target).into_iter().for_each(|check| add(*node, check))
             }
         }
     }
@@ -151,29 +151,31 @@ pub enum Evidence {
 /// Returns the evidence, if any, that `target` lacks data that was stored on the dead node `other`.
 /// `reports` holds the latest report of every member. `received_at_ms` is the time at which the
 /// report from `other` was received.
-pub fn find_gap(
+pub fn find_data_gap(
     target: Uid,
-    (other, heard_at_ms): (Uid, u64),
-    reported: &[(Uid, String, Option<LagReport>)],
+    (other, received_at_ms): (Uid, u64),
+    reports: &[(Uid, String, Option<LagReport>)],
 ) -> Option<DataGap> {
-    let check = sync_status_by_peer(target, reported).get(&other).copied().unwrap_or_default();
-    let last_report =
-        reported.iter().find(|(node, ..)| *node == other).and_then(|it| it.2.as_ref());
+    let check =
+        collect_sync_status_by_peer(target, reports).get(&other).copied().unwrap_or_default();
+    let last_report = reports.iter().find(|(node, ..)| *node == other).and_then(|it| it.2.as_ref());
     let gap = |by| Some(DataGap { evidence: by, matched_at_ms: check.matched_at_ms });
     let Some(last_report) = last_report else { return gap(Evidence::NoReport) };
-    let kept = last_report.hints.get(&target).copied().unwrap_or_default();
+    let hints_held = last_report.hints.get(&target).copied().unwrap_or_default();
     // Data that existed at the start of a fully successful anti-entropy round is on both replicas.
     let is_since = |at_ms: u64| check.matched_at_ms.is_none_or(|matched| matched <= at_ms);
     match () {
-        () if kept.keys > 0 && is_since(heard_at_ms) => gap(Evidence::Hints),
-        () if kept.overflowed && is_since(kept.overflowed_at_ms) => gap(Evidence::Hints),
+        () if hints_held.keys > 0 && is_since(received_at_ms) => gap(Evidence::Hints),
+        () if hints_held.overflowed && is_since(hints_held.overflowed_at_ms) => {
+            gap(Evidence::Hints)
+        }
         () if check.differing > 0 => gap(Evidence::Divergence),
         () => None,
     }
 }
 
 /// Returns the earlier of two timestamps, treating 0 as unset.
-pub(super) fn earlier(one: u64, other: u64) -> u64 {
+pub(super) fn earliest_nonzero_time(one: u64, other: u64) -> u64 {
     match (one, other) {
         (0, at) | (at, 0) => at,
         (one, other) => one.min(other),
@@ -184,47 +186,52 @@ pub(super) fn earlier(one: u64, other: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn hint_stats(keys: u64, since_ms: u64) -> HintStats {
+    fn make_hint_stats(keys: u64, since_ms: u64) -> HintStats {
         HintStats { keys, bytes: keys * 10, since_ms, ..HintStats::default() }
     }
 
     /// Returns the lag of node 9. Each element gives the hints that one node holds for node 9 and
     /// the time the two were last in sync.
-    fn lag(reported: &[Option<(HintStats, Option<u64>)>]) -> Lag {
-        let one = |(i, reported): (usize, &Option<(HintStats, Option<u64>)>)| {
-            let reported = reported.map(|(kept, matched_at_ms)| LagReport {
-                hints: [(Uid(9), kept)].into(),
+    fn estimate_test_lag(reports: &[Option<(HintStats, Option<u64>)>]) -> Lag {
+        let one = |(i, reports): (usize, &Option<(HintStats, Option<u64>)>)| {
+            let reports = reports.map(|(hints_held, matched_at_ms)| LagReport {
+                hints: [(Uid(9), hints_held)].into(),
                 sync_status: [(Uid(9), SyncStatus { matched_at_ms, ..SyncStatus::default() })]
                     .into(),
             });
-            (Uid(i as u128), format!("n{i}"), reported)
+            (Uid(i as u128), format!("n{i}"), reports)
         };
-        estimate(Uid(9), &reported.iter().enumerate().map(one).collect::<Vec<_>>())
+        estimate_lag(Uid(9), &reports.iter().enumerate().map(one).collect::<Vec<_>>())
     }
 
     #[test]
     fn lag_starts_at_oldest_hint_and_lists_unresponsive_nodes() {
         let m = Some(100);
-        let all = lag(&[
-            Some((hint_stats(3, 700), m)),
-            Some((hint_stats(2, 500), m)),
-            Some((hint_stats(0, 0), m)),
+        let all = estimate_test_lag(&[
+            Some((make_hint_stats(3, 700), m)),
+            Some((make_hint_stats(2, 500), m)),
+            Some((make_hint_stats(0, 0), m)),
         ]);
         assert_eq!((all.since_ms, all.keys, all.bytes, all.unresponsive.len()), (500, 5, 50, 0));
-        let in_sync = lag(&[Some((hint_stats(0, 0), m))]);
+        let in_sync = estimate_test_lag(&[Some((make_hint_stats(0, 0), m))]);
         assert_eq!(in_sync, Lag { checked_at_ms: m, ..Lag::default() });
-        let unknown = lag(&[Some((hint_stats(0, 0), m)), None]);
+        let unknown = estimate_test_lag(&[Some((make_hint_stats(0, 0), m)), None]);
         assert_eq!((unknown.since_ms, unknown.unresponsive), (0, vec!["n1".to_owned()]));
         assert!(
-            lag(&[Some((HintStats { overflowed: true, ..hint_stats(0, 0) }, m))]).exceeds_hints
+            estimate_test_lag(&[Some((
+                HintStats { overflowed: true, ..make_hint_stats(0, 0) },
+                m
+            ))])
+            .exceeds_hints
         );
     }
 
     #[test]
-    fn checked_time_is_oldest_match_or_unknown() {
+    fn last_verified_time_is_oldest_among_peers_or_unknown() {
         let at = |matched: &[Option<u64>]| {
-            let reported: Vec<_> = matched.iter().map(|at| Some((hint_stats(0, 0), *at))).collect();
-            lag(&reported).checked_at_ms
+            let reports: Vec<_> =
+                matched.iter().map(|at| Some((make_hint_stats(0, 0), *at))).collect();
+            estimate_test_lag(&reports).checked_at_ms
         };
         assert_eq!(at(&[Some(300), Some(200)]), Some(200));
         assert_eq!(at(&[Some(300), None]), None, "one node was never compared");
@@ -234,66 +241,67 @@ mod tests {
         let own = LagReport { sync_status: [(Uid(1), check(400))].into(), ..LagReport::default() };
         let other =
             LagReport { sync_status: [(Uid(9), check(300))].into(), ..LagReport::default() };
-        let reported =
+        let reports =
             [(Uid(9), "n9".into(), Some(own)), (Uid(1), "n1".into(), Some(other.clone()))];
-        assert_eq!(estimate(Uid(9), &reported).checked_at_ms, Some(400));
+        assert_eq!(estimate_lag(Uid(9), &reports).checked_at_ms, Some(400));
         // Neither the target nor one of its peers has reported, so it is unknown whether they are
         // in sync.
-        let reported = [
+        let reports = [
             (Uid(9), "n9".into(), None),
             (Uid(1), "n1".into(), Some(other)),
             (Uid(2), "n2".into(), None),
         ];
-        assert_eq!(estimate(Uid(9), &reported).checked_at_ms, None);
+        assert_eq!(estimate_lag(Uid(9), &reports).checked_at_ms, None);
     }
 
     #[test]
     fn hints_indicate_a_gap_until_anti_entropy_succeeds() {
         let (one, dead) = (Uid(1), Uid(9));
         // The dead node last reported at time 1000.
-        let gap_of = |kept: HintStats, check: SyncStatus| {
-            let last = LagReport { hints: [(one, kept)].into(), ..LagReport::default() };
+        let gap_of = |hints_held: HintStats, check: SyncStatus| {
+            let last = LagReport { hints: [(one, hints_held)].into(), ..LagReport::default() };
             let own = LagReport { sync_status: [(dead, check)].into(), ..LagReport::default() };
-            let reported = [(dead, "n9".into(), Some(last)), (one, "n1".into(), Some(own))];
-            find_gap(one, (dead, 1000), &reported)
+            let reports = [(dead, "n9".into(), Some(last)), (one, "n1".into(), Some(own))];
+            find_data_gap(one, (dead, 1000), &reports)
         };
         let matched = |at| SyncStatus { matched_at_ms: Some(at), ..SyncStatus::default() };
         let found = |by, at| Some(DataGap { evidence: by, matched_at_ms: Some(at) });
-        assert_eq!(gap_of(hint_stats(0, 0), matched(500)), None);
+        assert_eq!(gap_of(make_hint_stats(0, 0), matched(500)), None);
         assert_eq!(
-            gap_of(hint_stats(0, 0), SyncStatus::default()),
+            gap_of(make_hint_stats(0, 0), SyncStatus::default()),
             None,
             "there is no evidence of missing data"
         );
-        assert_eq!(gap_of(hint_stats(3, 700), matched(900)), found(Evidence::Hints, 900));
-        assert_eq!(gap_of(hint_stats(3, 700), matched(1100)), None);
+        assert_eq!(gap_of(make_hint_stats(3, 700), matched(900)), found(Evidence::Hints, 900));
+        assert_eq!(gap_of(make_hint_stats(3, 700), matched(1100)), None);
         // Some hints were dropped at time 800.
-        let dropped = HintStats { overflowed: true, overflowed_at_ms: 800, ..hint_stats(0, 0) };
+        let dropped =
+            HintStats { overflowed: true, overflowed_at_ms: 800, ..make_hint_stats(0, 0) };
         assert_eq!(gap_of(dropped, matched(700)), found(Evidence::Hints, 700));
         assert_eq!(gap_of(dropped, matched(900)), None, "anti-entropy has run since the overflow");
         assert!(
             gap_of(dropped, SyncStatus::default()).is_some_and(|gap| gap.matched_at_ms.is_none())
         );
         let divergent = SyncStatus { differing: 2, tried_at_ms: 950, ..matched(400) };
-        assert_eq!(gap_of(hint_stats(0, 0), divergent), found(Evidence::Divergence, 400));
-        let reported = [(dead, "n9".into(), None), (one, "n1".into(), Some(LagReport::default()))];
+        assert_eq!(gap_of(make_hint_stats(0, 0), divergent), found(Evidence::Divergence, 400));
+        let reports = [(dead, "n9".into(), None), (one, "n1".into(), Some(LagReport::default()))];
         let silence = DataGap { evidence: Evidence::NoReport, matched_at_ms: None };
-        assert_eq!(find_gap(one, (dead, 0), &reported), Some(silence));
+        assert_eq!(find_data_gap(one, (dead, 0), &reports), Some(silence));
     }
 
     #[test]
-    fn divergent_keys_count_as_lag_since_last_match() {
+    fn divergent_keys_count_as_lag_since_last_successful_sync() {
         let check = SyncStatus { matched_at_ms: Some(50), differing: 4, tried_at_ms: 90 };
-        let reported = LagReport { sync_status: [(Uid(9), check)].into(), ..LagReport::default() };
-        let lag = estimate(Uid(9), &[(Uid(1), "n1".into(), Some(reported))]);
+        let reports = LagReport { sync_status: [(Uid(9), check)].into(), ..LagReport::default() };
+        let lag = estimate_lag(Uid(9), &[(Uid(1), "n1".into(), Some(reports))]);
         assert_eq!((lag.differing, lag.since_ms, lag.exceeds_hints), (4, 50, false));
         // The target matched earlier and then ran another round.
         let differing = |tried_at_ms| {
             let own = SyncStatus { matched_at_ms: Some(70), differing: 0, tried_at_ms };
             let own = LagReport { sync_status: [(Uid(1), own)].into(), ..LagReport::default() };
             let other = LagReport { sync_status: [(Uid(9), check)].into(), ..LagReport::default() };
-            let reported = [(Uid(9), "n9".into(), Some(own)), (Uid(1), "n1".into(), Some(other))];
-            estimate(Uid(9), &reported).differing
+            let reports = [(Uid(9), "n9".into(), Some(own)), (Uid(1), "n1".into(), Some(other))];
+            estimate_lag(Uid(9), &reports).differing
         };
         assert_eq!((differing(80), differing(100)), (4, 0));
     }

@@ -2,7 +2,7 @@
 //! data is lost with dead nodes. During rebalancing, every active replica set is taken into
 //! account.
 
-use crate::health::availability::{NodeStates, NodeStatesView, partitions};
+use crate::health::availability::{NodeStates, NodeStatesView, iter_partitions};
 use crate::health::lag::{DataGap, Evidence};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::{History, ReplicaConfig};
@@ -28,9 +28,9 @@ impl StopImpact {
 
 /// The partitions that are below their read or write quorum, and the names of the affected
 /// keyspaces.
-type BelowQuorum = (BTreeSet<u32>, BTreeSet<String>);
+type PartitionsBelowQuorum = (BTreeSet<u32>, BTreeSet<String>);
 
-fn record_below_quorum(below: &mut BelowQuorum, partition: u32, keyspace: &Keyspace) {
+fn record_below_quorum(below: &mut PartitionsBelowQuorum, partition: u32, keyspace: &Keyspace) {
     below.0.insert(partition);
     if !below.1.contains(&keyspace.name) {
         below.1.insert(keyspace.name.clone());
@@ -40,18 +40,21 @@ fn record_below_quorum(below: &mut BelowQuorum, partition: u32, keyspace: &Keysp
 /// Computes, for each node that is up, the effect on availability of stopping only that node.
 /// Fallbacks are not counted, because hinted writes on other nodes do not make it safe to stop a
 /// replica.
-pub fn stop_impact_by_node(history: &History, present: &NodeStates) -> BTreeMap<Uid, StopImpact> {
-    let nodes = NodeStatesView::new(present);
+pub fn compute_stop_impact_by_node(
+    history: &History,
+    node_states: &NodeStates,
+) -> BTreeMap<Uid, StopImpact> {
+    let nodes = NodeStatesView::new(node_states);
     let (mut already_below, mut by_node) =
-        (BelowQuorum::default(), BTreeMap::<Uid, BelowQuorum>::new());
+        (PartitionsBelowQuorum::default(), BTreeMap::<Uid, PartitionsBelowQuorum>::new());
     for keyspace in history.head().keyspaces().values() {
-        for (at, partition) in (0..).zip(partitions(history, keyspace)) {
+        for (at, partition) in (0..).zip(iter_partitions(history, keyspace)) {
             if partition.availability(&nodes).is_below_quorum() {
                 record_below_quorum(&mut already_below, at, keyspace);
                 continue;
             }
             // Stopping a non-replica does not affect this partition.
-            for uid in partition.primaries().iter().filter(|uid| present.up.contains(uid)) {
+            for uid in partition.primaries().iter().filter(|uid| node_states.up.contains(uid)) {
                 if partition.availability(&nodes.without(*uid)).is_below_quorum() {
                     record_below_quorum(by_node.entry(*uid).or_default(), at, keyspace);
                 }
@@ -66,7 +69,7 @@ pub fn stop_impact_by_node(history: &History, present: &NodeStates) -> BTreeMap<
         };
         (*uid, safety)
     };
-    present.up.iter().map(safety).collect()
+    node_states.up.iter().map(safety).collect()
 }
 
 /// The availability that a keyspace's R and W provide, given the current node states.
@@ -84,18 +87,18 @@ pub struct QuorumAvailability {
 
 /// Evaluates the R and W of `keyspace` against the current replica placement. N is taken from the
 /// newest layout.
-pub fn quorum_availability(
+pub fn compute_quorum_availability(
     history: &History,
     keyspace: &Keyspace,
-    present: &NodeStates,
+    node_states: &NodeStates,
 ) -> QuorumAvailability {
-    let nodes = NodeStatesView::new(present);
+    let nodes = NodeStatesView::new(node_states);
     let start = QuorumAvailability {
         get_fault_tolerance: u8::MAX,
         put_fault_tolerance: u8::MAX,
         ..QuorumAvailability::default()
     };
-    partitions(history, keyspace).fold(start, |all, partition| {
+    iter_partitions(history, keyspace).fold(start, |all, partition| {
         let (service, (gets, puts)) =
             (partition.availability(&nodes), partition.fault_tolerance(&nodes));
         QuorumAvailability {
@@ -108,8 +111,8 @@ pub fn quorum_availability(
 }
 
 /// Returns, for each partition of a keyspace, the number of complete copies on nodes that are up.
-pub fn live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -> Vec<u8> {
-    partitions(history, keyspace).map(|partition| partition.copies(up)).collect()
+pub fn count_live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -> Vec<u8> {
+    iter_partitions(history, keyspace).map(|partition| partition.count_live_copies(up)).collect()
 }
 
 /// Returns the minimum number of live copies across all partitions and keyspaces. A copy is live if
@@ -117,13 +120,13 @@ pub fn live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -
 pub fn min_live_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u32 {
     let left = up.iter().copied().filter(|uid| !dead.contains(uid)).collect();
     let keyspaces = history.head().keyspaces().values();
-    let least = keyspaces.flat_map(|keyspace| live_copies(history, keyspace, &left)).min();
+    let least = keyspaces.flat_map(|keyspace| count_live_copies(history, keyspace, &left)).min();
     least.unwrap_or(0).into()
 }
 
 /// Returns the minimum number of live copies that any partition will have after the transition to
 /// layout `child`. Joining nodes are assumed to be up.
-pub fn min_live_copies_after(
+pub fn min_live_copies_after_transition(
     history: &History,
     child: &Layout,
     up: &BTreeSet<Uid>,
@@ -158,7 +161,7 @@ pub struct DataLoss {
 pub fn estimate_data_loss(
     history: &History,
     keyspace: KeyspaceId,
-    present: &NodeStates,
+    node_states: &NodeStates,
     dead: &BTreeSet<Uid>,
     gaps: &BTreeMap<(Uid, Uid), DataGap>,
 ) -> DataLoss {
@@ -166,7 +169,8 @@ pub fn estimate_data_loss(
     let is_sloppy =
         history.head().keyspace_by_id(keyspace).is_some_and(|it| it.mode == Mode::Sloppy);
     // A live node that lost data does not count as a copy, however much it has recovered so far.
-    let is_lossy = |uid: &Uid| present.up.contains(uid) && !present.read_eligible.contains(uid);
+    let is_lossy =
+        |uid: &Uid| node_states.up.contains(uid) && !node_states.read_eligible.contains(uid);
     for partition in 0..1_u32 << history.partition_bits() {
         let configs = history.partition_configs(keyspace, partition);
         let mut others: BTreeSet<Uid> = BTreeSet::new();
@@ -182,7 +186,7 @@ pub fn estimate_data_loss(
                 |uid: &&Uid| !dead.contains(uid) && !config.lost.contains(uid) && !is_lossy(uid);
             let left = config.members.iter().filter(is_left);
             let copies = left.clone().filter(is_copy);
-            is_gone &= !copies.clone().any(|uid| present.up.contains(uid));
+            is_gone &= !copies.clone().any(|uid| node_states.up.contains(uid));
             others.extend(copies);
             if config.members.iter().any(|uid| dead.contains(uid)) {
                 is_hit = true;
@@ -209,36 +213,36 @@ pub fn estimate_data_loss(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::layout::samples::{keyspace, layout, members};
+    use crate::placement::layout::samples::{sample_keyspace, sample_layout, sample_members};
     use crate::placement::layout::{Change, Member, Mode};
 
-    fn default_keyspace(history: &History) -> Keyspace {
+    fn get_default_keyspace(history: &History) -> Keyspace {
         history.head().keyspace("default").unwrap().clone()
     }
 
-    fn all_up(history: &History) -> NodeStates {
+    fn make_all_nodes_up(history: &History) -> NodeStates {
         let up: BTreeSet<Uid> = history.members().iter().map(|member| member.uid).collect();
         NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() }
     }
 
-    fn without(present: &NodeStates, gone: Uid) -> NodeStates {
-        let mut left = present.clone();
+    fn with_node_down(node_states: &NodeStates, gone: Uid) -> NodeStates {
+        let mut left = node_states.clone();
         left.up.remove(&gone);
         left.read_eligible.remove(&gone);
         left
     }
 
-    fn with_quorum(n: u8, r: u8, w: u8, nodes: usize) -> History {
-        let default = Keyspace { n, r, w, mode: Mode::Strict, ..keyspace("default", 3) };
-        let members = members(&vec![1; nodes], 1, 0);
+    fn make_history_with_quorum(n: u8, r: u8, w: u8, nodes: usize) -> History {
+        let default = Keyspace { n, r, w, mode: Mode::Strict, ..sample_keyspace("default", 3) };
+        let members = sample_members(&vec![1; nodes], 1, 0);
         History::new(Layout::genesis("test", members, default).unwrap())
     }
 
     /// Returns a three-node cluster with R=W=2 and a fourth node that was just added and has no
     /// data yet.
-    fn cluster_with_joining_node() -> (History, Member) {
-        let first = layout(&[1, 1, 1], 1);
-        let mut fourth = members(&[1; 4], 1, 0);
+    fn make_cluster_with_joining_node() -> (History, Member) {
+        let first = sample_layout(&[1, 1, 1], 1);
+        let mut fourth = sample_members(&[1; 4], 1, 0);
         fourth.retain(|member| first.member(member.uid).is_none());
         let fourth = fourth.remove(0);
         let first = History::new(first);
@@ -247,21 +251,21 @@ mod tests {
     }
 
     #[test]
-    fn only_one_of_three_nodes_is_safe_to_stop() {
-        let history = History::new(layout(&[1, 1, 1], 1));
-        let all = all_up(&history);
-        assert!(stop_impact_by_node(&history, &all).values().all(StopImpact::is_safe));
+    fn three_node_cluster_tolerates_stopping_only_one_node() {
+        let history = History::new(sample_layout(&[1, 1, 1], 1));
+        let all = make_all_nodes_up(&history);
+        assert!(compute_stop_impact_by_node(&history, &all).values().all(StopImpact::is_safe));
         let down = *all.up.first().unwrap();
-        let two = without(&all, down);
-        let each = stop_impact_by_node(&history, &two);
+        let two = with_node_down(&all, down);
+        let each = compute_stop_impact_by_node(&history, &two);
         assert!(!each.contains_key(&down));
         for safety in each.values() {
             assert_eq!((safety.partitions, safety.keyspaces.len()), (256, 1));
         }
-        let one = without(&two, *two.up.first().unwrap());
+        let one = with_node_down(&two, *two.up.first().unwrap());
         let last = *one.up.first().unwrap();
         assert_eq!(
-            stop_impact_by_node(&history, &one)[&last].partitions,
+            compute_stop_impact_by_node(&history, &one)[&last].partitions,
             256,
             "the partitions are already below quorum"
         );
@@ -272,10 +276,10 @@ mod tests {
         // With one of three nodes down, a quorum of 3 already fails, and a quorum of 2 would fail
         // if another node stopped.
         for (r, w) in [(2, 3), (3, 2)] {
-            let history = with_quorum(3, r, w, 3);
-            let all = all_up(&history);
-            let two = without(&all, *all.up.first().unwrap());
-            for (uid, safety) in stop_impact_by_node(&history, &two) {
+            let history = make_history_with_quorum(3, r, w, 3);
+            let all = make_all_nodes_up(&history);
+            let two = with_node_down(&all, *all.up.first().unwrap());
+            for (uid, safety) in compute_stop_impact_by_node(&history, &two) {
                 assert_eq!(safety.partitions, 256, "{uid}: R={r} W={w}");
             }
         }
@@ -283,77 +287,88 @@ mod tests {
 
     #[test]
     fn full_or_drained_node_cannot_replace_stopped_node() {
-        let history = with_quorum(3, 2, 2, 3);
-        let all = all_up(&history);
+        let history = make_history_with_quorum(3, 2, 2, 3);
+        let all = make_all_nodes_up(&history);
         let full = *all.up.first().unwrap();
-        let present = NodeStates { full: [full].into(), ..all.clone() };
-        for (uid, safety) in stop_impact_by_node(&history, &present) {
+        let node_states = NodeStates { full: [full].into(), ..all.clone() };
+        for (uid, safety) in compute_stop_impact_by_node(&history, &node_states) {
             assert_eq!(safety.is_safe(), uid == full, "{uid}: {safety:?}");
         }
         assert_eq!(
-            quorum_availability(&history, &default_keyspace(&history), &present)
+            compute_quorum_availability(&history, &get_default_keyspace(&history), &node_states)
                 .put_fault_tolerance,
             0
         );
         // Only one node still accepts client requests.
         let drained: BTreeSet<Uid> = all.up.iter().skip(1).copied().collect();
-        let present = NodeStates { drained: drained.clone(), ..all };
-        for (uid, safety) in stop_impact_by_node(&history, &present) {
+        let node_states = NodeStates { drained: drained.clone(), ..all };
+        for (uid, safety) in compute_stop_impact_by_node(&history, &node_states) {
             assert_eq!(safety.is_safe(), drained.contains(&uid), "{uid}: {safety:?}");
         }
     }
 
     #[test]
     fn fallbacks_serve_requests_but_do_not_make_a_stop_safe() {
-        let history = History::new(layout(&[1; 8], 1));
-        let (all, sloppy) = (all_up(&history), default_keyspace(&history));
+        let history = History::new(sample_layout(&[1; 8], 1));
+        let (all, sloppy) = (make_all_nodes_up(&history), get_default_keyspace(&history));
         let row: Vec<Uid> = history.head().replicas(3, 0).map(|member| member.uid).collect();
-        let one_left = without(&without(&all, row[0]), row[1]);
-        let now = quorum_availability(&history, &sloppy, &one_left);
+        let one_left = with_node_down(&with_node_down(&all, row[0]), row[1]);
+        let now = compute_quorum_availability(&history, &sloppy, &one_left);
         assert_eq!((now.gets_fail, now.puts_fail), (0, 0));
-        assert!(stop_impact_by_node(&history, &one_left).values().all(|safety| !safety.is_safe()));
+        assert!(
+            compute_stop_impact_by_node(&history, &one_left)
+                .values()
+                .all(|safety| !safety.is_safe())
+        );
         let strict = Keyspace { mode: Mode::Strict, ..sloppy };
-        assert!(quorum_availability(&history, &strict, &one_left).puts_fail > 0);
+        assert!(compute_quorum_availability(&history, &strict, &one_left).puts_fail > 0);
     }
 
     #[test]
     fn node_that_lost_data_does_not_count_toward_read_quorum() {
-        let history = History::new(layout(&[1, 1, 1], 1));
-        let mut present = all_up(&history);
-        let ineligible = present.read_eligible.pop_first().unwrap();
-        let strict = Keyspace { mode: Mode::Strict, ..default_keyspace(&history) };
-        let asked = quorum_availability(&history, &strict, &present);
+        let history = History::new(sample_layout(&[1, 1, 1], 1));
+        let mut node_states = make_all_nodes_up(&history);
+        let ineligible = node_states.read_eligible.pop_first().unwrap();
+        let strict = Keyspace { mode: Mode::Strict, ..get_default_keyspace(&history) };
+        let asked = compute_quorum_availability(&history, &strict, &node_states);
         assert_eq!((asked.get_fault_tolerance, asked.put_fault_tolerance), (0, 1));
         let sloppy = Keyspace { mode: Mode::Sloppy, ..strict.clone() };
-        assert_eq!(quorum_availability(&history, &sloppy, &present).get_fault_tolerance, 1);
-        let history = with_quorum(3, 2, 2, 3);
-        for (uid, safety) in stop_impact_by_node(&history, &present) {
+        assert_eq!(
+            compute_quorum_availability(&history, &sloppy, &node_states).get_fault_tolerance,
+            1
+        );
+        let history = make_history_with_quorum(3, 2, 2, 3);
+        for (uid, safety) in compute_stop_impact_by_node(&history, &node_states) {
             assert_eq!(safety.is_safe(), uid == ineligible, "{uid}");
         }
     }
 
     #[test]
     fn old_replica_set_is_required_until_closed() {
-        let (history, fourth) = cluster_with_joining_node();
-        let all = all_up(&history);
+        let (history, fourth) = make_cluster_with_joining_node();
+        let all = make_all_nodes_up(&history);
         let open = history.partitions_in_transition().len() as u32;
         let old = history.head().members().iter().find(|it| it.uid != fourth.uid).unwrap().uid;
         // With one node of the old set {1,2,3} down, writes need both of the others. The fourth
         // node does not help.
-        let three = without(&all, old);
-        let each = stop_impact_by_node(&history, &three);
+        let three = with_node_down(&all, old);
+        let each = compute_stop_impact_by_node(&history, &three);
         for (uid, safety) in &each {
             match *uid == fourth.uid {
                 true => assert!(
                     safety.partitions < open,
                     "only partitions whose new set has two of three nodes up should be affected"
                 ),
-                false => assert!(safety.partitions >= open, "{uid}: {safety:?}, partitions in transition: {open}"),
+                false => assert!(
+                    safety.partitions >= open,
+                    "{uid}: {safety:?}, partitions in transition: {open}"
+                ),
             }
         }
         assert_eq!(min_live_copies(&history, &three.up, &[]), 2);
         assert_eq!(
-            quorum_availability(&history, &default_keyspace(&history), &three).put_fault_tolerance,
+            compute_quorum_availability(&history, &get_default_keyspace(&history), &three)
+                .put_fault_tolerance,
             0
         );
         let two = min_live_copies(&history, &all.up, &[old]);
@@ -362,18 +377,18 @@ mod tests {
 
     #[test]
     fn lowering_n_reduces_live_copies() {
-        let history = with_quorum(5, 3, 3, 6);
-        let fewer = Keyspace { n: 3, r: 2, w: 2, ..default_keyspace(&history) };
+        let history = make_history_with_quorum(5, 3, 3, 6);
+        let fewer = Keyspace { n: 3, r: 2, w: 2, ..get_default_keyspace(&history) };
         let child = history.head().with_changes(&[Change::SetKeyspace(fewer)], Vec::new(), None);
-        let (child, up) = (child.unwrap(), all_up(&history).up);
+        let (child, up) = (child.unwrap(), make_all_nodes_up(&history).up);
         assert_eq!(min_live_copies(&history, &up, &[]), 5);
-        assert_eq!(min_live_copies_after(&history, &child, &up, &[]), 3);
+        assert_eq!(min_live_copies_after_transition(&history, &child, &up, &[]), 3);
     }
 
     #[test]
     fn data_loss_considers_only_readable_replica_sets() {
-        let (history, fourth) = cluster_with_joining_node();
-        let id = default_keyspace(&history).id();
+        let (history, fourth) = make_cluster_with_joining_node();
+        let id = get_default_keyspace(&history).id();
         // Complete the transition. With N=3 and W=2, any two replicas together hold every write.
         let mut moved = history.clone();
         for _ in 0..3 {
@@ -382,7 +397,7 @@ mod tests {
                 moved = moved.with_closed(member.uid).unwrap_or(moved);
             }
         }
-        let all = all_up(&moved);
+        let all = make_all_nodes_up(&moved);
         let loss_of = |history: &History, dead: &[Uid]| {
             estimate_data_loss(history, id, &all, &dead.iter().copied().collect(), &BTreeMap::new())
         };
@@ -401,8 +416,8 @@ mod tests {
     #[test]
     fn writes_missing_from_all_survivors_count_as_lost() {
         // With N=2 and W=2, a write is on a single replica only if the request asked for W=1.
-        let history = with_quorum(2, 1, 2, 3);
-        let (id, all) = (default_keyspace(&history).id(), all_up(&history));
+        let history = make_history_with_quorum(2, 1, 2, 3);
+        let (id, all) = (get_default_keyspace(&history).id(), make_all_nodes_up(&history));
         let [dead, one, other] = [0, 1, 2].map(|at: usize| history.head().members()[at].uid);
         let gap = |by| DataGap { evidence: by, matched_at_ms: Some(7) };
         let ahead = |lacking: &[Uid], by| {
@@ -421,7 +436,7 @@ mod tests {
         assert_eq!(ahead(&[one], Evidence::Divergence), shared(one));
         assert_eq!(ahead(&[one, other], Evidence::NoReport), shared(one) + shared(other));
         // With three copies, one complete surviving replica is enough.
-        let three = with_quorum(3, 2, 2, 3);
+        let three = make_history_with_quorum(3, 2, 2, 3);
         let gaps = [((one, dead), gap(Evidence::Hints))].into();
         assert_eq!(
             estimate_data_loss(&three, id, &all, &[dead].into(), &gaps),
@@ -431,28 +446,32 @@ mod tests {
 
     #[test]
     fn node_that_lost_data_is_not_a_surviving_copy() {
-        let history = with_quorum(2, 1, 2, 2);
-        let mut present = all_up(&history);
-        let id = default_keyspace(&history).id();
+        let history = make_history_with_quorum(2, 1, 2, 2);
+        let mut node_states = make_all_nodes_up(&history);
+        let id = get_default_keyspace(&history).id();
         let [dead, lossy] = [0, 1].map(|at: usize| history.head().members()[at].uid);
-        let lost = |present: &NodeStates| {
-            estimate_data_loss(&history, id, present, &[dead].into(), &BTreeMap::new())
+        let lost = |node_states: &NodeStates| {
+            estimate_data_loss(&history, id, node_states, &[dead].into(), &BTreeMap::new())
         };
-        assert_eq!(lost(&present), DataLoss::default());
-        present.read_eligible.remove(&lossy);
-        assert_eq!(lost(&present).without_copy, 256, "the remaining replica may be empty");
+        assert_eq!(lost(&node_states), DataLoss::default());
+        node_states.read_eligible.remove(&lossy);
+        assert_eq!(lost(&node_states).without_copy, 256, "the remaining replica may be empty");
     }
 
     #[test]
-    fn fault_tolerance_is_that_of_the_worst_partition() {
-        let history = with_quorum(3, 2, 3, 6);
-        let (strict, all) = (default_keyspace(&history), all_up(&history));
-        let before = quorum_availability(&history, &strict, &all);
+    fn worst_partition_determines_fault_tolerance() {
+        let history = make_history_with_quorum(3, 2, 3, 6);
+        let (strict, all) = (get_default_keyspace(&history), make_all_nodes_up(&history));
+        let before = compute_quorum_availability(&history, &strict, &all);
         assert_eq!(
             (before.puts_fail, before.get_fault_tolerance, before.put_fault_tolerance),
             (0, 1, 0)
         );
-        let now = quorum_availability(&history, &strict, &without(&all, *all.up.first().unwrap()));
+        let now = compute_quorum_availability(
+            &history,
+            &strict,
+            &with_node_down(&all, *all.up.first().unwrap()),
+        );
         assert_eq!((now.gets_fail, now.get_fault_tolerance), (0, 0));
         assert!(
             (100..=160).contains(&now.puts_fail),
@@ -460,6 +479,6 @@ mod tests {
             now.puts_fail
         );
         let what_if = Keyspace { r: 1, w: 1, ..strict };
-        assert_eq!(quorum_availability(&history, &what_if, &all).put_fault_tolerance, 2);
+        assert_eq!(compute_quorum_availability(&history, &what_if, &all).put_fault_tolerance, 2);
     }
 }

@@ -44,7 +44,7 @@ pub struct MemberHealth {
 
 /// The current availability of a keyspace, expressed as the number of partitions in each state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Margins {
+pub struct QuorumMargins {
     /// The total number of partitions in the keyspace.
     pub partitions: u32,
     /// The number of partitions in which gets fail.
@@ -76,19 +76,19 @@ pub struct HealthSummary {
 }
 
 /// Aggregates per-partition availability into the quorum margins of a keyspace.
-pub fn margins(
+pub fn compute_margins(
     keyspace: &Keyspace,
-    services: impl IntoIterator<Item = PartitionAvailability>,
-) -> Margins {
-    let mut margins = Margins { worst_partition: (0, i32::MAX), ..Margins::default() };
-    for (at, service) in (0..).zip(services) {
+    availabilities: impl IntoIterator<Item = PartitionAvailability>,
+) -> QuorumMargins {
+    let mut margins = QuorumMargins { worst_partition: (0, i32::MAX), ..QuorumMargins::default() };
+    for (at, service) in (0..).zip(availabilities) {
         let is_last = (service.gets.spare == 0 && keyspace.r < keyspace.n)
             || (service.puts.spare == 0 && keyspace.w < keyspace.n);
         let is_short = service.is_below_quorum();
         margins.partitions += 1;
         margins.gets_fail += u32::from(service.gets.fail);
         margins.puts_fail += u32::from(service.puts.fail);
-        margins.by_fallbacks += u32::from(is_short && !service.fails());
+        margins.by_fallbacks += u32::from(is_short && !service.has_failures());
         margins.no_margin += u32::from(is_last && !is_short);
         if service.spare() < margins.worst_partition.1 {
             margins.worst_partition = (at, service.spare());
@@ -98,7 +98,10 @@ pub fn margins(
 }
 
 /// Builds the health summary from the state of the members and keyspaces.
-pub fn summarize(members: &MemberHealth, keyspaces: &[(&Keyspace, Margins)]) -> HealthSummary {
+pub fn summarize_health(
+    members: &MemberHealth,
+    keyspaces: &[(&Keyspace, QuorumMargins)],
+) -> HealthSummary {
     let MemberHealth { missing, lost_data, full, drained, .. } = members;
     let is_critical = keyspaces.iter().any(|(_, m)| m.gets_fail + m.puts_fail > 0);
     let is_healthy = missing.is_empty() && lost_data.is_empty() && full.is_empty();
@@ -109,13 +112,13 @@ pub fn summarize(members: &MemberHealth, keyspaces: &[(&Keyspace, Margins)]) -> 
     };
     HealthSummary {
         severity: level,
-        headline: headline(members),
-        impact: impact(keyspaces),
-        next: next_command(members),
+        headline: format_headline(members),
+        impact: format_impact(keyspaces),
+        next: suggest_next_command(members),
     }
 }
 
-fn headline(members: &MemberHealth) -> String {
+fn format_headline(members: &MemberHealth) -> String {
     let MemberHealth { missing, lost_data, full, drained, .. } = members;
     let one = |m: &MissingMember| match m.was_seen {
         true => format!("{} down {}", m.name, format_duration(m.for_ms)),
@@ -155,8 +158,8 @@ fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String
     }
 }
 
-fn impact(keyspaces: &[(&Keyspace, Margins)]) -> String {
-    let word = |failing: fn(&Margins) -> u32| {
+fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)]) -> String {
+    let word = |failing: fn(&QuorumMargins) -> u32| {
         let all = keyspaces.iter().all(|(_, m)| failing(m) == m.partitions);
         match keyspaces.iter().any(|(_, m)| failing(m) > 0) {
             true if all => "FAIL",
@@ -194,7 +197,7 @@ fn format_quorum(keyspace: &Keyspace) -> String {
     format!("{} (N{} R{} W{}{mode})", keyspace.name, keyspace.n, keyspace.r, keyspace.w)
 }
 
-fn next_command(members: &MemberHealth) -> String {
+fn suggest_next_command(members: &MemberHealth) -> String {
     let MemberHealth { missing, lost_data, full, drained, .. } = members;
     match (missing.as_slice(), drained.as_slice(), full.as_slice()) {
         ([one], ..) => format!("kvctl nodes show {}", one.name),
@@ -216,7 +219,7 @@ mod tests {
     use super::*;
     use crate::health::availability::RequestAvailability;
 
-    fn keyspace(name: &str, r: u8, w: u8) -> Keyspace {
+    fn make_keyspace(name: &str, r: u8, w: u8) -> Keyspace {
         let mode = Mode::Strict;
         Keyspace {
             name: name.into(),
@@ -238,7 +241,7 @@ mod tests {
 
     /// Returns the margins for partitions in which `live` replicas accept puts and `readable`
     /// replicas serve gets.
-    fn margins_for(keyspace: &Keyspace, live: &[u8], readable: &[u8]) -> Margins {
+    fn make_margins(keyspace: &Keyspace, live: &[u8], readable: &[u8]) -> QuorumMargins {
         let answers = |there: u8, needed: u8| {
             let spare = i32::from(there) - i32::from(needed);
             RequestAvailability { fail: spare < 0 && keyspace.mode == Mode::Strict, spare }
@@ -247,10 +250,10 @@ mod tests {
             gets: answers(*readable, keyspace.r),
             puts: answers(*live, keyspace.w),
         };
-        margins(keyspace, live.iter().zip(readable).map(service))
+        compute_margins(keyspace, live.iter().zip(readable).map(service))
     }
 
-    fn missing(names: &[(&str, u64)]) -> MemberHealth {
+    fn make_health_with_missing_members(names: &[(&str, u64)]) -> MemberHealth {
         let missing = |(name, for_ms): &(&str, u64)| MissingMember {
             name: (*name).into(),
             for_ms: *for_ms,
@@ -265,87 +268,94 @@ mod tests {
 
     #[test]
     fn healthy_cluster_needs_no_action() {
-        let default = keyspace("default", 2, 2);
+        let default = make_keyspace("default", 2, 2);
         let members = MemberHealth { count: 3, ..MemberHealth::default() };
-        let verdict =
-            summarize(&members, &[(&default, margins_for(&default, &[3; 256], &[3; 256]))]);
-        assert_eq!(verdict.severity, Severity::Ok);
-        assert_eq!(verdict.headline, "all 3 nodes up");
-        assert_eq!(verdict.impact, "reads ok, writes ok");
-        assert_eq!(verdict.next, "");
+        let summary =
+            summarize_health(&members, &[(&default, make_margins(&default, &[3; 256], &[3; 256]))]);
+        assert_eq!(summary.severity, Severity::Ok);
+        assert_eq!(summary.headline, "all 3 nodes up");
+        assert_eq!(summary.impact, "reads ok, writes ok");
+        assert_eq!(summary.next, "");
     }
 
     #[test]
     fn one_node_down_reduces_margin() {
-        let default = keyspace("default", 2, 2);
-        let margins = margins_for(&default, &[3, 2, 2, 3], &[3, 2, 2, 3]);
+        let default = make_keyspace("default", 2, 2);
+        let margins = make_margins(&default, &[3, 2, 2, 3], &[3, 2, 2, 3]);
         assert_eq!(margins.worst_partition, (1, 0));
-        let verdict = summarize(&missing(&[("n2", 192_000)]), &[(&default, margins)]);
-        assert_eq!(verdict.severity, Severity::Degraded);
-        assert_eq!(verdict.headline, "n2 down 3m12s");
+        let summary = summarize_health(
+            &make_health_with_missing_members(&[("n2", 192_000)]),
+            &[(&default, margins)],
+        );
+        assert_eq!(summary.severity, Severity::Degraded);
+        assert_eq!(summary.headline, "n2 down 3m12s");
         let impact =
             "reads ok, writes ok; default (N3 R2 W2 strict) has 2/4 partitions with margin 0";
-        assert_eq!(verdict.impact, impact);
+        assert_eq!(summary.impact, impact);
     }
 
     #[test]
     fn a_keyspace_below_its_quorum_is_critical() {
-        let billing = keyspace("billing", 2, 3);
-        let margins = margins_for(&billing, &[3, 2], &[3, 2]);
-        let both = missing(&[("n2", 500), ("n3", 61_000)]);
-        let verdict = summarize(&both, &[(&billing, margins)]);
-        assert_eq!(verdict.severity, Severity::Critical);
-        assert_eq!(verdict.headline, "n2 down 500ms and n3 down 1m01s");
-        assert!(verdict.impact.starts_with("reads ok, writes FAIL in part"), "{}", verdict.impact);
-        assert!(verdict.impact.contains("billing (N3 R2 W3 strict) fails puts in 1/2 partitions"));
-        assert_eq!(verdict.next, "kvctl nodes list");
+        let billing = make_keyspace("billing", 2, 3);
+        let margins = make_margins(&billing, &[3, 2], &[3, 2]);
+        let both = make_health_with_missing_members(&[("n2", 500), ("n3", 61_000)]);
+        let summary = summarize_health(&both, &[(&billing, margins)]);
+        assert_eq!(summary.severity, Severity::Critical);
+        assert_eq!(summary.headline, "n2 down 500ms and n3 down 1m01s");
+        assert!(summary.impact.starts_with("reads ok, writes FAIL in part"), "{}", summary.impact);
+        assert!(summary.impact.contains("billing (N3 R2 W3 strict) fails puts in 1/2 partitions"));
+        assert_eq!(summary.next, "kvctl nodes list");
     }
 
     #[test]
     fn use_of_fallbacks_is_reported_as_degraded() {
-        let sloppy = Keyspace { mode: Mode::Sloppy, ..keyspace("default", 2, 2) };
-        let margins = margins_for(&sloppy, &[3, 1, 2], &[3, 1, 2]);
+        let sloppy = Keyspace { mode: Mode::Sloppy, ..make_keyspace("default", 2, 2) };
+        let margins = make_margins(&sloppy, &[3, 1, 2], &[3, 1, 2]);
         assert_eq!(
             (margins.by_fallbacks, margins.no_margin, margins.worst_partition),
             (1, 1, (1, -1))
         );
-        let verdict = summarize(&missing(&[("n2", 500), ("n3", 500)]), &[(&sloppy, margins)]);
-        assert_eq!(verdict.severity, Severity::Degraded);
+        let summary = summarize_health(
+            &make_health_with_missing_members(&[("n2", 500), ("n3", 500)]),
+            &[(&sloppy, margins)],
+        );
+        assert_eq!(summary.severity, Severity::Degraded);
         let impact = "reads ok, writes ok; default (N3 R2 W2) needs fallbacks in 1/3 partitions, where \
              gets may miss the latest write and scans may miss keys; default (N3 R2 W2) has 1/3 \
              partitions with margin 0";
-        assert_eq!(verdict.impact, impact);
+        assert_eq!(summary.impact, impact);
     }
 
     #[test]
-    fn a_node_that_lost_data_counts_in_puts_and_not_in_strict_gets() {
-        let strict = keyspace("billing", 2, 2);
-        let can = margins_for(&strict, &[3, 2], &[2, 1]);
+    fn node_that_lost_data_counts_toward_write_quorum_but_not_strict_read_quorum() {
+        let strict = make_keyspace("billing", 2, 2);
+        let can = make_margins(&strict, &[3, 2], &[2, 1]);
         assert_eq!((can.gets_fail, can.puts_fail, can.no_margin), (1, 0, 1));
-        let default = keyspace("default", 2, 2);
+        let default = make_keyspace("default", 2, 2);
         let lost_data = vec!["n2".to_owned()];
         let members = MemberHealth { count: 3, lost_data, ..MemberHealth::default() };
-        let verdict = summarize(&members, &[(&default, margins_for(&default, &[3], &[2]))]);
-        assert_eq!(verdict.severity, Severity::Degraded);
+        let summary = summarize_health(&members, &[(&default, make_margins(&default, &[3], &[2]))]);
+        assert_eq!(summary.severity, Severity::Degraded);
         assert_eq!(
-            verdict.headline,
+            summary.headline,
             "n2 lost data and is excluded from read quorums until it is in sync"
         );
     }
 
     #[test]
     fn full_disks_and_drained_nodes_are_reported() {
-        let default = keyspace("default", 2, 2);
+        let default = make_keyspace("default", 2, 2);
         let full = vec!["n2".to_owned()];
         let members = MemberHealth { count: 3, full, ..MemberHealth::default() };
-        let one_full = summarize(&members, &[(&default, margins_for(&default, &[2; 4], &[3; 4]))]);
+        let one_full =
+            summarize_health(&members, &[(&default, make_margins(&default, &[2; 4], &[3; 4]))]);
         assert_eq!(one_full.severity, Severity::Degraded);
         assert_eq!(one_full.headline, "n2 rejects puts because its disk is full");
         assert_eq!(one_full.next, "kvctl nodes show n2");
         let drained = ["n1", "n2", "n3"].map(str::to_owned).into();
         let members = MemberHealth { count: 3, drained, ..MemberHealth::default() };
         let all_drained =
-            summarize(&members, &[(&default, margins_for(&default, &[1; 4], &[1; 4]))]);
+            summarize_health(&members, &[(&default, make_margins(&default, &[1; 4], &[1; 4]))]);
         assert_eq!(all_drained.severity, Severity::Critical);
         assert_eq!(
             all_drained.headline,

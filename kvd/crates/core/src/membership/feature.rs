@@ -46,7 +46,7 @@ impl Level {
 
     /// Returns the highest level whose features may be used, given that `self` is the active level
     /// and `lowest` is the lowest level that any member supports.
-    pub fn usable(self, lowest: Self) -> Self {
+    pub fn usable_level(self, lowest: Self) -> Self {
         if self > Self::UNANNOUNCED { self } else { self.min(lowest) }
     }
 
@@ -185,7 +185,7 @@ impl Announcements {
 
 /// The cluster state that a node uses to decide whether to activate a protocol level.
 #[derive(Clone, Copy, Debug)]
-pub struct Readiness {
+pub struct ActivationReadiness {
     /// The lowest level among all members, including those that are down, joining or leaving.
     pub lowest: Level,
     /// The number of members.
@@ -196,7 +196,7 @@ pub struct Readiness {
     pub peers_agree: bool,
 }
 
-impl Readiness {
+impl ActivationReadiness {
     /// Returns the protocol level to activate, if any. A node that is isolated or out of date does
     /// not activate a level, because it may have missed a member's rollback or the addition of an
     /// older node.
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn announcement(start: u64, level: u32) -> Announcement {
+    fn make_announcement(start: u64, level: u32) -> Announcement {
         Announcement { start, level: Level(level), version: String::new(), commit: String::new() }
     }
 
@@ -228,10 +228,10 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_usable_only_after_activation_and_then_permanently() {
-        assert_eq!(Level(2).usable(Level(1)), Level(1));
-        assert_eq!(Level(2).usable(Level(3)), Level(2));
-        assert_eq!(Level(3).usable(Level(1)), Level(3));
+    fn level_becomes_permanently_usable_after_activation() {
+        assert_eq!(Level(2).usable_level(Level(1)), Level(1));
+        assert_eq!(Level(2).usable_level(Level(3)), Level(2));
+        assert_eq!(Level(3).usable_level(Level(1)), Level(3));
         assert!(Level(2).admits(Level(1)) && Level(3).admits(Level(4)));
         assert!(!Level(3).admits(Level(2)));
     }
@@ -239,37 +239,40 @@ mod tests {
     #[test]
     fn a_rollback_replaces_the_earlier_announcement() {
         let mut known = Announcements::default();
-        assert!(known.merge(Uid(1), announcement(5, 3)));
+        assert!(known.merge(Uid(1), make_announcement(5, 3)));
         assert_eq!(
             known.current(Uid(1), 6),
             None,
             "the member has restarted since its announcement"
         );
-        assert!(known.merge(Uid(1), announcement(6, 2)));
-        assert!(!known.merge(Uid(1), announcement(5, 3)));
-        assert_eq!(known.current(Uid(1), 6), Some(&announcement(6, 2)));
+        assert!(known.merge(Uid(1), make_announcement(6, 2)));
+        assert!(!known.merge(Uid(1), make_announcement(5, 3)));
+        assert_eq!(known.current(Uid(1), 6), Some(&make_announcement(6, 2)));
     }
 
     #[test]
     fn the_digest_changes_with_the_level_but_not_with_a_restart() {
         let mut known = Announcements::default();
-        known.merge(Uid(1), announcement(1, 2));
+        known.merge(Uid(1), make_announcement(1, 2));
         let before = known.digest();
-        known.merge(Uid(1), announcement(2, 2));
+        known.merge(Uid(1), make_announcement(2, 2));
         assert_eq!(known.digest(), before);
-        known.merge(Uid(1), announcement(3, 3));
+        known.merge(Uid(1), make_announcement(3, 3));
         assert_ne!(known.digest(), before);
         assert_eq!(known.retain(|_| false), [Uid(1)]);
     }
 
     #[test]
-    fn only_an_informed_node_activates_and_the_level_never_falls() {
-        let ready = Readiness { lowest: Level(3), members: 4, up: 3, peers_agree: true };
+    fn activation_requires_agreeing_majority_and_never_lowers_level() {
+        let ready = ActivationReadiness { lowest: Level(3), members: 4, up: 3, peers_agree: true };
         assert_eq!(ready.level_to_activate(Level(2)), Some(Level(3)));
         assert_eq!(ready.level_to_activate(Level(3)), None);
         assert_eq!(ready.level_to_activate(Level(4)), None);
-        assert_eq!(Readiness { up: 2, ..ready }.level_to_activate(Level(2)), None);
-        assert_eq!(Readiness { peers_agree: false, ..ready }.level_to_activate(Level(2)), None);
+        assert_eq!(ActivationReadiness { up: 2, ..ready }.level_to_activate(Level(2)), None);
+        assert_eq!(
+            ActivationReadiness { peers_agree: false, ..ready }.level_to_activate(Level(2)),
+            None
+        );
     }
 
     proptest! {
@@ -279,10 +282,10 @@ mod tests {
         ) {
             let (mut forward, mut backward) = (Announcements::default(), Announcements::default());
             for (uid, start, level) in &received {
-                forward.merge(Uid(*uid), announcement(*start, *level));
+                forward.merge(Uid(*uid), make_announcement(*start, *level));
             }
             for (uid, start, level) in received.iter().rev() {
-                backward.merge(Uid(*uid), announcement(*start, *level));
+                backward.merge(Uid(*uid), make_announcement(*start, *level));
             }
             prop_assert_eq!(forward, backward);
         }

@@ -80,10 +80,10 @@ impl Codec<GossipIdentity> for PacketCodec {
         if buf.remaining_mut() < 2 * IDENTITY_BYTES + 2 + 1 + IDENTITY_BYTES + 1 {
             return Err(MalformedPacket);
         }
-        put_identity(&mut buf, &header.src);
+        encode_identity(&mut buf, &header.src);
         buf.put_u16(header.src_incarnation);
-        put_identity(&mut buf, &header.dst);
-        put_message(&mut buf, &header.message);
+        encode_identity(&mut buf, &header.dst);
+        encode_message(&mut buf, &header.message);
         Ok(())
     }
 
@@ -92,10 +92,10 @@ impl Codec<GossipIdentity> for PacketCodec {
         mut buf: impl Buf,
     ) -> Result<Header<GossipIdentity>, MalformedPacket> {
         Ok(Header {
-            src: get_identity(&mut buf)?,
+            src: decode_identity(&mut buf)?,
             src_incarnation: buf.try_get_u16().map_err(|_| MalformedPacket)?,
-            dst: get_identity(&mut buf)?,
-            message: get_message(&mut buf)?,
+            dst: decode_identity(&mut buf)?,
+            message: decode_message(&mut buf)?,
         })
     }
 
@@ -107,7 +107,7 @@ impl Codec<GossipIdentity> for PacketCodec {
         if buf.remaining_mut() < MEMBER_BYTES {
             return Err(MalformedPacket);
         }
-        put_identity(&mut buf, member.id());
+        encode_identity(&mut buf, member.id());
         buf.put_u16(member.incarnation());
         buf.put_u8(match member.state() {
             State::Alive => 0,
@@ -121,7 +121,7 @@ impl Codec<GossipIdentity> for PacketCodec {
         &mut self,
         mut buf: impl Buf,
     ) -> Result<foca::Member<GossipIdentity>, MalformedPacket> {
-        let name = get_identity(&mut buf)?;
+        let name = decode_identity(&mut buf)?;
         let incarnation = buf.try_get_u16().map_err(|_| MalformedPacket)?;
         let state = match buf.try_get_u8() {
             Ok(0) => State::Alive,
@@ -133,13 +133,13 @@ impl Codec<GossipIdentity> for PacketCodec {
     }
 }
 
-fn put_identity(buf: &mut impl BufMut, name: &GossipIdentity) {
+fn encode_identity(buf: &mut impl BufMut, name: &GossipIdentity) {
     buf.put_u128(name.uid.0);
     buf.put_u64(name.start);
     buf.put_u32(name.rejoins);
 }
 
-fn get_identity(buf: &mut impl Buf) -> Result<GossipIdentity, MalformedPacket> {
+fn decode_identity(buf: &mut impl Buf) -> Result<GossipIdentity, MalformedPacket> {
     Ok(GossipIdentity {
         uid: Uid(buf.try_get_u128().map_err(|_| MalformedPacket)?),
         start: buf.try_get_u64().map_err(|_| MalformedPacket)?,
@@ -147,7 +147,7 @@ fn get_identity(buf: &mut impl Buf) -> Result<GossipIdentity, MalformedPacket> {
     })
 }
 
-fn put_message(buf: &mut impl BufMut, message: &Message<GossipIdentity>) {
+fn encode_message(buf: &mut impl BufMut, message: &Message<GossipIdentity>) {
     let (kind, number, third) = match message {
         Message::Ping(number) => (0, Some(number), None),
         Message::Ack(number) => (1, Some(number), None),
@@ -166,20 +166,20 @@ fn put_message(buf: &mut impl BufMut, message: &Message<GossipIdentity>) {
         buf.put_u8(*number);
     }
     if let Some(third) = third {
-        put_identity(buf, third);
+        encode_identity(buf, third);
     }
 }
 
-fn get_message(buf: &mut impl Buf) -> Result<Message<GossipIdentity>, MalformedPacket> {
+fn decode_message(buf: &mut impl Buf) -> Result<Message<GossipIdentity>, MalformedPacket> {
     let kind = buf.try_get_u8().map_err(|_| MalformedPacket)?;
     let mut number = || buf.try_get_u8().map_err(|_| MalformedPacket);
     Ok(match kind {
         0 => Message::Ping(number()?),
         1 => Message::Ack(number()?),
-        2 => Message::PingReq { probe_number: number()?, target: get_identity(buf)? },
-        3 => Message::IndirectPing { probe_number: number()?, origin: get_identity(buf)? },
-        4 => Message::IndirectAck { probe_number: number()?, target: get_identity(buf)? },
-        5 => Message::ForwardedAck { probe_number: number()?, origin: get_identity(buf)? },
+        2 => Message::PingReq { probe_number: number()?, target: decode_identity(buf)? },
+        3 => Message::IndirectPing { probe_number: number()?, origin: decode_identity(buf)? },
+        4 => Message::IndirectAck { probe_number: number()?, target: decode_identity(buf)? },
+        5 => Message::ForwardedAck { probe_number: number()?, origin: decode_identity(buf)? },
         6 => Message::Announce,
         7 => Message::Feed,
         8 => Message::Gossip,
@@ -192,7 +192,7 @@ fn get_message(buf: &mut impl Buf) -> Result<Message<GossipIdentity>, MalformedP
 /// Validates a gossip packet received from node `from`, and returns a copy with all updates about
 /// non-members removed. Fails if the packet is malformed, names a different sender, or is an
 /// indirect probe that involves a non-member.
-pub fn sanitize(
+pub fn sanitize_packet(
     packet: &[u8],
     from: Uid,
     is_member: impl Fn(Uid) -> bool,
@@ -237,13 +237,17 @@ mod tests {
     use super::*;
     use foca::Member;
 
-    fn identity(uid: u128) -> GossipIdentity {
+    fn make_identity(uid: u128) -> GossipIdentity {
         GossipIdentity { uid: Uid(uid), start: 7, rejoins: 1 }
     }
 
-    fn packet(message: Message<GossipIdentity>, members: &[Member<GossipIdentity>]) -> Vec<u8> {
+    fn encode_test_packet(
+        message: Message<GossipIdentity>,
+        members: &[Member<GossipIdentity>],
+    ) -> Vec<u8> {
         let mut packet = Vec::new();
-        let header = Header { src: identity(1), src_incarnation: 3, dst: identity(2), message };
+        let header =
+            Header { src: make_identity(1), src_incarnation: 3, dst: make_identity(2), message };
         PacketCodec.encode_header(&header, &mut packet).unwrap();
         packet.put_u16(members.len() as u16);
         members.iter().for_each(|member| PacketCodec.encode_member(member, &mut packet).unwrap());
@@ -252,7 +256,7 @@ mod tests {
 
     #[test]
     fn packets_round_trip() {
-        let (origin, target) = (identity(3), identity(3));
+        let (origin, target) = (make_identity(3), make_identity(3));
         let probe_number = 9;
         for message in [
             Message::Ping(200),
@@ -267,15 +271,15 @@ mod tests {
             Message::Broadcast,
             Message::TurnUndead,
         ] {
-            let packet = packet(message.clone(), &[]);
+            let packet = encode_test_packet(message.clone(), &[]);
             let header = PacketCodec.decode_header(&packet[..]).unwrap();
             assert_eq!(
                 (header.src, header.dst, header.message),
-                (identity(1), identity(2), message)
+                (make_identity(1), make_identity(2), message)
             );
         }
         for state in [State::Alive, State::Suspect, State::Down] {
-            let (member, mut bytes) = (Member::new(identity(5), 70, state), Vec::new());
+            let (member, mut bytes) = (Member::new(make_identity(5), 70, state), Vec::new());
             PacketCodec.encode_member(&member, &mut bytes).unwrap();
             assert_eq!(bytes.len(), MEMBER_BYTES);
             assert_eq!(PacketCodec.decode_member(&bytes[..]), Ok(member));
@@ -284,40 +288,55 @@ mod tests {
 
     #[test]
     fn updates_about_non_members_are_dropped() {
-        let members =
-            [Member::alive(identity(2)), Member::alive(identity(66)), Member::down(identity(3))];
+        let members = [
+            Member::alive(make_identity(2)),
+            Member::alive(make_identity(66)),
+            Member::down(make_identity(3)),
+        ];
         let is_member = |uid: Uid| uid.0 < 10;
-        let received = packet(Message::Gossip, &members);
+        let received = encode_test_packet(Message::Gossip, &members);
         let kept = [members[0].clone(), members[2].clone()];
-        assert_eq!(sanitize(&received, Uid(1), is_member), Ok(packet(Message::Gossip, &kept)));
         assert_eq!(
-            sanitize(&received, Uid(2), is_member),
+            sanitize_packet(&received, Uid(1), is_member),
+            Ok(encode_test_packet(Message::Gossip, &kept))
+        );
+        assert_eq!(
+            sanitize_packet(&received, Uid(2), is_member),
             Err(MalformedPacket),
             "a packet with a different sender should be rejected"
         );
-        let about = Message::PingReq { target: identity(66), probe_number: 1 };
-        assert_eq!(sanitize(&packet(about, &[]), Uid(1), is_member), Err(MalformedPacket));
-    }
-
-    #[test]
-    fn truncated_or_oversized_packet_is_rejected() {
-        let whole =
-            packet(Message::Gossip, &[Member::alive(identity(2)), Member::down(identity(3))]);
-        let header = whole.len() - 2 - 2 * MEMBER_BYTES;
-        for end in (0..whole.len()).filter(|end| *end != header) {
-            assert_eq!(sanitize(&whole[..end], Uid(1), |_| true), Err(MalformedPacket), "{end}");
-        }
-        let long = [whole.clone(), vec![0]].concat();
-        assert_eq!(sanitize(&long, Uid(1), |_| true), Err(MalformedPacket));
+        let about = Message::PingReq { target: make_identity(66), probe_number: 1 };
         assert_eq!(
-            sanitize(&vec![0; PACKET_BYTES_MAX + 1], Uid(1), |_| true),
+            sanitize_packet(&encode_test_packet(about, &[]), Uid(1), is_member),
             Err(MalformedPacket)
         );
     }
 
     #[test]
-    fn identity_conflict_is_won_by_later_start_then_later_rejoin() {
-        let before = identity(1);
+    fn truncated_or_oversized_packet_is_rejected() {
+        let whole = encode_test_packet(
+            Message::Gossip,
+            &[Member::alive(make_identity(2)), Member::down(make_identity(3))],
+        );
+        let header = whole.len() - 2 - 2 * MEMBER_BYTES;
+        for end in (0..whole.len()).filter(|end| *end != header) {
+            assert_eq!(
+                sanitize_packet(&whole[..end], Uid(1), |_| true),
+                Err(MalformedPacket),
+                "{end}"
+            );
+        }
+        let long = [whole.clone(), vec![0]].concat();
+        assert_eq!(sanitize_packet(&long, Uid(1), |_| true), Err(MalformedPacket));
+        assert_eq!(
+            sanitize_packet(&vec![0; PACKET_BYTES_MAX + 1], Uid(1), |_| true),
+            Err(MalformedPacket)
+        );
+    }
+
+    #[test]
+    fn identity_with_higher_start_or_rejoin_count_wins_conflict() {
+        let before = make_identity(1);
         let returned = before.renew().unwrap();
         let restarted = GossipIdentity { start: 8, rejoins: 0, ..before };
         assert!(returned.win_addr_conflict(&before) && restarted.win_addr_conflict(&returned));

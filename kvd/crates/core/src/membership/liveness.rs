@@ -278,7 +278,7 @@ mod tests {
         }
 
         /// Returns a scenario in which the member has been connected for one second.
-        fn linked() -> Self {
+        fn with_connected_member() -> Self {
             let mut scenario = Self::new();
             (scenario.linked, scenario.seen) = (true, true);
             scenario.advance(1_000);
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn unreachable_node_is_suspected_immediately_then_declared_down() {
-        let mut scenario = Scenario::linked();
+        let mut scenario = Scenario::with_connected_member();
         scenario.linked = false;
         scenario.advance(5_000);
         assert_eq!(
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn node_reachable_by_others_stays_up() {
-        let mut scenario = Scenario::linked();
+        let mut scenario = Scenario::with_connected_member();
         scenario.linked = false;
         scenario.advance(400);
         scenario.gossip = GossipState::Alive; // the member refuted the suspicion
@@ -352,8 +352,8 @@ mod tests {
     }
 
     #[test]
-    fn direct_observation_decides_without_witnesses() {
-        let mut scenario = Scenario::linked();
+    fn isolated_node_relies_on_its_own_observation() {
+        let mut scenario = Scenario::with_connected_member();
         scenario.linked = false;
         scenario.advance(400);
         scenario.gossip = GossipState::Alive;
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn responsive_node_is_up_despite_gossip() {
-        let mut scenario = Scenario::linked();
+        let mut scenario = Scenario::with_connected_member();
         scenario.gossip = GossipState::Down;
         scenario.advance(2_000);
         assert_eq!(scenario.monitor.state(), State::Up);
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn short_outage_does_not_mark_node_down() {
-        let mut scenario = Scenario::linked();
+        let mut scenario = Scenario::with_connected_member();
         for _ in 0..10 {
             scenario.linked = false;
             scenario.advance(2_000);
@@ -396,9 +396,9 @@ mod tests {
     }
 
     #[test]
-    fn returning_node_is_up_on_connect_or_after_gossip_delay() {
+    fn recovered_node_is_marked_up_on_connect_or_after_gossip_delay() {
         for (linked, within_ms) in [(true, 50), (false, INDIRECT_UP_DELAY_MS + 50)] {
-            let mut scenario = Scenario::linked();
+            let mut scenario = Scenario::with_connected_member();
             scenario.linked = false;
             scenario.advance(5_000);
             assert_eq!(scenario.monitor.state(), State::Down);
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn node_never_seen_is_unknown_then_down() {
+    fn unseen_node_transitions_from_unknown_to_down() {
         let mut scenario = Scenario::new();
         scenario.advance(FIRST_LINK_TIMEOUT_MS + SUSPICION_TIMEOUT_MS);
         assert_eq!(scenario.monitor.state(), State::Unknown);
@@ -421,7 +421,7 @@ mod tests {
 
     #[test]
     fn local_pause_does_not_count_toward_suspicion_timeout() {
-        let mut scenario = Scenario::linked();
+        let mut scenario = Scenario::with_connected_member();
         scenario.linked = false;
         scenario.advance(500);
         scenario.now_ms += 60_000; // the observing node was paused

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
     use crate::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Member, Mode};
 
-    fn member(i: u128) -> Member {
+    fn make_member(i: u128) -> Member {
         Member {
             uid: Uid(i),
             name: format!("n{i}"),
@@ -46,7 +46,7 @@ mod tests {
         }
     }
 
-    fn layout(members: u128, n: u8, w: u8) -> History {
+    fn make_history(members: u128, n: u8, w: u8) -> History {
         let keyspace = Keyspace {
             name: "default".into(),
             n,
@@ -63,52 +63,58 @@ mod tests {
             generation: 0,
             original_name: None,
         };
-        let members = (1..=members).map(member).collect();
+        let members = (1..=members).map(make_member).collect();
         History::new(Layout::genesis("test", members, keyspace).unwrap())
     }
 
-    fn caught_up(layout: &History, matched: &[u128]) -> bool {
+    fn is_node_1_caught_up(layout: &History, matched: &[u128]) -> bool {
         is_caught_up(layout, Uid(1), &matched.iter().map(|uid| Uid(*uid)).collect())
     }
 
     #[test]
     fn node_is_caught_up_after_syncing_with_all_other_replicas() {
         for w in 1..=3 {
-            let layout = layout(3, 3, w);
+            let layout = make_history(3, 3, w);
             assert!(
-                !caught_up(&layout, &[]) && !caught_up(&layout, &[2]) && !caught_up(&layout, &[3])
+                !is_node_1_caught_up(&layout, &[])
+                    && !is_node_1_caught_up(&layout, &[2])
+                    && !is_node_1_caught_up(&layout, &[3])
             );
-            assert!(caught_up(&layout, &[2, 3]));
+            assert!(is_node_1_caught_up(&layout, &[2, 3]));
         }
         assert!(
-            !caught_up(&layout(5, 5, 3), &[2, 3, 5]) && caught_up(&layout(5, 5, 3), &[2, 3, 4, 5])
+            !is_node_1_caught_up(&make_history(5, 5, 3), &[2, 3, 5])
+                && is_node_1_caught_up(&make_history(5, 5, 3), &[2, 3, 4, 5])
         );
-        assert!(caught_up(&layout(3, 1, 1), &[]), "no other node has a copy");
+        assert!(is_node_1_caught_up(&make_history(3, 1, 1), &[]), "no other node has a copy");
     }
 
     #[test]
     fn every_partition_of_the_node_must_be_in_sync() {
-        let layout = layout(6, 3, 2);
-        assert!(!caught_up(&layout, &[2, 3, 4, 5]), "some partition should be shared with node 6");
-        assert!(caught_up(&layout, &[2, 3, 4, 5, 6]));
+        let layout = make_history(6, 3, 2);
+        assert!(
+            !is_node_1_caught_up(&layout, &[2, 3, 4, 5]),
+            "some partition should be shared with node 6"
+        );
+        assert!(is_node_1_caught_up(&layout, &[2, 3, 4, 5, 6]));
     }
 
     #[test]
-    fn catching_up_during_rebalancing_needs_old_replicas_but_not_lost_ones() {
-        let first = layout(3, 3, 1);
+    fn catch_up_during_rebalancing_requires_old_replicas_unless_they_are_lost() {
+        let first = make_history(3, 3, 1);
         let add = |history: &History, change| {
             history
                 .with_child(history.head().with_changes(&[change], Vec::new(), None).unwrap())
                 .unwrap()
         };
-        let next = add(&first, Change::Add(member(4)));
+        let next = add(&first, Change::Add(make_member(4)));
         assert!(
-            !caught_up(&next, &[2, 4])
-                && !caught_up(&next, &[2, 3])
-                && caught_up(&next, &[2, 3, 4])
+            !is_node_1_caught_up(&next, &[2, 4])
+                && !is_node_1_caught_up(&next, &[2, 3])
+                && is_node_1_caught_up(&next, &[2, 3, 4])
         );
         let dead = add(&next, Change::Remove { uid: Uid(3), lost: true });
-        assert!(caught_up(&dead, &[2, 4]));
+        assert!(is_node_1_caught_up(&dead, &[2, 4]));
         let ours =
             next.shared_partitions(next.head().keyspace("default").unwrap().id(), Uid(1), Uid(3));
         assert_eq!(ours.len(), 256, "a partition should stay shared until its transfer completes");

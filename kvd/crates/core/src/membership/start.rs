@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 
 /// The information about one process start that a node announces to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Start {
+pub struct StartAnnouncement {
     /// The number of times the node has started, including this start.
     pub count: u64,
     /// The incarnation created by this start. It distinguishes two starts with the same count.
@@ -59,7 +59,7 @@ pub enum StartCheck {
 }
 
 /// Compares the start that a node announces with the newest start recorded for that node.
-pub fn check_start(recorded: Option<RecordedStart>, announced: Start) -> StartCheck {
+pub fn check_start(recorded: Option<RecordedStart>, announced: StartAnnouncement) -> StartCheck {
     let Some(recorded) = recorded else { return StartCheck::Newer };
     let is_the_same = recorded.incarnation == announced.incarnation;
     match recorded.count.cmp(&announced.count) {
@@ -74,7 +74,7 @@ pub fn check_start(recorded: Option<RecordedStart>, announced: Start) -> StartCh
 
 /// Returns whether the announced start recovered to a WAL position below the synced `position`, and
 /// the node has not yet detected the loss.
-fn has_undetected_loss(position: u64, announced: Start) -> bool {
+fn has_undetected_loss(position: u64, announced: StartAnnouncement) -> bool {
     announced.recovered != 0 && announced.recovered < position && !announced.knows_loss
 }
 
@@ -82,39 +82,51 @@ fn has_undetected_loss(position: u64, announced: Start) -> bool {
 mod tests {
     use super::*;
 
-    fn start(count: u64, incarnation: u128) -> Start {
+    fn make_start(count: u64, incarnation: u128) -> StartAnnouncement {
         let incarnation = Incarnation(incarnation);
-        Start { count, incarnation, recovered: 70, knows_loss: false }
+        StartAnnouncement { count, incarnation, recovered: 70, knows_loss: false }
     }
 
-    fn seen(count: u64, incarnation: u128) -> Option<RecordedStart> {
+    fn make_recorded_start(count: u64, incarnation: u128) -> Option<RecordedStart> {
         Some(RecordedStart { count, incarnation: Incarnation(incarnation), position: 70 })
     }
 
     #[test]
     fn start_is_classified_as_newer_known_or_rolled_back() {
-        assert_eq!(check_start(None, start(1, 7)), StartCheck::Newer);
-        assert_eq!(check_start(seen(1, 7), start(1, 7)), StartCheck::Known);
-        assert_eq!(check_start(seen(1, 7), start(2, 8)), StartCheck::Newer);
-        assert_eq!(check_start(seen(5, 7), start(2, 8)), StartCheck::RolledBack(5));
+        assert_eq!(check_start(None, make_start(1, 7)), StartCheck::Newer);
+        assert_eq!(check_start(make_recorded_start(1, 7), make_start(1, 7)), StartCheck::Known);
+        assert_eq!(check_start(make_recorded_start(1, 7), make_start(2, 8)), StartCheck::Newer);
+        assert_eq!(
+            check_start(make_recorded_start(5, 7), make_start(2, 8)),
+            StartCheck::RolledBack(5)
+        );
         // An older copy of the directory that has been started as many times as the original.
-        assert_eq!(check_start(seen(5, 7), start(5, 8)), StartCheck::RolledBack(5));
+        assert_eq!(
+            check_start(make_recorded_start(5, 7), make_start(5, 8)),
+            StartCheck::RolledBack(5)
+        );
     }
 
     #[test]
-    fn later_start_below_synced_position_has_lost_writes() {
-        let less = Start { recovered: 69, ..start(2, 8) };
-        assert_eq!(check_start(seen(1, 7), less), StartCheck::LostWrites);
-        assert_eq!(check_start(seen(1, 7), Start { knows_loss: true, ..less }), StartCheck::Newer);
-        assert_eq!(check_start(seen(1, 7), Start { recovered: 71, ..less }), StartCheck::Newer);
+    fn restart_below_synced_position_is_reported_as_lost_writes() {
+        let less = StartAnnouncement { recovered: 69, ..make_start(2, 8) };
+        assert_eq!(check_start(make_recorded_start(1, 7), less), StartCheck::LostWrites);
         assert_eq!(
-            check_start(seen(1, 7), Start { recovered: 0, ..less }),
+            check_start(make_recorded_start(1, 7), StartAnnouncement { knows_loss: true, ..less }),
+            StartCheck::Newer
+        );
+        assert_eq!(
+            check_start(make_recorded_start(1, 7), StartAnnouncement { recovered: 71, ..less }),
+            StartCheck::Newer
+        );
+        assert_eq!(
+            check_start(make_recorded_start(1, 7), StartAnnouncement { recovered: 0, ..less }),
             StartCheck::Newer,
             "an unreported position should be ignored"
         );
         assert_eq!(check_start(None, less), StartCheck::Newer);
         // The recorded position advances while the node runs, so it normally exceeds the position
         // recovered at that same start.
-        assert_eq!(check_start(seen(2, 8), less), StartCheck::Known);
+        assert_eq!(check_start(make_recorded_start(2, 8), less), StartCheck::Known);
     }
 }

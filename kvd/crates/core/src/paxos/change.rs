@@ -4,7 +4,7 @@
 //! attempt is acknowledged only if the register's state proves that the request was applied. If the
 //! state is inconclusive, nothing is applied and the outcome is reported as unknown.
 
-use super::history::{Entry, History, Verdict};
+use super::history::{Entry, History, RecordedResult};
 use super::{Ballot, Register, SUPERSEDED, UNWRITTEN, clients};
 use crate::id::RequestId;
 use crate::value::Value;
@@ -102,7 +102,7 @@ pub enum Outcome {
 impl Outcome {
     /// Returns whether the request completed without changing the value, as a read or a failed
     /// precondition does.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_decided_without_write(&self) -> bool {
         matches!(self, Self::Read | Self::ConditionFailed | Self::NotANumber)
     }
 }
@@ -150,7 +150,7 @@ pub enum Effect {
 
 /// The result of applying a request to a register.
 #[derive(Clone, Debug)]
-pub struct Applied {
+pub struct ApplyResult {
     /// The state to propose.
     pub register: Register,
     /// The result to return to the client once the proposed state is decided.
@@ -165,7 +165,7 @@ pub struct Applied {
 const TTL_OFFSET: u64 = 1 << 62;
 
 /// Returns the TTL of a register's value, in milliseconds.
-pub(super) fn ttl_of(record: &Record) -> Option<u64> {
+pub(super) fn decode_ttl(record: &Record) -> Option<u64> {
     record.expires_at_ms.and_then(|ends_ms| ends_ms.checked_sub(TTL_OFFSET))
 }
 
@@ -187,9 +187,9 @@ impl Change {
     }
 
     /// Returns the stored size of the value in the request, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn value_size(&self) -> usize {
         match &self.operation {
-            Operation::Write(Record { value: Some(value), .. }) => value.stored().len(),
+            Operation::Write(Record { value: Some(value), .. }) => value.stored_bytes().len(),
             _ => 0,
         }
     }
@@ -201,8 +201,8 @@ impl Change {
         proposer: &Proposer,
         current: &Register,
         checksum: impl Fn(&[u8]) -> u32,
-    ) -> Applied {
-        let unchanged = |outcome| Applied {
+    ) -> ApplyResult {
+        let unchanged = |outcome| ApplyResult {
             register: current.with_ballot(proposer.ballot),
             outcome,
             effect: Effect::None,
@@ -215,14 +215,14 @@ impl Change {
         let keeps_history = proposer.keeps_history || current.has_history();
         let recorded = |history: &History, outcome| {
             let register = current.with_history(history, proposer.ballot);
-            Applied { register, outcome, effect: Effect::History }
+            ApplyResult { register, outcome, effect: Effect::History }
         };
         let is_expiry = matches!(self.operation, Operation::Expire(_));
         let is_retry = self.attempt > Attempt::First;
         let is_earlier = |entry: &&Entry| entry.fingerprint == self.fingerprint(entry.verdict);
         let earlier = history.find(self.request).find(is_earlier).copied();
         if let Some(entry) = earlier {
-            let outcome = self.result(entry.verdict, current);
+            let outcome = self.verdict_to_outcome(entry.verdict, current);
             // A delayed retry is evaluated again once its refusal is evicted. An evicted write needs
             // no such protection, because a delayed retry of it is answered as unknown.
             return match is_retry && !entry.verdict.is_write() && history.record_retry(entry) {
@@ -230,7 +230,8 @@ impl Change {
                 false => unchanged(outcome),
             };
         }
-        if !is_expiry && let Some(outcome) = self.result_if_unrecorded(proposer, current, &history)
+        if !is_expiry
+            && let Some(outcome) = self.check_unrecorded_request(proposer, current, &history)
         {
             return unchanged(outcome);
         }
@@ -255,42 +256,45 @@ impl Change {
                 let history = keeps_history.then_some(&history);
                 let register =
                     current.after_write(record, history, proposer.ballot, proposer.now_ms);
-                Applied {
-                    outcome: self.result(verdict, &register),
+                ApplyResult {
+                    outcome: self.verdict_to_outcome(verdict, &register),
                     register,
                     effect: Effect::Value,
                 }
             }
             None if keeps_history && !is_expiry => {
-                recorded(&history, self.result(verdict, current))
+                recorded(&history, self.verdict_to_outcome(verdict, current))
             }
-            None => unchanged(self.result(verdict, current)),
+            None => unchanged(self.verdict_to_outcome(verdict, current)),
         }
     }
 
     /// Checks whether a request that is not in the history must be answered without being
     /// evaluated, for example because it is fenced or its entry may have been evicted. Returns the
     /// outcome in that case, and `None` if the request can be evaluated.
-    fn result_if_unrecorded(
+    fn check_unrecorded_request(
         &self,
         proposer: &Proposer,
         current: &Register,
         history: &History,
     ) -> Option<Outcome> {
         let table = current.clients();
-        if clients::is_last(table, self.request) {
+        if clients::is_last_request_of_client(table, self.request) {
             // The client table does not store sums. The current value is this increment's sum only
             // until the next write.
             let verdict = match self.operation {
                 Operation::Increment { .. } if current.last_request() == Some(self.request) => {
-                    integer_value(current).map(|sum| Verdict::Added { sum })
+                    read_integer_value(current).map(|sum| RecordedResult::Added { sum })
                 }
                 Operation::Increment { .. } => None,
-                _ => Some(Verdict::Written),
+                _ => Some(RecordedResult::Written),
             };
-            return Some(verdict.map_or(Outcome::Evicted, |verdict| self.result(verdict, current)));
+            return Some(
+                verdict
+                    .map_or(Outcome::Evicted, |verdict| self.verdict_to_outcome(verdict, current)),
+            );
         }
-        if clients::fences(table, self.request) || history.fences(self.request) {
+        if clients::is_fenced(table, self.request) || history.is_fenced(self.request) {
             return Some(Outcome::Fenced);
         }
         let has_evicted = history.has_evicted_writes() || clients::is_full(table);
@@ -298,7 +302,8 @@ impl Change {
             Some(PriorProposal { after }) => {
                 let is_recorded = |write| {
                     history.contains_write(write)
-                        || (clients::is_last(table, write) && !history.has_evicted_writes())
+                        || (clients::is_last_request_of_client(table, write)
+                            && !history.has_evicted_writes())
                 };
                 has_evicted && !after.is_some_and(is_recorded)
             }
@@ -322,23 +327,23 @@ impl Change {
         current: &Register,
         counter: Option<&Record>,
         checksum: impl Fn(&[u8]) -> u32,
-    ) -> (Verdict, Option<Record>) {
-        if !self.condition.holds(current) {
-            return (Verdict::ConditionFailed, None);
+    ) -> (RecordedResult, Option<Record>) {
+        if !self.condition.is_satisfied_by(current) {
+            return (RecordedResult::ConditionFailed, None);
         }
         match &self.operation {
             Operation::Write(record) | Operation::Expire(record)
                 if record.value.is_some() || current.value().is_some() =>
             {
-                (Verdict::Written, Some(record.clone()))
+                (RecordedResult::Written, Some(record.clone()))
             }
             Operation::Read | Operation::Write(_) | Operation::Expire(_) => {
-                (Verdict::NothingToDelete, None)
+                (RecordedResult::NothingToDelete, None)
             }
             Operation::Increment { delta: by, ends_ms } => {
                 let number = counter.map_or(Some(0), object::parse_integer);
                 let Some(sum) = number.and_then(|number| number.checked_add(*by)) else {
-                    return (Verdict::NotANumber, None);
+                    return (RecordedResult::NotANumber, None);
                 };
                 let text = Bytes::from(sum.to_string());
                 let record = Record {
@@ -348,28 +353,30 @@ impl Change {
                     rank: None,
                     expires_at_ms: counter.map_or(*ends_ms, |counter| counter.expires_at_ms),
                 };
-                (Verdict::Added { sum }, Some(record))
+                (RecordedResult::Added { sum }, Some(record))
             }
         }
     }
 
     /// Converts a recorded verdict into the result for the client, given the register's current
     /// state.
-    fn result(&self, verdict: Verdict, register: &Register) -> Outcome {
+    fn verdict_to_outcome(&self, verdict: RecordedResult, register: &Register) -> Outcome {
         match verdict {
-            Verdict::Written => Outcome::Written(register.version_of(self.request)),
-            Verdict::Added { sum } => Outcome::Added(register.version_of(self.request), sum),
-            Verdict::NothingToDelete if register.value().is_some() => Outcome::Written(SUPERSEDED),
-            Verdict::NothingToDelete => Outcome::Read,
-            Verdict::ConditionFailed => Outcome::ConditionFailed,
-            Verdict::NotANumber => Outcome::NotANumber,
+            RecordedResult::Written => Outcome::Written(register.version_of(self.request)),
+            RecordedResult::Added { sum } => Outcome::Added(register.version_of(self.request), sum),
+            RecordedResult::NothingToDelete if register.value().is_some() => {
+                Outcome::Written(SUPERSEDED)
+            }
+            RecordedResult::NothingToDelete => Outcome::Read,
+            RecordedResult::ConditionFailed => Outcome::ConditionFailed,
+            RecordedResult::NotANumber => Outcome::NotANumber,
         }
     }
 
     /// Returns a hash of the request's content, used to recognize duplicates. The precondition is
     /// hashed only if it failed. A client that rereads the key and retries with the same request ID
     /// is therefore treated as making a new request, unless its first attempt succeeded.
-    fn fingerprint(&self, verdict: Verdict) -> u32 {
+    fn fingerprint(&self, verdict: RecordedResult) -> u32 {
         let mut bytes = match &self.operation {
             Operation::Read => Vec::new(),
             Operation::Write(record) | Operation::Expire(record) => {
@@ -377,12 +384,12 @@ impl Change {
             }
             Operation::Increment { delta: by, .. } => [&[2][..], &by.to_be_bytes()].concat(),
         };
-        if verdict == Verdict::ConditionFailed {
+        if verdict == RecordedResult::ConditionFailed {
             match &self.condition {
                 Condition::None => {}
                 Condition::Absent => bytes.push(0),
                 Condition::Present => bytes.push(1),
-                Condition::Unchanged(seen) => encoding::put_clock(&mut bytes, seen),
+                Condition::Unchanged(seen) => encoding::encode_clock(&mut bytes, seen),
                 Condition::Leased(_) => bytes.push(2),
             }
         }
@@ -391,7 +398,7 @@ impl Change {
 }
 
 impl Condition {
-    fn holds(&self, current: &Register) -> bool {
+    fn is_satisfied_by(&self, current: &Register) -> bool {
         match self {
             Self::None => true,
             Self::Absent => current.value().is_none(),
@@ -407,7 +414,7 @@ impl Condition {
 
 /// Returns the register's value as an integer: 0 if there is no value, and `None` if the value is
 /// not an integer.
-pub fn integer_value(current: &Register) -> Option<i64> {
+pub fn read_integer_value(current: &Register) -> Option<i64> {
     current.value().map_or(Some(0), object::parse_integer)
 }
 

@@ -25,15 +25,15 @@ pub(super) type ClientTable = SmallMap<Actor, Counter>;
 
 /// Returns whether `request` is fenced, which means that its client has since sent a later request.
 /// The table does not record whether a fenced request was applied.
-pub(super) fn fences(clients: &ClientTable, request: RequestId) -> bool {
+pub(super) fn is_fenced(clients: &ClientTable, request: RequestId) -> bool {
     let (client, number) = split_request_id(request);
-    entries(clients).any(|(known, last)| known == client && number < last)
+    iter_entries(clients).any(|(known, last)| known == client && number < last)
 }
 
 /// Returns whether `request` is the last applied request of its client. In that case, the table
 /// also contains every client that has written since.
-pub(super) fn is_last(clients: &ClientTable, request: RequestId) -> bool {
-    entries(clients).any(|entry| entry == split_request_id(request))
+pub(super) fn is_last_request_of_client(clients: &ClientTable, request: RequestId) -> bool {
+    iter_entries(clients).any(|entry| entry == split_request_id(request))
 }
 
 /// Returns whether the table is at capacity, in which case it may have evicted a client.
@@ -42,14 +42,14 @@ pub(super) fn is_full(clients: &ClientTable) -> bool {
 }
 
 /// Returns the client table after `request` has been applied.
-pub(super) fn with_request(clients: &ClientTable, request: RequestId) -> ClientTable {
+pub(super) fn record_request(clients: &ClientTable, request: RequestId) -> ClientTable {
     let (client, number) = split_request_id(request);
-    let others = entries(clients).filter(|(other, _)| *other != client);
+    let others = iter_entries(clients).filter(|(other, _)| *other != client);
     let by_age = (0..CLIENTS_MAX as u64).zip([(client, number)].into_iter().chain(others));
     by_age.map(|(age, (client, last))| (Actor(age << HASH_BITS | client), last)).collect()
 }
 
-fn entries(clients: &ClientTable) -> impl Iterator<Item = (u64, Counter)> {
+fn iter_entries(clients: &ClientTable) -> impl Iterator<Item = (u64, Counter)> {
     clients.iter().map(|(actor, last)| (actor.0 & (u64::MAX >> AGE_BITS), *last))
 }
 

@@ -35,7 +35,7 @@ pub(super) const RETRIES_MAX: usize = 32;
 
 /// The result of a request, as recorded in the request history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum RecordedResult {
     Written,
     Added { sum: i64 },
     NothingToDelete,
@@ -43,7 +43,7 @@ pub(super) enum Verdict {
     NotANumber,
 }
 
-impl Verdict {
+impl RecordedResult {
     pub(super) fn is_write(self) -> bool {
         matches!(self, Self::Written | Self::Added { .. })
     }
@@ -56,7 +56,7 @@ pub(super) struct Entry {
     /// A hash of the request's content. It distinguishes different requests that a client sent with
     /// the same ID.
     pub(super) fingerprint: u32,
-    pub(super) verdict: Verdict,
+    pub(super) verdict: RecordedResult,
 }
 
 /// The request history of one register.
@@ -79,7 +79,7 @@ impl History {
 
     /// Returns whether `request` is fenced, which means that its client has since sent a later
     /// request.
-    pub(super) fn fences(&self, request: RequestId) -> bool {
+    pub(super) fn is_fenced(&self, request: RequestId) -> bool {
         self.entries().any(|entry| supersedes(entry.request, request))
     }
 
@@ -139,14 +139,14 @@ impl History {
                 out.put_u128(entry.request.0);
                 out.put_u32(entry.fingerprint);
                 match entry.verdict {
-                    Verdict::Written => out.put_u8(0),
-                    Verdict::Added { sum } => {
+                    RecordedResult::Written => out.put_u8(0),
+                    RecordedResult::Added { sum } => {
                         out.put_u8(1);
                         out.put_i64(sum);
                     }
-                    Verdict::NothingToDelete => out.put_u8(2),
-                    Verdict::ConditionFailed => out.put_u8(3),
-                    Verdict::NotANumber => out.put_u8(4),
+                    RecordedResult::NothingToDelete => out.put_u8(2),
+                    RecordedResult::ConditionFailed => out.put_u8(3),
+                    RecordedResult::NotANumber => out.put_u8(4),
                 }
             }
         }
@@ -194,11 +194,11 @@ fn parse_list(bytes: &mut &[u8], count_max: usize) -> Option<Vec<Entry>> {
         let request = RequestId(bytes.try_get_u128().ok()?);
         let fingerprint = bytes.try_get_u32().ok()?;
         let verdict = match bytes.try_get_u8().ok()? {
-            0 => Verdict::Written,
-            1 => Verdict::Added { sum: bytes.try_get_i64().ok()? },
-            2 => Verdict::NothingToDelete,
-            3 => Verdict::ConditionFailed,
-            4 => Verdict::NotANumber,
+            0 => RecordedResult::Written,
+            1 => RecordedResult::Added { sum: bytes.try_get_i64().ok()? },
+            2 => RecordedResult::NothingToDelete,
+            3 => RecordedResult::ConditionFailed,
+            4 => RecordedResult::NotANumber,
             _ => return None,
         };
         Some(Entry { request, fingerprint, verdict })
@@ -231,13 +231,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn entry() -> impl Strategy<Value = Entry> {
+    fn arbitrary_entry() -> impl Strategy<Value = Entry> {
         let verdict = prop_oneof![
-            Just(Verdict::Written),
-            any::<i64>().prop_map(|sum| Verdict::Added { sum }),
-            Just(Verdict::NothingToDelete),
-            Just(Verdict::ConditionFailed),
-            Just(Verdict::NotANumber),
+            Just(RecordedResult::Written),
+            any::<i64>().prop_map(|sum| RecordedResult::Added { sum }),
+            Just(RecordedResult::NothingToDelete),
+            Just(RecordedResult::ConditionFailed),
+            Just(RecordedResult::NotANumber),
         ];
         (0..100_u128, any::<u64>(), any::<u32>(), verdict).prop_map(
             |(client, sequence, fingerprint, verdict)| {
@@ -249,8 +249,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_applied_write_is_lost_silently(
-            entries in prop::collection::vec((entry(), any::<bool>()), 0..300),
+        fn applied_write_is_recorded_fenced_or_flagged_as_evicted(
+            entries in prop::collection::vec((arbitrary_entry(), any::<bool>()), 0..300),
             origin: Option<(u64, u64)>,
         ) {
             let dot = |(actor, counter)| Dot { actor: Actor(actor), counter: Counter(counter) };
@@ -266,7 +266,7 @@ mod tests {
             for (entry, _) in entries.iter().filter(|(entry, _)| entry.verdict.is_write()) {
                 let is_recorded = history.find(entry.request).next().is_some();
                 prop_assert!(
-                    is_recorded || history.fences(entry.request) || history.has_evicted_writes()
+                    is_recorded || history.is_fenced(entry.request) || history.has_evicted_writes()
                 );
             }
         }

@@ -60,7 +60,7 @@ pub struct Ballot {
 
 impl Ballot {
     /// Returns a new ballot that is higher than `seen`.
-    pub fn above(seen: Self, now_ms: u64, tag: u64) -> Self {
+    pub fn new_above(seen: Self, now_ms: u64, tag: u64) -> Self {
         Self { time: Counter::at_ms(now_ms).0.max(seen.time.saturating_add(1)), tag }
     }
 
@@ -179,7 +179,7 @@ impl Register {
 
     /// Adopts a newer state that another replica has accepted, as if this replica had received the
     /// same accept request. Returns whether the state was adopted.
-    pub fn learn(&mut self, other: &Self) -> bool {
+    pub fn adopt_if_newer(&mut self, other: &Self) -> bool {
         let is_newer = other.accepted_ballot() > self.accepted_ballot()
             && other.accepted_ballot() >= self.promised_ballot();
         if is_newer {
@@ -195,7 +195,7 @@ impl Register {
 
     /// Returns the lease of the value, if it has a TTL.
     pub fn lease(&self) -> Option<Lease> {
-        let ttl_ms = self.value().and_then(change::ttl_of)?;
+        let ttl_ms = self.value().and_then(change::decode_ttl)?;
         let origin = History::decode_ttl_origin(self.0.history()).or_else(|| self.version())?;
         Some(Lease { origin, ttl_ms })
     }
@@ -299,7 +299,7 @@ impl Register {
         now_ms: u64,
     ) -> Self {
         let requests = match history {
-            None => (clients::with_request(self.clients(), record.request), Bytes::new()),
+            None => (clients::record_request(self.clients(), record.request), Bytes::new()),
             Some(history) if history.has_evicted_writes() => (ClientTable::new(), history.encode()),
             Some(history) => (self.clients().clone(), history.encode()),
         };

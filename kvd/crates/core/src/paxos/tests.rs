@@ -16,7 +16,7 @@ const ROUNDS_MAX: usize = 8;
 
 /// A deliberately injected protocol bug that the checks must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Bug {
+enum InjectedBug {
     None,
     /// A promise is acknowledged before it is durable.
     PromiseNotOnDisk,
@@ -43,7 +43,7 @@ enum Bug {
 struct Rng(u64);
 
 impl Rng {
-    fn below(&mut self, end: usize) -> usize {
+    fn next_below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -52,7 +52,7 @@ impl Rng {
     }
 
     fn one_in(&mut self, count: usize) -> bool {
-        self.below(count) == 0
+        self.next_below(count) == 0
     }
 }
 
@@ -102,7 +102,7 @@ enum Message {
 }
 
 struct Simulation {
-    bug: Bug,
+    bug: InjectedBug,
     rng: Rng,
     step: usize,
     replicas: [Replica; REPLICAS],
@@ -112,19 +112,19 @@ struct Simulation {
     leases: Vec<Lease>,
 }
 
-fn uid(at: usize) -> Uid {
+fn make_uid(at: usize) -> Uid {
     Uid(at as u128 + 1)
 }
 
 fn decode_list(register: &Register) -> Vec<u8> {
     match register.value().and_then(|record| record.value.as_ref()) {
-        Some(value) => value.stored().to_vec(),
+        Some(value) => value.stored_bytes().to_vec(),
         None => Vec::new(),
     }
 }
 
 /// Returns the state after `client` appends its number to `current`.
-fn appended(current: &Register, client: usize, ballot: Ballot) -> Register {
+fn append_client_number(current: &Register, client: usize, ballot: Ballot) -> Register {
     let value = [&decode_list(current)[..], &[client as u8]].concat();
     let record = Record {
         value: Some(Value::Plain(Bytes::from(value))),
@@ -140,7 +140,7 @@ fn appended(current: &Register, client: usize, ballot: Ballot) -> Register {
 }
 
 impl Simulation {
-    fn new(seed: u64, bug: Bug) -> Self {
+    fn new(seed: u64, bug: InjectedBug) -> Self {
         Self {
             bug,
             rng: Rng(seed),
@@ -155,7 +155,7 @@ impl Simulation {
     fn run(mut self) -> Result<(), String> {
         while self.step < 1500 {
             self.step += 1;
-            match self.rng.below(40) {
+            match self.rng.next_below(40) {
                 0 if self.clients.len() < CLIENTS => {
                     let ended = self.clients.iter().rposition(|client| client.next.is_some());
                     match ended.filter(|_| self.rng.one_in(2)) {
@@ -170,7 +170,7 @@ impl Simulation {
                 5 => self.retry_client(),
                 _ if self.in_flight.is_empty() => {}
                 _ => {
-                    let at = self.rng.below(self.in_flight.len());
+                    let at = self.rng.next_below(self.in_flight.len());
                     let message = self.in_flight.swap_remove(at);
                     if !self.rng.one_in(12) {
                         self.deliver(message);
@@ -185,7 +185,7 @@ impl Simulation {
         let client = Client {
             reads: self.rng.one_in(3),
             // Some clocks are far behind the others.
-            clock_offset_ms: [0, 5, 1000][self.rng.below(3)],
+            clock_offset_ms: [0, 5, 1000][self.rng.next_below(3)],
             began: self.step,
             round: Round::new(Vec::new()),
             number: 0,
@@ -204,21 +204,21 @@ impl Simulation {
         if self.clients.is_empty() {
             return;
         }
-        let at = self.rng.below(self.clients.len());
+        let at = self.rng.next_below(self.clients.len());
         if self.clients[at].ended.is_none() && self.clients[at].number < ROUNDS_MAX {
             self.send_prepare(at);
         }
     }
 
     fn send_prepare(&mut self, at: usize) {
-        let needed = if self.bug == Bug::NoMajority { 1 } else { 2 };
-        let tag = self.rng.below(usize::MAX) as u64;
+        let needed = if self.bug == InjectedBug::NoMajority { 1 } else { 2 };
+        let tag = self.rng.next_below(usize::MAX) as u64;
         let client = &mut self.clients[at];
         let now_ms = self.step as u64 / 8 + client.clock_offset_ms;
         client.ballot =
-            Ballot::above(client.ballot.max(client.round.highest_ballot()), now_ms, tag);
+            Ballot::new_above(client.ballot.max(client.round.highest_ballot()), now_ms, tag);
         client.round =
-            Round::new(vec![WriteSet { members: (0..REPLICAS).map(uid).collect(), needed }]);
+            Round::new(vec![WriteSet { members: (0..REPLICAS).map(make_uid).collect(), needed }]);
         client.number += 1;
         client.proposed = None;
         client.incarnations.clear();
@@ -237,7 +237,7 @@ impl Simulation {
                 let is_from_old_incarnation =
                     lives.iter().any(|(of, incarnation)| replica.incarnations[*of] > *incarnation);
                 if replica.is_recovering
-                    || (is_from_old_incarnation && bug != Bug::PromiseFromOldIncarnation)
+                    || (is_from_old_incarnation && bug != InjectedBug::PromiseFromOldIncarnation)
                 {
                     return;
                 }
@@ -249,14 +249,19 @@ impl Simulation {
                 let mut result = match (&ask, bug) {
                     (
                         AcceptorRequest::Accept { ballot, register, .. },
-                        Bug::AcceptsBelowPromise,
+                        InjectedBug::AcceptsBelowPromise,
                     ) => Ok(register.clone().with_promise(*ballot)),
                     _ => replica.in_memory.clone().handle_request(ask, replica.floor),
                 };
                 if let Ok(next) = &result {
                     replica.in_memory = next.clone();
                     replica.max_ballot_time = replica.max_ballot_time.max(ballot.time);
-                    if bug != (if is_accept { Bug::AcceptNotOnDisk } else { Bug::PromiseNotOnDisk })
+                    if bug
+                        != (if is_accept {
+                            InjectedBug::AcceptNotOnDisk
+                        } else {
+                            InjectedBug::PromiseNotOnDisk
+                        })
                     {
                         replica.on_disk = next.clone();
                     }
@@ -299,11 +304,11 @@ impl Simulation {
         let client = &mut self.clients[at];
         let is_proposed = client.proposed.is_some();
         let status = match result {
-            Err(refused) => client.round.record_failure(uid(from), Some(refused)),
-            Ok(_) if is_proposed => client.round.record_accept(uid(from)),
+            Err(refused) => client.round.record_failure(make_uid(from), Some(refused)),
+            Ok(_) if is_proposed => client.round.record_accept(make_uid(from)),
             Ok(register) => {
                 client.incarnations.insert(from, incarnation);
-                client.round.record_promise(uid(from), register)
+                client.round.record_promise(make_uid(from), register)
             }
         };
         match (status, client.proposed.clone()) {
@@ -320,10 +325,10 @@ impl Simulation {
             }
             (RoundStatus::QuorumReached, None) => {
                 let (mut current, is_decided) = client.round.newest_accepted();
-                if bug == Bug::UsesFirstResponse {
+                if bug == InjectedBug::UsesFirstResponse {
                     current = client.round.first_promise().clone();
                 }
-                if client.reads && (is_decided || bug == Bug::ReadWithoutWriting) {
+                if client.reads && (is_decided || bug == InjectedBug::ReadWithoutWriting) {
                     client.ended = Some((step, decode_list(&current)));
                     self.leases.extend(current.lease());
                     return;
@@ -332,7 +337,7 @@ impl Simulation {
                 let next = if client.reads || decode_list(&current).contains(&mine) {
                     current.with_ballot(client.ballot)
                 } else {
-                    appended(&current, at, client.ballot)
+                    append_client_number(&current, at, client.ballot)
                 };
                 self.propose(at, next);
             }
@@ -362,32 +367,32 @@ impl Simulation {
         self.start_client();
         self.in_flight.truncate(self.in_flight.len() - REPLICAS); // discard the prepare messages, which this client skips
         let client = &mut self.clients[at];
-        let sets = vec![WriteSet { members: (0..REPLICAS).map(uid).collect(), needed: 2 }];
+        let sets = vec![WriteSet { members: (0..REPLICAS).map(make_uid).collect(), needed: 2 }];
         client.round = Round::continue_from(sets, &acceptors, &current);
         (client.ballot, client.incarnations, client.reads) = (ballot, incarnations, false);
-        let next = appended(&current, at, ballot);
+        let next = append_client_number(&current, at, ballot);
         self.propose(at, next);
     }
 
     /// Copies one replica's accepted state to another, as anti-entropy does.
     fn run_anti_entropy(&mut self) {
-        let (from, to) = (self.rng.below(REPLICAS), self.rng.below(REPLICAS));
+        let (from, to) = (self.rng.next_below(REPLICAS), self.rng.next_below(REPLICAS));
         let theirs = self.replicas[from].in_memory.clone();
         let replica = &mut self.replicas[to];
         match self.bug {
-            Bug::LearnsBelowPromise
+            InjectedBug::LearnsBelowPromise
                 if theirs.accepted_ballot() > replica.in_memory.accepted_ballot() =>
             {
                 let promised = replica.in_memory.promised_ballot();
                 replica.in_memory = theirs.with_promise(promised);
             }
-            _ => _ = replica.in_memory.learn(&theirs),
+            _ => _ = replica.in_memory.adopt_if_newer(&theirs),
         }
         replica.on_disk = replica.in_memory.clone();
     }
 
     fn crash(&mut self) {
-        let at = self.rng.below(REPLICAS);
+        let at = self.rng.next_below(REPLICAS);
         self.replicas[at].in_memory = self.replicas[at].on_disk.clone();
         let is_there = |message: &Message| match message {
             Message::Request { to, .. } => *to != at,
@@ -402,10 +407,10 @@ impl Simulation {
         if self.replicas.iter().any(|replica| replica.is_recovering) {
             return;
         }
-        let at = self.rng.below(REPLICAS);
+        let at = self.rng.next_below(REPLICAS);
         let (incarnation, incarnations) =
             (self.replicas[at].incarnation + 1, self.replicas[at].incarnations);
-        let is_recovering = self.bug != Bug::VotesAfterDataLoss;
+        let is_recovering = self.bug != InjectedBug::VotesAfterDataLoss;
         self.replicas[at] =
             Replica { incarnation, incarnations, is_recovering, ..Replica::default() };
     }
@@ -419,7 +424,7 @@ impl Simulation {
             let (theirs, top) =
                 (self.replicas[other].in_memory.clone(), self.replicas[other].max_ballot_time);
             let replica = &mut self.replicas[at];
-            replica.in_memory.learn(&theirs);
+            replica.in_memory.adopt_if_newer(&theirs);
             replica.floor = replica.floor.max(top);
         }
         self.replicas[at].on_disk = self.replicas[at].in_memory.clone();
@@ -468,7 +473,7 @@ impl Simulation {
 fn history_is_linearizable_under_network_and_replica_faults() {
     let mut ended = 0;
     for seed in 0..6000 {
-        let world = Simulation::new(seed, Bug::None);
+        let world = Simulation::new(seed, InjectedBug::None);
         ended += 1;
         if let Err(error) = world.run() {
             panic!("seed {seed}: {error}");
@@ -480,15 +485,15 @@ fn history_is_linearizable_under_network_and_replica_faults() {
 #[test]
 fn every_injected_bug_is_detected() {
     for bug in [
-        Bug::PromiseNotOnDisk,
-        Bug::AcceptNotOnDisk,
-        Bug::ReadWithoutWriting,
-        Bug::AcceptsBelowPromise,
-        Bug::LearnsBelowPromise,
-        Bug::VotesAfterDataLoss,
-        Bug::PromiseFromOldIncarnation,
-        Bug::UsesFirstResponse,
-        Bug::NoMajority,
+        InjectedBug::PromiseNotOnDisk,
+        InjectedBug::AcceptNotOnDisk,
+        InjectedBug::ReadWithoutWriting,
+        InjectedBug::AcceptsBelowPromise,
+        InjectedBug::LearnsBelowPromise,
+        InjectedBug::VotesAfterDataLoss,
+        InjectedBug::PromiseFromOldIncarnation,
+        InjectedBug::UsesFirstResponse,
+        InjectedBug::NoMajority,
     ] {
         let found = (0..200_000).find(|seed| Simulation::new(*seed, bug).run().is_err());
         assert!(found.is_some(), "{bug:?}");
@@ -509,8 +514,11 @@ fn learned_state_is_not_replaced_by_an_older_proposal() {
     let made = |time| Register::default().after_write(record.clone(), None, ballot(time), 0);
     let mut register =
         Register::default().handle_request(AcceptorRequest::Promise(ballot(3)), 0).unwrap();
-    assert!(!register.learn(&made(2)), "a state below the promised ballot should be ignored");
-    assert!(register.learn(&made(5)));
+    assert!(
+        !register.adopt_if_newer(&made(2)),
+        "a state below the promised ballot should be ignored"
+    );
+    assert!(register.adopt_if_newer(&made(5)));
     assert_eq!(
         register.handle_request(
             AcceptorRequest::Accept { ballot: ballot(3), register: made(3), next: ballot(4) },

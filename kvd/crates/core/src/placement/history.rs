@@ -35,7 +35,7 @@ mod config;
 mod marks;
 mod progress;
 
-pub use config::{Coverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
+pub use config::{ConfigCoverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
 pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
 pub use progress::TransitionProgress;
 
@@ -233,7 +233,7 @@ impl History {
                     };
                 }
                 _ => {
-                    let parents = underlying_changes(&all, &below, &heads);
+                    let parents = find_merge_parents(&all, &below, &heads);
                     let merged = Layout::merge(&parents)?;
                     layouts.insert(merged.id(), Arc::new(merged));
                 }
@@ -286,7 +286,7 @@ impl History {
 
     /// Returns whether the history contains the layout `id`, either as an active layout or as a
     /// superseded one.
-    pub fn knows_layout(&self, id: LayoutId) -> bool {
+    pub fn contains_layout(&self, id: LayoutId) -> bool {
         self.position(id).is_some() || self.is_past(id)
     }
 
@@ -358,7 +358,7 @@ impl History {
         if found > allowed && !removes {
             return Err(HistoryError::TooMany { found, allowed });
         }
-        let mut layouts = self.by_id();
+        let mut layouts = self.layouts_by_id();
         layouts.insert(child.id(), Arc::new(child));
         let (settled, marks, left) =
             (self.settled.clone(), self.marks.clone(), self.acknowledged.clone());
@@ -384,8 +384,8 @@ impl History {
             next.merge_acknowledgements(&other.acknowledged);
             return Ok(next);
         }
-        let mut layouts = self.by_id();
-        layouts.extend(other.by_id());
+        let mut layouts = self.layouts_by_id();
+        layouts.extend(other.layouts_by_id());
         let mut settled = self.settled.clone();
         for (id, theirs) in &other.settled {
             settled
@@ -430,7 +430,7 @@ impl History {
         self.layouts.iter().map(|layout| layout.id())
     }
 
-    fn by_id(&self) -> BTreeMap<LayoutId, Arc<Layout>> {
+    fn layouts_by_id(&self) -> BTreeMap<LayoutId, Arc<Layout>> {
         self.layouts.iter().map(|layout| (layout.id(), Arc::clone(layout))).collect()
     }
 
@@ -546,7 +546,7 @@ fn sort_topologically(
     settled: &BTreeMap<LayoutId, SettledLayout>,
 ) -> (Vec<Arc<Layout>>, Vec<BitSet>) {
     all.sort_by_key(|layout| (layout.depth(), layout.id()));
-    let below_each = predecessors(&all, settled);
+    let below_each = compute_predecessors(&all, settled);
     let mut order: Vec<usize> = (0..all.len()).collect();
     // Depth is not enough, because a merge of more changes may be no deeper than a merge of fewer.
     // A later layout always has more predecessors.
@@ -562,7 +562,10 @@ fn sort_topologically(
 /// Computes, for each layout, the set of layouts that strictly precede it. Layout A precedes layout
 /// B if B includes all of A's changes. If two layouts include the same changes, their order in
 /// `all` breaks the tie.
-fn predecessors(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, SettledLayout>) -> Vec<BitSet> {
+fn compute_predecessors(
+    all: &[Arc<Layout>],
+    settled: &BTreeMap<LayoutId, SettledLayout>,
+) -> Vec<BitSet> {
     // The IDs of each layout and all its ancestors.
     let mut ancestries: Vec<BTreeSet<LayoutId>> = Vec::with_capacity(all.len());
     for (at, layout) in all.iter().enumerate() {
@@ -618,7 +621,7 @@ fn find_heads(below: &[BitSet]) -> Vec<usize> {
 
 /// Returns the layouts to use as parents when merging `heads`. A head that is itself a merge is
 /// replaced by its parents, so that the same set of changes always produces the same merge layout.
-fn underlying_changes<'a>(
+fn find_merge_parents<'a>(
     all: &'a [Arc<Layout>],
     below: &[BitSet],
     heads: &[usize],

@@ -31,7 +31,7 @@ pub enum PartnerState {
 impl PartnerState {
     /// Classifies a disconnected replica as unreachable or dead. `down_ms` is how long the replica
     /// has been down, or `None` if it has not been marked down.
-    pub fn disconnected(down_ms: Option<u64>) -> Self {
+    pub fn from_downtime(down_ms: Option<u64>) -> Self {
         match down_ms {
             Some(ms) if ms >= DEAD_AFTER_MS => Self::Dead,
             _ => Self::Unreachable,
@@ -66,7 +66,10 @@ mod tests {
     use super::PartnerState::{Available, Dead, LostData, Unreachable};
     use super::*;
 
-    fn select(states: &[PartnerState], needed: usize) -> Result<Vec<u128>, Option<u128>> {
+    fn select_partner_ids(
+        states: &[PartnerState],
+        needed: usize,
+    ) -> Result<Vec<u128>, Option<u128>> {
         let candidates = (1..).map(Uid).zip(states.iter().copied());
         let chosen = select_partners(&candidates.collect::<Vec<_>>(), needed);
         chosen.map(|all| all.iter().map(|it| it.0).collect()).map_err(|uid| uid.map(|uid| uid.0))
@@ -74,33 +77,37 @@ mod tests {
 
     #[test]
     fn all_live_replicas_are_selected_even_if_fewer_suffice() {
-        assert_eq!(select(&[Available, Available, Available], 1), Ok(vec![1, 2, 3]));
+        assert_eq!(select_partner_ids(&[Available, Available, Available], 1), Ok(vec![1, 2, 3]));
         assert_eq!(
-            select(&[Available, Available], 0),
+            select_partner_ids(&[Available, Available], 0),
             Ok(vec![1, 2]),
             "the node's own copy is sufficient"
         );
-        assert_eq!(select(&[], 0), Ok(vec![]), "no other node has a copy");
+        assert_eq!(select_partner_ids(&[], 0), Ok(vec![]), "no other node has a copy");
     }
 
     #[test]
-    fn unreachable_node_blocks_and_dead_node_blocks_only_if_needed() {
-        assert_eq!(select(&[Available, Unreachable, Available], 1), Err(Some(2)));
-        assert_eq!(select(&[Available, Dead, Available], 2), Ok(vec![1, 3]));
-        assert_eq!(select(&[Available, Dead, Available], 3), Err(Some(2)));
-        assert_eq!(select(&[Available], 2), Err(None), "there are no other candidates to wait for");
+    fn sync_waits_for_unreachable_nodes_and_for_required_dead_nodes() {
+        assert_eq!(select_partner_ids(&[Available, Unreachable, Available], 1), Err(Some(2)));
+        assert_eq!(select_partner_ids(&[Available, Dead, Available], 2), Ok(vec![1, 3]));
+        assert_eq!(select_partner_ids(&[Available, Dead, Available], 3), Err(Some(2)));
+        assert_eq!(
+            select_partner_ids(&[Available], 2),
+            Err(None),
+            "there are no other candidates to wait for"
+        );
     }
 
     #[test]
     fn replica_that_lost_data_is_selected_but_not_counted() {
-        assert_eq!(select(&[Available, LostData, Available], 2), Ok(vec![1, 3, 2]));
-        assert_eq!(select(&[Available, LostData, Available], 3), Err(Some(2)));
+        assert_eq!(select_partner_ids(&[Available, LostData, Available], 2), Ok(vec![1, 3, 2]));
+        assert_eq!(select_partner_ids(&[Available, LostData, Available], 3), Err(Some(2)));
     }
 
     #[test]
     fn node_is_dead_after_the_downtime_threshold() {
-        assert_eq!(PartnerState::disconnected(None), Unreachable);
-        assert_eq!(PartnerState::disconnected(Some(DEAD_AFTER_MS - 1)), Unreachable);
-        assert_eq!(PartnerState::disconnected(Some(DEAD_AFTER_MS)), Dead);
+        assert_eq!(PartnerState::from_downtime(None), Unreachable);
+        assert_eq!(PartnerState::from_downtime(Some(DEAD_AFTER_MS - 1)), Unreachable);
+        assert_eq!(PartnerState::from_downtime(Some(DEAD_AFTER_MS)), Dead);
     }
 }

@@ -30,7 +30,7 @@ pub use share::Share;
 
 use crate::placement::member::Member;
 use crate::placement::table::{EMPTY, Table};
-use hashing::{mix, scramble};
+use hashing::{hash_uid, splitmix64};
 use share::{Zones, compute_shares};
 use target::{TargetInputs, Utilization};
 
@@ -89,14 +89,14 @@ pub enum PlanError {
 ///
 /// Fails if `n`, `bits`, `spread` or the number of members is invalid, or if `previous` has a
 /// different number of partitions.
-pub fn plan(
+pub fn plan_table(
     previous: Option<&Table>,
     members: &[Member],
     n: u8,
     bits: u32,
     spread: u8,
 ) -> Result<Table, PlanError> {
-    check(previous, members, n, bits, spread)?;
+    validate_plan_inputs(previous, members, n, bits, spread)?;
     let mut plan = Plan::start(previous, members, n, bits, spread);
     plan.solve();
     Ok(plan.finish())
@@ -109,13 +109,13 @@ pub fn plan(
 /// # Errors
 ///
 /// Fails for the same reasons as [`plan_table`].
-pub fn fair_shares(
+pub fn compute_fair_shares(
     members: &[Member],
     n: u8,
     bits: u32,
     spread: u8,
 ) -> Result<Vec<Share>, PlanError> {
-    check(None, members, n, bits, spread)?;
+    validate_plan_inputs(None, members, n, bits, spread)?;
     Ok(compute_shares(&Zones::new(members, n, spread), members, n, bits))
 }
 
@@ -133,11 +133,12 @@ pub fn max_imbalance_ppm(
     bits: u32,
     spread: u8,
 ) -> Result<u64, PlanError> {
-    let shares = fair_shares(members, n, bits, spread)?;
+    let shares = compute_fair_shares(members, n, bits, spread)?;
     let weights = members.iter().map(|member| u64::from(member.weight)).sum();
     let over = members.iter().zip(shares);
-    let over =
-        over.map(|(m, share)| share.over_weight_ppm(m.weight, weights, u64::from(n) << bits));
+    let over = over.map(|(m, share)| {
+        share.ratio_to_weighted_share_ppm(m.weight, weights, u64::from(n) << bits)
+    });
     Ok(over.max().unwrap_or_default())
 }
 
@@ -153,7 +154,7 @@ pub fn required_partition_bits(members: usize, n: u8, bits: u32) -> u32 {
     required
 }
 
-fn check(
+fn validate_plan_inputs(
     previous: Option<&Table>,
     members: &[Member],
     n: u8,
@@ -221,7 +222,7 @@ impl<'a> Plan<'a> {
             Self { members, previous, zones, n, q, fair, target, load, entries, dropped };
         if let Some(previous) = previous {
             plan.keep_previous(previous);
-            plan.evict();
+            plan.evict_excess_replicas();
         }
         plan.target = target::compute_targets(&TargetInputs {
             uids: members.iter().map(|member| member.uid).collect(),
@@ -244,7 +245,7 @@ impl<'a> Plan<'a> {
             flow::augment(self, 0);
         }
         self.fill_holes();
-        self.take_surplus();
+        self.redistribute_surplus();
         flow::augment(self, u32::MAX);
     }
 
@@ -269,9 +270,9 @@ impl<'a> Plan<'a> {
 
     /// Evicts replicas from zones that exceed the per-zone cap for a partition, starting with the
     /// most loaded node.
-    fn evict(&mut self) {
+    fn evict_excess_replicas(&mut self) {
         for partition in 0..self.q {
-            while let Some(zone) = self.crowded_zone(partition) {
+            while let Some(zone) = self.find_zone_over_cap(partition) {
                 let in_zone = self.slots(partition).filter(|&s| self.zones.zone_of(s) == zone);
                 let fullest = in_zone.map(|slot| self.utilization(slot)).max();
                 let slot = fullest.expect("a crowded zone should have a replica").slot;
@@ -283,23 +284,28 @@ impl<'a> Plan<'a> {
 
     fn utilization(&self, slot: usize) -> Utilization {
         let held = self.load[slot] as u64;
-        Utilization { held, fair: self.fair[slot], hash: mix(self.members[slot].uid, held), slot }
+        Utilization {
+            held,
+            fair: self.fair[slot],
+            hash: hash_uid(self.members[slot].uid, held),
+            slot,
+        }
     }
 
-    fn crowded_zone(&self, partition: usize) -> Option<usize> {
+    fn find_zone_over_cap(&self, partition: usize) -> Option<usize> {
         let mut zones = self.slots(partition).map(|slot| self.zones.zone_of(slot));
-        zones.find(|&zone| self.copies_in(partition, zone) > self.zones.cap)
+        zones.find(|&zone| self.count_replicas_in_zone(partition, zone) > self.zones.cap)
     }
 
     /// Fills each empty table entry with a random eligible node, chosen with probability
     /// proportional to the node's deficit. The randomness makes heavily weighted nodes share
     /// partitions with all other nodes, instead of being grouped together in the first rows.
     fn fill_holes(&mut self) {
-        let mut pool = self.shuffled_deficit_pool();
+        let mut pool = self.build_candidate_pool();
         for partition in 0..self.q {
             for position in 0..self.n {
                 if self.row(partition)[position] == EMPTY
-                    && let Some(slot) = self.draw(&mut pool, partition, position)
+                    && let Some(slot) = self.draw_candidate(&mut pool, partition, position)
                 {
                     self.set(partition, position, Some(slot));
                 }
@@ -309,44 +315,50 @@ impl<'a> Plan<'a> {
 
     /// Returns a shuffled pool of candidate nodes. Each node appears once for every replica that it
     /// needs to reach its target.
-    fn shuffled_deficit_pool(&self) -> Vec<u16> {
+    fn build_candidate_pool(&self) -> Vec<u16> {
         let lacking = (0..self.members.len()).filter(|&slot| self.deficit(slot) > 0);
         let mut pool: Vec<u16> =
             lacking.flat_map(|slot| std::iter::repeat_n(slot as u16, self.deficit(slot))).collect();
         for end in (1..pool.len()).rev() {
-            pool.swap(end, (scramble(end as u64) % (end as u64 + 1)) as usize);
+            pool.swap(end, (splitmix64(end as u64) % (end as u64 + 1)) as usize);
         }
         pool
     }
 
     /// Finds a node in `pool` that can fill the given table entry, and removes it from the pool.
     /// Returns `None` if no suitable node is found.
-    fn draw(&self, pool: &mut Vec<u16>, partition: usize, position: usize) -> Option<usize> {
+    fn draw_candidate(
+        &self,
+        pool: &mut Vec<u16>,
+        partition: usize,
+        position: usize,
+    ) -> Option<usize> {
         if pool.is_empty() {
             return None;
         }
         let hole = (partition * self.n + position) as u64;
         let random = |attempt: usize| {
-            let random = scramble(hole.wrapping_mul(DRAWS_MAX as u64).wrapping_add(attempt as u64));
+            let random =
+                splitmix64(hole.wrapping_mul(DRAWS_MAX as u64).wrapping_add(attempt as u64));
             (random % pool.len() as u64) as usize
         };
         let start = random(0);
         let look = pool.len().min(POOL_SCAN_MAX);
         let mut all = (0..DRAWS_MAX).map(random).chain((0..look).map(|i| (start + i) % pool.len()));
-        let found = all.find(|&at| self.fits(partition, usize::from(pool[at]), None))?;
+        let found = all.find(|&at| self.can_assign(partition, usize::from(pool[at]), None))?;
         Some(usize::from(pool.swap_remove(found)))
     }
 
     /// Moves replicas from nodes above their target to nodes below it. Donors in the same zone are
     /// preferred, so that the load of each zone is preserved.
-    fn take_surplus(&mut self) {
+    fn redistribute_surplus(&mut self) {
         let over = |slot: usize| self.load[slot].saturating_sub(self.target[slot]);
         let mut surplus: usize = (0..self.members.len()).map(over).sum();
         for slot in 0..self.members.len() {
             let mut probe = self.probe_order(slot);
             while surplus > 0 && self.deficit(slot) > 0 {
                 let Some(partition) = probe.next() else { break };
-                if let Some(donor) = self.donor(partition, slot) {
+                if let Some(donor) = self.find_donor(partition, slot) {
                     self.set(partition, self.position_in_row(partition, donor), Some(slot));
                     surplus -= 1;
                 }
@@ -354,13 +366,13 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn donor(&self, partition: usize, taker: usize) -> Option<usize> {
+    fn find_donor(&self, partition: usize, taker: usize) -> Option<usize> {
         let over = |slot: usize| self.load[slot].saturating_sub(self.target[slot]);
         let able = self.slots(partition).filter(|&donor| over(donor) > 0);
-        let able = able.filter(|&donor| self.fits(partition, taker, Some(donor)));
+        let able = able.filter(|&donor| self.can_assign(partition, taker, Some(donor)));
         let zone = self.zones.zone_of(taker);
         able.max_by_key(|&donor| {
-            let hash = mix(self.members[donor].uid, partition as u64);
+            let hash = hash_uid(self.members[donor].uid, partition as u64);
             (self.zones.zone_of(donor) == zone, over(donor), hash)
         })
     }
@@ -371,7 +383,10 @@ impl<'a> Plan<'a> {
             assert!(!row.contains(&EMPTY), "every partition must have N replicas");
             let twice = (1..row.len()).any(|position| row[..position].contains(&row[position]));
             assert!(!twice, "a node must not store a partition twice");
-            assert!(self.crowded_zone(partition).is_none(), "no zone may exceed its replica cap");
+            assert!(
+                self.find_zone_over_cap(partition).is_none(),
+                "no zone may exceed its replica cap"
+            );
         }
         assert_eq!(self.load, self.target, "every node's load must equal its target");
         Table::new(self.n as u8, self.entries)
@@ -393,7 +408,7 @@ impl<'a> Plan<'a> {
 
     /// Returns whether `slot` stored `partition` in the previous table. If it did, assigning the
     /// partition to it moves no data.
-    fn held_before(&self, partition: usize, slot: usize) -> bool {
+    fn was_replica(&self, partition: usize, slot: usize) -> bool {
         self.previous.is_some_and(|table| table.row(partition as u32).contains(&(slot as u16)))
     }
 
@@ -402,7 +417,7 @@ impl<'a> Plan<'a> {
         position.expect("the slot should be in the row")
     }
 
-    fn copies_in(&self, partition: usize, zone: usize) -> usize {
+    fn count_replicas_in_zone(&self, partition: usize, zone: usize) -> usize {
         self.slots(partition).filter(|&slot| self.zones.zone_of(slot) == zone).count()
     }
 
@@ -412,11 +427,11 @@ impl<'a> Plan<'a> {
 
     /// Returns whether `slot` can be added to the partition's row without violating a constraint.
     /// `leaving` is the slot that it would replace, if any.
-    fn fits(&self, partition: usize, slot: usize, leaving: Option<usize>) -> bool {
+    fn can_assign(&self, partition: usize, slot: usize, leaving: Option<usize>) -> bool {
         let zone = self.zones.zone_of(slot);
         let makes_room = leaving.is_some_and(|leaving| self.zones.zone_of(leaving) == zone);
         !self.holds(partition, slot)
-            && (makes_room || self.copies_in(partition, zone) < self.zones.cap)
+            && (makes_room || self.count_replicas_in_zone(partition, zone) < self.zones.cap)
     }
 
     fn set(&mut self, partition: usize, position: usize, slot: Option<usize>) {
@@ -434,7 +449,7 @@ impl<'a> Plan<'a> {
     /// nodes used the same order, they would take adjacent partitions from the same donors.
     fn probe_order(&self, slot: usize) -> impl Iterator<Item = usize> + use<> {
         let uid = self.members[slot].uid;
-        let (start, step, q) = (mix(uid, 0) as usize, mix(uid, 1) as usize | 1, self.q);
+        let (start, step, q) = (hash_uid(uid, 0) as usize, hash_uid(uid, 1) as usize | 1, self.q);
         // An odd step visits every residue of a power of two once.
         (0..q).map(move |k| start.wrapping_add(k.wrapping_mul(step)) % q)
     }

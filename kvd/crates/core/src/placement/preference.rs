@@ -36,10 +36,13 @@ pub struct PreferenceList {
 /// partitions, as in Dynamo's ring walk (SOSP '07, section 4.6). Adjacent partitions get different
 /// orders, so the hints for a failed node are spread over many nodes. Members that store no
 /// partitions come last, ordered by UID.
-pub fn preference_list(layout: &Layout, n: u8, token: Token) -> PreferenceList {
-    let primaries = primary_slots(layout, n, token);
-    let fallbacks = fallback_slots(layout, n, layout.partition_of(token), &primaries);
-    PreferenceList { primaries: uids(layout, &primaries), fallbacks: uids(layout, &fallbacks) }
+pub fn build_preference_list(layout: &Layout, n: u8, token: Token) -> PreferenceList {
+    let primaries = find_primary_slots(layout, n, token);
+    let fallbacks = find_fallback_slots(layout, n, layout.partition_of(token), &primaries);
+    PreferenceList {
+        primaries: slots_to_uids(layout, &primaries),
+        fallbacks: slots_to_uids(layout, &fallbacks),
+    }
 }
 
 /// Returns the primary replicas of `token` in preference order, without computing the fallbacks.
@@ -48,8 +51,8 @@ pub fn preference_list(layout: &Layout, n: u8, token: Token) -> PreferenceList {
 /// The order is the partition's table row, rotated by the low bits of the token. Each replica
 /// therefore coordinates an equal share of the partition's keys, and the planner does not need to
 /// assign or balance a coordinator role.
-pub fn primaries(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
-    uids(layout, &primary_slots(layout, n, token))
+pub fn find_primaries(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
+    slots_to_uids(layout, &find_primary_slots(layout, n, token))
 }
 
 /// The replica sets that serve a key's requests. A key has one set normally, and may have several
@@ -79,7 +82,7 @@ impl ReplicaSets {
     /// Returns the replicas that a strict read with quorum `needed` may query. Unsynced replicas
     /// are included only if every possible quorum also contains a synced replica. If the request's
     /// R is too small to guarantee this, only synced replicas are returned.
-    pub fn readers(&self, needed: u8) -> Vec<Uid> {
+    pub fn strict_read_candidates(&self, needed: u8) -> Vec<Uid> {
         let (needed, unsynced) = (usize::from(needed), self.unsynced.len());
         let all_may = needed > unsynced || needed + unsynced > self.read.len();
         let may = |uid: &Uid| all_may || !self.unsynced.contains(uid);
@@ -92,7 +95,7 @@ impl ReplicaSets {
 ///
 /// Reads use the newest readable config that still has enough replicas serving reads, because older
 /// configs are about to be closed.
-pub fn replica_sets(
+pub fn compute_replica_sets(
     history: &History,
     keyspace: KeyspaceId,
     token: Token,
@@ -138,7 +141,7 @@ pub fn replica_sets(
 /// Returns up to [`FALLBACKS_MAX`] fallbacks for a key with the given primaries, in preference
 /// order. The list is empty if `layout` does not contain the keyspace. The keyspace's replication
 /// factor is taken from `layout`, and may have changed since the request started.
-pub fn fallbacks_for(
+pub fn find_fallbacks(
     layout: &Layout,
     keyspace: KeyspaceId,
     token: Token,
@@ -148,20 +151,20 @@ pub fn fallbacks_for(
         return Vec::new();
     };
     let primaries: Vec<u16> = primaries.iter().filter_map(|uid| layout.slot(*uid)).collect();
-    uids(layout, &fallback_slots(layout, n, layout.partition_of(token), &primaries))
+    slots_to_uids(layout, &find_fallback_slots(layout, n, layout.partition_of(token), &primaries))
 }
 
-fn primary_slots(layout: &Layout, n: u8, token: Token) -> Vec<u16> {
+fn find_primary_slots(layout: &Layout, n: u8, token: Token) -> Vec<u16> {
     let mut primaries = layout.row(n, layout.partition_of(token)).to_vec();
     primaries.rotate_left((token.0 as u64 % u64::from(n)) as usize);
     primaries
 }
 
-fn uids(layout: &Layout, slots: &[u16]) -> Vec<Uid> {
+fn slots_to_uids(layout: &Layout, slots: &[u16]) -> Vec<Uid> {
     slots.iter().map(|&slot| layout.members()[usize::from(slot)].uid).collect()
 }
 
-fn fallback_slots(layout: &Layout, n: u8, partition: u32, primaries: &[u16]) -> Vec<u16> {
+fn find_fallback_slots(layout: &Layout, n: u8, partition: u32, primaries: &[u16]) -> Vec<u16> {
     let others = layout.members().len().saturating_sub(primaries.len());
     let limit = others.min(FALLBACKS_MAX);
     let q = layout.partitions();
@@ -184,14 +187,14 @@ fn fallback_slots(layout: &Layout, n: u8, partition: u32, primaries: &[u16]) -> 
 mod tests {
     use super::*;
     use crate::placement::layout::Keyspace;
-    use crate::placement::layout::samples::layout;
+    use crate::placement::layout::samples::sample_layout;
     use proptest::prelude::*;
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
     fn three_node_cluster_has_three_primaries_and_no_fallbacks() {
-        let layout = layout(&[1, 1, 1], 1);
-        let list = preference_list(&layout, 3, Token::of(b"user:42"));
+        let layout = sample_layout(&[1, 1, 1], 1);
+        let list = build_preference_list(&layout, 3, Token::of(b"user:42"));
         let all: Vec<Uid> = layout.members().iter().map(|member| member.uid).collect();
         let primaries: BTreeSet<Uid> = list.primaries.iter().copied().collect();
         assert!(primaries.iter().eq(&all));
@@ -200,15 +203,15 @@ mod tests {
 
     #[test]
     fn coordinator_load_is_proportional_to_replica_load() {
-        let layout = layout(&[1, 2, 3, 4, 5, 6, 7, 8], 3);
+        let layout = sample_layout(&[1, 2, 3, 4, 5, 6, 7, 8], 3);
         let keys: u64 = 100_000;
         let mut first: BTreeMap<Uid, u64> = BTreeMap::new();
         for key in 0..keys {
-            let list = preference_list(&layout, 3, Token::of(&key.to_be_bytes()));
+            let list = build_preference_list(&layout, 3, Token::of(&key.to_be_bytes()));
             *first.entry(list.primaries[0]).or_default() += 1;
         }
         let replicas = 3 << layout.partition_bits();
-        for (member, copies) in layout.members().iter().zip(layout.copies(3)) {
+        for (member, copies) in layout.members().iter().zip(layout.copies_by_slot(3)) {
             let expected = keys * u64::from(copies) / replicas;
             let off = first[&member.uid].abs_diff(expected);
             // Random variation in the keys alone shifts the lightest node's count by one or two
@@ -219,17 +222,17 @@ mod tests {
 
     #[test]
     fn member_without_partitions_is_the_last_fallback() {
-        let layout = layout(&[1_000_000, 1_000_000, 1_000_000, 1_000_000, 1], 1);
+        let layout = sample_layout(&[1_000_000, 1_000_000, 1_000_000, 1_000_000, 1], 1);
         let idle = layout.member_named("n4").unwrap().uid;
-        assert_eq!(layout.copies(3)[usize::from(layout.slot(idle).unwrap())], 0);
-        let list = preference_list(&layout, 3, Token::of(b"k"));
+        assert_eq!(layout.copies_by_slot(3)[usize::from(layout.slot(idle).unwrap())], 0);
+        let list = build_preference_list(&layout, 3, Token::of(b"k"));
         assert_eq!((list.fallbacks.len(), list.fallbacks[1]), (2, idle));
     }
 
     #[test]
     fn fallbacks_come_from_the_newest_layout() {
         use crate::placement::layout::{Change, DEFAULT_KEYSPACE};
-        let before = layout(&[1; 8], 1);
+        let before = sample_layout(&[1; 8], 1);
         let default = before.keyspace(DEFAULT_KEYSPACE).unwrap().clone();
         let (id, token) = (default.id(), Token::of(b"k"));
         // A write started when N was 3, and its coordinator has since learned that N is 5.
@@ -237,19 +240,19 @@ mod tests {
         let after = before.with_changes(&[change], Vec::new(), None).unwrap();
         assert!(!after.tables().contains_key(&3));
         let history = History::new(before).with_child(after).unwrap();
-        let primaries = replica_sets(&history, id, token, None).unwrap().primaries;
-        let others = fallbacks_for(history.head(), id, token, &primaries);
+        let primaries = compute_replica_sets(&history, id, token, None).unwrap().primaries;
+        let others = find_fallbacks(history.head(), id, token, &primaries);
         assert_eq!(others.len(), 8 - primaries.len());
         assert!(others.iter().all(|uid| !primaries.contains(uid)));
         let gone = history.head().with_changes(&[Change::DropKeyspace(id)], Vec::new(), None);
         assert!(gone.is_err(), "the default keyspace should not be droppable");
-        assert_eq!(fallbacks_for(history.head(), KeyspaceId(7), token, &primaries), []);
+        assert_eq!(find_fallbacks(history.head(), KeyspaceId(7), token, &primaries), []);
     }
 
     #[test]
     fn read_with_small_r_queries_only_synced_replicas() {
         let uids = |all: &[u128]| all.iter().copied().map(Uid).collect::<Vec<Uid>>();
-        let parties = |unsynced: &[u128]| ReplicaSets {
+        let make_sets = |unsynced: &[u128]| ReplicaSets {
             read_layout: LayoutId(1),
             read: uids(&[1, 2, 3]),
             unsynced: uids(unsynced),
@@ -259,22 +262,22 @@ mod tests {
             origins: Vec::new(),
             primaries: uids(&[1, 2, 3]),
         };
-        assert_eq!(parties(&[]).readers(1), uids(&[1, 2, 3]));
+        assert_eq!(make_sets(&[]).strict_read_candidates(1), uids(&[1, 2, 3]));
         // Two replicas are synced and made the set readable, so any two of the three include one of
         // them.
-        assert_eq!(parties(&[2]).readers(2), uids(&[1, 2, 3]));
-        assert_eq!(parties(&[2]).readers(1), uids(&[1, 3]));
+        assert_eq!(make_sets(&[2]).strict_read_candidates(2), uids(&[1, 2, 3]));
+        assert_eq!(make_sets(&[2]).strict_read_candidates(1), uids(&[1, 3]));
         assert_eq!(
-            parties(&[1, 2]).readers(2),
+            make_sets(&[1, 2]).strict_read_candidates(2),
             uids(&[1, 2, 3]),
             "too few replicas are synced to exclude the others"
         );
     }
 
     #[test]
-    fn fallbacks_follow_the_next_rows_up_to_the_limit() {
-        let layout = layout(&[1; 40], 5);
-        let list = preference_list(&layout, 3, Token(0));
+    fn fallbacks_come_from_subsequent_partitions_and_are_capped() {
+        let layout = sample_layout(&[1; 40], 5);
+        let list = build_preference_list(&layout, 3, Token(0));
         assert_eq!(list.fallbacks.len(), FALLBACKS_MAX);
         let mut met = layout.replicas(3, 1).map(|member| member.uid);
         let next = met.find(|uid| !list.primaries.contains(uid));
@@ -283,12 +286,12 @@ mod tests {
 
     #[test]
     fn hints_for_one_node_are_spread_over_all_others() {
-        let layout = layout(&[1; 12], 3);
+        let layout = sample_layout(&[1; 12], 3);
         let down = layout.members()[0].uid;
         let mut first_fallbacks = BTreeSet::new();
         for partition in 0..layout.partitions() {
             let (token, _) = Token::range(partition, layout.partition_bits());
-            let list = preference_list(&layout, 3, token);
+            let list = build_preference_list(&layout, 3, token);
             if list.primaries.contains(&down) {
                 first_fallbacks.insert(list.fallbacks[0]);
             }
@@ -303,8 +306,8 @@ mod tests {
             zones in 1usize..=5,
             token: u128,
         ) {
-            let layout = layout(&weights, zones);
-            let list = preference_list(&layout, 3, Token(token));
+            let layout = sample_layout(&weights, zones);
+            let list = build_preference_list(&layout, 3, Token(token));
             let partition = layout.partition_of(Token(token));
             let row: BTreeSet<Uid> = layout.replicas(3, partition).map(|m| m.uid).collect();
             let primaries: BTreeSet<Uid> = list.primaries.iter().copied().collect();
@@ -314,7 +317,7 @@ mod tests {
             prop_assert_eq!(fallbacks.len(), list.fallbacks.len());
             prop_assert_eq!(fallbacks.len(), FALLBACKS_MAX.min(weights.len() - 3));
             prop_assert!(fallbacks.is_disjoint(&primaries));
-            prop_assert_eq!(list, preference_list(&layout.clone(), 3, Token(token)));
+            prop_assert_eq!(list, build_preference_list(&layout.clone(), 3, Token(token)));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The retry policy of a forwarded write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Policy {
+pub enum ForwardPolicy {
     /// The policy for puts and deletes. Attempts with the same request ID are deduplicated, so the
     /// write is retried on the next replica even if an earlier replica may have applied it.
     Idempotent,
@@ -23,7 +23,7 @@ pub enum Policy {
 
 /// The reason that an attempt to forward a write failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Cause {
+pub enum ForwardFailure {
     /// The call was not sent, or no valid response arrived.
     NoResponse,
     /// The replica cannot coordinate the write now, for example because it is draining.
@@ -38,21 +38,21 @@ pub enum Cause {
 
 /// The state of one forwarded write across its attempts.
 #[derive(Clone, Copy, Debug)]
-pub struct Attempts {
-    policy: Policy,
+pub struct ForwardAttempts {
+    policy: ForwardPolicy,
     is_in_doubt: bool,
 }
 
-impl Attempts {
+impl ForwardAttempts {
     /// Creates the state before the first attempt.
-    pub fn new(policy: Policy) -> Self {
+    pub fn new(policy: ForwardPolicy) -> Self {
         Self { policy, is_in_doubt: false }
     }
 
     /// Returns the timeout of the next attempt, or `None` if another attempt is not safe.
     pub fn next_timeout(self, remaining: Duration) -> Option<Duration> {
         match self.policy {
-            Policy::AtMostOnce => (!self.is_in_doubt).then(|| remaining * 7 / 8),
+            ForwardPolicy::AtMostOnce => (!self.is_in_doubt).then(|| remaining * 7 / 8),
             // A replica that hangs must leave time for another attempt.
             _ => Some(remaining / 2),
         }
@@ -60,12 +60,14 @@ impl Attempts {
 
     /// Records a failed attempt. Returns `true` if the attempt's error is final, so that the write
     /// must not be retried.
-    pub fn fail(&mut self, cause: Cause, may_be_applied: bool) -> bool {
+    pub fn record_failure(&mut self, cause: ForwardFailure, may_be_applied: bool) -> bool {
         let is_final = match (self.policy, cause) {
-            (_, Cause::NoResponse) => false,
-            (Policy::Idempotent | Policy::AtMostOnce, _) => cause != Cause::Unavailable,
-            (Policy::Linearizable, _) => may_be_applied || cause == Cause::Invalid,
-            (Policy::Batched, _) => may_be_applied && cause == Cause::QuorumUnmet,
+            (_, ForwardFailure::NoResponse) => false,
+            (ForwardPolicy::Idempotent | ForwardPolicy::AtMostOnce, _) => {
+                cause != ForwardFailure::Unavailable
+            }
+            (ForwardPolicy::Linearizable, _) => may_be_applied || cause == ForwardFailure::Invalid,
+            (ForwardPolicy::Batched, _) => may_be_applied && cause == ForwardFailure::QuorumUnmet,
         };
         // A final error already reports the outcome of its own attempt.
         self.is_in_doubt |= may_be_applied && !is_final;
@@ -82,16 +84,18 @@ impl Attempts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Cause::{Invalid, NoResponse, Other, QuorumUnmet, Unavailable};
-    use Policy::{AtMostOnce, Batched, Idempotent, Linearizable};
+    use ForwardFailure::{Invalid, NoResponse, Other, QuorumUnmet, Unavailable};
+    use ForwardPolicy::{AtMostOnce, Batched, Idempotent, Linearizable};
 
-    const CAUSES: [Cause; 5] = [NoResponse, Unavailable, QuorumUnmet, Invalid, Other];
+    const CAUSES: [ForwardFailure; 5] = [NoResponse, Unavailable, QuorumUnmet, Invalid, Other];
     const REMAINING: Duration = Duration::from_secs(8);
 
     #[test]
-    fn each_policy_has_its_own_final_errors() {
+    fn final_errors_depend_on_policy() {
         let finals = |policy, may_be_applied| {
-            let is_final = |cause: &Cause| Attempts::new(policy).fail(*cause, may_be_applied);
+            let is_final = |cause: &ForwardFailure| {
+                ForwardAttempts::new(policy).record_failure(*cause, may_be_applied)
+            };
             CAUSES.into_iter().filter(is_final).collect::<Vec<_>>()
         };
         for may_be_applied in [false, true] {
@@ -105,14 +109,15 @@ mod tests {
     }
 
     #[test]
-    fn an_add_that_may_have_been_applied_is_never_forwarded_again() {
+    fn possibly_applied_increment_is_not_forwarded_again() {
         for cause in [NoResponse, Unavailable] {
-            let (mut add, mut put) = (Attempts::new(AtMostOnce), Attempts::new(Idempotent));
-            add.fail(cause, false);
+            let (mut add, mut put) =
+                (ForwardAttempts::new(AtMostOnce), ForwardAttempts::new(Idempotent));
+            add.record_failure(cause, false);
             assert_eq!(add.next_timeout(REMAINING), Some(Duration::from_secs(7)));
-            add.fail(cause, true);
+            add.record_failure(cause, true);
             assert_eq!(add.next_timeout(REMAINING), None);
-            put.fail(cause, true);
+            put.record_failure(cause, true);
             assert_eq!(put.next_timeout(REMAINING), Some(Duration::from_secs(4)));
         }
     }
@@ -121,11 +126,11 @@ mod tests {
     fn abandoned_attempt_stays_in_doubt_after_later_failures() {
         for policy in [Idempotent, AtMostOnce, Linearizable, Batched] {
             for cause in CAUSES {
-                let mut attempts = Attempts::new(policy);
-                attempts.fail(cause, false);
+                let mut attempts = ForwardAttempts::new(policy);
+                attempts.record_failure(cause, false);
                 assert!(!attempts.is_in_doubt());
-                attempts.fail(NoResponse, true);
-                attempts.fail(cause, false);
+                attempts.record_failure(NoResponse, true);
+                attempts.record_failure(cause, false);
                 assert!(attempts.is_in_doubt());
             }
         }

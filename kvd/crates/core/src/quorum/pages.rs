@@ -4,7 +4,7 @@
 
 use super::scan::{Order, Page};
 use crate::id::{KeyspaceId, Uid};
-use crate::key::token;
+use crate::key::compute_token;
 use crate::version::object::{Object, Outline};
 use bytes::Bytes;
 
@@ -83,7 +83,7 @@ impl PageCollector {
         let through = [&page.through, &full.through].into_iter().flatten().cloned();
         let through = through.reduce(|one, other| self.order.earlier(one, other));
         let is_reached = |(key, _): &(Bytes, PageEntry)| {
-            let position = (token(self.keyspace, key), key.clone());
+            let position = (compute_token(self.keyspace, key), key.clone());
             through.as_ref().is_none_or(|end| self.order.reaches(end, &position))
         };
         let reached = page.entries.partition_point(is_reached);
@@ -121,7 +121,7 @@ mod tests {
 
     const KEYSPACE: KeyspaceId = KeyspaceId(7);
 
-    fn object(write: u64) -> Object {
+    fn make_object(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
         let (value, request) = (Some(Value::Plain("v".into())), RequestId(write.into()));
         let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
@@ -129,12 +129,13 @@ mod tests {
     }
 
     /// Returns the page that a replica with these copies sends, limited to `limit` keys.
-    fn page(copies: &BTreeMap<u8, u64>, limit: usize, outlined: bool) -> Page<PageEntry> {
+    fn make_page(copies: &BTreeMap<u8, u64>, limit: usize, outlined: bool) -> Page<PageEntry> {
         let key = |number: &u8| Bytes::from(vec![*number]);
         let mut entries: Vec<_> =
-            copies.iter().map(|(it, write)| (key(it), object(*write))).collect();
-        entries.sort_by_key(|(key, _)| (token(KEYSPACE, key), key.clone()));
-        let through = entries.get(limit - 1).map(|(key, _)| (token(KEYSPACE, key), key.clone()));
+            copies.iter().map(|(it, write)| (key(it), make_object(*write))).collect();
+        entries.sort_by_key(|(key, _)| (compute_token(KEYSPACE, key), key.clone()));
+        let through =
+            entries.get(limit - 1).map(|(key, _)| (compute_token(KEYSPACE, key), key.clone()));
         entries.truncate(limit);
         let copied =
             |(number, (key, object)): (usize, (Bytes, Object))| match outlined && number % 4 > 0 {
@@ -144,19 +145,19 @@ mod tests {
         Page { entries: entries.into_iter().enumerate().map(copied).collect(), through }
     }
 
-    fn copies() -> impl Strategy<Value = BTreeMap<u8, u64>> {
+    fn arbitrary_copies() -> impl Strategy<Value = BTreeMap<u8, u64>> {
         prop::collection::btree_map(0..40_u8, prop_oneof![8 => Just(1_u64), 1 => 2..4_u64], 0..30)
     }
 
     proptest! {
         #[test]
         fn outlines_give_the_same_result_as_full_objects(
-            replicas in prop::collection::vec((copies(), 1..30_usize, any::<bool>()), 1..4)
+            replicas in prop::collection::vec((arbitrary_copies(), 1..30_usize, any::<bool>()), 1..4)
         ) {
             let mut pages = PageCollector::new(KEYSPACE, Order::Ascending);
             let sent = |at: u128, outlined| {
                 let (copies, limit, _) = &replicas[at as usize];
-                page(copies, *limit, outlined)
+                make_page(copies, *limit, outlined)
             };
             let mut full = PageCollector::new(KEYSPACE, Order::Ascending);
             for (at, (.., outlined)) in (0..).zip(&replicas) {

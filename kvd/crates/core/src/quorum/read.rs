@@ -139,20 +139,20 @@ impl Read {
         is_eligible: bool,
     ) -> (Vec<ReadStep>, Option<IneligibleReason>) {
         if is_eligible {
-            return (self.reply(from, copy), None);
+            return (self.record_reply(from, copy), None);
         }
         if copy.is_partial() && copy.clock().is_empty() {
-            return (self.reply_corrupt(from), Some(IneligibleReason::Unrecoverable));
+            return (self.record_corrupt_reply(from), Some(IneligibleReason::Unrecoverable));
         }
         let reason =
             if copy.is_partial() { IneligibleReason::Corrupt } else { IneligibleReason::LostData };
         // In a sloppy keyspace, the copy counts like a fallback's.
         let reason = self.spec.blocking_repair.map(|_| reason);
-        (self.reply_ineligible(from, copy), reason)
+        (self.record_ineligible_reply(from, copy), reason)
     }
 
     /// Processes a copy that counts toward the read quorum. An absent key is an empty object.
-    pub fn reply(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
+    pub fn record_reply(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if !self.waiting.remove(&from) {
             return Vec::new();
         }
@@ -164,7 +164,7 @@ impl Read {
         self.copies.insert(from, copy);
         match self.phase {
             Phase::Querying if self.is_quorum_met() => self.on_quorum_met(),
-            Phase::Finished => self.repair_stale(),
+            Phase::Finished => self.repair_stale_replicas(),
             Phase::BlockingRepair => self.repair_until_quorum(),
             // R nodes responded, but none has the key and none can prove its absence.
             Phase::Querying if self.waiting.is_empty() && self.has_enough_responses() => {
@@ -180,18 +180,18 @@ impl Read {
     /// Processes a copy from a replica that lost data. Such a copy is valid but may be missing
     /// writes. In a strict keyspace, it does not count toward the quorum. In a sloppy keyspace, it
     /// counts toward R but does not prove that the key is absent.
-    pub fn reply_ineligible(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
+    pub fn record_ineligible_reply(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if self.waiting.contains(&from) {
             self.ineligible.insert(from);
         }
         match self.spec.blocking_repair {
-            None => self.reply(from, copy),
-            Some(_) => self.fail(from),
+            None => self.record_reply(from, copy),
+            Some(_) => self.record_failure(from),
         }
     }
 
     /// Records that a replica did not respond or returned an error.
-    pub fn fail(&mut self, from: Uid) -> Vec<ReadStep> {
+    pub fn record_failure(&mut self, from: Uid) -> Vec<ReadStep> {
         if !self.waiting.remove(&from) {
             return Vec::new();
         }
@@ -215,14 +215,14 @@ impl Read {
     /// Records that a replica's copy is corrupt and could not be rebuilt. The copy does not count
     /// toward the quorum, because treating it as an absent key could hide a value. The replica is
     /// repaired as soon as a merged object is available.
-    pub fn reply_corrupt(&mut self, from: Uid) -> Vec<ReadStep> {
+    pub fn record_corrupt_reply(&mut self, from: Uid) -> Vec<ReadStep> {
         if !self.waiting.contains(&from) {
             return Vec::new();
         }
         self.corrupt.insert(from);
-        let mut steps = self.fail(from);
+        let mut steps = self.record_failure(from);
         if self.phase == Phase::Finished && !self.copies.is_empty() {
-            steps.extend(self.repair_stale());
+            steps.extend(self.repair_stale_replicas());
         }
         steps
     }
@@ -235,7 +235,7 @@ impl Read {
             Phase::BlockingRepair => {
                 let all: Vec<Uid> =
                     self.required_sets.iter().flat_map(|set| set.members.clone()).collect();
-                self.repair_idle(1, &all)
+                self.repair_idle_replicas(1, &all)
             }
             Phase::Querying => Vec::new(),
             Phase::Finished => Vec::new(),
@@ -286,7 +286,7 @@ impl Read {
     }
 
     /// Returns the replicas whose copies match the merged object.
-    pub fn up_to_date(&self) -> impl Iterator<Item = Uid> {
+    pub fn up_to_date_replicas(&self) -> impl Iterator<Item = Uid> {
         self.copies.iter().filter(|(_, copy)| copy.agrees_with(&self.merged)).map(|(uid, _)| *uid)
     }
 
@@ -334,7 +334,7 @@ impl Read {
             return self.repair_until_quorum();
         }
         let mut steps = self.end(ReadStep::Respond);
-        steps.extend(self.repair_stale());
+        steps.extend(self.repair_stale_replicas());
         steps
     }
 
@@ -362,7 +362,7 @@ impl Read {
         behind.map(|(uid, _)| *uid).filter(|uid| self.spec.order.contains(uid))
     }
 
-    fn repair_stale(&mut self) -> Vec<ReadStep> {
+    fn repair_stale_replicas(&mut self) -> Vec<ReadStep> {
         let corrupt = std::mem::take(&mut self.corrupt);
         let behind = self.stale_replicas().filter(|uid| !self.failed.contains(uid)).chain(corrupt);
         let behind: Vec<Uid> = behind.filter(|uid| !self.repairing.contains(uid)).collect();
@@ -373,18 +373,19 @@ impl Read {
     /// Repairs replicas until a write quorum of each set stores the merged object. Stale replicas
     /// are repaired first, followed by as many unqueried replicas as needed.
     fn repair_until_quorum(&mut self) -> Vec<ReadStep> {
-        let mut steps = self.repair_stale();
+        let mut steps = self.repair_stale_replicas();
         let (mut met, mut possible) = (true, true);
         for set in self.required_sets.clone() {
             let needed = usize::from(set.needed);
-            let holding = self.up_to_date().filter(|uid| set.members.contains(uid)).count();
+            let holding =
+                self.up_to_date_replicas().filter(|uid| set.members.contains(uid)).count();
             if holding >= needed {
                 continue;
             }
             met = false;
             let in_flight = self.repairing.iter().filter(|uid| set.members.contains(uid)).count();
             let more = needed.saturating_sub(holding + in_flight);
-            let idle = self.repair_idle(more, &set.members);
+            let idle = self.repair_idle_replicas(more, &set.members);
             possible &= idle.len() >= more;
             steps.extend(idle);
         }
@@ -398,7 +399,7 @@ impl Read {
 
     /// Sends the merged object to up to `count` idle replicas in `among`. A replica is idle if it
     /// has not responded, has not failed and is not being repaired.
-    fn repair_idle(&mut self, count: usize, among: &[Uid]) -> Vec<ReadStep> {
+    fn repair_idle_replicas(&mut self, count: usize, among: &[Uid]) -> Vec<ReadStep> {
         let busy = |uid: &Uid| {
             self.copies.contains_key(uid)
                 || self.repairing.contains(uid)
@@ -424,7 +425,7 @@ mod tests {
     const B: Uid = Uid(2);
     const C: Uid = Uid(3);
 
-    fn start(r: u8, blocking_repair: Option<u8>) -> (Read, Vec<ReadStep>) {
+    fn start_read(r: u8, blocking_repair: Option<u8>) -> (Read, Vec<ReadStep>) {
         let quorum = Quorum { n: 3, needed: r };
         let order = vec![A, B, C];
         Read::start(ReadSpec {
@@ -437,15 +438,15 @@ mod tests {
     }
 
     /// Returns an object with `writes` siblings, each written by a different actor.
-    fn copy(writes: u64) -> Object {
+    fn make_object_with_siblings(writes: u64) -> Object {
         let mut object = Object::default();
         for write in 1..=writes {
-            object.merge(&single_write(write));
+            object.merge(&make_single_write_object(write));
         }
         object
     }
 
-    fn single_write(write: u64) -> Object {
+    fn make_single_write_object(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
         let mut clock = Clock::new();
         clock.advance(dot);
@@ -461,10 +462,10 @@ mod tests {
 
     #[test]
     fn get_queries_r_replicas_and_responds_after_r_replies() {
-        let (mut read, steps) = start(2, None);
+        let (mut read, steps) = start_read(2, None);
         assert_eq!(steps, [ReadStep::Query(A), ReadStep::Query(B)]);
-        assert_eq!(read.reply(A, copy(1)), []);
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond]);
+        assert_eq!(read.record_reply(A, make_object_with_siblings(1)), []);
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), [ReadStep::Respond]);
         assert!(read.is_finished());
     }
 
@@ -480,42 +481,45 @@ mod tests {
                 blocking_repair: None,
                 other_sets: Vec::new(),
             });
-            assert_eq!(read.fail(B), [ReadStep::Query(C)]);
+            assert_eq!(read.record_failure(B), [ReadStep::Query(C)]);
             assert_eq!(read.hedge(), [], "a hedge should not go to a fallback");
-            assert_eq!(read.fail(C), [ReadStep::Query(Uid(10))]);
+            assert_eq!(read.record_failure(C), [ReadStep::Query(Uid(10))]);
             read
         };
         // A hint counts toward R, and the fallback that holds it is not repaired.
         let mut read = fallen_back(2);
-        assert_eq!(read.reply(A, copy(2)), []);
-        assert_eq!(read.reply(Uid(10), copy(1)), [ReadStep::Respond]);
+        assert_eq!(read.record_reply(A, make_object_with_siblings(2)), []);
+        assert_eq!(read.record_reply(Uid(10), make_object_with_siblings(1)), [ReadStep::Respond]);
         // The fallback has no hint, so the primary's response decides.
         let mut read = fallen_back(2);
-        assert_eq!(read.reply(Uid(10), copy(0)), []);
-        assert_eq!(read.reply(A, copy(0)), [ReadStep::Respond]);
+        assert_eq!(read.record_reply(Uid(10), make_object_with_siblings(0)), []);
+        assert_eq!(read.record_reply(A, make_object_with_siblings(0)), [ReadStep::Respond]);
         // No primary responds and no fallback has a hint, so the get cannot report that the key is
         // absent.
         let mut read = fallen_back(2);
-        assert_eq!(read.reply(Uid(10), copy(0)), []);
-        assert_eq!(read.fail(A), [ReadStep::Query(Uid(11))]);
-        assert_eq!(read.reply(Uid(11), copy(0)), [ReadStep::Fail]);
+        assert_eq!(read.record_reply(Uid(10), make_object_with_siblings(0)), []);
+        assert_eq!(read.record_failure(A), [ReadStep::Query(Uid(11))]);
+        assert_eq!(read.record_reply(Uid(11), make_object_with_siblings(0)), [ReadStep::Fail]);
     }
 
     #[test]
     fn ineligible_copy_supplies_values_but_cannot_prove_absence() {
-        let (mut read, _) = start(1, None);
+        let (mut read, _) = start_read(1, None);
         assert_eq!(
-            read.reply_ineligible(A, copy(0)),
+            read.record_ineligible_reply(A, make_object_with_siblings(0)),
             [ReadStep::Query(B)],
             "another replica may have the key"
         );
-        assert_eq!(read.reply(B, copy(1))[0], ReadStep::Respond);
-        let (mut read, _) = start(1, None);
-        assert_eq!(read.reply_ineligible(A, copy(1)), [ReadStep::Respond]);
-        let (mut read, _) = start(1, None);
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1))[0], ReadStep::Respond);
+        let (mut read, _) = start_read(1, None);
+        assert_eq!(
+            read.record_ineligible_reply(A, make_object_with_siblings(1)),
+            [ReadStep::Respond]
+        );
+        let (mut read, _) = start_read(1, None);
         for (uid, then) in [(A, ReadStep::Query(B)), (B, ReadStep::Query(C)), (C, ReadStep::Fail)] {
             assert_eq!(
-                read.reply_ineligible(uid, copy(0)),
+                read.record_ineligible_reply(uid, make_object_with_siblings(0)),
                 [then],
                 "no replica can prove that the key is absent"
             );
@@ -524,10 +528,13 @@ mod tests {
 
     #[test]
     fn strict_get_ignores_ineligible_copy_but_may_repair_it() {
-        let (mut read, _) = start(2, Some(2));
-        assert_eq!(read.reply_ineligible(A, copy(0)), [ReadStep::Query(C)]);
-        assert_eq!(read.reply(B, copy(1)), []);
-        assert_eq!(read.reply(C, copy(0)), [ReadStep::Repair(C)]);
+        let (mut read, _) = start_read(2, Some(2));
+        assert_eq!(
+            read.record_ineligible_reply(A, make_object_with_siblings(0)),
+            [ReadStep::Query(C)]
+        );
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), []);
+        assert_eq!(read.record_reply(C, make_object_with_siblings(0)), [ReadStep::Repair(C)]);
         assert_eq!(
             read.record_repair(C, false),
             [ReadStep::Repair(A)],
@@ -538,37 +545,47 @@ mod tests {
 
     #[test]
     fn a_failed_replica_is_replaced_by_the_next() {
-        let (mut read, _) = start(2, None);
-        assert_eq!(read.fail(A), [ReadStep::Query(C)]);
-        assert_eq!(read.reply(B, copy(1)), []);
-        assert_eq!(read.fail(C), [ReadStep::Fail]);
-        assert_eq!(read.reply(C, copy(1)), [], "a late response should be ignored");
+        let (mut read, _) = start_read(2, None);
+        assert_eq!(read.record_failure(A), [ReadStep::Query(C)]);
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), []);
+        assert_eq!(read.record_failure(C), [ReadStep::Fail]);
+        assert_eq!(
+            read.record_reply(C, make_object_with_siblings(1)),
+            [],
+            "a late response should be ignored"
+        );
     }
 
     #[test]
     fn stale_replica_is_repaired_after_the_response() {
-        let (mut read, _) = start(2, None);
-        read.reply(A, copy(2));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond, ReadStep::Repair(B)]);
-        assert_eq!(read.merged(), &copy(2));
+        let (mut read, _) = start_read(2, None);
+        read.record_reply(A, make_object_with_siblings(2));
+        assert_eq!(
+            read.record_reply(B, make_object_with_siblings(1)),
+            [ReadStep::Respond, ReadStep::Repair(B)]
+        );
+        assert_eq!(read.merged(), &make_object_with_siblings(2));
         assert_eq!(read.record_repair(B, true), []);
         assert!(read.is_finished() && read.repaired().contains(&B));
     }
 
     #[test]
-    fn a_late_reply_is_still_repaired_and_may_repair_others() {
-        let (mut read, _) = start(2, None);
+    fn late_reply_triggers_read_repair() {
+        let (mut read, _) = start_read(2, None);
         assert_eq!(read.hedge(), [ReadStep::Query(C)]);
-        read.reply(A, copy(1));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond]);
-        assert_eq!(read.reply(C, copy(2)), [ReadStep::Repair(A), ReadStep::Repair(B)]);
+        read.record_reply(A, make_object_with_siblings(1));
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), [ReadStep::Respond]);
+        assert_eq!(
+            read.record_reply(C, make_object_with_siblings(2)),
+            [ReadStep::Repair(A), ReadStep::Repair(B)]
+        );
     }
 
     #[test]
     fn strict_get_responds_once_a_write_quorum_has_the_merged_object() {
-        let (mut read, _) = start(2, Some(2));
-        read.reply(A, copy(2));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B)]);
+        let (mut read, _) = start_read(2, Some(2));
+        read.record_reply(A, make_object_with_siblings(2));
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), [ReadStep::Repair(B)]);
         assert_eq!(read.record_repair(B, true), [ReadStep::Respond]);
     }
 
@@ -590,77 +607,80 @@ mod tests {
         };
         // The copies agree and B is in both sets, so one more replica of the other set is needed.
         let mut read = begin();
-        read.reply(A, copy(1));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(d)]);
+        read.record_reply(A, make_object_with_siblings(1));
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), [ReadStep::Repair(d)]);
         assert_eq!(read.record_repair(d, false), [ReadStep::Repair(e)]);
         assert_eq!(read.record_repair(e, true), [ReadStep::Respond]);
         // The key is absent, so there is nothing to write back.
         let mut read = begin();
-        read.reply(A, copy(0));
-        assert_eq!(read.reply(B, copy(0)), [ReadStep::Respond]);
+        read.record_reply(A, make_object_with_siblings(0));
+        assert_eq!(read.record_reply(B, make_object_with_siblings(0)), [ReadStep::Respond]);
         // The copies differ, so both sets must store the merged object.
         let mut read = begin();
-        read.reply(A, copy(2));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B), ReadStep::Repair(d)]);
+        read.record_reply(A, make_object_with_siblings(2));
+        assert_eq!(
+            read.record_reply(B, make_object_with_siblings(1)),
+            [ReadStep::Repair(B), ReadStep::Repair(d)]
+        );
         assert_eq!(read.record_repair(d, true), []);
         assert_eq!(read.record_repair(B, true), [ReadStep::Respond]);
     }
 
     #[test]
     fn strict_get_repairs_an_unqueried_replica_when_a_repair_fails() {
-        let (mut read, _) = start(2, Some(2));
-        read.reply(A, copy(2));
-        read.reply(B, copy(1));
+        let (mut read, _) = start_read(2, Some(2));
+        read.record_reply(A, make_object_with_siblings(2));
+        read.record_reply(B, make_object_with_siblings(1));
         assert_eq!(read.record_repair(B, false), [ReadStep::Repair(C)]);
         assert_eq!(read.record_repair(C, false), [ReadStep::Fail]);
     }
 
     #[test]
-    fn a_strict_get_is_not_held_up_by_one_repair_that_hangs() {
-        let (mut read, _) = start(2, Some(2));
+    fn strict_get_is_not_blocked_by_one_slow_repair() {
+        let (mut read, _) = start_read(2, Some(2));
         assert_eq!(read.hedge(), [ReadStep::Query(C)]);
-        read.reply(A, copy(2));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B)]);
+        read.record_reply(A, make_object_with_siblings(2));
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), [ReadStep::Repair(B)]);
         assert_eq!(
-            read.reply(C, copy(2)),
+            read.record_reply(C, make_object_with_siblings(2)),
             [ReadStep::Respond],
             "A and C should form a write quorum"
         );
 
-        let (mut read, _) = start(2, Some(2));
-        read.reply(A, copy(2));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B)]);
+        let (mut read, _) = start_read(2, Some(2));
+        read.record_reply(A, make_object_with_siblings(2));
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), [ReadStep::Repair(B)]);
         assert_eq!(read.hedge(), [ReadStep::Repair(C)]);
         assert_eq!(read.record_repair(C, true), [ReadStep::Respond]);
     }
 
     #[test]
-    fn a_strict_get_that_finds_agreement_repairs_nothing() {
-        let (mut read, _) = start(2, Some(2));
-        read.reply(A, copy(1));
-        assert_eq!(read.reply(B, copy(1)), [ReadStep::Respond]);
+    fn strict_get_skips_repair_when_replicas_agree() {
+        let (mut read, _) = start_read(2, Some(2));
+        read.record_reply(A, make_object_with_siblings(1));
+        assert_eq!(read.record_reply(B, make_object_with_siblings(1)), [ReadStep::Respond]);
     }
 
     #[test]
     fn corrupt_copy_does_not_count_and_is_repaired() {
-        let (mut read, _) = start(2, None);
-        assert_eq!(read.reply_corrupt(A), [ReadStep::Query(C)]);
+        let (mut read, _) = start_read(2, None);
+        assert_eq!(read.record_corrupt_reply(A), [ReadStep::Query(C)]);
         assert_eq!(
-            read.reply(B, Object::default()),
+            read.record_reply(B, Object::default()),
             [],
             "one absent copy should not form a quorum"
         );
         assert_eq!(
-            read.reply(C, copy(1)),
+            read.record_reply(C, make_object_with_siblings(1)),
             [ReadStep::Respond, ReadStep::Repair(B), ReadStep::Repair(A)]
         );
-        assert_eq!(read.merged(), &copy(1));
+        assert_eq!(read.merged(), &make_object_with_siblings(1));
     }
 
     #[test]
-    fn the_deadline_ends_a_get_once() {
-        let (mut read, _) = start(3, None);
-        read.reply(A, copy(1));
+    fn expired_get_fails_exactly_once() {
+        let (mut read, _) = start_read(3, None);
+        read.record_reply(A, make_object_with_siblings(1));
         assert_eq!(read.expire(), [ReadStep::Fail]);
         assert_eq!(read.expire(), []);
     }
@@ -675,7 +695,7 @@ mod tests {
         RepairEnded(usize, bool),
     }
 
-    fn event() -> impl Strategy<Value = Event> {
+    fn arbitrary_event() -> impl Strategy<Value = Event> {
         prop_oneof![
             4 => (0usize..5, 0u64..4).prop_map(|(node, writes)| Event::Reply(node, writes)),
             1 => (0usize..5, 0u64..4)
@@ -693,7 +713,7 @@ mod tests {
         #[test]
         fn get_ends_exactly_once_for_any_event_order(
             n in 1u8..=5, r in 1u8..=5, w in prop::option::of(1u8..=5),
-            events in prop::collection::vec(event(), 0..40)
+            events in prop::collection::vec(arbitrary_event(), 0..40)
         ) {
             let (r, w) = (r.min(n), w.map(|w| w.min(n)));
             let order: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
@@ -736,7 +756,7 @@ mod tests {
                         if now_asked.contains(&node) && read.waiting.contains(&node) {
                             replied.insert(node);
                         }
-                        read.reply(node, copy(writes))
+                        read.record_reply(node, make_object_with_siblings(writes))
                     }
                     Event::ReplyIneligible(node, writes) => {
                         let node = Uid(node as u128);
@@ -744,10 +764,10 @@ mod tests {
                         if w.is_none() && now_asked.contains(&node) && read.waiting.contains(&node) {
                             replied.insert(node);
                         }
-                        read.reply_ineligible(node, copy(writes))
+                        read.record_ineligible_reply(node, make_object_with_siblings(writes))
                     }
-                    Event::Corrupt(node) => read.reply_corrupt(Uid(node as u128)),
-                    Event::Fail(node) => read.fail(Uid(node as u128)),
+                    Event::Corrupt(node) => read.record_corrupt_reply(Uid(node as u128)),
+                    Event::Fail(node) => read.record_failure(Uid(node as u128)),
                     Event::Hedge => read.hedge(),
                     Event::RepairEnded(node, ok) if read.repairing.contains(&Uid(node as u128)) => {
                         read.record_repair(Uid(node as u128), ok)

@@ -66,7 +66,7 @@ impl ReadMany {
 
     /// Processes a replica's response for the keys at `indexes`. If the response was truncated,
     /// `copies` is shorter than `indexes`.
-    pub fn reply(&mut self, from: Uid, indexes: &[usize], copies: Vec<Object>) {
+    pub fn record_reply(&mut self, from: Uid, indexes: &[usize], copies: Vec<Object>) {
         self.remove_outstanding(from, indexes.len());
         let mut copies = copies.into_iter();
         for index in indexes {
@@ -80,7 +80,7 @@ impl ReadMany {
     }
 
     /// Records that a replica failed to respond for the keys at `indexes`.
-    pub fn fail(&mut self, from: Uid, indexes: &[usize]) {
+    pub fn record_failure(&mut self, from: Uid, indexes: &[usize]) {
         self.remove_outstanding(from, indexes.len());
         indexes.iter().for_each(|index| self.keys[*index].waiting -= 1);
     }
@@ -162,15 +162,15 @@ mod tests {
     const B: Uid = Uid(2);
     const C: Uid = Uid(3);
 
-    fn readers_in_order(order: [Uid; 3]) -> BatchReaders {
+    fn make_batch_readers(order: [Uid; 3]) -> BatchReaders {
         BatchReaders { order: order.to_vec(), needed: 2 }
     }
 
-    fn key_requests<const N: usize>(requests: [(Uid, &[usize]); N]) -> KeyRequests {
+    fn make_key_requests<const N: usize>(requests: [(Uid, &[usize]); N]) -> KeyRequests {
         requests.into_iter().map(|(uid, indexes)| (uid, indexes.to_vec())).collect()
     }
 
-    fn copy(write: u64) -> Object {
+    fn make_object(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
         Object::from_parts(Clock::from_dots([dot]), [])
     }
@@ -178,29 +178,29 @@ mod tests {
     #[test]
     fn hedge_requests_only_the_keys_of_the_slow_replica() {
         let (mut many, first) = ReadMany::start([
-            readers_in_order([A, B, C]),
-            readers_in_order([A, C, B]),
-            readers_in_order([A, B, C]),
+            make_batch_readers([A, B, C]),
+            make_batch_readers([A, C, B]),
+            make_batch_readers([A, B, C]),
         ]);
-        assert_eq!(first, key_requests([(A, &[0, 1, 2]), (B, &[0, 2]), (C, &[1])]));
-        many.reply(A, &[0, 1, 2], vec![copy(1), copy(2), copy(3)]);
-        many.reply(C, &[1], vec![copy(2)]);
+        assert_eq!(first, make_key_requests([(A, &[0, 1, 2]), (B, &[0, 2]), (C, &[1])]));
+        many.record_reply(A, &[0, 1, 2], vec![make_object(1), make_object(2), make_object(3)]);
+        many.record_reply(C, &[1], vec![make_object(2)]);
         assert!(!many.is_finished() && many.waiting().eq([&B]));
-        assert_eq!(many.hedge(), key_requests([(C, &[0, 2])]));
+        assert_eq!(many.hedge(), make_key_requests([(C, &[0, 2])]));
         assert_eq!(many.hedge(), KeyRequests::new(), "no replicas should be left to query");
-        many.reply(C, &[0, 2], vec![copy(1), copy(3)]);
+        many.record_reply(C, &[0, 2], vec![make_object(1), make_object(3)]);
         assert!(many.is_finished());
-        let same = [1, 2, 3].map(|write| KeyResult::Agreed(copy(write), 2));
+        let same = [1, 2, 3].map(|write| KeyResult::Agreed(make_object(write), 2));
         assert_eq!(many.into_results().collect::<Vec<_>>(), same);
     }
 
     #[test]
     fn divergence_or_missing_responses_require_a_single_get() {
         let (mut many, _) =
-            ReadMany::start([readers_in_order([A, B, C]), readers_in_order([A, C, B])]);
-        many.reply(A, &[0, 1], vec![copy(1), copy(1)]);
-        many.reply(B, &[0], vec![copy(2)]);
-        many.fail(C, &[1]);
+            ReadMany::start([make_batch_readers([A, B, C]), make_batch_readers([A, C, B])]);
+        many.record_reply(A, &[0, 1], vec![make_object(1), make_object(1)]);
+        many.record_reply(B, &[0], vec![make_object(2)]);
+        many.record_failure(C, &[1]);
         assert!(many.is_finished());
         assert_eq!(
             many.into_results().collect::<Vec<_>>(),
@@ -211,24 +211,24 @@ mod tests {
     #[test]
     fn keys_after_a_truncated_response_are_deferred() {
         let (mut many, _) =
-            ReadMany::start([readers_in_order([A, B, C]), readers_in_order([A, B, C])]);
-        many.reply(A, &[0, 1], vec![copy(1)]);
-        many.reply(B, &[0, 1], vec![copy(1), copy(2)]);
+            ReadMany::start([make_batch_readers([A, B, C]), make_batch_readers([A, B, C])]);
+        many.record_reply(A, &[0, 1], vec![make_object(1)]);
+        many.record_reply(B, &[0, 1], vec![make_object(1), make_object(2)]);
         assert!(many.is_finished());
         assert_eq!(
             many.into_results().collect::<Vec<_>>(),
-            [KeyResult::Agreed(copy(1), 2), KeyResult::Deferred]
+            [KeyResult::Agreed(make_object(1), 2), KeyResult::Deferred]
         );
     }
 
     #[test]
     fn hedged_request_compensates_for_a_failed_replica() {
-        let (mut many, _) = ReadMany::start([readers_in_order([A, B, C])]);
-        many.reply(A, &[0], vec![copy(1)]);
+        let (mut many, _) = ReadMany::start([make_batch_readers([A, B, C])]);
+        many.record_reply(A, &[0], vec![make_object(1)]);
         many.hedge();
-        many.fail(B, &[0]);
+        many.record_failure(B, &[0]);
         assert!(!many.is_finished());
-        many.reply(C, &[0], vec![copy(1)]);
-        assert_eq!(many.into_results().collect::<Vec<_>>(), [KeyResult::Agreed(copy(1), 2)]);
+        many.record_reply(C, &[0], vec![make_object(1)]);
+        assert_eq!(many.into_results().collect::<Vec<_>>(), [KeyResult::Agreed(make_object(1), 2)]);
     }
 }

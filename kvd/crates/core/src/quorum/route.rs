@@ -31,7 +31,7 @@ pub enum NodeRank {
 impl NodeRank {
     /// Returns the rank of a responsive node, given its recent latency in microseconds. Pass 0 if
     /// the latency is unknown.
-    pub fn up(latency_us: u64) -> Self {
+    pub fn from_latency(latency_us: u64) -> Self {
         // Use coarse classes, so that similar nodes keep the key's rotation and share the load.
         Self::Up(latency_us.max(FAST_LATENCY_US).ilog2() / 2)
     }
@@ -83,7 +83,7 @@ impl WriteRouting<'_> {
     /// Chooses the coordinator for the write. A replica coordinates whenever one is up, because
     /// only replicas have an actor for versioning the write. A replica with a complete copy is
     /// preferred.
-    pub fn coordinator(&self, is_up: impl Fn(Uid) -> bool) -> Coordinator {
+    pub fn choose_coordinator(&self, is_up: impl Fn(Uid) -> bool) -> Coordinator {
         let reachable = self.is_any_other_replica_up(&is_up);
         let has_complete_copy = self.replica_sets.read.contains(&self.me) && self.is_read_eligible;
         // A blind delete would supersede more on a replica with a complete copy.
@@ -135,7 +135,7 @@ impl WriteRouting<'_> {
 
 /// Builds the parameters of a write that node `me` coordinates. `accepts` returns whether a node is
 /// up and can accept the write.
-pub fn write_spec(
+pub fn build_write_spec(
     (layout, keyspace, token): (&Layout, KeyspaceId, Token),
     (me, replica_sets, mode): (Uid, &ReplicaSets, Mode),
     accepts: impl Fn(Uid) -> bool,
@@ -146,7 +146,7 @@ pub fn write_spec(
     let down: BTreeSet<Uid> = primaries.iter().copied().filter(is_down).collect();
     let fallbacks = match mode {
         Mode::Sloppy if !down.is_empty() || !is_primary => {
-            let others = preference::fallbacks_for(layout, keyspace, token, primaries).into_iter();
+            let others = preference::find_fallbacks(layout, keyspace, token, primaries).into_iter();
             others.filter(|uid| *uid != me && accepts(*uid)).collect()
         }
         _ => Vec::new(),
@@ -158,7 +158,7 @@ pub fn write_spec(
 /// Selects the replica that proposes changes to a register. Using a single proposer avoids
 /// competing Paxos rounds. The first ready replica is selected, but replicas with a full disk are
 /// used only as a last resort, because they reject puts.
-pub fn proposer(
+pub fn select_proposer(
     replica_sets: &ReplicaSets,
     is_ready: impl Fn(Uid) -> bool,
     is_full: impl Fn(Uid) -> bool,
@@ -185,7 +185,7 @@ pub fn lacks_disk_space(
 
 /// The error returned when too few replicas of a key serve reads during a layout transition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct TooFewReadable {
+pub struct TooFewReadableReplicas {
     /// The number of replicas that serve reads.
     pub readable: u8,
     /// The read quorum, R.
@@ -195,14 +195,14 @@ pub struct TooFewReadable {
 /// Returns the replicas that a read should query, in order. Unsynced replicas come after the other
 /// responsive replicas, because they could report an existing key as absent. A strict read may
 /// exclude them entirely; see [`ReplicaSets::strict_read_candidates`].
-pub fn readers(
+pub fn select_readers(
     replica_sets: &ReplicaSets,
     mode: Mode,
     needed: u8,
     rank: impl Fn(Uid) -> NodeRank,
 ) -> Vec<Uid> {
     match mode {
-        Mode::Strict => sort_by_rank(&replica_sets.readers(needed), rank),
+        Mode::Strict => sort_by_rank(&replica_sets.strict_read_candidates(needed), rank),
         Mode::Sloppy => {
             let mut order = replica_sets.read.clone();
             order.sort_by_cached_key(|uid| {
@@ -225,7 +225,7 @@ pub struct BatchReaders {
 
 /// Selects the replicas to query for one key of a batch. Returns `None` if too few replicas are
 /// responsive or any replica is unsynced.
-pub fn batch_readers(
+pub fn select_batch_readers(
     replica_sets: &ReplicaSets,
     mode: Mode,
     needed: u8,
@@ -245,24 +245,24 @@ pub fn batch_readers(
 
 /// Builds the parameters of a get. `n` is the keyspace's N, and `r` is the R that the request
 /// specified, if any.
-pub fn read_spec(
+pub fn build_read_spec(
     (layout, keyspace, token): (&Layout, KeyspaceId, Token),
     (n, r): (u8, Option<u8>),
     (replica_sets, mode): (&ReplicaSets, Mode),
     rank: impl Fn(Uid) -> NodeRank,
     is_up: impl Fn(Uid) -> bool,
-) -> Result<ReadSpec, TooFewReadable> {
+) -> Result<ReadSpec, TooFewReadableReplicas> {
     // Use the R of the config that is read, regardless of the newest layout.
     let needed = r.unwrap_or(replica_sets.r).min(replica_sets.write[0].members.len() as u8);
     let readable = replica_sets.read.len() as u8;
     if needed > readable {
-        return Err(TooFewReadable { readable, needed });
+        return Err(TooFewReadableReplicas { readable, needed });
     }
     // A fallback can hold a write that no primary has only if a primary is down.
     let fallbacks = match mode {
         Mode::Sloppy if !replica_sets.primaries.iter().copied().all(&is_up) => {
             let others =
-                preference::fallbacks_for(layout, keyspace, token, &replica_sets.primaries);
+                preference::find_fallbacks(layout, keyspace, token, &replica_sets.primaries);
             others.into_iter().filter(|uid| is_up(*uid)).collect()
         }
         _ => Vec::new(),
@@ -271,7 +271,7 @@ pub fn read_spec(
         Mode::Strict => (Some(replica_sets.w), replica_sets.write[1..].to_vec()),
         Mode::Sloppy => (None, Vec::new()),
     };
-    let order = readers(replica_sets, mode, needed, rank);
+    let order = select_readers(replica_sets, mode, needed, rank);
     Ok(ReadSpec {
         quorum: Quorum { n, needed },
         order,
@@ -290,7 +290,7 @@ mod tests {
     const NODES: [Uid; 5] = [Uid(1), Uid(2), Uid(3), Uid(4), Uid(5)];
 
     /// Returns replica sets in which nodes 1 to 3 store the key and node 3 is not synced yet.
-    fn replica_sets() -> ReplicaSets {
+    fn make_replica_sets() -> ReplicaSets {
         let primaries = NODES[..3].to_vec();
         ReplicaSets {
             read_layout: LayoutId(1),
@@ -304,7 +304,7 @@ mod tests {
         }
     }
 
-    fn writer(me: Uid, replica_sets: &ReplicaSets) -> WriteRouting<'_> {
+    fn make_write_routing(me: Uid, replica_sets: &ReplicaSets) -> WriteRouting<'_> {
         WriteRouting {
             me,
             replica_sets,
@@ -318,12 +318,15 @@ mod tests {
 
     #[test]
     fn complete_replica_coordinates_and_other_nodes_forward() {
-        let parties = replica_sets();
-        let of = |me, is_read_eligible| WriteRouting { is_read_eligible, ..writer(me, &parties) };
+        let sets = make_replica_sets();
+        let of = |me, is_read_eligible| WriteRouting {
+            is_read_eligible,
+            ..make_write_routing(me, &sets)
+        };
         let all_up = |_| true;
-        assert_eq!(of(NODES[0], true).coordinator(all_up), Coordinator::Local);
-        assert_eq!(of(NODES[0], false).coordinator(all_up), Coordinator::Replica);
-        assert_eq!(of(NODES[4], true).coordinator(all_up), Coordinator::Replica);
+        assert_eq!(of(NODES[0], true).choose_coordinator(all_up), Coordinator::Local);
+        assert_eq!(of(NODES[0], false).choose_coordinator(all_up), Coordinator::Replica);
+        assert_eq!(of(NODES[4], true).choose_coordinator(all_up), Coordinator::Replica);
         assert!(
             of(NODES[0], false).can_coordinate_as_last_resort(all_up),
             "an ineligible replica should coordinate as a last resort"
@@ -332,52 +335,56 @@ mod tests {
     }
 
     #[test]
-    fn fallback_coordinates_sloppy_write_without_replicas_unless_leaving() {
-        let parties = replica_sets();
+    fn non_leaving_fallback_coordinates_sloppy_write_when_replicas_are_down() {
+        let sets = make_replica_sets();
         let none_up = |uid: Uid| uid.0 > 3;
-        let fallback = writer(NODES[4], &parties);
-        assert_eq!(fallback.coordinator(none_up), Coordinator::Local);
+        let fallback = make_write_routing(NODES[4], &sets);
+        assert_eq!(fallback.choose_coordinator(none_up), Coordinator::Local);
         for other in [
             WriteRouting { mode: Mode::Strict, ..fallback },
             WriteRouting { is_leaving: true, ..fallback },
         ] {
-            assert_eq!(other.coordinator(none_up), Coordinator::Replica);
+            assert_eq!(other.choose_coordinator(none_up), Coordinator::Replica);
             assert!(!other.can_coordinate_as_last_resort(none_up));
         }
     }
 
     #[test]
     fn forwarded_write_is_not_forwarded_again() {
-        let parties = replica_sets();
-        let forwarded = WriteRouting { is_forwarded: true, ..writer(NODES[4], &parties) };
-        assert_eq!(forwarded.coordinator(|_| true), Coordinator::Reject);
+        let sets = make_replica_sets();
+        let forwarded = WriteRouting { is_forwarded: true, ..make_write_routing(NODES[4], &sets) };
+        assert_eq!(forwarded.choose_coordinator(|_| true), Coordinator::Reject);
         let primary = WriteRouting { me: NODES[0], is_read_eligible: false, ..forwarded };
-        assert_eq!(primary.coordinator(|_| true), Coordinator::Local);
+        assert_eq!(primary.choose_coordinator(|_| true), Coordinator::Local);
         let blind = WriteRouting { is_blind: true, ..primary };
         assert_eq!(
-            blind.coordinator(|_| true),
+            blind.choose_coordinator(|_| true),
             Coordinator::Reject,
             "a replica with a complete copy should coordinate"
         );
-        assert_eq!(blind.coordinator(|_| false), Coordinator::Local, "no other replica is up");
+        assert_eq!(
+            blind.choose_coordinator(|_| false),
+            Coordinator::Local,
+            "no other replica is up"
+        );
     }
 
     #[test]
     fn the_proposer_is_the_first_ready_replica_with_disk_space() {
-        let parties = replica_sets();
-        assert_eq!(proposer(&parties, |_| true, |_| false), Some(NODES[0]));
-        assert_eq!(proposer(&parties, |uid| uid.0 != 2, |uid| uid.0 == 1), Some(NODES[2]));
-        assert_eq!(proposer(&parties, |uid| uid.0 != 1, |_| true), Some(NODES[1]));
-        assert_eq!(proposer(&parties, |_| false, |_| false), None);
+        let sets = make_replica_sets();
+        assert_eq!(select_proposer(&sets, |_| true, |_| false), Some(NODES[0]));
+        assert_eq!(select_proposer(&sets, |uid| uid.0 != 2, |uid| uid.0 == 1), Some(NODES[2]));
+        assert_eq!(select_proposer(&sets, |uid| uid.0 != 1, |_| true), Some(NODES[1]));
+        assert_eq!(select_proposer(&sets, |_| false, |_| false), None);
     }
 
     #[test]
     fn a_put_to_a_register_needs_a_quorum_with_disk_space() {
-        let parties = replica_sets();
-        assert!(!lacks_disk_space(&parties, |_| true, |uid| uid.0 == 1));
-        assert!(lacks_disk_space(&parties, |_| true, |uid| uid.0 <= 2));
-        assert!(lacks_disk_space(&parties, |uid| uid.0 != 2, |uid| uid.0 == 1));
-        assert!(!lacks_disk_space(&parties, |_| false, |_| false), "no disk is full");
+        let sets = make_replica_sets();
+        assert!(!lacks_disk_space(&sets, |_| true, |uid| uid.0 == 1));
+        assert!(lacks_disk_space(&sets, |_| true, |uid| uid.0 <= 2));
+        assert!(lacks_disk_space(&sets, |uid| uid.0 != 2, |uid| uid.0 == 1));
+        assert!(!lacks_disk_space(&sets, |_| false, |_| false), "no disk is full");
     }
 
     #[test]
@@ -385,9 +392,9 @@ mod tests {
         let rank = |uid: Uid| match uid.0 {
             1 => NodeRank::Unreachable,
             2 => NodeRank::Deprioritized,
-            3 => NodeRank::up(90_000),
-            4 => NodeRank::up(500),
-            _ => NodeRank::up(900),
+            3 => NodeRank::from_latency(90_000),
+            4 => NodeRank::from_latency(500),
+            _ => NodeRank::from_latency(900),
         };
         assert_eq!(sort_by_rank(&NODES, rank), [4, 5, 3, 2, 1].map(Uid));
         let swapped = [NODES[4], NODES[3]];
@@ -395,17 +402,18 @@ mod tests {
     }
 
     #[test]
-    fn batch_read_queries_enough_replicas_for_conclusive_agreement() {
-        let all = ReplicaSets { unsynced: Vec::new(), ..replica_sets() };
-        let up = |_| NodeRank::up(500);
+    fn batch_read_requires_a_quorum_of_synced_replicas() {
+        let all = ReplicaSets { unsynced: Vec::new(), ..make_replica_sets() };
+        let up = |_| NodeRank::from_latency(500);
         let readers = |order: &[Uid], needed| Some(BatchReaders { order: order.to_vec(), needed });
-        assert_eq!(batch_readers(&all, Mode::Sloppy, 1, up), readers(&NODES[..3], 1));
-        assert_eq!(batch_readers(&all, Mode::Strict, 1, up), readers(&NODES[..3], 2));
-        let one_up = |uid: Uid| if uid.0 == 3 { NodeRank::up(500) } else { NodeRank::Unreachable };
-        assert_eq!(batch_readers(&all, Mode::Sloppy, 1, one_up), readers(&[Uid(3)], 1));
-        assert_eq!(batch_readers(&all, Mode::Sloppy, 2, one_up), None);
+        assert_eq!(select_batch_readers(&all, Mode::Sloppy, 1, up), readers(&NODES[..3], 1));
+        assert_eq!(select_batch_readers(&all, Mode::Strict, 1, up), readers(&NODES[..3], 2));
+        let one_up =
+            |uid: Uid| if uid.0 == 3 { NodeRank::from_latency(500) } else { NodeRank::Unreachable };
+        assert_eq!(select_batch_readers(&all, Mode::Sloppy, 1, one_up), readers(&[Uid(3)], 1));
+        assert_eq!(select_batch_readers(&all, Mode::Sloppy, 2, one_up), None);
         assert_eq!(
-            batch_readers(&replica_sets(), Mode::Sloppy, 1, up),
+            select_batch_readers(&make_replica_sets(), Mode::Sloppy, 1, up),
             None,
             "one replica is not synced"
         );
@@ -413,11 +421,13 @@ mod tests {
 
     #[test]
     fn unsynced_replica_does_not_serve_a_read_alone() {
-        let parties = replica_sets();
-        let here = |uid: Uid| if uid == NODES[2] { NodeRank::Local } else { NodeRank::up(50_000) };
-        assert_eq!(readers(&parties, Mode::Sloppy, 1, here), [1, 2, 3].map(Uid));
-        assert_eq!(readers(&parties, Mode::Strict, 1, here), [1, 2].map(Uid));
+        let sets = make_replica_sets();
+        let here = |uid: Uid| {
+            if uid == NODES[2] { NodeRank::Local } else { NodeRank::from_latency(50_000) }
+        };
+        assert_eq!(select_readers(&sets, Mode::Sloppy, 1, here), [1, 2, 3].map(Uid));
+        assert_eq!(select_readers(&sets, Mode::Strict, 1, here), [1, 2].map(Uid));
         let away = |uid: Uid| if uid == NODES[0] { NodeRank::Unreachable } else { here(uid) };
-        assert_eq!(readers(&parties, Mode::Sloppy, 1, away), [2, 3, 1].map(Uid));
+        assert_eq!(select_readers(&sets, Mode::Sloppy, 1, away), [2, 3, 1].map(Uid));
     }
 }

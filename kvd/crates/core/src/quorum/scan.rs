@@ -1,7 +1,7 @@
 //! Merges the scan pages of several replicas into one page.
 
 use crate::id::KeyspaceId;
-use crate::key::{group, token};
+use crate::key::{compute_token, extract_group_prefix};
 use crate::version::object::Object;
 use bytes::Bytes;
 use proto_base::token::Token;
@@ -92,7 +92,7 @@ impl Range {
         (from, to): (&[u8], &[u8]),
         order: Order,
     ) -> Option<Self> {
-        group(keyspace, prefix)?;
+        extract_group_prefix(keyspace, prefix)?;
         let low = [prefix, from].concat().into();
         let high = match to {
             [] => prefix_successor(prefix),
@@ -137,7 +137,7 @@ fn prefix_successor(prefix: &[u8]) -> Vec<u8> {
 /// Replicas also return deleted and expired records, which count against the limit. The limit
 /// therefore grows geometrically with `skipped`, so that a small page gets past a long run of such
 /// records in almost as few round trips as a large page.
-pub fn fetch_limit(remaining: usize, skipped: usize) -> usize {
+pub fn compute_fetch_limit(remaining: usize, skipped: usize) -> usize {
     const GROWTH: usize = 16;
     remaining.saturating_add(skipped.saturating_mul(GROWTH))
 }
@@ -159,7 +159,7 @@ impl MergedPage {
         let mut live = entries.iter().enumerate().filter(|(_, (_, it))| it.has_value(now_ms));
         let Some((last, (key, _))) = live.nth(remaining.saturating_sub(1)) else { return };
         if last + 1 < entries.len() {
-            self.page.through = Some((token(keyspace, key), key.clone()));
+            self.page.through = Some((compute_token(keyspace, key), key.clone()));
             let dropped: BTreeSet<Bytes> = entries.drain(last + 1..).map(|(key, _)| key).collect();
             self.divergent.retain(|key| !dropped.contains(key));
         }
@@ -178,7 +178,7 @@ pub fn merge_pages(keyspace: KeyspaceId, pages: Vec<Page>, order: Order) -> Merg
     let through = through.reduce(|one, other| order.earlier(one, other));
     let mut merged: BTreeMap<ScanPosition, Copies> = BTreeMap::new();
     for (key, copy) in pages.into_iter().flat_map(|page| page.entries) {
-        let position = (token(keyspace, &key), key);
+        let position = (compute_token(keyspace, &key), key);
         if through.as_ref().is_none_or(|end| order.reaches(end, &position)) {
             let (object, count, identical) =
                 merged.entry(position).or_insert((Object::default(), 0, true));
@@ -206,13 +206,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn position_of(key: &Bytes) -> ScanPosition {
+    fn scan_position_of(key: &Bytes) -> ScanPosition {
         (Token::of(key), key.clone())
     }
 
-    fn page(keys: &[&Bytes], more: bool) -> Page {
+    fn make_page(keys: &[&Bytes], more: bool) -> Page {
         let entries = keys.iter().map(|k| ((*k).clone(), Object::default())).collect();
-        let last = keys.last().map(|key| position_of(key));
+        let last = keys.last().map(|key| scan_position_of(key));
         Page { entries, through: last.filter(|_| more) }
     }
 
@@ -223,17 +223,17 @@ mod tests {
         let mut keys: Vec<Bytes> = (0..6).map(|i| Bytes::from(format!("k{i}"))).collect();
         keys.sort_by_key(|key| Token::of(key));
         let [a, b, c, d, e, f] = [0, 1, 2, 3, 4, 5].map(|i| &keys[i]);
-        let merged = join(vec![page(&[a, c, e], true), page(&[b, c, d, e, f], true)]);
+        let merged = join(vec![make_page(&[a, c, e], true), make_page(&[b, c, d, e, f], true)]);
         let found: Vec<&Bytes> = merged.page.entries.iter().map(|(key, _)| key).collect();
         assert_eq!(found, [a, b, c, d, e]);
-        assert_eq!(merged.page.through, Some(position_of(e)));
+        assert_eq!(merged.page.through, Some(scan_position_of(e)));
         assert_eq!(
             merged.divergent,
             [a, b, d].map(Bytes::clone),
             "the other keys should be in both pages"
         );
 
-        let merged = join(vec![page(&[a, c], false), page(&[b, f], false)]);
+        let merged = join(vec![make_page(&[a, c], false), make_page(&[b, f], false)]);
         assert_eq!((merged.page.entries.len(), merged.page.through), (4, None));
         assert!(join(vec![]).page.entries.is_empty());
     }
@@ -250,7 +250,7 @@ mod tests {
     fn descending_scan_merges_like_an_ascending_one() {
         let keyspace = KeyspaceId::with_marker("events", Some(b'/'), false);
         let [a, b, c] = ["g/a", "g/b", "g/c"].map(|key| Bytes::from_static(key.as_bytes()));
-        let at = |key: &Bytes| (token(keyspace, key), key.clone());
+        let at = |key: &Bytes| (compute_token(keyspace, key), key.clone());
         let down = |keys: &[&Bytes], through: Option<&Bytes>| Page {
             entries: keys.iter().map(|key| ((*key).clone(), Object::default())).collect(),
             through: through.map(at),
@@ -262,12 +262,18 @@ mod tests {
     }
 
     #[test]
-    fn small_page_skips_deleted_keys_in_nearly_as_few_rounds_as_a_large_one() {
+    fn skipping_deleted_keys_takes_few_rounds_even_with_small_pages() {
         let rounds = |remaining, dead| {
-            let next = |skipped: &usize| Some(skipped + fetch_limit(remaining, *skipped).min(1024));
+            let next = |skipped: &usize| {
+                Some(skipped + compute_fetch_limit(remaining, *skipped).min(1024))
+            };
             std::iter::successors(Some(0), next).take_while(|skipped| *skipped <= dead).count()
         };
-        assert_eq!(fetch_limit(1, 0), 1, "no extra records should be read if none were skipped");
+        assert_eq!(
+            compute_fetch_limit(1, 0),
+            1,
+            "no extra records should be read if none were skipped"
+        );
         for dead in [0, 1, 1_000, 10_000, 100_000] {
             assert!(rounds(1, dead) <= rounds(1024, dead) + 3, "{dead}");
         }
@@ -290,7 +296,7 @@ mod tests {
         /// alphabet that includes 0xff.
         #[test]
         fn range_contains_exactly_the_keys_within_its_bounds(
-            (prefix, from, to, rest) in (bytes(), bytes(), bytes(), bytes()),
+            (prefix, from, to, rest) in (arbitrary_bytes(), arbitrary_bytes(), arbitrary_bytes(), arbitrary_bytes()),
             down: bool,
         ) {
             let keyspace = KeyspaceId::with_marker("events", Some(b'/'), false);
@@ -310,7 +316,7 @@ mod tests {
         }
     }
 
-    fn bytes() -> impl Strategy<Value = Vec<u8>> {
+    fn arbitrary_bytes() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(prop::sample::select(vec![0, b'/', 254, 255]), 0..4)
     }
 }

@@ -43,7 +43,10 @@ mod tests {
     fn quorum_must_be_between_one_and_n() {
         let of = |requested| Quorum::new(3, "W", requested, 2).map(|q| q.needed);
         assert_eq!((of(None), of(Some(1)), of(Some(3))), (Ok(2), Ok(1), Ok(3)));
-        assert_eq!(of(Some(4)).unwrap_err().to_string(), "invalid quorum W=4: must be between 1 and N=3");
+        assert_eq!(
+            of(Some(4)).unwrap_err().to_string(),
+            "invalid quorum W=4: must be between 1 and N=3"
+        );
         assert!(of(Some(0)).is_err() && of(Some(256 + 2)).is_err());
     }
 }

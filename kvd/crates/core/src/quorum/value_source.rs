@@ -84,17 +84,17 @@ mod tests {
     const B: Uid = Uid(2);
     const C: Uid = Uid(3);
 
-    fn object(write: u64) -> Object {
+    fn make_object(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
         let (value, request) = (Some(Value::Plain("v".into())), RequestId(write.into()));
         let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
         Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }
 
-    fn outline_response(from: Uid, write: u64) -> OutlineResponse {
+    fn make_outline_response(from: Uid, write: u64) -> OutlineResponse {
         OutlineResponse {
             from,
-            outline: Outline::from_object(&object(write)),
+            outline: Outline::from_object(&make_object(write)),
             is_eligible: true,
             latency_us: 0,
         }
@@ -106,29 +106,32 @@ mod tests {
         assert!(
             sources.should_request_values(A, false) && !sources.should_request_values(B, false)
         );
-        sources.add_outline(outline_response(B, 1));
+        sources.add_outline(make_outline_response(B, 1));
         assert!(
             sources.take_completed(&Object::default()).is_empty()
                 && sources.take_retries(false).is_empty()
         );
         sources.record_response(A);
-        assert_eq!(sources.take_completed(&object(1)), [(outline_response(B, 1), object(1))]);
+        assert_eq!(
+            sources.take_completed(&make_object(1)),
+            [(make_outline_response(B, 1), make_object(1))]
+        );
         assert!(sources.take_retries(false).is_empty() && !sources.should_request_values(C, true));
     }
 
     #[test]
-    fn replicas_are_asked_for_values_that_differ_or_do_not_arrive() {
+    fn values_are_requested_again_if_copies_differ_or_source_is_slow() {
         let mut sources = ValueSources::default();
         assert!(sources.should_request_values(A, false));
-        [outline_response(B, 1), outline_response(C, 2)]
+        [make_outline_response(B, 1), make_outline_response(C, 2)]
             .into_iter()
             .for_each(|it| sources.add_outline(it));
         sources.record_response(A);
-        assert_eq!(sources.take_completed(&object(1)).len(), 1);
+        assert_eq!(sources.take_completed(&make_object(1)).len(), 1);
         assert_eq!(sources.take_retries(false), [C]);
         let mut sources = ValueSources::default();
         assert!(sources.should_request_values(A, false));
-        sources.add_outline(outline_response(B, 1));
+        sources.add_outline(make_outline_response(B, 1));
         assert_eq!(sources.take_retries(true), [B], "A is slow, so B should be asked for values");
         [A, B].into_iter().for_each(|it| sources.record_response(it));
         assert!(

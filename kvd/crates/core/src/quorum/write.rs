@@ -76,7 +76,7 @@ pub enum WriteStep {
 /// The error returned when too few nodes are up to reach the write quorum. The write has not been
 /// stored or sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct TooFewUp {
+pub struct TooFewNodesUp {
     /// The number of nodes that are up and would count toward W.
     pub up: usize,
     /// The write quorum, W.
@@ -101,7 +101,7 @@ impl Write {
     /// Starts a write and returns the initial steps. The caller stores the object on the
     /// coordinator and performs the steps as soon as the object is built, without waiting for the
     /// local disk sync.
-    pub fn start(spec: WriteSpec) -> Result<(Self, Vec<WriteStep>), TooFewUp> {
+    pub fn start(spec: WriteSpec) -> Result<(Self, Vec<WriteStep>), TooFewNodesUp> {
         assert!(!spec.down.contains(&spec.coordinator), "the coordinator must be up");
         let primaries_up =
             spec.primaries.iter().filter(|primary| !spec.down.contains(primary)).count();
@@ -115,7 +115,7 @@ impl Write {
                 Mode::Sloppy => primaries_up + spec.fallbacks.len() + usize::from(!is_primary),
             };
             if up < usize::from(set.needed) {
-                return Err(TooFewUp { up, needed: set.needed });
+                return Err(TooFewNodesUp { up, needed: set.needed });
             }
         }
         let mut write = Self {
@@ -143,7 +143,7 @@ impl Write {
     }
 
     /// Records that a node has persisted the object.
-    pub fn ack(&mut self, from: Uid) -> Vec<WriteStep> {
+    pub fn record_ack(&mut self, from: Uid) -> Vec<WriteStep> {
         match self.waiting.remove(&from) {
             None => return Vec::new(),
             Some(None) => drop(self.acked.insert(from)),
@@ -154,12 +154,12 @@ impl Write {
 
     /// Returns whether every replica set has reached its write quorum.
     fn is_quorum_met(&self) -> bool {
-        self.spec.sets.iter().all(|set| self.count(set, false) >= usize::from(set.needed))
+        self.spec.sets.iter().all(|set| self.count_acks(set, false) >= usize::from(set.needed))
     }
 
     /// Counts the members of a set that have acknowledged, directly or through a fallback. With
     /// `include_pending`, outstanding requests count too.
-    fn count(&self, set: &WriteSet, include_pending: bool) -> usize {
+    fn count_acks(&self, set: &WriteSet, include_pending: bool) -> usize {
         let has = |primary: &&Uid| {
             let waiting =
                 || self.waiting.iter().any(|(to, hint)| hint.as_ref().unwrap_or(to) == *primary);
@@ -171,7 +171,7 @@ impl Write {
     }
 
     /// Records that a node failed or is unreachable, and replaces it with a fallback if possible.
-    pub fn fail(&mut self, from: Uid) -> Vec<WriteStep> {
+    pub fn record_failure(&mut self, from: Uid) -> Vec<WriteStep> {
         let Some(hint) = self.waiting.remove(&from) else {
             return Vec::new();
         };
@@ -188,7 +188,7 @@ impl Write {
 
     /// Fails the write if some replica set can no longer reach its quorum.
     fn fail_if_quorum_unreachable(&mut self) -> Vec<WriteStep> {
-        let possible = |set: &WriteSet| self.count(set, true) >= usize::from(set.needed);
+        let possible = |set: &WriteSet| self.count_acks(set, true) >= usize::from(set.needed);
         if self.spec.sets.iter().all(possible) { Vec::new() } else { self.end(WriteStep::Fail) }
     }
 
@@ -276,7 +276,7 @@ mod tests {
     const C: Uid = Uid(3);
     const F: Uid = Uid(9);
 
-    fn spec(w: u8, mode: Mode, down: &[Uid], fallbacks: &[Uid]) -> WriteSpec {
+    fn make_write_spec(w: u8, mode: Mode, down: &[Uid], fallbacks: &[Uid]) -> WriteSpec {
         WriteSpec {
             sets: vec![WriteSet { members: vec![A, B, C], needed: w }],
             mode,
@@ -289,142 +289,144 @@ mod tests {
 
     #[test]
     fn write_goes_to_every_replica_and_responds_after_w_acks() {
-        let (mut write, steps) = Write::start(spec(2, Mode::Sloppy, &[], &[])).unwrap();
+        let (mut write, steps) = Write::start(make_write_spec(2, Mode::Sloppy, &[], &[])).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::Send(C)]);
-        assert_eq!(write.ack(C), []);
-        assert_eq!(write.ack(C), [], "a duplicate acknowledgement should not count");
-        assert_eq!(write.ack(A), [WriteStep::Respond]);
+        assert_eq!(write.record_ack(C), []);
+        assert_eq!(write.record_ack(C), [], "a duplicate acknowledgement should not count");
+        assert_eq!(write.record_ack(A), [WriteStep::Respond]);
         assert!(!write.is_finished(), "the third replica should still be outstanding");
-        assert_eq!(write.ack(B), []);
+        assert_eq!(write.record_ack(B), []);
         assert!(write.is_finished());
     }
 
     #[test]
     fn strict_write_with_too_few_replicas_is_rejected_before_sending() {
-        let refused = Write::start(spec(2, Mode::Strict, &[B, C], &[F])).unwrap_err();
-        assert_eq!(refused, TooFewUp { up: 1, needed: 2 });
+        let refused = Write::start(make_write_spec(2, Mode::Strict, &[B, C], &[F])).unwrap_err();
+        assert_eq!(refused, TooFewNodesUp { up: 1, needed: 2 });
     }
 
     #[test]
     fn sloppy_write_uses_a_fallback_for_a_down_primary() {
-        let (mut write, steps) = Write::start(spec(2, Mode::Sloppy, &[B, C], &[F])).unwrap();
+        let (mut write, steps) =
+            Write::start(make_write_spec(2, Mode::Sloppy, &[B, C], &[F])).unwrap();
         // There is only one fallback, so the coordinator stores the hint for the other primary.
         assert_eq!(steps, [WriteStep::SendHinted { to: F, primary: B }, WriteStep::StoreHint(C)]);
-        write.ack(A);
-        assert_eq!(write.ack(F), [WriteStep::Respond]);
+        write.record_ack(A);
+        assert_eq!(write.record_ack(F), [WriteStep::Respond]);
         assert!(write.hinted().contains_key(&F));
     }
 
     #[test]
     fn sloppy_write_uses_a_fallback_when_a_primary_fails() {
-        let (mut write, _) = Write::start(spec(3, Mode::Sloppy, &[], &[F])).unwrap();
-        assert_eq!(write.fail(B), [WriteStep::SendHinted { to: F, primary: B }]);
-        assert_eq!(write.fail(F), [WriteStep::StoreHint(B), WriteStep::Fail]);
+        let (mut write, _) = Write::start(make_write_spec(3, Mode::Sloppy, &[], &[F])).unwrap();
+        assert_eq!(write.record_failure(B), [WriteStep::SendHinted { to: F, primary: B }]);
+        assert_eq!(write.record_failure(F), [WriteStep::StoreHint(B), WriteStep::Fail]);
     }
 
     #[test]
     fn strict_write_never_uses_a_fallback() {
-        let (mut write, _) = Write::start(spec(3, Mode::Strict, &[], &[F])).unwrap();
-        assert_eq!(write.fail(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
+        let (mut write, _) = Write::start(make_write_spec(3, Mode::Strict, &[], &[F])).unwrap();
+        assert_eq!(write.record_failure(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
     }
 
     #[test]
     fn local_hint_for_a_primary_does_not_count_toward_w() {
-        let (mut write, steps) = Write::start(spec(2, Mode::Strict, &[C], &[F])).unwrap();
+        let (mut write, steps) =
+            Write::start(make_write_spec(2, Mode::Strict, &[C], &[F])).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::StoreHint(C)]);
-        assert_eq!(write.ack(A), []);
-        assert_eq!(write.ack(B), [WriteStep::Respond]);
+        assert_eq!(write.record_ack(A), []);
+        assert_eq!(write.record_ack(B), [WriteStep::Respond]);
         assert!(write.hinted().is_empty());
         // A primary that does not respond before the deadline also gets a hint.
-        let (mut write, _) = Write::start(spec(2, Mode::Sloppy, &[], &[])).unwrap();
-        write.ack(A);
-        assert_eq!(write.ack(B), [WriteStep::Respond]);
+        let (mut write, _) = Write::start(make_write_spec(2, Mode::Sloppy, &[], &[])).unwrap();
+        write.record_ack(A);
+        assert_eq!(write.record_ack(B), [WriteStep::Respond]);
         assert_eq!(write.expire(), [WriteStep::StoreHint(C)]);
         assert!(write.is_finished());
     }
 
     #[test]
-    fn returning_primary_compensates_for_a_failed_one() {
-        let (mut write, steps) = Write::start(spec(2, Mode::Strict, &[C], &[])).unwrap();
+    fn recovered_primary_can_complete_quorum_of_failed_write() {
+        let (mut write, steps) = Write::start(make_write_spec(2, Mode::Strict, &[C], &[])).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::StoreHint(C)]);
-        write.ack(A);
-        assert_eq!(write.fail(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
+        write.record_ack(A);
+        assert_eq!(write.record_failure(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
         assert_eq!(write.mark_up(B), [], "B already received the write and failed");
         assert_eq!(write.mark_up(C), [WriteStep::Send(C)]);
         assert_eq!(write.mark_up(C), [], "the object should be sent only once");
-        assert_eq!(write.ack(C), [WriteStep::Respond]);
+        assert_eq!(write.record_ack(C), [WriteStep::Respond]);
         // The write stays failed if the returning primary cannot complete the quorum. A primary
         // that returns after the response does not change the result.
-        let (mut write, _) = Write::start(spec(3, Mode::Sloppy, &[C], &[F])).unwrap();
-        assert_eq!(write.fail(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
+        let (mut write, _) = Write::start(make_write_spec(3, Mode::Sloppy, &[C], &[F])).unwrap();
+        assert_eq!(write.record_failure(B), [WriteStep::StoreHint(B), WriteStep::Fail]);
         assert_eq!(write.mark_up(C), [WriteStep::Send(C), WriteStep::Fail]);
-        let (mut write, _) = Write::start(spec(1, Mode::Strict, &[C], &[])).unwrap();
-        assert_eq!(write.ack(A), [WriteStep::Respond]);
+        let (mut write, _) = Write::start(make_write_spec(1, Mode::Strict, &[C], &[])).unwrap();
+        assert_eq!(write.record_ack(A), [WriteStep::Respond]);
         assert_eq!(write.mark_up(C), [WriteStep::Send(C)]);
-        assert_eq!(write.ack(C), []);
+        assert_eq!(write.record_ack(C), []);
     }
 
     #[test]
     fn fallback_coordinates_when_no_primary_is_up() {
-        let mut spec = spec(1, Mode::Sloppy, &[A, B, C], &[F]);
+        let mut spec = make_write_spec(1, Mode::Sloppy, &[A, B, C], &[F]);
         spec.coordinator = Uid(99);
         let (mut write, steps) = Write::start(spec.clone()).unwrap();
         // The coordinator replaces the first primary, and the other fallback replaces the second.
         // The coordinator also stores a hint for the third.
         assert_eq!(steps, [WriteStep::SendHinted { to: F, primary: B }, WriteStep::StoreHint(C)]);
-        assert_eq!(write.ack(Uid(99)), [WriteStep::Respond]);
+        assert_eq!(write.record_ack(Uid(99)), [WriteStep::Respond]);
         assert!(write.acked().is_empty() && write.hinted().contains_key(&Uid(99)));
         spec.mode = Mode::Strict;
-        assert_eq!(Write::start(spec).unwrap_err(), TooFewUp { up: 0, needed: 1 });
+        assert_eq!(Write::start(spec).unwrap_err(), TooFewNodesUp { up: 0, needed: 1 });
     }
 
     #[test]
     fn write_succeeds_despite_coordinator_disk_failure() {
-        let (mut write, _) = Write::start(spec(2, Mode::Strict, &[], &[])).unwrap();
-        assert_eq!(write.fail(A), []);
-        write.ack(B);
-        assert_eq!(write.ack(C), [WriteStep::Respond]);
+        let (mut write, _) = Write::start(make_write_spec(2, Mode::Strict, &[], &[])).unwrap();
+        assert_eq!(write.record_failure(A), []);
+        write.record_ack(B);
+        assert_eq!(write.record_ack(C), [WriteStep::Respond]);
     }
 
     #[test]
     fn every_replica_set_must_reach_its_quorum() {
-        let mut spec = spec(2, Mode::Strict, &[], &[]);
+        let mut spec = make_write_spec(2, Mode::Strict, &[], &[]);
         spec.sets.push(WriteSet { members: vec![B, C, F], needed: 2 });
         spec.primaries.push(F);
         let (mut write, steps) = Write::start(spec.clone()).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::Send(C), WriteStep::Send(F)]);
-        assert_eq!(write.ack(A), []);
-        assert_eq!(write.ack(B), [], "the second set has only one acknowledgement");
-        assert_eq!(write.ack(F), [WriteStep::Respond]);
+        assert_eq!(write.record_ack(A), []);
+        assert_eq!(write.record_ack(B), [], "the second set has only one acknowledgement");
+        assert_eq!(write.record_ack(F), [WriteStep::Respond]);
 
         let (mut write, _) = Write::start(spec.clone()).unwrap();
-        write.ack(A);
-        write.fail(B);
+        write.record_ack(A);
+        write.record_failure(B);
         assert_eq!(
-            write.fail(F),
+            write.record_failure(F),
             [WriteStep::StoreHint(F), WriteStep::Fail],
             "only one replica of the second set remains"
         );
 
         spec.down = [C, F].into();
-        assert_eq!(Write::start(spec.clone()).unwrap_err(), TooFewUp { up: 1, needed: 2 });
+        assert_eq!(Write::start(spec.clone()).unwrap_err(), TooFewNodesUp { up: 1, needed: 2 });
         // A fallback counts in the sets of the primary that it replaces.
         (spec.mode, spec.down, spec.fallbacks) = (Mode::Sloppy, [F].into(), vec![Uid(10)]);
         let (mut write, _) = Write::start(spec).unwrap();
-        write.ack(Uid(10));
-        assert_eq!(write.ack(A), [], "the fallback should not count in the first set");
-        assert_eq!(write.ack(C), [WriteStep::Respond]);
+        write.record_ack(Uid(10));
+        assert_eq!(write.record_ack(A), [], "the fallback should not count in the first set");
+        assert_eq!(write.record_ack(C), [WriteStep::Respond]);
     }
 
     #[test]
-    fn the_deadline_ends_a_write_once() {
-        let (mut write, _) = Write::start(spec(3, Mode::Sloppy, &[], &[])).unwrap();
+    fn expired_write_fails_exactly_once() {
+        let (mut write, _) = Write::start(make_write_spec(3, Mode::Sloppy, &[], &[])).unwrap();
         assert_eq!(
             write.expire(),
             [WriteStep::Fail, WriteStep::StoreHint(B), WriteStep::StoreHint(C)]
         );
         assert_eq!(write.expire(), []);
-        assert_eq!(write.ack(B), [], "a late acknowledgement should change nothing");
+        assert_eq!(write.record_ack(B), [], "a late acknowledgement should change nothing");
     }
 
     proptest! {
@@ -475,12 +477,12 @@ mod tests {
                 }
                 let node = Uid(node);
                 steps = match what {
-                    0 => write.fail(node),
+                    0 => write.record_failure(node),
                     1 => {
                         if write.waiting.contains_key(&node) {
                             acked.insert(node);
                         }
-                        write.ack(node)
+                        write.record_ack(node)
                     }
                     _ => write.mark_up(node),
                 };

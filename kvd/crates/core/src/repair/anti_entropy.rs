@@ -22,7 +22,7 @@ const DIVERGENT_KEYS_MAX: usize = 1024;
 
 /// Returns the Merkle leaf spans of the partitions that both nodes store, for replication factor
 /// `n`. The spans are sorted and contain no duplicates.
-pub fn shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
+pub fn find_shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
     let (Some(one), Some(other)) = (layout.slot(one), layout.slot(other)) else {
         return Vec::new();
     };
@@ -102,14 +102,14 @@ impl<Work: Ord> Divergence<Work> {
 /// A traversal of the Merkle tree that finds the leaves whose hashes differ. The traversal is
 /// depth-first, so its memory use stays small regardless of how many leaves differ.
 #[derive(Debug)]
-pub struct Descent {
+pub struct MerkleDescent {
     /// The spans still to be compared, as a stack.
     to_compare: Vec<Span>,
     /// The differing spans still to be split, as a stack.
     to_split: Vec<Span>,
 }
 
-impl Descent {
+impl MerkleDescent {
     /// Starts a descent from these spans, which must be ascending and disjoint.
     pub fn new(mut spans: Vec<Span>) -> Self {
         spans.reverse();
@@ -137,7 +137,7 @@ impl Descent {
         ours: &[u128],
         theirs: &[u128],
     ) -> Vec<u32> {
-        let differing = merkle::differing_spans(requested, ours, theirs);
+        let differing = merkle::find_divergent_spans(requested, ours, theirs);
         let (leaves, wider): (Vec<Span>, Vec<Span>) =
             differing.into_iter().partition(|span| span.is_leaf());
         self.to_split.extend(wider.into_iter().rev());
@@ -152,7 +152,7 @@ pub const RUN_RECORDS: usize = 256;
 
 /// A summary of a run: a sequence of consecutive records in a Merkle leaf.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Run {
+pub struct RecordRun {
     /// The key of the last record in the run.
     pub last: Bytes,
     /// The sum of the records' digests, modulo 2^128.
@@ -160,8 +160,8 @@ pub struct Run {
 }
 
 /// Divides these records into runs.
-pub fn split_into_runs(records: &[(Bytes, Digest)]) -> Vec<Run> {
-    let run = |records: &[(Bytes, Digest)]| Run {
+pub fn split_into_runs(records: &[(Bytes, Digest)]) -> Vec<RecordRun> {
+    let run = |records: &[(Bytes, Digest)]| RecordRun {
         last: records[records.len() - 1].0.clone(),
         sum: records.iter().fold(0, |sum, (_, digest)| sum.wrapping_add(digest.0)),
     };
@@ -175,10 +175,10 @@ pub type KeyRange = (Option<Key>, Option<Key>);
 /// Returns the key ranges of a leaf in which the peer's run hashes differ from the local records.
 /// The first run starts after the key `after`. If `more` is `false`, the last run extends to the
 /// end of the leaf.
-pub fn differing_runs(
+pub fn find_divergent_runs(
     keyspace: KeyspaceId,
     after: Option<&Key>,
-    (runs, more): (&[Run], bool),
+    (runs, more): (&[RecordRun], bool),
     ours: &[(Bytes, Digest)],
 ) -> Vec<KeyRange> {
     let key = |bytes: &Bytes| Key::new(keyspace, bytes.clone()).ok();
@@ -193,19 +193,19 @@ pub fn differing_runs(
             *sum = sum.wrapping_add(digest.0);
         }
     }
-    let key_range = |(at, _): (usize, (&Run, &u128))| {
+    let key_range = |(at, _): (usize, (&RecordRun, &u128))| {
         let start = match at.checked_sub(1) {
             Some(before) => ends[before].clone(),
             None => after.cloned(),
         };
         (start, ends[at].clone().filter(|_| more || at < last))
     };
-    let differs = |(_, (run, sum)): &(usize, (&Run, &u128))| run.sum != **sum;
+    let differs = |(_, (run, sum)): &(usize, (&RecordRun, &u128))| run.sum != **sum;
     runs.iter().zip(&sums).enumerate().filter(differs).map(key_range).collect()
 }
 
 /// Returns the keys that are missing on one side or have different digests.
-pub fn differing_keys(ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> Vec<Bytes> {
+pub fn find_divergent_keys(ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> Vec<Bytes> {
     let map = |side: &[(Bytes, Digest)]| side.iter().cloned().collect::<BTreeMap<_, _>>();
     let (ours, theirs) = (map(ours), map(theirs));
     let all: BTreeSet<&Bytes> = ours.keys().chain(theirs.keys()).collect();
@@ -215,8 +215,8 @@ pub fn differing_keys(ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::layout::samples::layout;
-    use crate::repair::merkle::{LEAVES, Leaf, span_hashes};
+    use crate::placement::layout::samples::sample_layout;
+    use crate::repair::merkle::{LEAVES, Leaf, compute_span_hashes};
     use proptest::prelude::*;
 
     #[test]
@@ -238,21 +238,21 @@ mod tests {
     }
 
     #[test]
-    fn full_replicas_share_the_whole_ring_and_non_members_nothing() {
-        let layout = layout(&[1, 1, 1], 1);
+    fn shared_spans_cover_ring_for_full_replicas_and_are_empty_for_non_members() {
+        let layout = sample_layout(&[1, 1, 1], 1);
         let [one, other] = [0, 1].map(|at: usize| layout.members()[at].uid);
-        let spans = shared_spans(&layout, 3, one, other);
+        let spans = find_shared_spans(&layout, 3, one, other);
         let leaves: u32 = spans.iter().map(|span| span.leaves).sum();
         assert_eq!(leaves, LEAVES);
         assert!(spans.is_sorted_by(|a, b| a.end() <= b.first));
-        assert_eq!(shared_spans(&layout, 3, one, Uid(0)), []);
+        assert_eq!(find_shared_spans(&layout, 3, one, Uid(0)), []);
     }
 
     #[test]
     fn shared_spans_are_the_partitions_that_both_nodes_replicate() {
-        let layout = layout(&[1; 8], 4);
+        let layout = sample_layout(&[1; 8], 4);
         let [one, other] = [0, 5].map(|at: usize| layout.members()[at].uid);
-        let spans = shared_spans(&layout, 3, one, other);
+        let spans = find_shared_spans(&layout, 3, one, other);
         assert!(!spans.is_empty() && (spans.len() as u32) < layout.partitions());
         for partition in 0..layout.partitions() {
             let row: Vec<Uid> = layout.replicas(3, partition).map(|member| member.uid).collect();
@@ -270,7 +270,7 @@ mod tests {
             };
             text.split_whitespace().map(record).collect()
         };
-        let differing = |ours: &str, theirs: &str| differing_keys(&list(ours), &list(theirs));
+        let differing = |ours: &str, theirs: &str| find_divergent_keys(&list(ours), &list(theirs));
         assert_eq!(differing("a=1 c=3", "a=1 c=3"), Vec::<Bytes>::new());
         assert_eq!(differing("a=1 b=2 c=3", "a=1 c=4 d=5"), ["b", "c", "d"]);
         assert_eq!(differing("", "z=1"), ["z"]);
@@ -296,7 +296,7 @@ mod tests {
             };
             let (a, b) = (side(1), side(2));
             let spans = (0..partitions).map(|p| Span::for_partition(p, partitions)).collect();
-            let mut descent = Descent::new(spans);
+            let mut descent = MerkleDescent::new(spans);
             let mut found = Vec::new();
             loop {
                 let requested = descent.next_spans();
@@ -306,7 +306,7 @@ mod tests {
                 prop_assert!(requested.len() <= SPANS_MAX);
                 prop_assert!(requested.is_sorted_by(|a, b| a.end() <= b.first));
                 let of = |side: &BTreeMap<u32, Leaf>| {
-                    span_hashes(&requested, side.iter().map(|(at, leaf)| (*at, *leaf)))
+                    compute_span_hashes(&requested, side.iter().map(|(at, leaf)| (*at, *leaf)))
                 };
                 found.extend(descent.compare_hashes(&requested, &of(&a), &of(&b)));
             }
@@ -341,7 +341,7 @@ mod tests {
                         && end.as_ref().is_none_or(|end| key(bytes) <= *end)
                 };
                 let window: Vec<_> = ours.iter().filter(is_in).cloned().collect();
-                found.extend(differing_runs(keyspace, after.as_ref(), (runs, more), &window));
+                found.extend(find_divergent_runs(keyspace, after.as_ref(), (runs, more), &window));
                 after = end;
             }
             let is_found = |number: &u32| {

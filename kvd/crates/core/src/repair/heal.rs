@@ -48,7 +48,7 @@ impl RebuildSources {
         token: Token,
     ) -> Option<Self> {
         let configs = history.configs(keyspace, token);
-        let replica_sets = preference::replica_sets(history, keyspace, token, None)?;
+        let replica_sets = preference::compute_replica_sets(history, keyspace, token, None)?;
         let read = configs.iter().find(|config| config.origin == replica_sets.read_layout)?;
         let needed = match read.is_readable {
             true => (read.members.len() + 1).saturating_sub(read.w.into()),
@@ -120,7 +120,7 @@ impl Rebuild {
     }
 
     /// Returns the result, given the responses received so far.
-    pub fn outcome(self) -> RebuildOutcome {
+    pub fn into_outcome(self) -> RebuildOutcome {
         match () {
             () if self.complete_copies >= self.needed => RebuildOutcome::Complete(self.merged),
             () if !self.pending.is_empty() => RebuildOutcome::Pending(self.pending),
@@ -134,7 +134,7 @@ impl Rebuild {
 mod tests {
     use super::*;
     use crate::id::RequestId;
-    use crate::placement::layout::samples::{keyspace, members};
+    use crate::placement::layout::samples::{sample_keyspace, sample_members};
     use crate::placement::layout::{Change, DEFAULT_KEYSPACE, Keyspace, Layout};
     use crate::quorum::read::{Read, ReadSpec, ReadStep};
     use crate::quorum::sizes::Quorum;
@@ -148,7 +148,7 @@ mod tests {
     const B: Uid = Uid(2);
     const C: Uid = Uid(3);
 
-    fn write(number: u64) -> Object {
+    fn make_object_with_write(number: u64) -> Object {
         let dot = Dot { actor: Actor(number), counter: Counter(1) };
         let value = Some(Value::Plain("v".into()));
         let record = Record {
@@ -161,66 +161,66 @@ mod tests {
         Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }
 
-    fn has(object: &Object, number: u64) -> bool {
+    fn contains_write(object: &Object, number: u64) -> bool {
         object.siblings().keys().any(|dot| dot.actor == Actor(number))
     }
 
-    fn rebuild_sources(counted: &[Uid], needed: usize, extra_nodes: &[Uid]) -> RebuildSources {
+    fn make_rebuild_sources(counted: &[Uid], needed: usize, extra_nodes: &[Uid]) -> RebuildSources {
         let (counted, extra_nodes) = (counted.to_vec(), extra_nodes.to_vec());
         RebuildSources { read_layout: LayoutId(1), replicas: counted, needed, extra_nodes }
     }
 
     #[test]
     fn one_stale_copy_is_not_enough_to_rebuild() {
-        let mut rebuild = Rebuild::new(&rebuild_sources(&[A, B], 2, &[]), Object::corrupt());
-        rebuild.add_copy(A, &write(1), true);
+        let mut rebuild = Rebuild::new(&make_rebuild_sources(&[A, B], 2, &[]), Object::corrupt());
+        rebuild.add_copy(A, &make_object_with_write(1), true);
         assert!(!rebuild.is_done());
-        assert_eq!(rebuild.outcome(), RebuildOutcome::Pending([B].into()));
-        let mut rebuild = Rebuild::new(&rebuild_sources(&[A, B], 2, &[]), Object::corrupt());
-        rebuild.add_copy(A, &write(1), true);
-        rebuild.add_copy(B, &write(2), true);
+        assert_eq!(rebuild.into_outcome(), RebuildOutcome::Pending([B].into()));
+        let mut rebuild = Rebuild::new(&make_rebuild_sources(&[A, B], 2, &[]), Object::corrupt());
+        rebuild.add_copy(A, &make_object_with_write(1), true);
+        rebuild.add_copy(B, &make_object_with_write(2), true);
         assert!(
-            matches!(rebuild.outcome(), RebuildOutcome::Complete(merged) if has(&merged, 1) && has(&merged, 2))
+            matches!(rebuild.into_outcome(), RebuildOutcome::Complete(merged) if contains_write(&merged, 1) && contains_write(&merged, 2))
         );
     }
 
     #[test]
     fn all_remaining_copies_are_merged_if_too_few_are_complete() {
-        let begin = || Rebuild::new(&rebuild_sources(&[A, B], 2, &[C]), Object::corrupt());
+        let begin = || Rebuild::new(&make_rebuild_sources(&[A, B], 2, &[C]), Object::corrupt());
         let mut rebuild = begin();
-        rebuild.add_copy(A, &write(1), true);
+        rebuild.add_copy(A, &make_object_with_write(1), true);
         rebuild.add_copy(B, &Object::corrupt(), false);
         assert!(!rebuild.is_done(), "the node that is handing off its copy may have more writes");
-        rebuild.add_copy(C, &write(2), false);
+        rebuild.add_copy(C, &make_object_with_write(2), false);
         assert!(rebuild.is_done());
         assert!(
-            matches!(rebuild.outcome(), RebuildOutcome::Complete(merged) if has(&merged, 1) && has(&merged, 2))
+            matches!(rebuild.into_outcome(), RebuildOutcome::Complete(merged) if contains_write(&merged, 1) && contains_write(&merged, 2))
         );
         // No node has any data, but too few complete copies confirm that the key is absent.
         let mut rebuild = begin();
         [A, B, C].iter().for_each(|uid| rebuild.add_copy(*uid, &Object::default(), *uid == A));
-        assert_eq!(rebuild.outcome(), RebuildOutcome::Unrecoverable);
+        assert_eq!(rebuild.into_outcome(), RebuildOutcome::Unrecoverable);
         // Enough complete copies confirm that the key is absent.
         let mut rebuild = begin();
         [A, B].iter().for_each(|uid| rebuild.add_copy(*uid, &Object::default(), true));
-        assert_eq!(rebuild.outcome(), RebuildOutcome::Complete(Object::default()));
+        assert_eq!(rebuild.into_outcome(), RebuildOutcome::Complete(Object::default()));
     }
 
     #[test]
     fn writes_to_a_corrupt_copy_survive_the_rebuild() {
-        let remaining = write(9).with_partial(true);
-        let rebuild = Rebuild::new(&rebuild_sources(&[], 1, &[]), remaining);
+        let remaining = make_object_with_write(9).with_partial(true);
+        let rebuild = Rebuild::new(&make_rebuild_sources(&[], 1, &[]), remaining);
         assert_eq!(
-            rebuild.outcome(),
-            RebuildOutcome::Complete(write(9)),
+            rebuild.into_outcome(),
+            RebuildOutcome::Complete(make_object_with_write(9)),
             "the sole replica should keep its own writes"
         );
     }
 
     #[test]
     fn leaving_node_is_a_source_until_its_handoff_completes() {
-        let default = keyspace(DEFAULT_KEYSPACE, 2);
-        let first = Layout::genesis("test", members(&[1, 1], 1, 0), default).unwrap();
+        let default = sample_keyspace(DEFAULT_KEYSPACE, 2);
+        let first = Layout::genesis("test", sample_members(&[1, 1], 1, 0), default).unwrap();
         let [one, other] = [0, 1].map(|at: usize| first.members()[at].uid);
         let default = first.keyspace(DEFAULT_KEYSPACE).unwrap().clone();
         let (id, token) = (default.id(), Token(7));
@@ -257,7 +257,7 @@ mod tests {
         Get(usize, u8),
     }
 
-    fn event() -> impl Strategy<Value = Event> {
+    fn arbitrary_event() -> impl Strategy<Value = Event> {
         prop_oneof![
             3 => any::<u8>().prop_map(Event::Write),
             2 => (0usize..5).prop_map(Event::Corrupt),
@@ -273,23 +273,23 @@ mod tests {
     }
 
     impl Replicas {
-        fn is_in(at: usize, set: u8) -> bool {
+        fn is_in_bit_set(at: usize, set: u8) -> bool {
             set >> at & 1 == 1
         }
 
-        fn heal(&mut self, at: usize, silent: u8) {
+        fn rebuild_copy(&mut self, at: usize, silent: u8) {
             if !self.copies[at].is_partial() {
                 return;
             }
             let n = self.copies.len();
             let ids: Vec<Uid> = (0..n).filter(|it| *it != at).map(|it| Uid(it as u128)).collect();
-            let sources = rebuild_sources(&ids, n + 1 - self.w, &[]);
+            let sources = make_rebuild_sources(&ids, n + 1 - self.w, &[]);
             let mut rebuild = Rebuild::new(&sources, self.copies[at].clone());
-            for uid in ids.iter().filter(|uid| !Self::is_in(uid.0 as usize, silent)) {
+            for uid in ids.iter().filter(|uid| !Self::is_in_bit_set(uid.0 as usize, silent)) {
                 let copy = &self.copies[uid.0 as usize];
                 rebuild.add_copy(*uid, copy, !copy.is_partial());
             }
-            if let RebuildOutcome::Complete(merged) = rebuild.outcome() {
+            if let RebuildOutcome::Complete(merged) = rebuild.into_outcome() {
                 self.copies[at] = merged;
             }
         }
@@ -315,18 +315,18 @@ mod tests {
                     ReadStep::Respond => return Some(read.merged().clone()),
                     ReadStep::Fail => return None,
                     ReadStep::Query(on) | ReadStep::Repair(on)
-                        if Self::is_in(on.0 as usize, silent) =>
+                        if Self::is_in_bit_set(on.0 as usize, silent) =>
                     {
                         match step {
-                            ReadStep::Query(_) => read.fail(on),
+                            ReadStep::Query(_) => read.record_failure(on),
                             _ => read.record_repair(on, false),
                         }
                     }
                     ReadStep::Query(on) => {
-                        self.heal(on.0 as usize, silent);
+                        self.rebuild_copy(on.0 as usize, silent);
                         match self.copies[on.0 as usize].clone() {
-                            copy if copy.is_partial() => read.reply_corrupt(on),
-                            copy => read.reply(on, copy),
+                            copy if copy.is_partial() => read.record_corrupt_reply(on),
+                            copy => read.record_reply(on, copy),
                         }
                     }
                     ReadStep::Repair(on) => {
@@ -347,7 +347,7 @@ mod tests {
         /// readable copy.
         #[test]
         fn no_acknowledged_write_is_missed_under_random_corruption(
-            n in 1usize..=5, w in 1usize..=5, events in prop::collection::vec(event(), 0..40)
+            n in 1usize..=5, w in 1usize..=5, events in prop::collection::vec(arbitrary_event(), 0..40)
         ) {
             let w = w.min(n);
             let mut replicas = Replicas { copies: vec![Object::default(); n], w };
@@ -355,9 +355,9 @@ mod tests {
             for (number, event) in events.into_iter().enumerate() {
                 match event {
                     Event::Write(to) => {
-                        let to: Vec<usize> = (0..n).filter(|at| Replicas::is_in(*at, to)).collect();
+                        let to: Vec<usize> = (0..n).filter(|at| Replicas::is_in_bit_set(*at, to)).collect();
                         for at in &to {
-                            replicas.copies[*at].merge(&write(number as u64));
+                            replicas.copies[*at].merge(&make_object_with_write(number as u64));
                         }
                         if to.len() >= w {
                             acknowledged.push(number as u64);
@@ -367,12 +367,12 @@ mod tests {
                     Event::Corrupt(at) if at < n && !replicas.copies[at].clock().is_empty() => {
                         replicas.copies[at] = Object::corrupt();
                     }
-                    Event::Heal(at, silent) if at < n => replicas.heal(at, silent),
+                    Event::Heal(at, silent) if at < n => replicas.rebuild_copy(at, silent),
                     Event::Get(first, silent) => {
                         let Some(seen) = replicas.get(first % n, silent) else { continue };
                         for write in &acknowledged {
-                            let is_left = replicas.copies.iter().any(|copy| has(copy, *write));
-                            prop_assert!(has(&seen, *write) || !is_left, "acknowledged write {} is missing", write);
+                            let is_left = replicas.copies.iter().any(|copy| contains_write(copy, *write));
+                            prop_assert!(contains_write(&seen, *write) || !is_left, "acknowledged write {} is missing", write);
                         }
                     }
                     _ => {}
@@ -380,7 +380,7 @@ mod tests {
             }
             // With all replicas responsive, every copy is rebuilt unless all data is lost.
             for at in 0..n {
-                replicas.heal(at, 0);
+                replicas.rebuild_copy(at, 0);
             }
             let is_anything_left = replicas.copies.iter().any(|copy| !copy.clock().is_empty());
             prop_assert!(!is_anything_left || replicas.copies.iter().all(|copy| !copy.is_partial()));

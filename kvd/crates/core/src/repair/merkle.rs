@@ -139,13 +139,13 @@ impl Span {
     }
 
     /// Validates a span received in a message. Returns `None` if it is empty or out of range.
-    pub fn checked(first: u32, leaves: u32) -> Option<Self> {
+    pub fn try_new(first: u32, leaves: u32) -> Option<Self> {
         let end = first.checked_add(leaves)?;
         (leaves > 0 && end <= LEAVES).then_some(Self { first, leaves })
     }
 
     /// Returns the first token of the span.
-    pub fn token(self) -> Token {
+    pub fn first_token(self) -> Token {
         Token(u128::from(self.first) << (128 - LEAF_BITS))
     }
 
@@ -169,7 +169,7 @@ impl Span {
     }
 
     /// Returns the first and last tokens of the span.
-    pub fn tokens(self) -> (Token, Token) {
+    pub fn token_range(self) -> (Token, Token) {
         let start = |leaf: u32| u128::from(leaf) << (128 - LEAF_BITS);
         let last = match self.end() {
             LEAVES => u128::MAX,
@@ -181,7 +181,10 @@ impl Span {
 
 /// Computes the hash of each span from the non-empty leaves. `spans` and `leaves` must both be in
 /// ascending order, and the spans must not overlap.
-pub fn span_hashes(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>) -> Vec<u128> {
+pub fn compute_span_hashes(
+    spans: &[Span],
+    leaves: impl IntoIterator<Item = (u32, Leaf)>,
+) -> Vec<u128> {
     let mut sums = vec![0_u128; spans.len()];
     for (index, leaf) in leaves {
         let at = spans.partition_point(|span| span.end() <= index);
@@ -189,7 +192,7 @@ pub fn span_hashes(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>
             && span.first <= index
             && !leaf.is_empty()
         {
-            sums[at] = sums[at].wrapping_add(leaf_hash(index, leaf));
+            sums[at] = sums[at].wrapping_add(hash_leaf(index, leaf));
         }
     }
     sums
@@ -197,7 +200,7 @@ pub fn span_hashes(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>
 
 /// Returns a leaf's contribution to a span hash. The index is mixed in, so that a record missing
 /// from one leaf cannot cancel out an extra record in another.
-fn leaf_hash(index: u32, leaf: Leaf) -> u128 {
+fn hash_leaf(index: u32, leaf: Leaf) -> u128 {
     let mut hasher = SipHasher13::new();
     hasher.write(&index.to_be_bytes());
     hasher.write(&leaf.sum.to_be_bytes());
@@ -206,7 +209,7 @@ fn leaf_hash(index: u32, leaf: Leaf) -> u128 {
 }
 
 /// Returns the spans whose hashes differ.
-pub fn differing_spans(spans: &[Span], ours: &[u128], theirs: &[u128]) -> Vec<Span> {
+pub fn find_divergent_spans(spans: &[Span], ours: &[u128], theirs: &[u128]) -> Vec<Span> {
     let sums = ours.iter().zip(theirs);
     spans.iter().zip(sums).filter(|(_, (a, b))| a != b).map(|(span, _)| *span).collect()
 }
@@ -219,32 +222,35 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::{BTreeMap, BTreeSet};
 
-    fn digest(key: &str, write: u64) -> Digest {
+    fn make_digest(key: &str, write: u64) -> Digest {
         let mut clock = Clock::new();
         clock.advance(Dot { actor: Actor(1), counter: Counter(write) });
         Digest::from_object(key.as_bytes(), &Object::from_parts(clock, []))
     }
 
     /// Builds Merkle leaves from records given as `(leaf index, key number, write counter)`.
-    fn leaves(records: &BTreeSet<(u32, u8, u64)>) -> BTreeMap<u32, Leaf> {
+    fn build_leaves(records: &BTreeSet<(u32, u8, u64)>) -> BTreeMap<u32, Leaf> {
         let mut leaves: BTreeMap<u32, Leaf> = BTreeMap::new();
         for (leaf, key, write) in records {
-            leaves.entry(*leaf).or_default().add(digest(&format!("{leaf}/{key}"), *write));
+            leaves.entry(*leaf).or_default().add(make_digest(&format!("{leaf}/{key}"), *write));
         }
         leaves
     }
 
     /// Descends from the whole ring to the leaves that differ. Also returns the number of hashes
     /// compared.
-    fn compare(a: &BTreeMap<u32, Leaf>, b: &BTreeMap<u32, Leaf>) -> (BTreeSet<u32>, usize) {
+    fn find_divergent_leaves(
+        a: &BTreeMap<u32, Leaf>,
+        b: &BTreeMap<u32, Leaf>,
+    ) -> (BTreeSet<u32>, usize) {
         let mut spans = vec![Span { first: 0, leaves: LEAVES }];
         let (mut found, mut compared) = (BTreeSet::new(), 0);
         while !spans.is_empty() {
             compared += spans.len();
             let of = |leaves: &BTreeMap<u32, Leaf>| {
-                span_hashes(&spans, leaves.iter().map(|(at, leaf)| (*at, *leaf)))
+                compute_span_hashes(&spans, leaves.iter().map(|(at, leaf)| (*at, *leaf)))
             };
-            let differ = differing_spans(&spans, &of(a), &of(b));
+            let differ = find_divergent_spans(&spans, &of(a), &of(b));
             found.extend(differ.iter().filter(|span| span.is_leaf()).map(|span| span.first));
             spans = differ.into_iter().filter(|s| !s.is_leaf()).flat_map(Span::split).collect();
         }
@@ -253,13 +259,13 @@ mod tests {
 
     #[test]
     fn digest_depends_on_key_and_clock() {
-        assert_eq!(digest("k", 1), digest("k", 1));
-        assert_ne!(digest("k", 1), digest("l", 1));
-        assert_ne!(digest("k", 1), digest("k", 2));
+        assert_eq!(make_digest("k", 1), make_digest("k", 1));
+        assert_ne!(make_digest("k", 1), make_digest("l", 1));
+        assert_ne!(make_digest("k", 1), make_digest("k", 2));
     }
 
     #[test]
-    fn partitions_cover_the_leaves_and_leaves_the_ring() {
+    fn partition_spans_cover_all_leaves_and_tokens() {
         for partitions in [1, 256, LEAVES] {
             let spans = (0..partitions).map(|p| Span::for_partition(p, partitions));
             let end = spans.fold(0, |end, span| {
@@ -268,42 +274,42 @@ mod tests {
             });
             assert_eq!(end, LEAVES);
         }
-        assert_eq!(Span { first: 0, leaves: LEAVES }.tokens(), (Token(0), Token(u128::MAX)));
+        assert_eq!(Span { first: 0, leaves: LEAVES }.token_range(), (Token(0), Token(u128::MAX)));
         let third = Span { first: 2, leaves: 1 };
-        assert_eq!(Span::leaf_of(third.tokens().0), third);
-        assert_eq!(Span::leaf_of(third.tokens().1), third);
-        assert_eq!(Span::checked(LEAVES - 1, 2), None);
-        assert_eq!(Span::checked(5, 0), None);
+        assert_eq!(Span::leaf_of(third.token_range().0), third);
+        assert_eq!(Span::leaf_of(third.token_range().1), third);
+        assert_eq!(Span::try_new(LEAVES - 1, 2), None);
+        assert_eq!(Span::try_new(5, 0), None);
     }
 
     #[test]
     fn record_in_a_different_leaf_changes_the_span_hash() {
         let (mut here, mut there) = (Leaf::default(), Leaf::default());
-        here.add(digest("k", 1));
-        there.add(digest("k", 1));
+        here.add(make_digest("k", 1));
+        there.add(make_digest("k", 1));
         let all = [Span { first: 0, leaves: LEAVES }];
-        assert_ne!(span_hashes(&all, [(3, here)]), span_hashes(&all, [(4, there)]));
+        assert_ne!(compute_span_hashes(&all, [(3, here)]), compute_span_hashes(&all, [(4, there)]));
     }
 
     proptest! {
         #[test]
-        fn exactly_the_leaves_that_differ_are_found(
+        fn comparison_finds_exactly_the_divergent_leaves(
             common in prop::collection::btree_set((0..LEAVES, 0u8..4, 1u64..3), 0..60),
             mine in prop::collection::btree_set((0..LEAVES, 4u8..8, 1u64..3), 0..6),
             theirs in prop::collection::btree_set((0..LEAVES, 8u8..12, 1u64..3), 0..6),
         ) {
-            let a = leaves(&(&common | &mine));
-            let b = leaves(&(&common | &theirs));
+            let a = build_leaves(&(&common | &mine));
+            let b = build_leaves(&(&common | &theirs));
             let expected: BTreeSet<u32> =
                 mine.iter().chain(&theirs).map(|(leaf, ..)| *leaf).collect();
-            let (found, compared) = compare(&a, &b);
+            let (found, compared) = find_divergent_leaves(&a, &b);
             // Each differing leaf costs four levels of at most 32 parts.
             prop_assert!(compared <= 1 + expected.len() * 4 * FAN_OUT as usize);
             prop_assert_eq!(found, expected);
         }
 
         #[test]
-        fn a_record_added_and_removed_leaves_no_trace(keys in prop::collection::vec(any::<u64>(), 1..20)) {
+        fn adding_and_removing_a_record_restores_the_leaf(keys in prop::collection::vec(any::<u64>(), 1..20)) {
             let mut leaf = Leaf::default();
             for key in &keys {
                 leaf.add(Digest(u128::from(*key).wrapping_mul(u128::MAX / 7)));

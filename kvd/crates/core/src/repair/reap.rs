@@ -54,7 +54,7 @@ pub enum CollectionBlocker {
 /// Selects the replica that drives tombstone collection for a key. Using a single driver avoids
 /// duplicate queries, and selecting it by token spreads the work evenly. No failover is needed,
 /// because collection requires every replica to be up.
-pub fn collection_driver(primaries: &BTreeSet<Uid>, token: Token) -> Option<Uid> {
+pub fn select_collection_driver(primaries: &BTreeSet<Uid>, token: Token) -> Option<Uid> {
     let turn = token.0 as u64 % (primaries.len() as u64).max(1);
     primaries.iter().nth(turn as usize).copied()
 }
@@ -143,7 +143,7 @@ pub fn is_past_removal_cutoff(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) 
 /// With a maximum TTL, it applies only to records that are still stored long after their removal
 /// cutoff (see [`is_past_removal_cutoff`]), such as records that also contain a tombstone or a
 /// counter reset.
-pub fn needs_agreement(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
+pub fn needs_cluster_confirmation(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     ttl_max_ms == 0
         || is_past_removal_cutoff(expires_at_ms.saturating_add(ttl_max_ms), ttl_max_ms, now_ms)
 }
@@ -256,30 +256,30 @@ mod tests {
     use super::*;
     use crate::id::KeyspaceId;
 
-    fn uids(uids: &[u128]) -> BTreeSet<Uid> {
+    fn make_uid_set(uids: &[u128]) -> BTreeSet<Uid> {
         uids.iter().map(|uid| Uid(*uid)).collect()
     }
 
-    fn key(name: &str) -> Key {
+    fn make_key(name: &str) -> Key {
         Key::new(KeyspaceId(1), name.to_owned().into()).unwrap()
     }
 
     #[test]
     fn collection_work_is_spread_over_all_primaries() {
-        let primaries = uids(&[1, 2, 3]);
+        let primaries = make_uid_set(&[1, 2, 3]);
         let mut share: BTreeMap<Uid, u32> = BTreeMap::new();
         for i in 0..300 {
-            let driver = collection_driver(&primaries, key(&format!("k{i}")).token());
+            let driver = select_collection_driver(&primaries, make_key(&format!("k{i}")).token());
             *share.entry(driver.unwrap()).or_default() += 1;
         }
         assert!(share.len() == 3 && share.values().all(|keys| *keys > 60), "{share:?}");
-        assert_eq!(collection_driver(&uids(&[]), key("k").token()), None);
+        assert_eq!(select_collection_driver(&make_uid_set(&[]), make_key("k").token()), None);
     }
 
     #[test]
     fn tombstone_is_collected_only_if_all_primaries_have_it_and_no_hints_remain() {
         use TombstoneStatus::{HasHint, HasTombstone, MissingTombstone, NotReplica};
-        let (primaries, members) = (uids(&[1, 2, 3]), uids(&[1, 2, 3, 4]));
+        let (primaries, members) = (make_uid_set(&[1, 2, 3]), make_uid_set(&[1, 2, 3, 4]));
         let check = |responses: [Option<TombstoneStatus>; 4]| {
             let responses =
                 (1..).map(Uid).zip(responses).filter_map(|(uid, status)| Some((uid, status?)));
@@ -308,7 +308,7 @@ mod tests {
     /// old value is still being transferred to a new replica.
     #[test]
     fn collection_waits_for_the_primaries_of_every_active_layout() {
-        let (old, new) = (uids(&[1, 2, 3]), uids(&[2, 3, 4]));
+        let (old, new) = (make_uid_set(&[1, 2, 3]), make_uid_set(&[2, 3, 4]));
         let primaries: BTreeSet<Uid> = old.union(&new).copied().collect();
         let responses = |four| {
             BTreeMap::from([1, 2, 3].map(|i| (Uid(i), TombstoneStatus::HasTombstone)))
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_waits_twice_as_long_and_any_recent_record_prevents_removal() {
+    fn expired_record_removal_takes_twice_as_long_with_only_majority_reports() {
         let (max_ms, expires_at_ms) = (480_000, 4_800_000);
         let voter = ExpiryReport { horizon_ms: expires_at_ms, is_eligible: true };
         let (empty, lossy) =
@@ -368,7 +368,7 @@ mod tests {
     #[test]
     fn collection_needs_two_confirmations_of_the_same_tombstone() {
         let mut tracker = GracePeriodTracker::new(1000);
-        let (k, one, other) = (key("k"), Digest(1), Digest(2));
+        let (k, one, other) = (make_key("k"), Digest(1), Digest(2));
         assert!(
             !tracker.record_confirmation(&k, one, 1_000, 500),
             "one confirmation should not be enough"
@@ -399,17 +399,17 @@ mod tests {
     fn tracker_memory_is_bounded_and_excess_keys_are_deferred() {
         let mut tracker = GracePeriodTracker::new(2 * (ENTRY_BYTES + 1));
         for name in ["a", "b", "c"] {
-            assert!(!tracker.record_confirmation(&key(name), Digest(7), 0, 10));
+            assert!(!tracker.record_confirmation(&make_key(name), Digest(7), 0, 10));
         }
-        assert_eq!((tracker.len(), tracker.can_track(&key("a"))), (2, true));
-        assert!(!tracker.can_track(&key("c")), "the tracker should be full");
-        assert!(tracker.record_confirmation(&key("a"), Digest(7), 10, 10));
+        assert_eq!((tracker.len(), tracker.can_track(&make_key("a"))), (2, true));
+        assert!(!tracker.can_track(&make_key("c")), "the tracker should be full");
+        assert!(tracker.record_confirmation(&make_key("a"), Digest(7), 10, 10));
         assert!(
-            !tracker.record_confirmation(&key("c"), Digest(7), 10, 10),
+            !tracker.record_confirmation(&make_key("c"), Digest(7), 10, 10),
             "the key should not have been tracked"
         );
-        tracker.remove(&key("a"));
-        assert!(!tracker.record_confirmation(&key("c"), Digest(7), 20, 10));
-        assert!(tracker.record_confirmation(&key("c"), Digest(7), 30, 10));
+        tracker.remove(&make_key("a"));
+        assert!(!tracker.record_confirmation(&make_key("c"), Digest(7), 20, 10));
+        assert!(tracker.record_confirmation(&make_key("c"), Digest(7), 30, 10));
     }
 }

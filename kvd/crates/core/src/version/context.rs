@@ -11,9 +11,9 @@
 use crate::id::ClusterId;
 use crate::key::Key;
 use crate::version::hlc::Counter;
-use crate::version::object::encoding::{get_clock, put_clock};
-use crate::version::object::metadata::{get_position, put_position};
-use crate::version::object::{CausalContext, CounterContext, DecodeError, OlderParts};
+use crate::version::object::encoding::{decode_clock, encode_clock};
+use crate::version::object::metadata::{decode_position, encode_position};
+use crate::version::object::{CausalContext, CounterContext, DecodeError, OlderPartsFingerprint};
 use crate::version::vector::{Actor, Clock};
 use bytes::{Buf, BufMut, Bytes};
 use siphasher::sip128::{Hasher128, SipHasher24};
@@ -76,10 +76,10 @@ impl ContextSealer {
         let mut out = Vec::with_capacity(HEAD_BYTES + 8 + 16 * clock.upto().len() + SEAL_BYTES);
         out.put_u8(if counter.is_some() { VERSION } else { VERSION_PLAIN });
         out.put_u128(self.cluster.0);
-        out.put_u128(key_hash(key));
-        put_clock(&mut out, clock);
-        counter.into_iter().for_each(|counter| put_counter(&mut out, counter));
-        let seal = self.hash(&out);
+        out.put_u128(hash_key(key));
+        encode_clock(&mut out, clock);
+        counter.into_iter().for_each(|counter| encode_counter_context(&mut out, counter));
+        let seal = self.compute_seal(&out);
         out.put_u128(seal);
         out
     }
@@ -112,14 +112,15 @@ impl ContextSealer {
         if body.get_u128() != self.cluster.0 {
             return Err(ContextError::Mismatch("cluster"));
         }
-        if self.hash(&context[..context.len() - SEAL_BYTES]) != seal.get_u128() {
+        if self.compute_seal(&context[..context.len() - SEAL_BYTES]) != seal.get_u128() {
             return Err(ContextError::Invalid);
         }
-        if body.get_u128() != key_hash(key) {
+        if body.get_u128() != hash_key(key) {
             return Err(ContextError::Mismatch("key or keyspace"));
         }
-        let clock = get_clock(&mut body).map_err(|_| ContextError::Invalid)?;
-        let counter = (context[0] == VERSION).then(|| get_counter(&mut body)).transpose();
+        let clock = decode_clock(&mut body).map_err(|_| ContextError::Invalid)?;
+        let counter =
+            (context[0] == VERSION).then(|| decode_counter_context(&mut body)).transpose();
         let counter = counter.map_err(|_| ContextError::Invalid)?;
         if !body.is_empty() {
             return Err(ContextError::Invalid);
@@ -127,20 +128,20 @@ impl ContextSealer {
         Ok(CausalContext { clock, counter })
     }
 
-    fn hash(&self, bytes: &[u8]) -> u128 {
+    fn compute_seal(&self, bytes: &[u8]) -> u128 {
         let mut hasher = SipHasher24::new_with_key(&self.secret);
         hasher.write(bytes);
         hasher.finish128().as_u128()
     }
 }
 
-fn put_counter(out: &mut Vec<u8>, counter: &CounterContext) {
+fn encode_counter_context(out: &mut Vec<u8>, counter: &CounterContext) {
     out.put_u32(counter.stage);
     out.put_u64(counter.sum);
     out.put_u8(counter.positions.len() as u8);
     for (actor, position) in &counter.positions {
         out.put_u64(actor.0);
-        put_position(out, *position);
+        encode_position(out, *position);
     }
     if let Some(older) = counter.older {
         out.put_u64(older.through.0);
@@ -148,23 +149,24 @@ fn put_counter(out: &mut Vec<u8>, counter: &CounterContext) {
     }
 }
 
-fn get_counter(body: &mut Bytes) -> Result<CounterContext, DecodeError> {
+fn decode_counter_context(body: &mut Bytes) -> Result<CounterContext, DecodeError> {
     let (stage, sum) = (body.try_get_u32()?, body.try_get_u64()?);
     let positions =
-        (0..body.try_get_u8()?).map(|_| Ok((Actor(body.try_get_u64()?), get_position(body)?)));
+        (0..body.try_get_u8()?).map(|_| Ok((Actor(body.try_get_u64()?), decode_position(body)?)));
     let positions = positions.collect::<Result<_, DecodeError>>()?;
     let older = match body.is_empty() {
         true => None,
-        false => {
-            Some(OlderParts { through: Counter(body.try_get_u64()?), hash: body.try_get_u64()? })
-        }
+        false => Some(OlderPartsFingerprint {
+            through: Counter(body.try_get_u64()?),
+            hash: body.try_get_u64()?,
+        }),
     };
     Ok(CounterContext { stage, sum, positions, older })
 }
 
 /// Hashes a key so that a context can be bound to it. An unkeyed hash is sufficient, because the
 /// hash only has to distinguish keys.
-fn key_hash(key: &Key) -> u128 {
+fn hash_key(key: &Key) -> u128 {
     let mut hasher = SipHasher24::new();
     hasher.write(&key.keyspace().0.to_be_bytes());
     hasher.write(key.bytes());
@@ -179,15 +181,15 @@ mod tests {
     use crate::version::vector::{Actor, Dot};
     use proptest::prelude::*;
 
-    fn key(name: &str) -> Key {
+    fn make_key(name: &str) -> Key {
         Key::new(KeyspaceId::from_name("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
     }
 
-    fn sealer() -> ContextSealer {
+    fn make_sealer() -> ContextSealer {
         ContextSealer::new(ClusterId(1), [7; 16])
     }
 
-    fn clock() -> Clock {
+    fn sample_clock() -> Clock {
         let mut clock = Clock::from_dots([Dot { actor: Actor(3), counter: Counter::at_ms(50) }]);
         clock.advance(Dot { actor: Actor(4), counter: Counter::at_ms(60) });
         clock
@@ -195,44 +197,44 @@ mod tests {
 
     #[test]
     fn sealed_context_round_trips() {
-        let context = sealer().seal(&key("k"), &clock()).into();
-        assert_eq!(sealer().open(&key("k"), &context), Ok(clock()));
-        assert_eq!(sealer().open(&key("k"), &Bytes::new()), Ok(Clock::new()));
+        let context = make_sealer().seal(&make_key("k"), &sample_clock()).into();
+        assert_eq!(make_sealer().open(&make_key("k"), &context), Ok(sample_clock()));
+        assert_eq!(make_sealer().open(&make_key("k"), &Bytes::new()), Ok(Clock::new()));
     }
 
     #[test]
     fn a_context_is_bound_to_key_keyspace_cluster_and_secret() {
-        let context: Bytes = sealer().seal(&key("k"), &clock()).into();
+        let context: Bytes = make_sealer().seal(&make_key("k"), &sample_clock()).into();
         let open = |sealer: &ContextSealer, key: &Key| sealer.open(key, &context).unwrap_err();
         let elsewhere = Key::new(KeyspaceId::from_name("other"), Bytes::from_static(b"k")).unwrap();
         let wrong_key = ContextError::Mismatch("key or keyspace");
-        assert_eq!(open(&sealer(), &key("other")), wrong_key);
-        assert_eq!(open(&sealer(), &elsewhere), wrong_key);
+        assert_eq!(open(&make_sealer(), &make_key("other")), wrong_key);
+        assert_eq!(open(&make_sealer(), &elsewhere), wrong_key);
         let other = ContextSealer::new(ClusterId(2), [7; 16]);
-        assert_eq!(open(&other, &key("k")), ContextError::Mismatch("cluster"));
+        assert_eq!(open(&other, &make_key("k")), ContextError::Mismatch("cluster"));
         let forger = ContextSealer::new(ClusterId(1), [8; 16]);
-        assert_eq!(open(&forger, &key("k")), ContextError::Invalid);
+        assert_eq!(open(&forger, &make_key("k")), ContextError::Invalid);
     }
 
     #[test]
-    fn context_from_a_clock_far_ahead_is_accepted() {
+    fn context_with_future_timestamp_is_accepted() {
         let ahead = Clock::from_dots([Dot { actor: Actor(1), counter: Counter::at_ms(1 << 45) }]);
-        let context = sealer().seal(&key("k"), &ahead).into();
-        assert_eq!(sealer().open(&key("k"), &context), Ok(ahead));
+        let context = make_sealer().seal(&make_key("k"), &ahead).into();
+        assert_eq!(make_sealer().open(&make_key("k"), &context), Ok(ahead));
     }
 
     proptest! {
         #[test]
         fn any_bit_flip_in_a_context_is_detected(at in any::<prop::sample::Index>(), bit in 0u8..8) {
-            let mut context = sealer().seal(&key("k"), &clock());
+            let mut context = make_sealer().seal(&make_key("k"), &sample_clock());
             let at = at.index(context.len());
             context[at] ^= 1 << bit;
-            prop_assert!(sealer().open(&key("k"), &context.into()).is_err());
+            prop_assert!(make_sealer().open(&make_key("k"), &context.into()).is_err());
         }
 
         #[test]
         fn random_bytes_are_rejected_without_panicking(bytes in prop::collection::vec(any::<u8>(), 1..300)) {
-            prop_assert!(sealer().open(&key("k"), &bytes.into()).is_err());
+            prop_assert!(make_sealer().open(&make_key("k"), &bytes.into()).is_err());
         }
     }
 }

@@ -24,7 +24,8 @@ mod write;
 
 pub use add::RecentIncrements;
 pub use causal_context::{
-    CONTEXT_ENTRIES_MAX, CONTEXT_PARTS_MAX, CausalContext, ContextScope, CounterContext, OlderParts,
+    CONTEXT_ENTRIES_MAX, CONTEXT_PARTS_MAX, CausalContext, ContextScope, CounterContext,
+    OlderPartsFingerprint,
 };
 pub use counter::ShardPosition;
 pub use encoding::DecodeError;
@@ -187,13 +188,13 @@ impl Object {
         if self.agrees_with(other) {
             return false;
         }
-        if other.is_retired_by(self) {
+        if other.is_retirement_completed_in(self) {
             let mut other = other.clone();
             other.remove_marked();
             return self.merge(&other);
         }
         let metadata_before = self.metadata.clone();
-        if self.is_retired_by(other) {
+        if self.is_retirement_completed_in(other) {
             self.remove_marked();
         }
         let has_new_versions =

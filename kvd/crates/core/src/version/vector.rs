@@ -157,22 +157,22 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn clock() -> impl Strategy<Value = Clock> {
+    fn arbitrary_clock() -> impl Strategy<Value = Clock> {
         let pair = || (0u64..4, 1u64..8);
         (prop::collection::vec(pair(), 0..4), prop::collection::vec(pair(), 0..4)).prop_map(
             |(upto, dots)| {
                 let upto = upto.into_iter().map(|(a, c)| (Actor(a), Counter(c))).collect();
-                let dots = dots.into_iter().map(|(a, c)| dot(a, c)).collect();
+                let dots = dots.into_iter().map(|(a, c)| make_dot(a, c)).collect();
                 Clock::from_parts(upto, dots)
             },
         )
     }
 
-    fn dot(actor: u64, counter: u64) -> Dot {
+    fn make_dot(actor: u64, counter: u64) -> Dot {
         Dot { actor: Actor(actor), counter: Counter(counter) }
     }
 
-    fn merged(a: &Clock, b: &Clock) -> Clock {
+    fn merge_clocks(a: &Clock, b: &Clock) -> Clock {
         let mut a = a.clone();
         a.merge(b);
         a
@@ -180,25 +180,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merge_covers_exactly_the_union_of_both_clocks(a in clock(), b in clock()) {
-            let both = merged(&a, &b);
-            for dot in (0..4).flat_map(|actor| (1..9).map(move |counter| dot(actor, counter))) {
+        fn merge_covers_exactly_the_union_of_both_clocks(a in arbitrary_clock(), b in arbitrary_clock()) {
+            let both = merge_clocks(&a, &b);
+            for dot in (0..4).flat_map(|actor| (1..9).map(move |counter| make_dot(actor, counter))) {
                 prop_assert_eq!(both.covers(dot), a.covers(dot) || b.covers(dot), "{:?}", dot);
             }
         }
 
         #[test]
-        fn merge_is_commutative_associative_and_idempotent(a in clock(), b in clock(), c in clock()) {
-            prop_assert_eq!(merged(&a, &b), merged(&b, &a));
-            prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
-            prop_assert_eq!(merged(&a, &a), a);
+        fn merge_is_commutative_associative_and_idempotent(a in arbitrary_clock(), b in arbitrary_clock(), c in arbitrary_clock()) {
+            prop_assert_eq!(merge_clocks(&a, &b), merge_clocks(&b, &a));
+            prop_assert_eq!(merge_clocks(&merge_clocks(&a, &b), &c), merge_clocks(&a, &merge_clocks(&b, &c)));
+            prop_assert_eq!(merge_clocks(&a, &a), a);
         }
     }
 
     #[test]
     fn single_dot_does_not_cover_earlier_writes() {
-        let clock = Clock::from_dots([dot(1, 5)]);
-        assert!(clock.covers(dot(1, 5)) && !clock.covers(dot(1, 4)));
+        let clock = Clock::from_dots([make_dot(1, 5)]);
+        assert!(clock.covers(make_dot(1, 5)) && !clock.covers(make_dot(1, 4)));
         assert_eq!(clock.max_counter(), Counter(5));
     }
 }

@@ -7,7 +7,7 @@
 //! it fails. A release build covers many more runs: `cargo test --release -p kvd-core --test
 //! simulation transitions`.
 
-use crate::cluster::{Bug, ClusterSpec, RunStats, first_layout, run};
+use crate::cluster::{Bug, ClusterSpec, RunStats, build_initial_layout, run_simulation};
 use kvd_core::placement::history::History;
 use std::sync::Arc;
 use std::time::Instant;
@@ -54,35 +54,35 @@ const BUGS: [(Bug, usize, u64); 7] = [
 const REGISTER_BUGS: [(Bug, usize, u64); 2] =
     [(Bug::WriteOnlyNew, 0, 38), (Bug::VotesAfterDataLoss, 0, 5899)];
 
-fn from_environment(name: &str) -> Option<u64> {
+fn read_env_u64(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
 /// Returns the range of seeds to run for a cluster configuration.
-fn seeds(setting: ClusterSpec) -> std::ops::Range<u64> {
+fn select_seeds(spec: ClusterSpec) -> std::ops::Range<u64> {
     let of_its_kind =
-        if setting.is_linearizable { REGISTER_SETTINGS.len() } else { SETTINGS.len() } as u64;
+        if spec.is_linearizable { REGISTER_SETTINGS.len() } else { SETTINGS.len() } as u64;
     let runs = RUNS / SETTINGS.len() as u64;
-    match from_environment("KVD_SIM_SEED") {
+    match read_env_u64("KVD_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..from_environment("KVD_SIM_RUNS").map_or(runs, |all| all.div_ceil(of_its_kind)),
+        None => 0..read_env_u64("KVD_SIM_RUNS").map_or(runs, |all| all.div_ceil(of_its_kind)),
     }
 }
 
-fn run_simulations(setting: ClusterSpec) {
-    let first = Arc::new(History::new(first_layout(setting)));
-    let (begun, mut counts, seeds) = (Instant::now(), RunStats::default(), seeds(setting));
+fn run_simulations(spec: ClusterSpec) {
+    let first = Arc::new(History::new(build_initial_layout(spec)));
+    let (begun, mut counts, seeds) = (Instant::now(), RunStats::default(), select_seeds(spec));
     let runs = seeds.end - seeds.start;
     for seed in seeds {
-        match run(&first, seed, None, false).0 {
+        match run_simulation(&first, seed, None, false).0 {
             Ok(more) => counts.add(&more),
             Err(failure) => {
-                let (_, trace) = run(&first, seed, None, true);
-                panic!("{setting:?}: KVD_SIM_SEED={seed}: {failure:?}\n{}", trace.join("\n"));
+                let (_, trace) = run_simulation(&first, seed, None, true);
+                panic!("{spec:?}: KVD_SIM_SEED={seed}: {failure:?}\n{}", trace.join("\n"));
             }
         }
     }
-    println!("{setting:?}: {runs} runs in {:?}: {counts:?}", begun.elapsed());
+    println!("{spec:?}: {runs} runs in {:?}: {counts:?}", begun.elapsed());
     assert!(runs < 100 || counts.read_in_transition > runs && counts.dropped_copies > runs / 10);
 }
 
@@ -148,11 +148,13 @@ fn assert_bugs_detected<const N: usize>(
     bugs: &[(Bug, usize, u64)],
     settings: [(usize, ClusterSpec); N],
 ) {
-    let firsts = settings.map(|(at, setting)| (at, Arc::new(History::new(first_layout(setting)))));
+    let firsts =
+        settings.map(|(at, spec)| (at, Arc::new(History::new(build_initial_layout(spec)))));
     let mut missed = Vec::new();
-    for (bug, setting, seed) in bugs.iter().copied() {
-        let fails = |first: &Arc<History>, seed| run(first, seed, Some(bug), false).0.is_err();
-        let known = firsts.iter().find(|(at, _)| *at == setting);
+    for (bug, spec, seed) in bugs.iter().copied() {
+        let fails =
+            |first: &Arc<History>, seed| run_simulation(first, seed, Some(bug), false).0.is_err();
+        let known = firsts.iter().find(|(at, _)| *at == spec);
         if known.is_some_and(|(_, first)| fails(first, seed)) {
             continue;
         }

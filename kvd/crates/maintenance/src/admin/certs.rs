@@ -15,7 +15,7 @@ const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
 /// Reports the certificate status of every node, or of the node named in the request. If requested,
 /// each node reloads its certificates first.
-pub async fn handle_request(
+pub async fn handle_certs_request(
     node: &Arc<Node>,
     request: CertsRequest,
 ) -> Result<CertsReply, Failure> {
@@ -26,12 +26,17 @@ pub async fn handle_request(
     };
     // A blank node has no peers, but can still report its own certificate.
     if node.cluster().is_err() && request.node.is_empty() {
-        return Ok(CertsReply { nodes: vec![handle_local(node, params)] });
+        return Ok(CertsReply { nodes: vec![handle_local_certs_call(node, params)] });
     }
     let body = call::Body::Certs(params);
-    let responses =
-        survey::call_members(node, &request.node, body, || handle_local(node, params), extract)
-            .await?;
+    let responses = survey::call_members(
+        node,
+        &request.node,
+        body,
+        || handle_local_certs_call(node, params),
+        extract,
+    )
+    .await?;
     let view = |(node, outcome): (String, Result<CertsView, String>)| {
         outcome.unwrap_or_else(|error| CertsView { node, error, ..Default::default() })
     };
@@ -39,7 +44,7 @@ pub async fn handle_request(
 }
 
 /// Reports this node's certificate status, after reloading the certificates if requested.
-pub fn handle_local(node: &Node, params: CertsCall) -> CertsView {
+pub fn handle_local_certs_call(node: &Node, params: CertsCall) -> CertsView {
     let error = match params.reload {
         true => reload(node).err().unwrap_or_default(),
         false => String::new(),
@@ -71,10 +76,10 @@ pub fn handle_local(node: &Node, params: CertsCall) -> CertsView {
 pub fn reload(node: &Node) -> Result<(), String> {
     let outcome = try_reload(node);
     match &outcome {
-        Ok(what) => node.events.add(Level::Ok, format!("reloaded {what}")),
-        Err(why) => node.events.add(
+        Ok(description) => node.events.add(Level::Ok, format!("reloaded {description}")),
+        Err(reason) => node.events.add(
             Level::Degraded,
-            format!("reload failed; keeping the current certificates and access rules: {why}"),
+            format!("reload failed; keeping the current certificates and access rules: {reason}"),
         ),
     }
     outcome.map(|_| ())
@@ -86,38 +91,42 @@ fn try_reload(node: &Node) -> Result<String, String> {
         Some(file) => Some(Access::load(file).map_err(|error| error.to_string())?),
         None => None,
     };
-    let mut what = Vec::new();
+    let mut description = Vec::new();
     if let Some(tls) = &security.tls {
         let facts = tls.reload().map_err(|error| error.to_string())?;
         let left = facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64).max(0);
-        what.push(format!("certificate for {} (valid for {})", facts.name, span(left as u64)));
+        description.push(format!(
+            "certificate for {} (valid for {})",
+            facts.name,
+            span(left as u64)
+        ));
     }
     if let Some(access) = access {
         security.access.store(Arc::new(access));
-        what.push("access file".into());
+        description.push("access file".into());
     }
-    if what.is_empty() {
+    if description.is_empty() {
         return Ok("nothing, because neither TLS nor an access file is configured".into());
     }
     security.mark_reloaded();
-    Ok(what.join(", "))
+    Ok(description.join(", "))
 }
 
 /// Warns when the node's certificate is about to expire. Runs until the node stops.
 pub async fn watch_expiry(node: Arc<Node>) {
     let Some(tls) = node.security.tls.clone() else { return };
-    let mut reloads = tls.reloads();
+    let mut reloads = tls.subscribe_to_reloads();
     loop {
         let left = tls.current().facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64);
         let left = left.max(0) as u64;
         if left < WARN_BEFORE.as_secs() {
             let name = &tls.current().facts.name;
-            let what = format!(
+            let description = format!(
                 "the certificate for {name} expires in {}; replace it, then run: kvctl certs \
                  reload",
                 span(left)
             );
-            node.events.add(Level::Degraded, what);
+            node.events.add(Level::Degraded, description);
         }
         // Check again early if the certificate is reloaded.
         let _ = tokio::time::timeout(WARN_EVERY, reloads.changed()).await;

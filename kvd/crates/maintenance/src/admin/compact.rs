@@ -9,19 +9,19 @@ use std::sync::Arc;
 
 /// Records an event whenever a compaction ends. Runs until the node stops.
 pub async fn report_completions(node: Arc<Node>) {
-    let mut compaction = node.store.compaction();
+    let mut compaction = node.store.subscribe_to_compaction();
     let mut was_running = false;
     while compaction.changed().await.is_ok() {
         let now = compaction.borrow_and_update().clone();
         if was_running && !now.running {
-            let (level, what) = completion_event(&now);
-            node.events.add(level, what);
+            let (level, message) = build_completion_event(&now);
+            node.events.add(level, message);
         }
         was_running = now.running;
     }
 }
 
-fn completion_event(ended: &CompactionProgress) -> (Level, String) {
+fn build_completion_event(ended: &CompactionProgress) -> (Level, String) {
     const MIB: u64 = 1024 * 1024;
     if !ended.error.is_empty() {
         return (Level::Degraded, format!("compaction failed: {}", ended.error));
@@ -31,7 +31,7 @@ fn completion_event(ended: &CompactionProgress) -> (Level, String) {
 }
 
 /// Starts a compaction or reports its progress, on every node or on the node named in the request.
-pub async fn handle_request(
+pub async fn handle_compact_request(
     node: &Arc<Node>,
     request: CompactRequest,
 ) -> Result<CompactReply, Failure> {
@@ -41,9 +41,14 @@ pub async fn handle_request(
         _ => None,
     };
     let body = call::Body::Compact(params);
-    let responses =
-        survey::call_members(node, &request.node, body, || handle_local(node, params), extract)
-            .await?;
+    let responses = survey::call_members(
+        node,
+        &request.node,
+        body,
+        || handle_local_compact_call(node, params),
+        extract,
+    )
+    .await?;
     let view = |(node, outcome): (String, Result<CompactView, String>)| {
         outcome.unwrap_or_else(|error| CompactView { node, error, ..Default::default() })
     };
@@ -51,11 +56,11 @@ pub async fn handle_request(
 }
 
 /// Starts a compaction or reports its progress on this node.
-pub fn handle_local(node: &Node, params: CompactCall) -> CompactView {
+pub fn handle_local_compact_call(node: &Node, params: CompactCall) -> CompactView {
     if params.start {
         node.store.compact();
     }
-    let now = node.store.compaction().borrow().clone();
+    let now = node.store.subscribe_to_compaction().borrow().clone();
     CompactView {
         node: node.name(),
         running: now.running,
@@ -82,12 +87,12 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            completion_event(&ended),
+            build_completion_event(&ended),
             (Level::Ok, "compaction finished: 9 MiB before, 2 MiB after".into())
         );
         let broken = CompactionProgress { error: "no room".into(), ..ended };
         assert_eq!(
-            completion_event(&broken),
+            build_completion_event(&broken),
             (Level::Degraded, "compaction failed: no room".into())
         );
     }

@@ -30,7 +30,7 @@ enum DiskState {
 }
 
 /// Checks disk usage once per second until the node stops.
-pub async fn monitor(node: Arc<Node>, watermarks: Watermarks) {
+pub async fn monitor_disk_usage(node: Arc<Node>, watermarks: Watermarks) {
     let mut before = DiskState::Normal;
     let mut ticker = tokio::time::interval(CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -44,7 +44,7 @@ pub async fn monitor(node: Arc<Node>, watermarks: Watermarks) {
         node.admission.set_disk_full(now == DiskState::Full);
         node.store.set_full(now == DiskState::Full);
         if now != before {
-            let (level, what) = match now {
+            let (level, description) = match now {
                 DiskState::Normal => (Level::Ok, "usage is back to normal"),
                 DiskState::Filling if before == DiskState::Full => {
                     (Level::Ok, "is no longer full; accepting puts again")
@@ -53,15 +53,15 @@ pub async fn monitor(node: Arc<Node>, watermarks: Watermarks) {
                 DiskState::Full => (Level::Critical, "is full; this node is rejecting puts"),
             };
             let reserve = if reserve { "" } else { ", reserved space in use" };
-            let used = used_percent(space);
-            node.events.add(level, format!("disk {what} ({used}% used{reserve})"));
+            let used = compute_used_percent(space);
+            node.events.add(level, format!("disk {description} ({used}% used{reserve})"));
         }
         before = now;
     }
 }
 
 fn classify_usage(space: DiskSpace, watermarks: Watermarks, reserve: bool) -> DiskState {
-    match used_percent(space) {
+    match compute_used_percent(space) {
         _ if !reserve => DiskState::Full,
         used if used >= u64::from(watermarks.full) => DiskState::Full,
         used if used >= u64::from(watermarks.warn) => DiskState::Filling,
@@ -71,7 +71,7 @@ fn classify_usage(space: DiskSpace, watermarks: Watermarks, reserve: bool) -> Di
 
 /// Returns the disk usage percentage, computed in the same way as `df`. Returns 0 if the disk size
 /// is unknown.
-fn used_percent(space: DiskSpace) -> u64 {
+fn compute_used_percent(space: DiskSpace) -> u64 {
     proto::disk_used_percent(space.usable_bytes(), space.free_bytes).unwrap_or(0)
 }
 
@@ -95,7 +95,7 @@ mod tests {
         // Space reserved for other users counts as neither used nor free.
         let withheld = DiskSpace { root_reserved_bytes: 600, ..space(1000, 300) };
         assert_eq!(
-            (used_percent(withheld), classify_usage(withheld, watermarks, true)),
+            (compute_used_percent(withheld), classify_usage(withheld, watermarks, true)),
             (25, DiskState::Normal)
         );
     }

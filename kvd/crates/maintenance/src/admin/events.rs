@@ -6,7 +6,7 @@ use proto::v1::{EventsCall, EventsReply, EventsRequest, NodeEvents, answer, call
 use std::sync::Arc;
 
 /// Returns the recent events of every node, or of the node named in the request.
-pub async fn handle_request(
+pub async fn handle_events_request(
     node: &Arc<Node>,
     request: EventsRequest,
 ) -> Result<EventsReply, Failure> {
@@ -17,12 +17,17 @@ pub async fn handle_request(
     };
     // A blank node has no peers, but can still report its own events.
     if node.cluster().is_err() && request.node.is_empty() {
-        return Ok(EventsReply { nodes: vec![handle_local(node, params)] });
+        return Ok(EventsReply { nodes: vec![handle_local_events_call(node, params)] });
     }
     let body = call::Body::Events(params);
-    let responses =
-        survey::call_members(node, &request.node, body, || handle_local(node, params), extract)
-            .await?;
+    let responses = survey::call_members(
+        node,
+        &request.node,
+        body,
+        || handle_local_events_call(node, params),
+        extract,
+    )
+    .await?;
     let events = |(node, outcome): (String, Result<NodeEvents, String>)| {
         outcome.unwrap_or_else(|error| NodeEvents { node, error, ..Default::default() })
     };
@@ -30,7 +35,7 @@ pub async fn handle_request(
 }
 
 /// Returns the recent events of this node.
-pub fn handle_local(node: &Node, params: EventsCall) -> NodeEvents {
+pub fn handle_local_events_call(node: &Node, params: EventsCall) -> NodeEvents {
     let mut events = node.events.since(0);
     events.retain(|event| event.at_ms >= params.since_ms);
     NodeEvents { node: node.name(), events, error: String::new() }

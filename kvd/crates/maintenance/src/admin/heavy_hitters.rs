@@ -79,13 +79,13 @@ impl<N: PartialEq> HeavyHitters<N> {
 
     /// Returns the combined rate of all items, in occurrences per second. Returns 0 during the
     /// first half second.
-    pub fn per_second(&self) -> f64 {
+    pub fn rate_per_second(&self) -> f64 {
         if self.seconds < 0.5 { 0.0 } else { self.total / self.seconds }
     }
 
     /// Returns the items whose guaranteed count is at least the fraction `share` of the total, in
     /// descending order of frequency.
-    pub fn above(&self, share: f64) -> Vec<&ItemCount<N>> {
+    pub fn items_above_share(&self, share: f64) -> Vec<&ItemCount<N>> {
         let mut above: Vec<&ItemCount<N>> = self
             .counts
             .iter()
@@ -112,7 +112,7 @@ mod tests {
         Seconds(f64),
     }
 
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
+    fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
         // A few items are frequent and many are rare.
         let step = prop_oneof![
             10 => (0_u8..4).prop_map(Step::Name),
@@ -124,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counts_are_within_bounds_and_no_heavy_hitter_is_missed(steps in steps()) {
+        fn counts_are_within_bounds_and_no_heavy_hitter_is_missed(steps in arbitrary_steps()) {
             let (mut heavy, mut exact) = (HeavyHitters::new(CAPACITY), BTreeMap::<u8, f64>::new());
             for step in steps {
                 match step {
@@ -161,16 +161,16 @@ mod tests {
             heavy.decay(1.0, 10.0);
         }
         let names = |heavy: &HeavyHitters<i32>| {
-            heavy.above(0.1).iter().map(|it| it.name).collect::<Vec<_>>()
+            heavy.items_above_share(0.1).iter().map(|it| it.name).collect::<Vec<_>>()
         };
         assert_eq!(names(&heavy), [1, 2]);
-        assert!((heavy.per_second() - 50.0).abs() < 5.0, "{}", heavy.per_second());
+        assert!((heavy.rate_per_second() - 50.0).abs() < 5.0, "{}", heavy.rate_per_second());
         for _ in 0..100 {
             (0..50).for_each(|_| heavy.add(3));
             heavy.decay(1.0, 10.0);
         }
         assert_eq!(names(&heavy), [3]);
         heavy.decay(1_000.0, 10.0);
-        assert!(names(&heavy).is_empty() && heavy.per_second() < 0.001);
+        assert!(names(&heavy).is_empty() && heavy.rate_per_second() < 0.001);
     }
 }

@@ -80,7 +80,7 @@ pub fn record_access(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
         remaining => return SKIP.set(remaining - 1),
     }
     if let Some((keyspace, key)) = key().filter(|(_, key)| !key.is_empty()) {
-        let name = key::group(keyspace, &key).unwrap_or(&key);
+        let name = key::extract_group_prefix(keyspace, &key).unwrap_or(&key);
         // Copy the name, because a slice would keep the whole request message in memory.
         lock_tracker().counts.add((keyspace, Bytes::copy_from_slice(name)));
     }
@@ -118,11 +118,11 @@ impl CpuUtilization {
 }
 
 /// Builds the hot-key report that this node sends to its peers.
-pub fn report(cluster: &Cluster) -> v1::Hot {
+pub fn build_hot_key_report(cluster: &Cluster) -> v1::Hot {
     let mut hot = lock_tracker();
     hot.busy.sample();
     let all = hot.counts.total();
-    let groups = hot.counts.above(REPORTED_SHARE_MIN).into_iter().filter_map(|count| {
+    let groups = hot.counts.items_above_share(REPORTED_SHARE_MIN).into_iter().filter_map(|count| {
         let (keyspace, name) = &count.name;
         Some(HotGroup {
             keyspace: cluster.layout.keyspace_by_id(*keyspace)?.name.clone(),
@@ -135,7 +135,7 @@ pub fn report(cluster: &Cluster) -> v1::Hot {
     let is_heavy = groups.first().is_some_and(|first| first.share_ratio >= BOTTLENECK_SHARE);
     v1::Hot {
         groups,
-        requests_per_second: hot.counts.per_second() * SAMPLE_PERIOD as f64,
+        requests_per_second: hot.counts.rate_per_second() * SAMPLE_PERIOD as f64,
         busy_ratio: hot.busy.ratio,
         limits: is_heavy && hot.busy.ratio >= BOTTLENECK_CPU_RATIO,
     }

@@ -19,14 +19,14 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Polls every node and returns a cluster view with fresh statistics. Nodes that do not respond are
 /// marked as unresponsive in the view.
-pub async fn polled_view(node: &Node, events_since: u64) -> ClusterView {
-    let Ok(cluster) = node.cluster() else { return view::cluster_view(node, events_since) };
-    let silent = poll_all(&cluster).await;
-    let mut view = view::cluster_view(node, events_since);
+pub async fn poll_cluster_view(node: &Node, events_since: u64) -> ClusterView {
+    let Ok(cluster) = node.cluster() else { return view::build_cluster_view(node, events_since) };
+    let silent = poll_all_peers(&cluster).await;
+    let mut view = view::build_cluster_view(node, events_since);
     view.asked = true;
     for node in &mut view.nodes {
-        if let Some(why) = Uid::from_slice(&node.uid).and_then(|uid| silent.get(&uid)) {
-            node.silent.clone_from(why);
+        if let Some(reason) = Uid::from_slice(&node.uid).and_then(|uid| silent.get(&uid)) {
+            node.silent.clone_from(reason);
         }
     }
     view
@@ -34,7 +34,7 @@ pub async fn polled_view(node: &Node, events_since: u64) -> ClusterView {
 
 /// Requests statistics from every peer, and records each response as that peer's latest heartbeat.
 /// Returns the error message for each peer that did not respond.
-async fn poll_all(cluster: &Cluster) -> BTreeMap<Uid, String> {
+async fn poll_all_peers(cluster: &Cluster) -> BTreeMap<Uid, String> {
     let polls =
         cluster.peers.values().map(|peer| async { Some((peer.uid, poll_peer(peer).await?)) });
     join_all(polls).await.into_iter().flatten().collect()
@@ -50,6 +50,6 @@ async fn poll_peer(peer: &Peer) -> Option<String> {
         // An older release rejects this call. The rejection proves that the node is alive, and its
         // last heartbeat is at most a second old.
         Ok(_) | Err(CallError::Refused(_)) => None,
-        Err(error) => Some(error.text()),
+        Err(error) => Some(error.describe()),
     }
 }

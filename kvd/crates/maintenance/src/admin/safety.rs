@@ -1,9 +1,11 @@
 //! Reports which nodes are safe to stop, and how other quorum settings would affect availability.
 
-use kvd_cluster::node::wire::{count_from_wire, layout_ref, mode_from_wire, mode_to_wire};
+use kvd_cluster::node::wire::{
+    layout_to_ref, mode_from_wire, mode_to_wire, replica_count_from_wire,
+};
 use kvd_cluster::node::{Node, presence};
 use kvd_core::health::availability::NodeStates;
-use kvd_core::health::safety::{quorum_availability, stop_impact_by_node};
+use kvd_core::health::safety::{compute_quorum_availability, compute_stop_impact_by_node};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Mode};
 use kvd_net::errors::{self, Failure};
@@ -11,11 +13,15 @@ use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply};
 
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
-pub fn report(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply, Failure> {
+pub fn build_safety_report(
+    node: &Node,
+    request: &GetSafetyRequest,
+) -> Result<SafetyReply, Failure> {
     let cluster = node.cluster()?;
     let history = &cluster.history;
-    let present = presence::member_status(node, &cluster, presence::up_members(node, &cluster));
-    let without = stop_impact_by_node(history, &present);
+    let present =
+        presence::classify_members(node, &cluster, presence::list_up_members(node, &cluster));
+    let without = compute_stop_impact_by_node(history, &present);
     let members = history.members();
     let nodes = members.iter().map(|member| match without.get(&member.uid) {
         Some(safety) => NodeSafety {
@@ -32,13 +38,13 @@ pub fn report(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply, Fa
     let (mut now, mut then) = (None, None);
     if !request.keyspace.is_empty() {
         let keyspace = cluster.keyspace(&request.keyspace)?;
-        let other = with_proposed_settings(keyspace, request)?;
-        now = Some(quorum_meaning(history, keyspace, &present)?);
-        then = Some(quorum_meaning(history, &other, &present)?);
+        let other = apply_proposed_settings(keyspace, request)?;
+        now = Some(evaluate_quorum_settings(history, keyspace, &present)?);
+        then = Some(evaluate_quorum_settings(history, &other, &present)?);
     }
     Ok(SafetyReply {
         viewpoint: node.name(),
-        layout: Some(layout_ref(&cluster.layout)),
+        layout: Some(layout_to_ref(&cluster.layout)),
         nodes,
         now,
         then,
@@ -46,21 +52,21 @@ pub fn report(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply, Fa
     })
 }
 
-fn with_proposed_settings(
+fn apply_proposed_settings(
     keyspace: &Keyspace,
     request: &GetSafetyRequest,
 ) -> Result<Keyspace, Failure> {
     let mode = mode_from_wire(request.mode, keyspace.mode);
     let [n, r, w] = [(request.n, keyspace.n), (request.r, keyspace.r), (request.w, keyspace.w)]
-        .map(|(requested, now)| count_from_wire(requested, now));
+        .map(|(requested, now)| replica_count_from_wire(requested, now));
     let other = Keyspace { n, r, w, mode, ..keyspace.clone() };
     other
-        .check()
+        .validate()
         .map_err(|error| errors::invalid_argument("invalid quorum settings", error.to_string()))?;
     Ok(other)
 }
 
-fn quorum_meaning(
+fn evaluate_quorum_settings(
     history: &History,
     keyspace: &Keyspace,
     present: &NodeStates,
@@ -68,7 +74,7 @@ fn quorum_meaning(
     let head = history.head();
     let is_same_n = head.keyspace_by_id(keyspace.id()).is_some_and(|it| it.n == keyspace.n);
     let meaning = match is_same_n {
-        true => quorum_availability(history, keyspace, present),
+        true => compute_quorum_availability(history, keyspace, present),
         // A different N needs a new placement, so plan the layout that it would produce.
         false => {
             let planned =
@@ -76,7 +82,7 @@ fn quorum_meaning(
             let planned = planned.map_err(|error| {
                 errors::invalid_argument("invalid quorum settings", error.to_string())
             })?;
-            quorum_availability(&History::new(planned), keyspace, present)
+            compute_quorum_availability(&History::new(planned), keyspace, present)
         }
     };
     Ok(QuorumMeaning {

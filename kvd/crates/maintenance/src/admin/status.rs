@@ -8,8 +8,8 @@ use proto::histogram;
 use proto::v1::NodeStats;
 
 /// Collects this node's current statistics.
-pub fn status(moves: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
-    let node = &moves.node;
+pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
+    let node = &rebalancer.node;
     let facts = node.store.stats();
     let (stats, disk) = (&node.stats, node.store.disk_space());
     let cluster = node.cluster().ok();
@@ -33,7 +33,7 @@ pub fn status(moves: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
         started_at_ms: node.started_at_ms,
         bad_records: facts.bad_records,
         hints: hint_totals_to_wire(node, node.store.hint_totals()),
-        checks: repair.checks(),
+        checks: repair.latest_results(),
         lost_data: !node.read_eligibility.is_eligible(),
         opinions: node.liveness.to_wire(is_linked),
         disk_full: node.admission.is_disk_full(),
@@ -41,8 +41,8 @@ pub fn status(moves: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
         log_position: node.store.log_position(),
         draining: node.admission.is_closed(),
         stopping: node.admission.is_stopping(),
-        fetched: moves.fetched(),
-        stuck: moves.prolonged_stall(),
-        hot: cluster.as_ref().map(|cluster| hot::report(cluster)),
+        fetched: rebalancer.fetch_progress(),
+        stuck: rebalancer.prolonged_stall(),
+        hot: cluster.as_ref().map(|cluster| hot::build_hot_key_report(cluster)),
     }
 }

@@ -4,12 +4,12 @@ use crate::change::ops;
 use crate::repair::partitions::to_lag_report;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::wire::{keyspace_to_wire, layout_ref, version};
+use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref};
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::{self, NodeStates, NodeStatesView};
 use kvd_core::health::lag::{self, Lag, LagReport};
-use kvd_core::health::safety::live_copies;
-use kvd_core::health::summary::{self, Margins, MemberHealth, MissingMember, Severity};
+use kvd_core::health::safety::count_live_copies;
+use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use kvd_core::placement::layout::{Keyspace, Layout, Member};
@@ -25,33 +25,33 @@ const REFERENCE_KEYSPACE: &str = "default";
 
 /// Builds this node's view of the cluster. The view includes the events whose sequence numbers are
 /// greater than `events_since`.
-pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
+pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
     let Ok(cluster) = node.cluster() else {
-        return blank_view(node, events_since);
+        return build_blank_node_view(node, events_since);
     };
     let layout = &cluster.layout;
     let reference =
         layout.keyspace(REFERENCE_KEYSPACE).expect("every layout has the default keyspace");
-    let mut nodes = node_views(node, &cluster, reference.n);
+    let mut nodes = build_node_views(node, &cluster, reference.n);
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let up = nodes.iter().filter(|n| n.state() == NodeState::Up);
     let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
-    let present = presence::member_status(node, &cluster, up);
-    let ours = layout_ref(layout);
+    let present = presence::classify_members(node, &cluster, up);
+    let ours = layout_to_ref(layout);
     let agreed =
         nodes.iter().filter(|n| n.state() == NodeState::Up && n.layout.as_ref() == Some(&ours));
     let seen = NodeStatesView::new(&present);
     let of_keyspace = |keyspace| {
-        let partitions = availability::partitions(&cluster.history, keyspace);
+        let partitions = availability::iter_partitions(&cluster.history, keyspace);
         let services = partitions.map(|partition| partition.availability(&seen));
-        (keyspace, summary::margins(keyspace, services))
+        (keyspace, summary::compute_margins(keyspace, services))
     };
-    let keyspaces: Vec<(&Keyspace, Margins)> =
+    let keyspaces: Vec<(&Keyspace, QuorumMargins)> =
         layout.keyspaces().values().map(of_keyspace).collect();
-    let members = members(&nodes, &present);
+    let members = collect_member_health(&nodes, &present);
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
-    let ops = ops::summaries(node, &cluster, stuck.min_by_key(|stuck| stuck.since_ms));
-    let verdict = summary::summarize(&members, &keyspaces);
+    let ops = ops::summarize_operations(node, &cluster, stuck.min_by_key(|stuck| stuck.since_ms));
+    let verdict = summary::summarize_health(&members, &keyspaces);
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),
@@ -59,21 +59,24 @@ pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
         observed_at_ms: clock::now_ms(),
         layout_agreed: agreed.count() as u32,
         layout: Some(ours),
-        verdict: Some(with_hot_key(with_stalled_operation(wire_verdict(verdict), &ops), &nodes)),
-        live_copies: live_copies(&cluster.history, reference, &present.up).into(),
-        keyspaces: keyspace_views(&keyspaces),
+        verdict: Some(add_hot_key_warning(
+            add_stalled_operation_warning(health_summary_to_wire(verdict), &ops),
+            &nodes,
+        )),
+        live_copies: count_live_copies(&cluster.history, reference, &present.up).into(),
+        keyspaces: build_keyspace_views(&keyspaces),
         nodes,
         events: node.events.since(events_since),
-        version: version(),
+        version: kvd_version(),
         ops,
         partition_bits: layout.partition_bits(),
         asked: false,
-        protocol_level: node.features.usable().0,
+        protocol_level: node.features.usable_level().0,
     }
 }
 
 /// Builds a view of the complete layout.
-pub fn layout_view(cluster: &Cluster) -> LayoutView {
+pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
     let layout = &cluster.layout;
     let member = |m: &Member| v1::Member {
         uid: m.uid.to_bytes().to_vec().into(),
@@ -90,7 +93,7 @@ pub fn layout_view(cluster: &Cluster) -> LayoutView {
             .collect(),
     };
     LayoutView {
-        layout: Some(layout_ref(layout)),
+        layout: Some(layout_to_ref(layout)),
         parents: layout.parents().iter().map(|id| id.to_bytes().to_vec().into()).collect(),
         cluster_name: layout.cluster_name().to_owned(),
         cluster_id: cluster.id.to_bytes().to_vec().into(),
@@ -102,7 +105,7 @@ pub fn layout_view(cluster: &Cluster) -> LayoutView {
     }
 }
 
-fn blank_view(node: &Node, events_since: u64) -> ClusterView {
+fn build_blank_node_view(node: &Node, events_since: u64) -> ClusterView {
     ClusterView {
         viewpoint: node.address.clone(),
         observed_at_ms: clock::now_ms(),
@@ -113,25 +116,25 @@ fn blank_view(node: &Node, events_since: u64) -> ClusterView {
             next: proto::shell::INIT.into(),
         }),
         events: node.events.since(events_since),
-        version: version(),
+        version: kvd_version(),
         ..Default::default()
     }
 }
 
-fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
+fn build_node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
     let layout = &cluster.layout;
-    let (copies, fair) = (layout.copies(n), layout.fair_shares(n));
+    let (copies, fair) = (layout.copies_by_slot(n), layout.fair_shares(n));
     let all = f64::from(layout.partitions()) * f64::from(n);
     let member_stats = collect_member_stats(node, cluster);
     let lag_reports = collect_lag_reports(&member_stats);
     // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
-    let placed = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
-    members_and_leaving(cluster)
+    let base_view = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
+    list_members_and_leaving_nodes(cluster)
         .iter()
-        .zip(placed)
+        .zip(base_view)
         .map(|(member, (copies, fair))| {
-            let placed = NodeView {
+            let base_view = NodeView {
                 name: member.name.clone(),
                 uid: member.uid.to_bytes().to_vec().into(),
                 address: member.address.clone(),
@@ -143,13 +146,13 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
                 ..Default::default()
             };
             let view = match cluster.peers.get(&member.uid) {
-                None => own_view(node, cluster, placed),
-                Some(peer) => peer_view(node, cluster, peer, placed),
+                None => build_local_node_view(node, cluster, base_view),
+                Some(peer) => build_peer_view(node, cluster, peer, base_view),
             };
-            let lag = Some(wire_lag(lag::estimate(member.uid, &lag_reports)));
+            let lag = Some(lag_to_wire(lag::estimate_lag(member.uid, &lag_reports)));
             let draining = view.stats.as_ref().is_some_and(|stats| stats.draining);
-            let membership = membership_of(cluster, member.uid).into();
-            let seen_by = seen_by(member.uid, &member_stats);
+            let membership = classify_membership(cluster, member.uid).into();
+            let seen_by = collect_liveness_observations(member.uid, &member_stats);
             NodeView { lag, seen_by, membership, draining, ..view }
         })
         .collect()
@@ -157,14 +160,14 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
 
 /// Returns the members of the newest layout, followed by the nodes that are still leaving the
 /// cluster.
-fn members_and_leaving(cluster: &Cluster) -> Vec<Member> {
+fn list_members_and_leaving_nodes(cluster: &Cluster) -> Vec<Member> {
     let layout = &cluster.layout;
     let leaving = cluster.history.members().into_iter();
     let leaving = leaving.filter(|member| layout.member(member.uid).is_none());
     layout.members().iter().cloned().chain(leaving).collect()
 }
 
-fn membership_of(cluster: &Cluster, uid: Uid) -> Membership {
+fn classify_membership(cluster: &Cluster, uid: Uid) -> Membership {
     let is_in = |layout: &Layout| layout.member(uid).is_some();
     match () {
         () if !is_in(&cluster.layout) => Membership::Leaving,
@@ -178,7 +181,7 @@ fn membership_of(cluster: &Cluster, uid: Uid) -> Membership {
 type MemberStats = (Uid, String, Option<(NodeStats, u64)>);
 
 fn collect_member_stats(node: &Node, cluster: &Cluster) -> Vec<MemberStats> {
-    let members = members_and_leaving(cluster).into_iter();
+    let members = list_members_and_leaving_nodes(cluster).into_iter();
     let member_stats = members.map(|member| {
         let stats = match cluster.peers.get(&member.uid) {
             None => Some((node.status(), clock::now_ms())),
@@ -202,7 +205,7 @@ fn collect_lag_reports(member_stats: &[MemberStats]) -> Vec<(Uid, String, Option
     member_stats.iter().map(to_report).collect()
 }
 
-fn wire_lag(lag: Lag) -> v1::Lag {
+fn lag_to_wire(lag: Lag) -> v1::Lag {
     let Lag {
         since_ms,
         keys,
@@ -218,7 +221,7 @@ fn wire_lag(lag: Lag) -> v1::Lag {
 
 /// Returns the liveness state of `target` as observed by each other member. The state is unknown if
 /// the observing member has not reported recently.
-fn seen_by(target: Uid, member_stats: &[MemberStats]) -> Vec<SeenBy> {
+fn collect_liveness_observations(target: Uid, member_stats: &[MemberStats]) -> Vec<SeenBy> {
     let others = member_stats.iter().filter(|(uid, ..)| *uid != target);
     let to_seen_by = |(_, name, stats): &MemberStats| {
         let mut opinions = stats.iter().flat_map(|(stats, _)| &stats.opinions);
@@ -237,28 +240,30 @@ fn seen_by(target: Uid, member_stats: &[MemberStats]) -> Vec<SeenBy> {
     reported
 }
 
-fn own_view(node: &Node, cluster: &Cluster, placed: NodeView) -> NodeView {
+fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) -> NodeView {
     NodeView {
         state: NodeState::Up.into(),
         since_ms: node.started_at_ms,
-        layout: Some(layout_ref(&cluster.layout)),
+        layout: Some(layout_to_ref(&cluster.layout)),
         stats: Some(node.status()),
         stats_at_ms: clock::now_ms(),
-        version: version(),
+        version: kvd_version(),
         protocol_level: node.features.supported.0,
         commit: proto::build::COMMIT.into(),
-        ..placed
+        ..base_view
     }
 }
 
-fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> NodeView {
+fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeView) -> NodeView {
     let health = peer.health();
     let opinion = node.liveness.get(peer.uid);
     let state = opinion.state.suspect_as_up();
     let why = match (state, opinion.linked) {
         (State::Up, true) => String::new(),
-        (State::Up, false) => format!("{} has no connection to it: {}", node.name(), health.why),
-        _ => health.why,
+        (State::Up, false) => {
+            format!("{} has no connection to it: {}", node.name(), health.unavailable_reason)
+        }
+        _ => health.unavailable_reason,
     };
     let (beat, stats_at_ms) = health.beat.unzip();
     let beat = beat.unwrap_or_default();
@@ -277,13 +282,13 @@ fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> N
         version,
         protocol_level,
         commit,
-        ..placed
+        ..base_view
     }
 }
 
 /// Groups the members by health condition, such as down, drained or out of disk space. The result
 /// is the input to the health summary.
-fn members(nodes: &[NodeView], present: &NodeStates) -> MemberHealth {
+fn collect_member_health(nodes: &[NodeView], present: &NodeStates) -> MemberHealth {
     let names_where = |predicate: &dyn Fn(Uid) -> bool| {
         let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
         let up = up.filter(|(_, uid)| present.up.contains(uid) && predicate(*uid));
@@ -291,7 +296,11 @@ fn members(nodes: &[NodeView], present: &NodeStates) -> MemberHealth {
     };
     MemberHealth {
         count: nodes.len(),
-        missing: nodes.iter().filter(|n| n.state() != NodeState::Up).map(missing_member).collect(),
+        missing: nodes
+            .iter()
+            .filter(|n| n.state() != NodeState::Up)
+            .map(to_missing_member)
+            .collect(),
         lost_data: names_where(&|uid| !present.read_eligible.contains(&uid)),
         full: names_where(&|uid| present.full.contains(&uid)),
         drained: names_where(&|uid| {
@@ -310,7 +319,7 @@ fn is_stopping_or_leaving(nodes: &[NodeView], uid: Uid) -> bool {
     })
 }
 
-fn missing_member(view: &NodeView) -> MissingMember {
+fn to_missing_member(view: &NodeView) -> MissingMember {
     MissingMember {
         name: view.name.clone(),
         for_ms: clock::now_ms().saturating_sub(view.since_ms),
@@ -318,8 +327,8 @@ fn missing_member(view: &NodeView) -> MissingMember {
     }
 }
 
-fn keyspace_views(keyspaces: &[(&Keyspace, Margins)]) -> Vec<KeyspaceView> {
-    let view = |(keyspace, margins): &(&Keyspace, Margins)| KeyspaceView {
+fn build_keyspace_views(keyspaces: &[(&Keyspace, QuorumMargins)]) -> Vec<KeyspaceView> {
+    let view = |(keyspace, margins): &(&Keyspace, QuorumMargins)| KeyspaceView {
         keyspace: Some(keyspace_to_wire(keyspace)),
         partitions: margins.partitions,
         gets_fail: margins.gets_fail,
@@ -338,7 +347,7 @@ fn keyspace_views(keyspaces: &[(&Keyspace, Margins)]) -> Vec<KeyspaceView> {
 
 /// Adds a stalled operation, if there is one, to the health summary. A healthy cluster is then
 /// reported as degraded, even though it still serves requests.
-fn with_stalled_operation(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
+fn add_stalled_operation_warning(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
     let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
     verdict.headline += &format!("; {} is stalled", op.id);
     if verdict.level() == v1::Level::Ok {
@@ -352,17 +361,17 @@ fn with_stalled_operation(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
 
 /// Adds a hot key or key group to the health summary if it is a node's bottleneck. A healthy
 /// cluster is then reported as degraded, because adding nodes would not relieve the load.
-fn with_hot_key(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+fn add_hot_key_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
     let mut hot = up.filter_map(|node| {
         let hot = node.stats.as_ref()?.hot.as_ref()?;
         Some((&node.name, hot.groups.first().filter(|_| hot.limits)?))
     });
     let Some((name, hot)) = hot.next() else { return verdict };
-    let what = if hot.is_group { "group" } else { "key" };
+    let noun = if hot.is_group { "group" } else { "key" };
     let percent = hot.share_ratio * 100.0;
     verdict.headline +=
-        &format!("; {name} has a hot {what} in {}: {percent:.0}% of its requests", hot.keyspace);
+        &format!("; {name} has a hot {noun} in {}: {percent:.0}% of its requests", hot.keyspace);
     if verdict.level() == v1::Level::Ok {
         verdict.set_level(v1::Level::Degraded);
     }
@@ -372,7 +381,7 @@ fn with_hot_key(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     verdict
 }
 
-fn wire_verdict(verdict: summary::HealthSummary) -> Verdict {
+fn health_summary_to_wire(verdict: summary::HealthSummary) -> Verdict {
     let level = match verdict.severity {
         Severity::Ok => v1::Level::Ok,
         Severity::Degraded => v1::Level::Degraded,
@@ -398,8 +407,8 @@ mod tests {
             ..Verdict::default()
         };
         let op = |stuck| OpSummary { id: "op-1".into(), stuck, ..OpSummary::default() };
-        assert_eq!(with_stalled_operation(ok(), &[op(None)]), ok());
-        let verdict = with_stalled_operation(ok(), &[op(Some(v1::Stuck::default()))]);
+        assert_eq!(add_stalled_operation_warning(ok(), &[op(None)]), ok());
+        let verdict = add_stalled_operation_warning(ok(), &[op(Some(v1::Stuck::default()))]);
         assert_eq!(verdict.level(), v1::Level::Degraded);
         assert_eq!(verdict.headline, "all 4 nodes up; op-1 is stalled");
         assert!(verdict.next.contains("kvctl ops show op-1"));
@@ -422,9 +431,9 @@ mod tests {
             }),
             ..NodeView::default()
         };
-        assert_eq!(with_hot_key(ok(), &[node(NodeState::Up, false)]), ok());
-        assert_eq!(with_hot_key(ok(), &[node(NodeState::Down, true)]), ok());
-        let verdict = with_hot_key(ok(), &[node(NodeState::Up, true)]);
+        assert_eq!(add_hot_key_warning(ok(), &[node(NodeState::Up, false)]), ok());
+        assert_eq!(add_hot_key_warning(ok(), &[node(NodeState::Down, true)]), ok());
+        let verdict = add_hot_key_warning(ok(), &[node(NodeState::Up, true)]);
         assert_eq!(verdict.level(), v1::Level::Degraded);
         let reported = "; n3 has a hot group in events: 71% of its requests";
         assert_eq!((verdict.headline.as_str(), verdict.next.as_str()), (reported, "kvctl hot"));

@@ -5,11 +5,11 @@
 use super::Planner;
 use super::intent::ResolvedChanges;
 use super::sizes::{DataMovement, SizeEstimates, check_disk_space};
-use kvd_cluster::node::wire::layout_ref;
+use kvd_cluster::node::wire::layout_to_ref;
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::lag::{DataGap, Evidence};
 use kvd_core::health::safety::{
-    DataLoss, estimate_data_loss, min_live_copies, min_live_copies_after,
+    DataLoss, estimate_data_loss, min_live_copies, min_live_copies_after_transition,
 };
 use kvd_core::health::summary::format_duration;
 use kvd_core::id::Uid;
@@ -47,9 +47,9 @@ pub(super) fn build_plan(
 ) -> Result<Plan, Failure> {
     let layout = &cluster.layout;
     let hash: [u8; 32] = Sha256::digest(child.encode()).into();
-    let sizes = sizes.with_newcomers(&intent.disks);
+    let sizes = sizes.with_joining_disks(&intent.disks);
     let moved = DataMovement::between(layout, child, &sizes);
-    let nodes = plan_nodes(cluster, child, &moved, &sizes);
+    let nodes = build_plan_nodes(cluster, child, &moved, &sizes);
     let mut lines = intent.lines.clone();
     let copies_moved = moved.arriving.values().map(|copies| u64::from(*copies)).sum();
     if lines.is_empty() && copies_moved > 0 {
@@ -59,13 +59,13 @@ pub(super) fn build_plan(
         lines.clear(); // nothing would change
     }
     let bytes_moved = moved.bytes.values().sum();
-    let rate = planner.moves.rate_limit();
+    let rate = planner.rebalancer.rate_limit();
     let max_bytes = moved.bytes.values().max().copied().unwrap_or(0);
     let seconds = match moved.transitions {
         0 => 0,
         _ => max_bytes.checked_div(rate).unwrap_or(0) + TRANSITION_SECONDS,
     };
-    let (losses, mut warnings) = data_losses(&planner.node, cluster, intent, child);
+    let (losses, mut warnings) = estimate_plan_data_loss(&planner.node, cluster, intent, child);
     let dropped = intent.changes.iter().filter_map(|change| match change {
         Change::DropKeyspace(id) => layout.keyspace_by_id(*id),
         _ => None,
@@ -75,11 +75,11 @@ pub(super) fn build_plan(
     let loses = !losses.is_empty() || !dropped.is_empty();
     warnings.extend(dropped);
     let mut forces = if loses { vec![FORCE_DATA_LOSS.to_owned()] } else { Vec::new() };
-    let undecided = lost_majority_warnings(
+    let undecided = build_lost_majority_warnings(
         cluster,
         intent,
         child,
-        &presence::up_members(&planner.node, cluster),
+        &presence::list_up_members(&planner.node, cluster),
     );
     if !undecided.is_empty() {
         forces.push(FORCE_SECOND_MAJORITY.to_owned());
@@ -103,12 +103,12 @@ pub(super) fn build_plan(
     let spread = max_n.min(child.spread());
     let is_spread_change = |change: &Change| matches!(change, Change::Spread(_));
     if zones.len() < spread.into() && intent.changes.iter().any(is_spread_change) {
-        let why = format!(
+        let reason = format!(
             "the requested spread is {spread} zones, but the cluster has only {}",
             zones.len()
         );
         return Err(errors::plan_rejected(
-            why,
+            reason,
             "add nodes in more zones first, or choose a smaller spread",
         ));
     }
@@ -132,13 +132,13 @@ pub(super) fn build_plan(
             false => "rebalancing is paused; applying this plan resumes it".into(),
         });
     }
-    let (up, history) = (presence::up_members(&planner.node, cluster), &cluster.history);
+    let (up, history) = (presence::list_up_members(&planner.node, cluster), &cluster.history);
     let live_now = min_live_copies(history, &up, &[]);
     let live = min_live_copies(history, &up, &intent.dead);
-    let live = live.min(min_live_copies_after(history, child, &up, &intent.dead));
+    let live = live.min(min_live_copies_after_transition(history, child, &up, &intent.dead));
     Ok(Plan {
         digest: hash[..16].to_vec().into(),
-        base: Some(layout_ref(layout)),
+        base: Some(layout_to_ref(layout)),
         cluster: layout.cluster_name().to_owned(),
         changes,
         lines,
@@ -168,7 +168,7 @@ pub(super) fn build_plan(
     })
 }
 
-fn plan_nodes(
+fn build_plan_nodes(
     cluster: &Cluster,
     child: &Layout,
     moved: &DataMovement,
@@ -177,7 +177,7 @@ fn plan_nodes(
     let layout = &cluster.layout;
     let copies = |layout: &Layout, uid: Uid| -> u32 {
         let Some(slot) = layout.slot(uid) else { return 0 };
-        layout.tables().keys().map(|n| layout.copies(*n)[usize::from(slot)]).sum()
+        layout.tables().keys().map(|n| layout.copies_by_slot(*n)[usize::from(slot)]).sum()
     };
     let total = |layout: &Layout| -> f64 {
         layout.tables().values().map(|it| (it.partitions() * usize::from(it.n())) as f64).sum()
@@ -192,9 +192,10 @@ fn plan_nodes(
         // Scale to the new layout's partition count.
         let (before, after) = (copies(layout, uid) * finer, copies(child, uid));
         let disk = sizes.disks.get(&uid).filter(|(total, _)| *total > 0);
-        let (held, holds) = (sizes.held_by(uid, layout), sizes.held_by(uid, child));
-        let grows = sizes.disk_bytes_for(holds.saturating_sub(held));
-        let fair = is.map_or(0.0, |_| fair_ratio(child, uid));
+        let (held, holds) =
+            (sizes.estimate_stored_bytes(uid, layout), sizes.estimate_stored_bytes(uid, child));
+        let grows = sizes.estimate_disk_bytes(holds.saturating_sub(held));
+        let fair = is.map_or(0.0, |_| compute_fair_share(child, uid));
         nodes.push(PlanNode {
             node: member.name.clone(),
             zone: was.map(|it| it.zone.clone()).unwrap_or_default(),
@@ -219,7 +220,7 @@ fn plan_nodes(
 }
 
 /// Returns the fraction of all partition replicas that a member should hold, based on its weight.
-fn fair_ratio(layout: &Layout, uid: Uid) -> f64 {
+fn compute_fair_share(layout: &Layout, uid: Uid) -> f64 {
     let Some(slot) = layout.slot(uid) else { return 0.0 };
     let (mut fair, mut total) = (0.0, 0.0);
     for (n, table) in layout.tables() {
@@ -247,7 +248,7 @@ fn meets_zone_spread(layout: &Layout) -> bool {
 ///
 /// A partition is at risk if too few replicas remain to include every write that W replicas
 /// acknowledged, or if all remaining replicas are known to be missing writes.
-fn data_losses(
+fn estimate_plan_data_loss(
     node: &Node,
     cluster: &Cluster,
     intent: &ResolvedChanges,
@@ -257,7 +258,8 @@ fn data_losses(
     if intent.dead.is_empty() {
         return (losses, warnings);
     }
-    let present = presence::member_status(node, cluster, presence::up_members(node, cluster));
+    let present =
+        presence::classify_members(node, cluster, presence::list_up_members(node, cluster));
     let dead = intent.dead.iter().copied().collect();
     let names = cluster.names_of(&intent.dead).join(", ");
     let keyspaces = cluster.layout.keyspaces().values();
@@ -292,14 +294,14 @@ fn data_losses(
         }
     }
     if is_ahead {
-        warnings.extend(sync_gap_warnings(cluster, &intent.gaps));
+        warnings.extend(build_sync_gap_warnings(cluster, &intent.gaps));
     }
     (losses, warnings)
 }
 
 /// Returns a warning for each linearizable keyspace that has partitions without a live majority. A
 /// replica is live if its node is up and is not being removed as dead.
-fn lost_majority_warnings(
+fn build_lost_majority_warnings(
     cluster: &Cluster,
     intent: &ResolvedChanges,
     child: &Layout,
@@ -330,7 +332,7 @@ fn lost_majority_warnings(
 }
 
 /// Returns one warning per dead node, stating when the other nodes were last in sync with it.
-fn sync_gap_warnings(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), DataGap>) -> Vec<String> {
+fn build_sync_gap_warnings(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), DataGap>) -> Vec<String> {
     let now_ms = clock::now_ms();
     let mut of_each: BTreeMap<Uid, Vec<(Uid, DataGap)>> = BTreeMap::new();
     for ((of, dead), gap) in gaps {

@@ -4,9 +4,9 @@
 use super::{Planner, ops};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate, DiskUsage};
-use kvd_cluster::node::features::require_admitted;
+use kvd_cluster::node::features::require_compatible_level;
 use kvd_cluster::node::wire::{
-    count_from_wire, keyspace_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire,
+    keyspace_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire, replica_count_from_wire,
 };
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::lag::DataGap;
@@ -46,11 +46,11 @@ pub(super) struct ResolvedChanges {
 
 impl ResolvedChanges {
     /// Checks that every joining node supports the cluster's active protocol level.
-    pub(super) fn require_levels(&self, node: &Node) -> Result<(), Failure> {
-        let active = node.features.active();
+    pub(super) fn check_protocol_levels(&self, node: &Node) -> Result<(), Failure> {
+        let active = node.features.active_level();
         self.levels
             .iter()
-            .try_for_each(|(name, level)| require_admitted(|| name.clone(), *level, active))
+            .try_for_each(|(name, level)| require_compatible_level(|| name.clone(), *level, active))
     }
 }
 
@@ -64,17 +64,17 @@ pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Res
     if has_options { node.require_feature(Feature::KeyspaceOptions) } else { Ok(()) }
 }
 
-pub(super) async fn resolve(
+pub(super) async fn resolve_changes(
     planner: &Planner,
     cluster: &Cluster,
     requested: &[v1::Change],
 ) -> Result<ResolvedChanges, Failure> {
     if requested.is_empty() || requested.len() > CHANGES_MAX {
-        let why = format!(
+        let reason = format!(
             "a plan must have between 1 and {CHANGES_MAX} changes, got {}",
             requested.len()
         );
-        return Err(errors::invalid_argument("invalid plan", why));
+        return Err(errors::invalid_argument("invalid plan", reason));
     }
     let (node, mut intent) = (&planner.node, ResolvedChanges::default());
     for change in requested {
@@ -86,18 +86,21 @@ pub(super) async fn resolve(
         };
         match change {
             change::Change::Undo(op) => {
-                for change in undo_changes(node, op).await? {
+                for change in load_undo_changes(node, op).await? {
                     resolve_change(node, cluster, &change, &mut intent).await?;
                 }
                 intent.lines.insert(0, format!("undo {op}"));
             }
-            change::Change::Cancel(op) => cancel(node, cluster, op, &mut intent).await?,
+            change::Change::Cancel(op) => {
+                resolve_cancellation(node, cluster, op, &mut intent).await?
+            }
             other => resolve_change(node, cluster, other, &mut intent).await?,
         }
     }
-    intent.require_levels(node)?;
+    intent.check_protocol_levels(node)?;
     if !intent.dead.is_empty() {
-        intent.gaps = partitions::gaps((node, &planner.repair), cluster, &intent.dead).await;
+        intent.gaps =
+            partitions::find_data_gaps((node, &planner.repair), cluster, &intent.dead).await;
     }
     Ok(intent)
 }
@@ -113,15 +116,22 @@ async fn resolve_change(
         change::Change::Add(requested) => {
             let member = resolve_joining_node(node, cluster, requested, intent).await?;
             intent.lines.push(format!("+ {} {}", member.name, describe_member(&member)));
-            intent.undo.push(to_wire(change::Change::Remove(remove(&member.name, false))));
+            intent.undo.push(change_to_wire(change::Change::Remove(build_remove_node(
+                &member.name,
+                false,
+            ))));
             intent.changes.push(Change::Add(member));
         }
         change::Change::Remove(requested) => {
             let (uid, member) =
                 resolve_leaving_node(node, cluster, &requested.node, requested.dead)?;
-            intent.lines.push(format!("- {}{}", requested.node, dead_text(requested.dead)));
+            intent.lines.push(format!(
+                "- {}{}",
+                requested.node,
+                format_dead_suffix(requested.dead)
+            ));
             if let Some(member) = member {
-                intent.undo.push(to_wire(change::Change::Add(to_new_member(&member))));
+                intent.undo.push(change_to_wire(change::Change::Add(to_new_member(&member))));
             }
             if requested.dead {
                 intent.dead.push(uid);
@@ -131,7 +141,7 @@ async fn resolve_change(
         change::Change::Replace(requested) => {
             let (uid, before) =
                 resolve_leaving_node(node, cluster, &requested.node, requested.dead)?;
-            let before = before.ok_or_else(|| errors::node_unknown(&requested.node))?;
+            let before = before.ok_or_else(|| errors::node_not_found(&requested.node))?;
             let mut with = requested.with.clone().unwrap_or_default();
             if with.zone.is_empty() {
                 with.zone.clone_from(&before.zone);
@@ -140,14 +150,14 @@ async fn resolve_change(
                 with.weight = before.weight;
             }
             let with = resolve_joining_node(node, cluster, &with, intent).await?;
-            let dead = dead_text(requested.dead);
+            let dead = format_dead_suffix(requested.dead);
             intent.lines.push(format!(
                 "{}{dead} → {} {}",
                 requested.node,
                 with.name,
                 describe_member(&with)
             ));
-            intent.undo.push(to_wire(change::Change::Replace(ReplaceNode {
+            intent.undo.push(change_to_wire(change::Change::Replace(ReplaceNode {
                 node: with.name.clone(),
                 with: Some(to_new_member(&before)),
                 dead: false,
@@ -157,19 +167,21 @@ async fn resolve_change(
             }
             intent.changes.push(Change::Replace { uid, with, lost: requested.dead });
         }
-        change::Change::Set(requested) => set_node(layout, requested, intent)?,
+        change::Change::Set(requested) => resolve_set_node(layout, requested, intent)?,
         change::Change::CreateKeyspace(requested) => {
             let keyspace = keyspace_from_wire(requested.clone())?;
             require_keyspace_features(node, &keyspace)?;
-            intent.lines.push(format!("+ keyspace {}", quorum_text(&keyspace)));
-            intent.undo.push(to_wire(change::Change::DropKeyspace(keyspace.name.clone())));
+            intent.lines.push(format!("+ keyspace {}", format_quorum_settings(&keyspace)));
+            intent.undo.push(change_to_wire(change::Change::DropKeyspace(keyspace.name.clone())));
             intent.changes.push(Change::CreateKeyspace(keyspace));
         }
-        change::Change::SetKeyspace(requested) => set_keyspace(cluster, requested, intent)?,
+        change::Change::SetKeyspace(requested) => resolve_set_keyspace(cluster, requested, intent)?,
         change::Change::DropKeyspace(name) => {
             let keyspace = cluster.keyspace(name)?;
             intent.lines.push(format!("- keyspace {name} and all its data"));
-            intent.undo.push(to_wire(change::Change::CreateKeyspace(keyspace_to_wire(keyspace))));
+            intent
+                .undo
+                .push(change_to_wire(change::Change::CreateKeyspace(keyspace_to_wire(keyspace))));
             intent.changes.push(Change::DropKeyspace(keyspace.id()));
         }
         change::Change::Rebalance(_) => intent.changes.push(Change::Rebalance),
@@ -177,7 +189,7 @@ async fn resolve_change(
             let before = layout.spread();
             let spread = u8::try_from(*zones).unwrap_or(u8::MAX);
             intent.lines.push(format!("spread {before} → {spread} zones"));
-            intent.undo.push(to_wire(change::Change::Spread(before.into())));
+            intent.undo.push(change_to_wire(change::Change::Spread(before.into())));
             intent.changes.push(Change::Spread(spread));
         }
         change::Change::Undo(_) | change::Change::Cancel(_) => {
@@ -206,9 +218,9 @@ async fn resolve_joining_node(
         let (name, weight) = (requested.name.clone(), requested.weight.max(1));
         return Ok(Member { name, zone, weight, ..member });
     }
-    let mut found = forming::identify_all(node, std::slice::from_ref(requested)).await?;
+    let mut found = forming::identify_candidates(node, std::slice::from_ref(requested)).await?;
     let found =
-        found.pop().ok_or_else(|| errors::internal("no identify response from the new node"));
+        found.pop().ok_or_else(|| errors::internal_error("no identify response from the new node"));
     let Candidate { member, disk, level } = found?;
     intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);
@@ -233,9 +245,9 @@ fn resolve_leaving_node(
                 it.name == name && !it.lost && cluster.peers.contains_key(uid)
             };
             let gone = cluster.layout.removed().iter().find(is_match);
-            (*gone.ok_or_else(|| errors::node_unknown(name))?.0, None)
+            (*gone.ok_or_else(|| errors::node_not_found(name))?.0, None)
         }
-        None => return Err(errors::node_unknown(name)),
+        None => return Err(errors::node_not_found(name)),
     };
     match (dead, is_up(&found.0)) {
         (true, true) => Err(errors::plan_rejected(
@@ -250,13 +262,13 @@ fn resolve_leaving_node(
     }
 }
 
-fn set_node(
+fn resolve_set_node(
     layout: &Layout,
     requested: &SetNode,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
     let before = layout.member_named(&requested.node);
-    let before = before.ok_or_else(|| errors::node_unknown(&requested.node))?;
+    let before = before.ok_or_else(|| errors::node_not_found(&requested.node))?;
     let mut after = before.clone();
     let mut descriptions = Vec::new();
     let mut undo = SetNode { node: requested.node.clone(), ..SetNode::default() };
@@ -274,13 +286,13 @@ fn set_node(
     }
     if !descriptions.is_empty() {
         intent.lines.push(format!("{} {}", requested.node, descriptions.join(", ")));
-        intent.undo.push(to_wire(change::Change::Set(undo)));
+        intent.undo.push(change_to_wire(change::Change::Set(undo)));
         intent.changes.push(Change::Set(after));
     }
     Ok(())
 }
 
-fn set_keyspace(
+fn resolve_set_keyspace(
     cluster: &Cluster,
     requested: &SetKeyspace,
     intent: &mut ResolvedChanges,
@@ -288,21 +300,25 @@ fn set_keyspace(
     let before = cluster.keyspace(&requested.name)?;
     let mode = mode_from_wire(requested.mode, before.mode);
     if requested.mode() == v1::Mode::Linearizable && !before.is_linearizable() {
-        let why = "its existing values were not committed through consensus";
+        let reason = "its existing values were not committed through consensus";
         return Err(errors::invalid_argument(
             "an existing keyspace cannot be made linearizable",
-            why,
+            reason,
         ));
     }
-    let n = count_from_wire(requested.n, before.n);
+    let n = replica_count_from_wire(requested.n, before.n);
     let majority = before.is_linearizable().then_some(n / 2 + 1);
     let [r, w] = [(requested.r, before.r), (requested.w, before.w)]
-        .map(|(requested, now)| count_from_wire(requested, majority.unwrap_or(now)));
+        .map(|(requested, now)| replica_count_from_wire(requested, majority.unwrap_or(now)));
     let after = Keyspace { n, r, w, mode, ..before.clone() };
-    after.check().map_err(|error| errors::layout_rejected(&error))?;
+    after.validate().map_err(|error| errors::layout_rejected(&error))?;
     if after != *before {
-        intent.lines.push(format!("keyspace {} → {}", quorum_text(before), quorum_text(&after)));
-        intent.undo.push(to_wire(change::Change::SetKeyspace(SetKeyspace {
+        intent.lines.push(format!(
+            "keyspace {} → {}",
+            format_quorum_settings(before),
+            format_quorum_settings(&after)
+        ));
+        intent.undo.push(change_to_wire(change::Change::SetKeyspace(SetKeyspace {
             name: requested.name.clone(),
             n: Some(before.n.into()),
             r: Some(before.r.into()),
@@ -314,11 +330,12 @@ fn set_keyspace(
     Ok(())
 }
 
-async fn undo_changes(node: &Arc<Node>, op: &str) -> Result<Vec<change::Change>, Failure> {
-    let (_, note) = ops::find_note(node, op)?.ok_or_else(|| errors::op_unknown(op))?;
+async fn load_undo_changes(node: &Arc<Node>, op: &str) -> Result<Vec<change::Change>, Failure> {
+    let (_, note) =
+        ops::find_operation_note(node, op)?.ok_or_else(|| errors::operation_not_found(op))?;
     if note.undo.is_empty() {
-        let why = format!("{op} made no changes that can be undone");
-        return Err(errors::plan_rejected(why, "create a new plan instead"));
+        let reason = format!("{op} made no changes that can be undone");
+        return Err(errors::plan_rejected(reason, "create a new plan instead"));
     }
     // Undo the changes in reverse order.
     Ok(note.undo.into_iter().rev().filter_map(|undo| undo.change).collect())
@@ -326,29 +343,31 @@ async fn undo_changes(node: &Arc<Node>, op: &str) -> Result<Vec<change::Change>,
 
 /// Plans the cancellation of an in-progress operation. Planning starts from the current location of
 /// each partition, so partitions that have not been transferred yet stay where they are.
-async fn cancel(
+async fn resolve_cancellation(
     node: &Arc<Node>,
     cluster: &Cluster,
     op: &str,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
-    let (id, _) = ops::find_note(node, op)?.ok_or_else(|| errors::op_unknown(op))?;
+    let (id, _) =
+        ops::find_operation_note(node, op)?.ok_or_else(|| errors::operation_not_found(op))?;
     let history = &cluster.history;
     let of_op = history.layouts().iter().find(|layout| layout.id() == id);
     let before = of_op.and_then(|layout| layout.parents().first());
     let before = before.and_then(|id| history.layouts().iter().find(|it| it.id() == *id));
     let Some(before) = before else {
-        let why = format!("{op} has already completed");
-        let (op, file) = (ops::operation_id(id), format!("{}-undo.json", ops::operation_id(id)));
+        let reason = format!("{op} has already completed");
+        let (op, file) =
+            (ops::format_operation_id(id), format!("{}-undo.json", ops::format_operation_id(id)));
         let undo = format!("kvctl plan create --undo {op} --out {file}");
-        return Err(errors::plan_rejected(why, &undo));
+        return Err(errors::plan_rejected(reason, &undo));
     };
-    for change in undo_changes(node, op).await? {
+    for change in load_undo_changes(node, op).await? {
         resolve_change(node, cluster, &change, intent).await?;
     }
-    intent.lines.insert(0, format!("cancel {}", ops::operation_id(id)));
-    intent.cancels = ops::operation_id(id);
-    intent.base = Some(current_placement(history, before, id));
+    intent.lines.insert(0, format!("cancel {}", ops::format_operation_id(id)));
+    intent.cancels = ops::format_operation_id(id);
+    intent.base = Some(build_current_placement(history, before, id));
     Ok(())
 }
 
@@ -357,7 +376,7 @@ async fn cancel(
 /// A partition uses the newest layout if operation `op` has already switched its reads to the new
 /// replicas, and the layout `before` otherwise. The slots in the tables are indexes into the
 /// returned member list.
-fn current_placement(
+fn build_current_placement(
     history: &History,
     before: &Layout,
     op: LayoutId,
@@ -390,11 +409,11 @@ fn current_placement(
 // === Conversions and descriptions ===
 
 /// Wraps a change in its protobuf message.
-pub(super) fn to_wire(change: change::Change) -> v1::Change {
+pub(super) fn change_to_wire(change: change::Change) -> v1::Change {
     v1::Change { change: Some(change) }
 }
 
-fn remove(name: &str, dead: bool) -> RemoveNode {
+fn build_remove_node(name: &str, dead: bool) -> RemoveNode {
     RemoveNode { node: name.to_owned(), dead }
 }
 
@@ -411,12 +430,12 @@ fn describe_member(member: &Member) -> String {
     format!("zone {} weight {} at {}", member.zone, member.weight, member.address)
 }
 
-fn dead_text(dead: bool) -> &'static str {
+fn format_dead_suffix(dead: bool) -> &'static str {
     if dead { " (dead)" } else { "" }
 }
 
 /// Formats a keyspace's name, quorum settings and mode for display.
-pub(super) fn quorum_text(keyspace: &Keyspace) -> String {
+pub(super) fn format_quorum_settings(keyspace: &Keyspace) -> String {
     let mode = match keyspace.mode {
         _ if keyspace.is_linearizable() => "linearizable",
         Mode::Sloppy => "sloppy",

@@ -15,7 +15,7 @@ pub mod ops;
 pub mod plans;
 mod sizes;
 
-pub use sizes::local_sizes as sizes_here;
+pub use sizes::collect_local_sizes as sizes_here;
 
 use crate::rebalance::Rebalancer;
 use crate::repair::scheduler::RepairScheduler;
@@ -27,7 +27,7 @@ pub struct Planner {
     /// The shared state of the local node.
     pub node: Arc<Node>,
     /// The rebalancer, which tracks the partition transfers in progress.
-    pub moves: Arc<Rebalancer>,
+    pub rebalancer: Arc<Rebalancer>,
     /// The repair scheduler, which tracks which replicas are out of sync.
     pub repair: Arc<RepairScheduler>,
 }

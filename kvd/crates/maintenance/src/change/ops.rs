@@ -4,7 +4,7 @@
 
 use crate::rebalance::{ATTENTION_AFTER, Rebalancer};
 use kvd_cluster::membership::exchange;
-use kvd_cluster::node::wire::{layout_id, layout_ref};
+use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::{History, TransitionProgress};
@@ -22,49 +22,53 @@ use std::sync::Arc;
 /// Returns the operation metadata stored in a layout, or `None` if the layout was not created by an
 /// operation.
 fn note_from_layout(layout: &Layout) -> Option<Note> {
-    (!layout.note().is_empty()).then(|| decode_note(layout.note()))
+    (!layout.note().is_empty()).then(|| decode_operation_note(layout.note()))
 }
 
 /// Decodes the operation metadata stored in a layout.
-pub fn decode_note(bytes: &[u8]) -> Note {
+pub fn decode_operation_note(bytes: &[u8]) -> Note {
     Note::decode(bytes).unwrap_or_default() // metadata from a newer release may not decode
 }
 
 /// Formats the ID of the operation that created the layout `id`.
-pub fn operation_id(id: LayoutId) -> String {
+pub fn format_operation_id(id: LayoutId) -> String {
     format!("op-{}", proto::format::hex(&id.to_bytes()[..4]))
 }
 
 /// Looks up an operation's layout ID and metadata by its generated ID or its client-supplied ID.
-pub fn find_note(node: &Node, name: &str) -> Result<Option<(LayoutId, Note)>, Failure> {
+pub fn find_operation_note(node: &Node, name: &str) -> Result<Option<(LayoutId, Note)>, Failure> {
     let cluster = node.cluster()?;
-    let mut all = all_notes(&cluster.history);
-    let is_match = |(id, note): &(LayoutId, Note)| operation_id(*id) == name || note.op_id == name;
+    let mut all = collect_operation_notes(&cluster.history);
+    let is_match =
+        |(id, note): &(LayoutId, Note)| format_operation_id(*id) == name || note.op_id == name;
     let found = all.iter().position(is_match);
     Ok(found.map(|at| all.swap_remove(at)))
 }
 
-fn all_notes(history: &History) -> Vec<(LayoutId, Note)> {
+fn collect_operation_notes(history: &History) -> Vec<(LayoutId, Note)> {
     let open = history.layouts().iter();
     let open = open.filter_map(|layout| Some((layout.id(), note_from_layout(layout)?)));
     let past = history.settled().values().flat_map(|settled| &settled.past);
     let past = past.filter(|past| !past.note.is_empty());
-    let past = past.map(|past| (past.id, decode_note(&past.note)));
+    let past = past.map(|past| (past.id, decode_operation_note(&past.note)));
     open.chain(past).collect()
 }
 
 /// Returns the operation whose generated or client-supplied ID is `name`, if it exists.
-pub async fn find(moves: &Arc<Rebalancer>, name: &str) -> Result<Option<Op>, Failure> {
-    let reply = list(moves, name).await?;
+pub async fn find_operation(moves: &Arc<Rebalancer>, name: &str) -> Result<Option<Op>, Failure> {
+    let reply = list_operations(moves, name).await?;
     Ok(reply.ops.into_iter().next())
 }
 
 /// Handles an `Ops` request. If the request asks to pause, resume or throttle rebalancing, that
 /// command is applied first. Returns the matching operations.
-pub async fn handle(moves: &Arc<Rebalancer>, request: OpsRequest) -> Result<OpsReply, Failure> {
+pub async fn handle_ops_request(
+    moves: &Arc<Rebalancer>,
+    request: OpsRequest,
+) -> Result<OpsReply, Failure> {
     let node = &moves.node;
-    if !request.op.is_empty() && find_note(node, &request.op)?.is_none() {
-        return Err(errors::op_unknown(&request.op));
+    if !request.op.is_empty() && find_operation_note(node, &request.op)?.is_none() {
+        return Err(errors::operation_not_found(&request.op));
     }
     let (paused, rate) = match request.action() {
         OpsAction::Unspecified | OpsAction::List => (None, None),
@@ -89,31 +93,32 @@ pub async fn handle(moves: &Arc<Rebalancer>, request: OpsRequest) -> Result<OpsR
         };
         node.events.add(Level::Ok, text);
     }
-    list(moves, &request.op).await
+    list_operations(moves, &request.op).await
 }
 
 /// Returns whether the named operation, or the operation that cancels it, is still in progress.
 fn is_in_progress(history: &History, name: &str) -> bool {
-    let notes = all_notes(history);
-    let is_match = |(id, note): &&(LayoutId, Note)| operation_id(*id) == name || note.op_id == name;
+    let notes = collect_operation_notes(history);
+    let is_match =
+        |(id, note): &&(LayoutId, Note)| format_operation_id(*id) == name || note.op_id == name;
     let Some((id, _)) = notes.iter().find(is_match) else { return false };
-    let cancelled_by = notes.iter().find(|(_, note)| note.cancels == operation_id(*id));
+    let cancelled_by = notes.iter().find(|(_, note)| note.cancels == format_operation_id(*id));
     match cancelled_by {
-        Some((by, _)) => is_open(history, *by),
-        None => is_open(history, *id),
+        Some((by, _)) => is_transition_in_progress(history, *by),
+        None => is_transition_in_progress(history, *id),
     }
 }
 
 /// Returns whether the transition to the layout `id` is still in progress.
-fn is_open(history: &History, id: LayoutId) -> bool {
-    let layouts = history.layouts().iter().zip(history.progress(|_, _| 0.0));
+fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
+    let layouts = history.layouts().iter().zip(history.compute_progress(|_, _| 0.0));
     let mut this = layouts.filter(|(layout, _)| layout.id() == id);
-    this.any(|(_, progress)| !is_done(history, id, &progress))
+    this.any(|(_, progress)| !is_transition_complete(history, id, &progress))
 }
 
 /// Returns whether the transition to a layout is complete. For the newest layout, this requires the
 /// layout to be settled: every node has received it, and no other layout is active.
-fn is_done(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
+fn is_transition_complete(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
     history.settled().contains_key(&id) || (progress.is_complete() && id != history.head().id())
 }
 
@@ -121,7 +126,7 @@ fn is_done(history: &History, id: LayoutId, progress: &TransitionProgress) -> bo
 /// node.
 type FetchedCopies = BTreeMap<(LayoutId, Uid), f64>;
 
-fn collect_fetched(node: &Node, cluster: &Cluster) -> FetchedCopies {
+fn collect_fetched_copies(node: &Node, cluster: &Cluster) -> FetchedCopies {
     let own = [(node.uid, node.status().fetched)];
     let others = cluster.peers.values().map(|peer| {
         // Use the last heartbeat regardless of its age, because fetched copies stay fetched.
@@ -129,39 +134,43 @@ fn collect_fetched(node: &Node, cluster: &Cluster) -> FetchedCopies {
         (peer.uid, stats.map(|stats| stats.fetched).unwrap_or_default())
     });
     let reports = own.into_iter().chain(others).flat_map(|(uid, fetched)| {
-        let one = move |it: Fetched| Some(((layout_id(&it.layout_id)?, uid), it.copies));
+        let one = move |it: Fetched| Some(((parse_layout_id(&it.layout_id)?, uid), it.copies));
         fetched.into_iter().filter_map(one)
     });
     reports.collect()
 }
 
-fn progress(history: &History, fetched: &FetchedCopies) -> Vec<TransitionProgress> {
-    history.progress(|layout, uid| fetched.get(&(layout, uid)).copied().unwrap_or(0.0))
+fn compute_transition_progress(
+    history: &History,
+    fetched: &FetchedCopies,
+) -> Vec<TransitionProgress> {
+    history.compute_progress(|layout, uid| fetched.get(&(layout, uid)).copied().unwrap_or(0.0))
 }
 
-async fn list(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply, Failure> {
+async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply, Failure> {
     let node = &moves.node;
     let cluster = node.cluster()?;
     let history = Arc::clone(&cluster.history);
-    let fetched = collect_fetched(node, &cluster);
-    let all = blocking::spawn(move || progress(&history, &fetched));
-    let all =
-        all.await.map_err(|_| errors::internal("failed to compute the progress of operations"))?;
-    let surveyed = match cluster.history.is_settled() {
+    let fetched = collect_fetched_copies(node, &cluster);
+    let all = blocking::spawn(move || compute_transition_progress(&history, &fetched));
+    let all = all
+        .await
+        .map_err(|_| errors::internal_error("failed to compute the progress of operations"))?;
+    let transfer_statuses = match cluster.history.is_settled() {
         true => Vec::new(),
         false => collect_transfer_status(moves, &cluster).await,
     };
     let mut ops: Vec<Op> = Vec::new();
-    let cancelled = cancellation_times(&cluster.history);
+    let cancelled = collect_cancellation_times(&cluster.history);
     for (layout, counts) in cluster.history.layouts().iter().zip(&all) {
         let Some(note) = note_from_layout(layout) else { continue };
         let mut op = op_from_note(moves, (layout.id(), layout.depth()), &note, &cancelled);
-        fill_progress(&cluster, layout, counts, &surveyed, &mut op);
+        fill_progress(&cluster, layout, counts, &transfer_statuses, &mut op);
         ops.push(op);
     }
     for (id, settled) in cluster.history.settled() {
         for past in settled.past.iter().filter(|past| !past.note.is_empty()) {
-            let note = decode_note(&past.note);
+            let note = decode_operation_note(&past.note);
             let mut op = op_from_note(moves, (past.id, past.depth), &note, &cancelled);
             if op.ended_at_ms == 0 {
                 op.ended_at_ms = past.ended_at_ms;
@@ -169,7 +178,7 @@ async fn list(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply, Failure> 
             ops.push(op);
         }
         // The operation that created the settled layout is also complete.
-        let name = operation_id(*id);
+        let name = format_operation_id(*id);
         for op in ops.iter_mut().filter(|op| op.id == name) {
             if op.state() != OpState::Cancelled {
                 op.ended_at_ms = settled.at_ms.max(op.at_ms);
@@ -190,13 +199,14 @@ async fn list(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply, Failure> 
         ops,
         viewpoint: node.name(),
         observed_at_ms: clock::now_ms(),
-        layout: Some(layout_ref(&cluster.layout)),
+        layout: Some(layout_to_ref(&cluster.layout)),
     })
 }
 
 /// Returns the IDs of cancelled operations, with the time of each cancellation.
-fn cancellation_times(history: &History) -> BTreeMap<String, u64> {
-    let notes = all_notes(history).into_iter().filter(|(_, note)| !note.cancels.is_empty());
+fn collect_cancellation_times(history: &History) -> BTreeMap<String, u64> {
+    let notes =
+        collect_operation_notes(history).into_iter().filter(|(_, note)| !note.cancels.is_empty());
     notes.map(|(_, note)| (note.cancels, note.at_ms)).collect()
 }
 
@@ -206,13 +216,13 @@ fn op_from_note(
     note: &Note,
     cancelled: &BTreeMap<String, u64>,
 ) -> Op {
-    let cancelled_at_ms = cancelled.get(&operation_id(id));
+    let cancelled_at_ms = cancelled.get(&format_operation_id(id));
     let (state, progress) = match cancelled_at_ms {
         Some(_) => (OpState::Cancelled, None),
         None => (OpState::Done, Some(1.0)),
     };
     Op {
-        id: operation_id(id),
+        id: format_operation_id(id),
         ended_at_ms: cancelled_at_ms.copied().unwrap_or(0),
         progress_ratio: progress,
         op_id: note.op_id.clone(),
@@ -246,7 +256,7 @@ fn fill_progress(
     cluster: &Cluster,
     layout: &Layout,
     counts: &TransitionProgress,
-    surveyed: &[(String, Result<NodeMoves, String>)],
+    transfer_statuses: &[(String, Result<NodeMoves, String>)],
     op: &mut Op,
 ) {
     (op.copies_total, op.copies_done) = (counts.copies, counts.copies_done);
@@ -255,7 +265,7 @@ fn fill_progress(
     if op.state() == OpState::Cancelled {
         return;
     }
-    let is_done = is_done(&cluster.history, layout.id(), counts);
+    let is_done = is_transition_complete(&cluster.history, layout.id(), counts);
     let state = match cluster.history.control().paused {
         _ if is_done => OpState::Done,
         true => OpState::Paused,
@@ -266,9 +276,12 @@ fn fill_progress(
         return;
     }
     op.progress_ratio = Some(counts.ratio());
-    let responses = || surveyed.iter().filter_map(|(_, moves)| moves.as_ref().ok());
-    op.unheard =
-        surveyed.iter().filter(|(_, moves)| moves.is_err()).map(|(name, _)| name.clone()).collect();
+    let responses = || transfer_statuses.iter().filter_map(|(_, moves)| moves.as_ref().ok());
+    op.unheard = transfer_statuses
+        .iter()
+        .filter(|(_, moves)| moves.is_err())
+        .map(|(name, _)| name.clone())
+        .collect();
     op.bytes_per_second = responses().map(|moves| moves.bytes_per_second).sum();
     op.bytes_done = responses().flat_map(|it| &it.moves).map(|it| it.bytes_done).sum();
     let begun = responses().flat_map(|it| &it.moves).filter(|it| it.progress_ratio > 0.0);
@@ -278,15 +291,16 @@ fn fill_progress(
     let bytes_per_copy = if copies > 0.0 { whole / copies } else { 0.0 };
     let total = |copies: u64, done: u64| done.max((bytes_per_copy * copies as f64) as u64);
     op.bytes_total = total(counts.copies, op.bytes_done);
-    op.eta_ms = eta_ms(op.bytes_total - op.bytes_done, op.bytes_per_second);
-    op.pairs = transfer_pairs(cluster, responses());
+    op.eta_ms = estimate_remaining_ms(op.bytes_total - op.bytes_done, op.bytes_per_second);
+    op.pairs = group_transfers_by_node_pair(cluster, responses());
     for pair in &mut op.pairs {
         pair.bytes_total = total(pair.copies_total, pair.bytes_done);
-        pair.eta_ms = eta_ms(pair.bytes_total - pair.bytes_done, pair.bytes_per_second);
+        pair.eta_ms =
+            estimate_remaining_ms(pair.bytes_total - pair.bytes_done, pair.bytes_per_second);
     }
     op.stuck = responses().flat_map(|moves| moves.stuck.clone()).collect();
     dedup_stalls(&mut op.stuck);
-    op.nodes = node_shares(cluster, layout, counts);
+    op.nodes = compute_node_shares(cluster, layout, counts);
     let moved_at = responses().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
     let attention_after_ms = ATTENTION_AFTER.as_millis() as u64;
     op.needs_attention =
@@ -294,7 +308,7 @@ fn fill_progress(
 }
 
 /// Returns the estimated time to transfer `bytes`, in milliseconds, or 0 if it is unknown.
-fn eta_ms(bytes: u64, per_second: u64) -> u64 {
+fn estimate_remaining_ms(bytes: u64, per_second: u64) -> u64 {
     bytes.saturating_mul(1000).checked_div(per_second).unwrap_or(0)
 }
 
@@ -307,7 +321,7 @@ fn dedup_stalls(stuck: &mut Vec<Stuck>) {
     });
 }
 
-fn transfer_pairs<'a>(
+fn group_transfers_by_node_pair<'a>(
     cluster: &Cluster,
     responses: impl Iterator<Item = &'a NodeMoves>,
 ) -> Vec<MovePair> {
@@ -347,14 +361,18 @@ fn transfer_pairs<'a>(
     pairs.into_values().collect()
 }
 
-fn node_shares(cluster: &Cluster, layout: &Layout, counts: &TransitionProgress) -> Vec<MoveNode> {
+fn compute_node_shares(
+    cluster: &Cluster,
+    layout: &Layout,
+    counts: &TransitionProgress,
+) -> Vec<MoveNode> {
     let parent = layout.parents().first();
     let before =
         parent.and_then(|id| cluster.history.layouts().iter().find(|layout| layout.id() == *id));
     let share = |layout: &Layout, uid: Uid| -> f64 {
         let Some(slot) = layout.slot(uid) else { return 0.0 };
         let copies: u32 =
-            layout.tables().keys().map(|n| layout.copies(*n)[usize::from(slot)]).sum();
+            layout.tables().keys().map(|n| layout.copies_by_slot(*n)[usize::from(slot)]).sum();
         let total: usize =
             layout.tables().values().map(|it| it.partitions() * usize::from(it.n())).sum();
         f64::from(copies) / total as f64
@@ -387,17 +405,22 @@ fn node_shares(cluster: &Cluster, layout: &Layout, counts: &TransitionProgress) 
 /// Summarizes the in-progress operations for the cluster view. A cancelled operation is omitted,
 /// and the operation that reverts it is listed instead. `stuck` is a prolonged stall that a node
 /// has reported, if any.
-pub fn summaries(node: &Node, cluster: &Cluster, stuck: Option<&Stuck>) -> Vec<OpSummary> {
+pub fn summarize_operations(
+    node: &Node,
+    cluster: &Cluster,
+    stuck: Option<&Stuck>,
+) -> Vec<OpSummary> {
     let history = &cluster.history;
     if history.is_settled() {
         return Vec::new();
     }
-    let (paused, cancelled) = (history.control().paused, cancellation_times(history));
+    let (paused, cancelled) = (history.control().paused, collect_cancellation_times(history));
     let mut all = Vec::new();
-    let progress = progress(history, &collect_fetched(node, cluster));
+    let progress = compute_transition_progress(history, &collect_fetched_copies(node, cluster));
     for (layout, counts) in history.layouts().iter().zip(progress) {
-        let id = operation_id(layout.id());
-        let is_over = is_done(history, layout.id(), &counts) || cancelled.contains_key(&id);
+        let id = format_operation_id(layout.id());
+        let is_over =
+            is_transition_complete(history, layout.id(), &counts) || cancelled.contains_key(&id);
         let Some(note) = note_from_layout(layout).filter(|_| !is_over) else { continue };
         all.push(OpSummary {
             id,

@@ -3,7 +3,7 @@
 //! The client stores the plan. A plan identifies its base layout and, through its digest, the
 //! resulting layout, so it is applied exactly as shown or not at all.
 
-use super::intent::{self, ResolvedChanges, quorum_text};
+use super::intent::{self, ResolvedChanges, format_quorum_settings};
 use super::sizes::SizeEstimates;
 use super::{Planner, effects, ops};
 use kvd_cluster::membership::exchange;
@@ -22,26 +22,28 @@ use std::sync::Arc;
 const FORCE_MINORITY: &str = "minority";
 
 /// Creates a plan that describes the effects of the requested changes.
-pub async fn create(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
+pub async fn create_plan(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
     let cluster = planner.node.cluster()?;
-    let intent = intent::resolve(planner, &cluster, &request.changes).await?;
-    let child = child_layout(&cluster.history, &intent, Vec::new())?;
+    let intent = intent::resolve_changes(planner, &cluster, &request.changes).await?;
+    let child = build_child_layout(&cluster.history, &intent, Vec::new())?;
     let sizes = SizeEstimates::collect(&planner.node, &cluster).await;
     effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &child)
 }
 
 /// Applies a plan. The call is idempotent: requests with the same operation ID take effect only
 /// once, even if they are concurrent.
-pub async fn apply(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
+pub async fn apply_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     check_op_id(&request)?;
-    let (op_id, digest) = (request.op_id.clone(), changes_digest(&request.changes));
-    if let Some(op) = find_existing(planner, &op_id, &digest).await? {
+    let (op_id, digest) = (request.op_id.clone(), compute_changes_digest(&request.changes));
+    if let Some(op) = find_existing_operation(planner, &op_id, &digest).await? {
         return Ok(op);
     }
-    match apply_new(planner, request).await {
+    match apply_new_plan(planner, request).await {
         Ok(op) => Ok(op),
         // The failure may be due to a concurrent duplicate of this request that succeeded.
-        Err(failure) => find_existing(planner, &op_id, &digest).await.ok().flatten().ok_or(failure),
+        Err(failure) => {
+            find_existing_operation(planner, &op_id, &digest).await.ok().flatten().ok_or(failure)
+        }
     }
 }
 
@@ -50,7 +52,7 @@ pub async fn apply(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, F
 /// # Errors
 ///
 /// Fails if the ID was already used for different changes.
-async fn find_existing(
+async fn find_existing_operation(
     planner: &Planner,
     op_id: &str,
     digest: &[u8],
@@ -58,22 +60,22 @@ async fn find_existing(
     if op_id.is_empty() {
         return Ok(None);
     }
-    if let Some((id, note)) = ops::find_note(&planner.node, op_id)?
+    if let Some((id, note)) = ops::find_operation_note(&planner.node, op_id)?
         && !note.changes_digest.is_empty()
         && note.changes_digest[..] != *digest
     {
-        let why = format!(
+        let reason = format!(
             "operation ID {op_id} is already used by {}: {}",
-            ops::operation_id(id),
+            ops::format_operation_id(id),
             note.lines.join(", ")
         );
-        return Err(errors::plan_rejected(why, "choose a different --op-id"));
+        return Err(errors::plan_rejected(reason, "choose a different --op-id"));
     }
-    ops::find(&planner.moves, op_id).await
+    ops::find_operation(&planner.rebalancer, op_id).await
 }
 
 /// Returns a digest of the requested changes.
-fn changes_digest(changes: &[v1::Change]) -> Vec<u8> {
+fn compute_changes_digest(changes: &[v1::Change]) -> Vec<u8> {
     let mut hash = Sha256::new();
     for change in changes {
         hash.update(change.encode_length_delimited_to_vec());
@@ -81,30 +83,33 @@ fn changes_digest(changes: &[v1::Change]) -> Vec<u8> {
     hash.finalize()[..16].to_vec()
 }
 
-async fn apply_new(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
+async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     let node = &planner.node;
     let cluster = node.cluster()?;
-    let intent = intent::resolve(planner, &cluster, &request.changes).await?;
-    let bare = child_layout(&cluster.history, &intent, Vec::new())?;
+    let intent = intent::resolve_changes(planner, &cluster, &request.changes).await?;
+    let bare = build_child_layout(&cluster.history, &intent, Vec::new())?;
     let sizes = SizeEstimates::collect(node, &cluster).await;
     let plan = effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &bare)?;
     if plan.digest != request.digest {
-        let why =
+        let reason =
             format!("the plan would now produce a different result; the cluster is at ring {}", {
                 plan.base.as_ref().map_or(0, |base| base.depth)
             });
-        return Err(errors::plan_stale(why));
+        return Err(errors::plan_stale(reason));
     }
     let forced = |name: &str| request.force.iter().any(|force| force == name);
     if let Some(force) = plan.forces.iter().find(|force| !forced(force)) {
-        let why = plan.warnings.join("; ");
-        return Err(errors::plan_rejected(why, &format!("to proceed anyway, add --force={force}")));
+        let reason = plan.warnings.join("; ");
+        return Err(errors::plan_rejected(
+            reason,
+            &format!("to proceed anyway, add --force={force}"),
+        ));
     }
     if !forced(FORCE_MINORITY) && !plan.changes.iter().all(is_address_change) {
-        require_majority(&cluster)?;
+        require_majority_on_current_layout(&cluster)?;
     }
     let note = Note {
-        changes_digest: changes_digest(&plan.changes).into(),
+        changes_digest: compute_changes_digest(&plan.changes).into(),
         op_id: request.op_id,
         by: request.by,
         at_ms: clock::now_ms(),
@@ -113,13 +118,13 @@ async fn apply_new(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, F
         cancels: intent.cancels.clone(),
     };
     let base = cluster.layout.id();
-    let committed = exchange::commit(node, |history| {
+    let committed = exchange::commit_layout(node, |history| {
         if history.head().id() != base {
             return Err(errors::plan_stale("another change was applied first"));
         }
         // A level may have been activated since the plan was checked.
-        intent.require_levels(node)?;
-        child_layout(history, &intent, note.encode_to_vec())
+        intent.check_protocol_levels(node)?;
+        build_child_layout(history, &intent, note.encode_to_vec())
     });
     let id = committed.await?;
     if !intent.cancels.is_empty() {
@@ -128,18 +133,18 @@ async fn apply_new(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, F
         let resume = |history: &History| Ok(history.control().paused.then(|| resumed(history)));
         exchange::update_history(node, resume).await?;
     }
-    let text = format!("{}: {}", ops::operation_id(id), intent.lines.join(", "));
+    let text = format!("{}: {}", ops::format_operation_id(id), intent.lines.join(", "));
     node.events.add(Level::Ok, text);
-    ops::find(&planner.moves, &ops::operation_id(id))
+    ops::find_operation(&planner.rebalancer, &ops::format_operation_id(id))
         .await?
-        .ok_or_else(|| errors::internal("the operation was applied but cannot be found"))
+        .ok_or_else(|| errors::internal_error("the operation was applied but cannot be found"))
 }
 
 fn check_op_id(request: &ApplyPlanRequest) -> Result<(), Failure> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if request.op_id.len() > 64 || !request.op_id.bytes().all(allowed) || request.by.len() > 64 {
-        let why = "expected at most 64 characters, using only letters, digits, '.', '_' and '-'";
-        return Err(errors::invalid_argument("invalid operation ID", why));
+        let reason = "expected at most 64 characters, using only letters, digits, '.', '_' and '-'";
+        return Err(errors::invalid_argument("invalid operation ID", reason));
     }
     Ok(())
 }
@@ -156,7 +161,7 @@ fn is_address_change(change: &v1::Change) -> bool {
 /// Checks that a majority of nodes are up and have the current layout. Without this check, both
 /// sides of a network partition could make conflicting changes. Such changes are merged later, but
 /// the result is rarely what the operator intended.
-fn require_majority(cluster: &Cluster) -> Result<(), Failure> {
+fn require_majority_on_current_layout(cluster: &Cluster) -> Result<(), Failure> {
     let all = cluster.layout.members().len();
     let ours = cluster.layout.id().to_bytes();
     let agrees = |peer: &&Arc<Peer>| {
@@ -167,11 +172,11 @@ fn require_majority(cluster: &Cluster) -> Result<(), Failure> {
     if 2 * agreeing > all {
         return Ok(());
     }
-    let why =
+    let reason =
         format!("only {agreeing} of {all} nodes are up and on ring {}", cluster.layout.depth());
     let advice =
         "connect to a node on the majority side, or if no other nodes remain, add --force=minority";
-    Err(errors::plan_rejected(why, advice))
+    Err(errors::plan_rejected(reason, advice))
 }
 
 /// Checks that a majority of nodes are up, regardless of their layout version. This is sufficient
@@ -183,25 +188,25 @@ fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
     if 2 * up > all {
         return Ok(());
     }
-    let why = format!("only {up} of {all} nodes are reachable from this node");
+    let reason = format!("only {up} of {all} nodes are reachable from this node");
     Err(errors::plan_rejected(
-        why,
+        reason,
         "connect to a node on the majority side, or retry when more nodes are up",
     ))
 }
 
 /// Encodes the operation metadata for a keyspace that is created without a plan.
-fn keyspace_creation_note(keyspace: &Keyspace) -> Vec<u8> {
+fn encode_keyspace_creation_note(keyspace: &Keyspace) -> Vec<u8> {
     let note = Note {
         at_ms: clock::now_ms(),
-        lines: vec![format!("+ keyspace {}", quorum_text(keyspace))],
-        undo: vec![intent::to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
+        lines: vec![format!("+ keyspace {}", format_quorum_settings(keyspace))],
+        undo: vec![intent::change_to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
         ..Note::default()
     };
     note.encode_to_vec()
 }
 
-fn child_layout(
+fn build_child_layout(
     history: &History,
     intent: &ResolvedChanges,
     note: Vec<u8>,
@@ -211,7 +216,7 @@ fn child_layout(
     child.map_err(|error| {
         let advice = match &error {
             LayoutError::NAboveMembers { keyspace, members, .. } => {
-                lower_n_advice(history.head(), keyspace, *members as u8) // fewer than N
+                format_lower_n_advice(history.head(), keyspace, *members as u8) // fewer than N
             }
             _ => "revise the plan".to_owned(),
         };
@@ -220,7 +225,7 @@ fn child_layout(
 }
 
 /// Returns advice on how to lower a keyspace's N so that it fits a cluster of `nodes` nodes.
-fn lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
+fn format_lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
     let Some(before) = layout.keyspace(keyspace).filter(|before| before.n > nodes) else {
         return format!("use at most N={nodes}, or add nodes first");
     };
@@ -241,13 +246,13 @@ pub async fn create_keyspace(
     let keyspace = keyspace_from_wire(requested)?;
     intent::require_keyspace_features(node, &keyspace)?;
     require_majority_up(&*node.cluster()?)?;
-    let note = keyspace_creation_note(&keyspace);
-    let committed = exchange::commit(node, |history| {
+    let note = encode_keyspace_creation_note(&keyspace);
+    let committed = exchange::commit_layout(node, |history| {
         let change = [Change::CreateKeyspace(keyspace.clone())];
         let child = history.head().with_changes(&change, note, None);
         child.map_err(|error| match error {
             LayoutError::NAboveMembers { members, .. } => {
-                errors::too_few_nodes(&keyspace, members as u8) // fewer than N
+                errors::too_few_nodes_for_keyspace(&keyspace, members as u8) // fewer than N
             }
             error => errors::layout_rejected(&error),
         })

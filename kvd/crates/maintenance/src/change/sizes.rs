@@ -35,7 +35,7 @@ impl SizeEstimates {
             _ => None,
         };
         let body = call::Body::Sizes(SizesCall {});
-        let own = local_sizes(node).await;
+        let own = collect_local_sizes(node).await;
         let reports = survey::call_all_members(node, cluster, body, || own.clone(), extract).await;
         let reports = reports.into_iter().filter_map(|(name, sizes)| {
             Some((cluster.layout.member_named(&name)?.uid, sizes.ok()?))
@@ -61,24 +61,24 @@ impl SizeEstimates {
     }
 
     /// Adds the disk usage of the joining nodes to the estimates.
-    pub(super) fn with_newcomers(mut self, disks: &BTreeMap<Uid, DiskUsage>) -> Self {
+    pub(super) fn with_joining_disks(mut self, disks: &BTreeMap<Uid, DiskUsage>) -> Self {
         self.disks.extend(disks);
         self
     }
 
     /// Estimates the total size of the records that member `uid` stores under `layout`, in bytes.
-    pub(super) fn held_by(&self, uid: Uid, layout: &Layout) -> u64 {
+    pub(super) fn estimate_stored_bytes(&self, uid: Uid, layout: &Layout) -> u64 {
         let Some(slot) = layout.slot(uid) else { return 0 };
         let of_keyspace = |(id, bytes): (&KeyspaceId, &u64)| {
             let n = layout.keyspace_by_id(*id)?.n;
-            let copies = layout.copies(n)[usize::from(slot)];
-            Some(partition_share(*bytes, copies, layout.partition_bits()))
+            let copies = layout.copies_by_slot(n)[usize::from(slot)];
+            Some(estimate_partition_bytes(*bytes, copies, layout.partition_bits()))
         };
         self.keyspace_bytes.iter().filter_map(of_keyspace).sum()
     }
 
     /// Returns the estimated disk space needed for `bytes` of records.
-    pub(super) fn disk_bytes_for(&self, bytes: u64) -> u64 {
+    pub(super) fn estimate_disk_bytes(&self, bytes: u64) -> u64 {
         let times = if self.space_amplification == 0.0 {
             SPACE_AMPLIFICATION_MAX
         } else {
@@ -90,8 +90,8 @@ impl SizeEstimates {
 
 /// Returns the size of `partitions` partitions, assuming that `total_bytes` are spread evenly over
 /// 2^`bits` partitions.
-fn partition_share(ring: u64, partitions: u32, bits: u32) -> u64 {
-    ((u128::from(ring) * u128::from(partitions)) >> bits) as u64
+fn estimate_partition_bytes(total_bytes: u64, partitions: u32, bits: u32) -> u64 {
+    ((u128::from(total_bytes) * u128::from(partitions)) >> bits) as u64
 }
 
 /// Estimates the unreplicated size of each keyspace. The estimate extrapolates from the size that
@@ -102,7 +102,7 @@ fn estimate_keyspace_bytes(
 ) -> BTreeMap<KeyspaceId, u64> {
     let mut rings = BTreeMap::new();
     for (id, keyspace) in layout.keyspaces() {
-        let copies = layout.copies(keyspace.n);
+        let copies = layout.copies_by_slot(keyspace.n);
         let (mut bytes, mut held) = (0_u128, 0_u128);
         for (uid, sizes) in reports {
             let Some(slot) = layout.slot(*uid) else { continue };
@@ -116,9 +116,9 @@ fn estimate_keyspace_bytes(
 }
 
 /// Returns the size of each keyspace on this node.
-pub async fn local_sizes(node: &Node) -> NodeSizes {
+pub async fn collect_local_sizes(node: &Node) -> NodeSizes {
     let store = node.store.clone();
-    let sizes = blocking::spawn(move || store.keyspace_sizes()).await;
+    let sizes = blocking::spawn(move || store.estimate_keyspace_sizes()).await;
     // Report no data if the store has stopped.
     let sizes = sizes.ok().and_then(Result::ok).unwrap_or_default();
     let keyspaces = sizes.into_iter().map(|(id, bytes)| KeyspaceSize { keyspace: id.0, bytes });
@@ -158,9 +158,10 @@ impl DataMovement {
                     *arriving.entry(*uid).or_default() += 1;
                 }
             }
-            let ring = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
+            let total_bytes = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
             for (uid, copies) in arriving {
-                *moved.bytes.entry(uid).or_default() += partition_share(ring, copies, bits);
+                *moved.bytes.entry(uid).or_default() +=
+                    estimate_partition_bytes(total_bytes, copies, bits);
                 // Keyspaces with the same N share a placement table, so count each table's copies
                 // only once.
                 *moved.arriving.entry(uid).or_default() += if counts { copies } else { 0 };
@@ -179,13 +180,14 @@ pub(super) fn check_disk_space(
 ) -> Result<(), Failure> {
     for (uid, bytes) in &moved.bytes {
         let Some((total, used)) = sizes.disks.get(uid) else { continue };
-        let (free, incoming) = (total - used, sizes.disk_bytes_for(*bytes));
+        let (free, incoming) = (total - used, sizes.estimate_disk_bytes(*bytes));
         if *total > 0 && incoming > free / 10 * 9 {
             let name = child.member(*uid).map(|member| member.name.clone());
             let name = name.unwrap_or_else(|| cluster.name_of(*uid));
             let (free, incoming) = (free >> 20, incoming >> 20);
-            let why = format!("{name} would receive {incoming} MiB, but has only {free} MiB free");
-            return Err(errors::plan_rejected(why, "add more nodes or use larger disks"));
+            let reason =
+                format!("{name} would receive {incoming} MiB, but has only {free} MiB free");
+            return Err(errors::plan_rejected(reason, "add more nodes or use larger disks"));
         }
     }
     Ok(())
@@ -195,11 +197,11 @@ pub(super) fn check_disk_space(
 mod tests {
     use super::*;
     use kvd_core::placement::layout::Change;
-    use kvd_core::placement::layout::samples::{layout, members};
+    use kvd_core::placement::layout::samples::{sample_layout, sample_members};
 
     const MIB: u64 = 1 << 20;
 
-    fn size_reports(layout: &Layout, bytes: u64) -> Vec<(Uid, NodeSizes)> {
+    fn make_size_reports(layout: &Layout, bytes: u64) -> Vec<(Uid, NodeSizes)> {
         let keyspace = KeyspaceId::from_name("default").0;
         let sizes = NodeSizes { keyspaces: vec![KeyspaceSize { keyspace, bytes }] };
         layout.members().iter().map(|member| (member.uid, sizes.clone())).collect()
@@ -209,22 +211,22 @@ mod tests {
     /// replicas.
     #[test]
     fn moved_data_is_estimated_in_record_bytes() {
-        let before = layout(&[1, 1, 1], 1);
-        let fourth = members(&[1; 4], 1, 0);
+        let before = sample_layout(&[1, 1, 1], 1);
+        let fourth = sample_members(&[1; 4], 1, 0);
         let fourth = fourth.into_iter().find(|member| before.member(member.uid).is_none()).unwrap();
         let after = before.with_changes(&[Change::Add(fourth.clone())], Vec::new(), None).unwrap();
         let sizes = SizeEstimates {
-            keyspace_bytes: estimate_keyspace_bytes(&before, &size_reports(&before, 4 * MIB)),
+            keyspace_bytes: estimate_keyspace_bytes(&before, &make_size_reports(&before, 4 * MIB)),
             ..SizeEstimates::default()
         };
-        let held = sizes.held_by(before.members()[0].uid, &before);
+        let held = sizes.estimate_stored_bytes(before.members()[0].uid, &before);
         assert_eq!(held, 4 * MIB);
         let moved = DataMovement::between(&before, &after, &sizes);
         assert_eq!(moved.bytes.keys().collect::<Vec<_>>(), [&fourth.uid]);
-        assert_eq!(moved.bytes[&fourth.uid], sizes.held_by(fourth.uid, &after));
+        assert_eq!(moved.bytes[&fourth.uid], sizes.estimate_stored_bytes(fourth.uid, &after));
         assert!(moved.bytes[&fourth.uid].abs_diff(3 * MIB) < MIB / 10, "{moved:?}");
         // The estimate is the same if one node does not report.
-        let some = estimate_keyspace_bytes(&before, &size_reports(&before, 4 * MIB)[1..]);
+        let some = estimate_keyspace_bytes(&before, &make_size_reports(&before, 4 * MIB)[1..]);
         assert_eq!(some, sizes.keyspace_bytes);
     }
 }

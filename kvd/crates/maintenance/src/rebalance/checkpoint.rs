@@ -1,8 +1,8 @@
 //! Persists transfer progress so that transfers can resume after a restart. This is only an
 //! optimization and is not needed for correctness.
 
-use super::{Rebalancer, Transfer, lock};
-use kvd_cluster::node::wire::layout_id;
+use super::{Rebalancer, Transfer, lock_ignoring_poison};
+use kvd_cluster::node::wire::parse_layout_id;
 use kvd_core::id::KeyspaceId;
 use prost::Message;
 use proto::token::Token;
@@ -35,8 +35,8 @@ struct TransferCursor {
     whole: bool,
 }
 
-pub(super) async fn save(moves: &Rebalancer) {
-    let copies = lock(&moves.transfers).clone();
+pub(super) async fn save_transfer_progress(rebalancer: &Rebalancer) {
+    let copies = lock_ignoring_poison(&rebalancer.transfers).clone();
     let all = copies.iter().map(|((keyspace, bits, partition, origin), copy)| {
         let (token, key) = match &copy.cursor {
             Some((token, key)) => (token.to_bytes().to_vec(), key.to_vec()),
@@ -54,18 +54,20 @@ pub(super) async fn save(moves: &Rebalancer) {
         }
     });
     let all = TransferCursors { all: all.collect() }.encode_to_vec();
-    let _ = moves.node.store.put_node_metadata(TRANSFER_PROGRESS_KEY, all).await; // a storage failure stops the node anyway
+    let _ = rebalancer.node.store.put_node_metadata(TRANSFER_PROGRESS_KEY, all).await; // a storage failure stops the node anyway
 }
 
-pub(super) fn restore(moves: &Rebalancer) {
+pub(super) fn restore_transfer_progress(rebalancer: &Rebalancer) {
     // After data loss the cursors may cover records that are gone, so fetch everything again.
-    if !moves.node.read_eligibility.is_eligible() {
+    if !rebalancer.node.read_eligibility.is_eligible() {
         return;
     }
-    let Ok(Some(bytes)) = moves.node.store.node_metadata(TRANSFER_PROGRESS_KEY) else { return };
-    let mut copies = lock(&moves.transfers);
+    let Ok(Some(bytes)) = rebalancer.node.store.node_metadata(TRANSFER_PROGRESS_KEY) else {
+        return;
+    };
+    let mut copies = lock_ignoring_poison(&rebalancer.transfers);
     for it in TransferCursors::decode(&bytes[..]).unwrap_or_default().all {
-        let Some(origin) = layout_id(&it.origin) else { continue };
+        let Some(origin) = parse_layout_id(&it.origin) else { continue };
         let token = it.token.first_chunk::<16>().map(|token| Token(u128::from_be_bytes(*token)));
         let id = (KeyspaceId(it.keyspace), it.bits, it.partition, origin);
         let cursor = token.map(|token| (token, it.key.into()));

@@ -3,7 +3,7 @@
 //! are sent to them.
 
 use super::synchronize::{self, SyncOutcome, SyncRequirement};
-use super::{PAGE_RECORDS, Rebalancer, lock, verify};
+use super::{PAGE_RECORDS, Rebalancer, lock_ignoring_poison, verify};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_cluster::node::{Cluster, Node};
@@ -22,16 +22,19 @@ use std::sync::Arc;
 /// Drops the partitions that no active layout assigns to this node. A partition is dropped only
 /// after its replicas are in sync with this node. If `fresh` is set, a checkpoint runs first so
 /// that the most recent writes are included.
-pub(super) async fn drop_unowned_partitions(moves: &Rebalancer, fresh: bool) -> Result<(), String> {
-    let node = &moves.node;
+pub(super) async fn drop_unowned_partitions(
+    rebalancer: &Rebalancer,
+    fresh: bool,
+) -> Result<(), String> {
+    let node = &rebalancer.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;
     let bits = cluster.history.partition_bits();
     if fresh {
-        moves.tree.refresh().await.map_err(|failure| failure.what)?;
+        rebalancer.tree.refresh().await.map_err(|failure| failure.what)?;
     }
     let mut owed = Vec::new();
     for keyspace in cluster.history.keyspaces() {
-        for partition in unowned_partitions(moves, &cluster, keyspace).await? {
+        for partition in find_unowned_partitions(rebalancer, &cluster, keyspace).await? {
             let configs = cluster.history.partition_configs(keyspace, partition);
             let Some(newest) = configs.last() else { continue };
             owed.push(SyncRequirement {
@@ -46,8 +49,9 @@ pub(super) async fn drop_unowned_partitions(moves: &Rebalancer, fresh: bool) -> 
     }
     // Verify first: a copy repaired by verification may lack writes that only this node has, which
     // anti-entropy then finds.
-    let unverified = verify::verify_new_owners(moves, &cluster, &mut owed).await;
-    let SyncOutcome { done, mut why } = synchronize::sync_partitions(moves, &cluster, &owed).await;
+    let unverified = verify::verify_new_owners(rebalancer, &cluster, &mut owed).await;
+    let SyncOutcome { done, mut why } =
+        synchronize::sync_partitions(rebalancer, &cluster, &owed).await;
     why.extend(unverified);
     for it in owed.iter().zip(&done).filter_map(|(it, done)| done.then_some(it)) {
         let is_unowned = || {
@@ -70,26 +74,29 @@ pub(super) async fn drop_unowned_partitions(moves: &Rebalancer, fresh: bool) -> 
         repair_before_drop(node, &damaged).await;
         let _layout_guard = node.layouts.changing.lock().await;
         if is_unowned()? {
-            remove(node, &damaged).await?;
+            remove_unchanged_records(node, &damaged).await?;
         }
-        moves.record_progress();
+        rebalancer.record_progress();
     }
-    purge_dropped_keyspaces(moves).await?;
+    purge_dropped_keyspaces(rebalancer).await?;
     match done.iter().filter(|done| !**done).count() {
         0 => Ok(()),
         left => {
-            let why = why.iter().map(|(uid, why)| format!("{}: {why}", cluster.name_of(*uid)));
-            let why = why.fold(String::new(), |all, why| format!("{all}; {why}"));
-            Err(format!("cannot drop {left} partitions yet: not enough of their new replicas are \
-                 verified and in sync{why}"))
+            let reason =
+                why.iter().map(|(uid, reason)| format!("{}: {reason}", cluster.name_of(*uid)));
+            let reason = reason.fold(String::new(), |all, reason| format!("{all}; {reason}"));
+            Err(format!(
+                "cannot drop {left} partitions yet: not enough of their new replicas are \
+                 verified and in sync{reason}"
+            ))
         }
     }
 }
 
 /// Returns whether this node may still hold data of a dropped keyspace.
-pub(super) fn has_dropped_keyspace_data(moves: &Rebalancer) -> bool {
-    let Ok(cluster) = moves.node.cluster() else { return false };
-    let gone = lock(&moves.dropped);
+pub(super) fn has_dropped_keyspace_data(rebalancer: &Rebalancer) -> bool {
+    let Ok(cluster) = rebalancer.node.cluster() else { return false };
+    let gone = lock_ignoring_poison(&rebalancer.dropped);
     cluster.layout.dropped().any(|keyspace| !gone.contains(&keyspace))
 }
 
@@ -99,29 +106,29 @@ pub(super) fn has_dropped_keyspace_data(moves: &Rebalancer) -> bool {
 /// hint may still have been in flight. Nothing is removed until the layout is settled, because a
 /// concurrent change to the keyspace, made by a node that has not seen the drop, would keep the
 /// keyspace alive.
-async fn purge_dropped_keyspaces(moves: &Rebalancer) -> Result<(), String> {
-    let node = &moves.node;
+async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> {
+    let node = &rebalancer.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;
     if !cluster.history.is_settled() {
         return Ok(());
     }
     for keyspace in cluster.layout.dropped() {
         let outcome = drop_range(node, keyspace, (Token(0), Token(u128::MAX))).await?;
-        remove(node, &outcome.damaged).await?;
+        remove_unchanged_records(node, &outcome.damaged).await?;
         if outcome.found == 0 {
-            lock(&moves.dropped).insert(keyspace);
+            lock_ignoring_poison(&rebalancer.dropped).insert(keyspace);
         }
     }
     Ok(())
 }
 
 /// Finds the partitions of a keyspace that this node stores data for but does not own.
-async fn unowned_partitions(
-    moves: &Rebalancer,
+async fn find_unowned_partitions(
+    rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,
     keyspace: KeyspaceId,
 ) -> Result<Vec<u32>, String> {
-    let (history, me) = (Arc::clone(&cluster.history), moves.node.uid);
+    let (history, me) = (Arc::clone(&cluster.history), rebalancer.node.uid);
     let bits = history.partition_bits();
     let not_held = blocking::spawn(move || {
         (0..1_u32 << bits)
@@ -136,7 +143,7 @@ async fn unowned_partitions(
     }
     let mut found = Vec::new();
     for (partitions, spans) in not_held.chunks(1024).zip(spans.chunks(1024)) {
-        let sums = moves.tree.hashes(keyspace, spans.to_vec()).await;
+        let sums = rebalancer.tree.read_hashes(keyspace, spans.to_vec()).await;
         let sums = sums.map_err(|failure| failure.what)?;
         let non_empty = partitions.iter().zip(sums).filter(|(_, sum)| *sum != 0);
         found.extend(non_empty.map(|(partition, _)| *partition));
@@ -175,11 +182,11 @@ async fn drop_range(
         let mut intact = Vec::with_capacity(page.entries.len());
         for (key, object) in page.entries {
             let Ok(key) = Key::new(keyspace, key) else { continue };
-            let digest = Digest::from_object(&record::stored_key(&key), &object);
+            let digest = Digest::from_object(&record::build_stored_key(&key), &object);
             let seen = if object.is_partial() { &mut outcome.damaged } else { &mut intact };
             seen.push((key, digest));
         }
-        remove(node, &intact).await?;
+        remove_unchanged_records(node, &intact).await?;
         match page.through {
             Some(through) => from = through,
             None => return Ok(outcome),
@@ -188,7 +195,7 @@ async fn drop_range(
 }
 
 /// Removes the given records. A record is kept if its digest has changed since it was scanned.
-async fn remove(node: &Node, copies: &[ScannedRecord]) -> Result<(), String> {
+async fn remove_unchanged_records(node: &Node, copies: &[ScannedRecord]) -> Result<(), String> {
     for copies in copies.chunks(PAGE_RECORDS as usize) {
         let gone = copies.iter().map(|(key, digest)| node.store.drop_copy(key.clone(), *digest));
         for gone in join_all(gone.collect::<Vec<_>>()).await {
@@ -218,10 +225,10 @@ async fn repair_before_drop(node: &Arc<Node>, damaged: &[ScannedRecord]) {
 
 /// Returns whether this leaving node has handed off all its partitions and hints.
 pub(super) async fn has_handed_off_everything(
-    moves: &Rebalancer,
+    rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,
 ) -> Result<bool, Failure> {
-    let node = &moves.node;
+    let node = &rebalancer.node;
     let (history, me) = (Arc::clone(&cluster.history), node.uid);
     let part = blocking::spawn(move || {
         // Dropped keyspaces need no handoff; see `History::has_pending_transition`.
@@ -233,13 +240,14 @@ pub(super) async fn has_handed_off_everything(
     if part.await.unwrap_or(true) {
         return Ok(false);
     }
-    moves.hints.hand_off_all(cluster).await;
+    rebalancer.hints.hand_off_all(cluster).await;
     if !node.store.hint_totals().values().all(|totals| totals.keys == 0) {
         return Ok(false);
     }
-    moves.tree.refresh().await?;
+    rebalancer.tree.refresh().await?;
     for keyspace in cluster.layout.keyspaces().keys().copied() {
-        let sums = moves.tree.hashes(keyspace, vec![Span { first: 0, leaves: LEAVES }]).await?;
+        let sums =
+            rebalancer.tree.read_hashes(keyspace, vec![Span { first: 0, leaves: LEAVES }]).await?;
         if sums != [0] {
             return Ok(false);
         }

@@ -2,7 +2,7 @@
 //! this node serves concurrently to other nodes.
 
 use super::throttle::AdaptiveThrottle;
-use super::{PAGE_RECORDS, Rebalancer, TransferId, lock};
+use super::{PAGE_RECORDS, Rebalancer, TransferId, lock_ignoring_poison};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
@@ -38,16 +38,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Spawns a background task that fetches the given partitions with bounded concurrency. Does
 /// nothing if a fetch task is already running; a later rebalancing step then retries the
 /// partitions.
-pub(super) fn fetch_all(moves: &Arc<Rebalancer>, tasks: Vec<(TransferId, SyncTask)>) {
-    if moves.fetching.swap(true, Ordering::AcqRel) {
+pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(TransferId, SyncTask)>) {
+    if rebalancer.fetching.swap(true, Ordering::AcqRel) {
         return;
     }
-    let this = Arc::clone(moves);
-    moves.node.spawn(async move {
+    let this = Arc::clone(rebalancer);
+    rebalancer.node.spawn(async move {
         let fetches = futures_util::stream::iter(tasks).map(|(id, task)| {
-            let moves = Arc::clone(&this);
+            let rebalancer = Arc::clone(&this);
             async move {
-                let node = &moves.node;
+                let node = &rebalancer.node;
                 let Ok(cluster) = node.cluster() else { return };
                 // Re-evaluate the task against the current history. Its sources may have been
                 // closed since the list was built, and a long run of rejections would delay the
@@ -60,9 +60,9 @@ pub(super) fn fetch_all(moves: &Arc<Rebalancer>, tasks: Vec<(TransferId, SyncTas
                 let Some(task) = tasks.into_iter().find(|now| now.origin == task.origin) else {
                     return;
                 };
-                moves.with_transfer(id, |copy| copy.running = true);
-                fetch(&moves, &cluster, id, &task).await;
-                moves.with_transfer(id, |copy| copy.running = false);
+                rebalancer.with_transfer(id, |copy| copy.running = true);
+                fetch_partition(&rebalancer, &cluster, id, &task).await;
+                rebalancer.with_transfer(id, |copy| copy.running = false);
             }
         });
         fetches
@@ -88,17 +88,22 @@ pub(super) fn choose_source(node: &Node, cluster: &Cluster, task: &SyncTask) -> 
 }
 
 /// Fetches one partition page by page from an existing replica.
-async fn fetch(moves: &Rebalancer, cluster: &Arc<Cluster>, id: TransferId, task: &SyncTask) {
-    let node = &moves.node;
+async fn fetch_partition(
+    rebalancer: &Rebalancer,
+    cluster: &Arc<Cluster>,
+    id: TransferId,
+    task: &SyncTask,
+) {
+    let node = &rebalancer.node;
     let (first, last) = Token::range(task.partition, cluster.history.partition_bits());
     let Some(from) = choose_source(node, cluster, task) else {
         // No other replica is left to read from, so the local data is all that exists.
-        moves.with_transfer(id, |copy| copy.is_fetched = true);
+        rebalancer.with_transfer(id, |copy| copy.is_fetched = true);
         return;
     };
-    moves.with_transfer(id, |copy| copy.from = Some(from));
+    rebalancer.with_transfer(id, |copy| copy.from = Some(from));
     loop {
-        if node.admission.is_stopping() || is_paused(node) {
+        if node.admission.is_stopping() || is_rebalancing_paused(node) {
             return;
         }
         let Ok(now) = node.cluster() else { return };
@@ -106,7 +111,7 @@ async fn fetch(moves: &Rebalancer, cluster: &Arc<Cluster>, id: TransferId, task:
             return; // the layout that needed this partition is no longer active
         }
         let Some(peer) = now.peers.get(&from) else { return };
-        let cursor = moves.with_transfer(id, |copy| copy.cursor.clone());
+        let cursor = rebalancer.with_transfer(id, |copy| copy.cursor.clone());
         let (from_token, after_key) = cursor.unwrap_or((first, Bytes::new()));
         let request = ScanCall {
             keyspace: task.keyspace.0,
@@ -124,35 +129,35 @@ async fn fetch(moves: &Rebalancer, cluster: &Arc<Cluster>, id: TransferId, task:
         let page = match peer.call_on(Lane::Bulk, call::Body::Scan(request), 0, until).await {
             Ok(answer::Body::Scan(page)) => store_page(node, task.keyspace, page).await,
             Ok(_) => Err("sent an unexpected response type".into()),
-            Err(error) if is_busy(&error) => {
+            Err(error) if is_overload_error(&error) => {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
-            Err(error) => Err(error.text()),
+            Err(error) => Err(error.describe()),
         };
         match page {
             Ok((bytes, through)) => {
-                moves.record_received(from, bytes);
-                moves.record_progress();
-                moves.with_transfer(id, |copy| {
+                rebalancer.record_received(from, bytes);
+                rebalancer.record_progress();
+                rebalancer.with_transfer(id, |copy| {
                     copy.bytes += bytes;
                     copy.is_fetched = through.is_none();
                     copy.cursor = through.clone();
                     copy.why.clear();
                 });
-                throttle_fetch(moves, peer, bytes).await;
+                throttle_fetch(rebalancer, peer, bytes).await;
                 if through.is_none() {
                     return;
                 }
             }
-            Err(why) => {
+            Err(reason) => {
                 let now_ms = clock::now_ms();
-                let why = if peer.is_new() { String::new() } else { why };
-                moves.with_transfer(id, |copy| {
+                let reason = if peer.is_new() { String::new() } else { reason };
+                rebalancer.with_transfer(id, |copy| {
                     if copy.why.is_empty() {
                         copy.since_ms = now_ms;
                     }
-                    copy.why = why;
+                    copy.why = reason;
                 });
                 tokio::time::sleep(RETRY_DELAY).await;
                 return; // the next attempt may choose another source
@@ -191,28 +196,33 @@ async fn store_page(
     Ok((bytes, through.map(|token| (token, page.through_key))))
 }
 
-fn is_busy(error: &CallError) -> bool {
+fn is_overload_error(error: &CallError) -> bool {
     use proto::v1::ErrorCode::Overloaded;
     matches!(error, CallError::Refused(detail) if detail.code() == Overloaded)
 }
 
-fn is_paused(node: &Node) -> bool {
+fn is_rebalancing_paused(node: &Node) -> bool {
     node.cluster().is_ok_and(|cluster| cluster.history.control().paused)
 }
 
 /// Enforces the transfer rate limit by sleeping after `bytes` have been fetched. The limit is
 /// shared by all fetches on this node, and is lowered while client request latency is high.
-async fn throttle_fetch(moves: &Rebalancer, from: &Peer, bytes: u64) {
-    let node = &moves.node;
+async fn throttle_fetch(rebalancer: &Rebalancer, from: &Peer, bytes: u64) {
+    let node = &rebalancer.node;
     let is_busy = node.admission.is_busy() || from.is_busy();
-    let until = lock(&moves.pace).consume(clock::now(), moves.rate_limit(), is_busy, bytes);
+    let until = lock_ignoring_poison(&rebalancer.throttle).consume(
+        clock::now(),
+        rebalancer.rate_limit(),
+        is_busy,
+        bytes,
+    );
     // Sleep in short steps, so that a rate change or a pause takes effect promptly.
-    let limit = moves.rate_limit();
-    while clock::now() < until && moves.rate_limit() == limit && !is_paused(node) {
+    let limit = rebalancer.rate_limit();
+    while clock::now() < until && rebalancer.rate_limit() == limit && !is_rebalancing_paused(node) {
         tokio::time::sleep_until(until.min(clock::now() + THROTTLE_POLL_INTERVAL).into()).await;
     }
-    if moves.rate_limit() != limit {
-        *lock(&moves.pace) = AdaptiveThrottle::default();
+    if rebalancer.rate_limit() != limit {
+        *lock_ignoring_poison(&rebalancer.throttle) = AdaptiveThrottle::default();
     }
 }
 
@@ -231,6 +241,6 @@ impl Rebalancer {
     /// Returns an overload error if no permit is free. The requesting node then retries.
     pub fn acquire_outbound_permit(&self) -> Result<OwnedSemaphorePermit, Failure> {
         let permit = Arc::clone(&self.outbound_permits).try_acquire_owned();
-        permit.map_err(|_| errors::overloaded("too many concurrent transfer page requests"))
+        permit.map_err(|_| errors::node_overloaded("too many concurrent transfer page requests"))
     }
 }

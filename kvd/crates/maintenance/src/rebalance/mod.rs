@@ -94,10 +94,10 @@ pub struct Rebalancer {
     default_rate: u64,
     outbound_permits: Arc<Semaphore>,
     transfers: Mutex<BTreeMap<TransferId, Transfer>>,
-    waits: Mutex<StallTracker>,
+    stalls: Mutex<StallTracker>,
     /// The arrival time, source node and size in bytes of each recently received transfer page.
     received: Mutex<Vec<(Instant, Uid, u64)>>,
-    pace: Mutex<AdaptiveThrottle>,
+    throttle: Mutex<AdaptiveThrottle>,
     /// Dropped keyspaces whose data has been completely removed from this node.
     dropped: Mutex<BTreeSet<KeyspaceId>>,
     moved_at_ms: AtomicU64,
@@ -106,7 +106,7 @@ pub struct Rebalancer {
     handoff_blocker: Mutex<Option<(String, u64)>>,
     /// The number of verification rounds so far. It is used to select peers in round-robin order.
     verification_rounds: AtomicUsize,
-    proofs: Mutex<Verifications>,
+    verifications: Mutex<Verifications>,
 }
 
 /// The progress of one partition transfer.
@@ -145,14 +145,14 @@ impl Rebalancer {
             default_rate: bytes_per_second,
             outbound_permits: Arc::new(Semaphore::new(OUTBOUND_PAGES_MAX)),
             transfers: Mutex::default(),
-            waits: Mutex::default(),
+            stalls: Mutex::default(),
             received: Mutex::default(),
-            pace: Mutex::default(),
+            throttle: Mutex::default(),
             dropped: Mutex::default(),
             moved_at_ms: AtomicU64::new(0),
             handoff_blocker: Mutex::default(),
             verification_rounds: AtomicUsize::new(0),
-            proofs: Mutex::default(),
+            verifications: Mutex::default(),
         })
     }
 
@@ -167,10 +167,10 @@ impl Rebalancer {
     }
 
     /// Records the reason why this node cannot hand off its data. `None` clears the reason.
-    fn set_handoff_blocker(&self, why: Option<String>) {
-        let mut keeps = lock(&self.handoff_blocker);
+    fn set_handoff_blocker(&self, reason: Option<String>) {
+        let mut keeps = lock_ignoring_poison(&self.handoff_blocker);
         let since_ms = keeps.as_ref().map_or_else(clock::now_ms, |(_, since_ms)| *since_ms);
-        *keeps = why.map(|why| (why, since_ms));
+        *keeps = reason.map(|reason| (reason, since_ms));
     }
 
     fn record_progress(&self) {
@@ -178,19 +178,19 @@ impl Rebalancer {
     }
 
     fn with_transfer<T>(&self, id: TransferId, work: impl FnOnce(&mut Transfer) -> T) -> T {
-        work(lock(&self.transfers).entry(id).or_default())
+        work(lock_ignoring_poison(&self.transfers).entry(id).or_default())
     }
 
     fn record_received(&self, from: Uid, bytes: u64) {
-        let mut received = lock(&self.received);
+        let mut received = lock_ignoring_poison(&self.received);
         let now = clock::now();
         received.retain(|(at, ..)| now.duration_since(*at) < RATE_WINDOW);
         received.push((now, from, bytes));
     }
 
     /// Returns the recent inbound transfer rate from each source, in bytes per second.
-    fn rates(&self) -> BTreeMap<Uid, u64> {
-        let (now, received) = (clock::now(), lock(&self.received));
+    fn inbound_rates(&self) -> BTreeMap<Uid, u64> {
+        let (now, received) = (clock::now(), lock_ignoring_poison(&self.received));
         let mut rates: BTreeMap<Uid, u64> = BTreeMap::new();
         for (_, from, bytes) in received.iter().filter(|it| now.duration_since(it.0) < RATE_WINDOW)
         {
@@ -202,38 +202,38 @@ impl Rebalancer {
 }
 
 /// Runs the rebalancing loop until the node stops or leaves the cluster.
-pub async fn run(moves: Arc<Rebalancer>) {
-    let (node, mut changes) = (&moves.node, moves.node.layouts.changes());
-    checkpoint::restore(&moves);
+pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
+    let (node, mut changes) = (&rebalancer.node, rebalancer.node.layouts.subscribe());
+    checkpoint::restore_transfer_progress(&rebalancer);
     let mut stored = clock::now();
     loop {
         let settled = node.cluster().is_ok_and(|cluster| cluster.history.is_settled());
         let pause = if settled { IDLE_POLL_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
-            () = moves.wakeup.notified() => {}
+            () = rebalancer.wakeup.notified() => {}
             _ = changes.changed() => {}
             () = tokio::time::sleep(pause) => {}
         }
         let Ok(cluster) = node.cluster() else { continue };
-        if check_removed(node, &cluster) {
-            announce_departure(&moves).await;
+        if check_and_log_removal(node, &cluster) {
+            announce_departure(&rebalancer).await;
             return;
         }
-        if let Err(failure) = step(&moves).await {
+        if let Err(failure) = advance_transition(&rebalancer).await {
             tracing::warn!(why = failure.why, "{}", failure.what);
             tokio::time::sleep(RETRY_DELAY).await;
         }
         if !cluster.history.is_settled() && stored.elapsed() > CHECKPOINT_INTERVAL {
             stored = clock::now();
-            checkpoint::save(&moves).await;
+            checkpoint::save_transfer_progress(&rebalancer).await;
         }
     }
 }
 
 /// Periodically drops this node's copies of partitions that it no longer owns. Runs until the node
 /// stops.
-pub async fn sweep(moves: Arc<Rebalancer>) {
-    let node = &moves.node;
+pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
+    let node = &rebalancer.node;
     let mut swept: Option<Instant> = None;
     // Unless a transition has occurred, writes since the last checkpoint cannot be misplaced.
     let mut has_moved = false;
@@ -246,33 +246,33 @@ pub async fn sweep(moves: Arc<Rebalancer>) {
         // Run one more pass after the layout has settled.
         let due = has_stray
             || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
-            || cleanup::has_dropped_keyspace_data(&moves);
+            || cleanup::has_dropped_keyspace_data(&rebalancer);
         if !is_open && !due {
             continue;
         }
-        match cleanup::drop_unowned_partitions(&moves, has_moved).await {
+        match cleanup::drop_unowned_partitions(&rebalancer, has_moved).await {
             Ok(()) if !is_open => {
-                moves.set_handoff_blocker(None);
-                lock(&moves.proofs).clear();
+                rebalancer.set_handoff_blocker(None);
+                lock_ignoring_poison(&rebalancer.verifications).clear();
                 (swept, has_moved) = (Some(clock::now()), false);
             }
             Ok(()) => {
-                moves.set_handoff_blocker(moves.hints.handoff_blocker());
+                rebalancer.set_handoff_blocker(rebalancer.hints.handoff_blocker());
                 swept = None;
             }
-            Err(why) => {
-                tracing::debug!(why, "cannot drop unowned partitions yet");
-                moves.set_handoff_blocker(Some(why));
+            Err(reason) => {
+                tracing::debug!(why = reason, "cannot drop unowned partitions yet");
+                rebalancer.set_handoff_blocker(Some(reason));
                 swept = None;
             }
         }
-        moves.wake();
+        rebalancer.wake();
     }
 }
 
 /// Returns whether this node's removal from the cluster is complete, and logs the removal if so. A
 /// removal is complete when no other node is waiting for this one.
-fn check_removed(node: &Node, cluster: &Cluster) -> bool {
+fn check_and_log_removal(node: &Node, cluster: &Cluster) -> bool {
     let is_member = cluster.layout.member(node.uid).is_some();
     let settled = cluster.history.is_settled() && !is_member;
     let is_removal_confirmed =
@@ -292,8 +292,8 @@ fn check_removed(node: &Node, cluster: &Cluster) -> bool {
 
 /// Notifies the remaining members that this node has left, and then signals the process to shut
 /// down. Without the notification, the cluster would wait for this node indefinitely.
-async fn announce_departure(moves: &Rebalancer) {
-    let node = &moves.node;
+async fn announce_departure(rebalancer: &Rebalancer) {
+    let node = &rebalancer.node;
     let until = clock::now() + LEAVE_TIMEOUT;
     while clock::now() < until && node.layouts.removed_by().is_empty() {
         exchange::push_to_peers(node).await;
@@ -304,19 +304,19 @@ async fn announce_departure(moves: &Rebalancer) {
         }
         tokio::time::sleep(LEAVE_PAUSE).await;
     }
-    moves.departed.notify_one();
+    rebalancer.departed.notify_one();
 }
 
 /// Performs every step of the layout transition that this node can currently perform.
-async fn step(moves: &Arc<Rebalancer>) -> Result<(), Failure> {
-    let (node, me) = (&moves.node, moves.node.uid);
+async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<(), Failure> {
+    let (node, me) = (&rebalancer.node, rebalancer.node.uid);
     // Close old replica sets first, because writers are waiting for that.
     exchange::update_history(node, |history| Ok(history.with_closed(me))).await?;
     let cluster = node.cluster()?;
     if cluster.history.is_settled() {
-        lock(&moves.waits).clear();
-        if !std::mem::take(&mut *lock(&moves.transfers)).is_empty() {
-            checkpoint::save(moves).await;
+        lock_ignoring_poison(&rebalancer.stalls).clear();
+        if !std::mem::take(&mut *lock_ignoring_poison(&rebalancer.transfers)).is_empty() {
+            checkpoint::save_transfer_progress(rebalancer).await;
         }
         return Ok(());
     }
@@ -324,10 +324,10 @@ async fn step(moves: &Arc<Rebalancer>) -> Result<(), Failure> {
     let tasks = blocking::spawn(move || history.sync_tasks(me));
     let tasks = tasks
         .await
-        .map_err(|_| errors::internal("failed to list the partitions to synchronize"))?;
-    sync(moves, &cluster, tasks).await?;
+        .map_err(|_| errors::internal_error("failed to list the partitions to synchronize"))?;
+    fetch_and_sync_partitions(rebalancer, &cluster, tasks).await?;
     let leaves = cluster.layout.member(me).is_none() && !cluster.history.has_acknowledged_head(me);
-    if leaves && cleanup::has_handed_off_everything(moves, &cluster).await? {
+    if leaves && cleanup::has_handed_off_everything(rebalancer, &cluster).await? {
         // Announce the departure only if the layout is still the one that was checked. Hints that
         // this node accepted before it learned of that layout must be delivered first.
         let (head, store) = (cluster.layout.id(), node.store.clone());
@@ -355,16 +355,16 @@ async fn step(moves: &Arc<Rebalancer>) -> Result<(), Failure> {
 
 /// Starts fetching the partitions that this node has not received yet, and runs anti-entropy on the
 /// partitions that it has already fetched.
-async fn sync(
-    moves: &Arc<Rebalancer>,
+async fn fetch_and_sync_partitions(
+    rebalancer: &Arc<Rebalancer>,
     cluster: &Arc<Cluster>,
     tasks: Vec<SyncTask>,
 ) -> Result<(), Failure> {
-    let (node, me) = (&moves.node, moves.node.uid);
+    let (node, me) = (&rebalancer.node, rebalancer.node.uid);
     let control = cluster.history.control();
     let bits = cluster.history.partition_bits();
-    lock(&moves.waits).begin();
-    progress::record_down_node_stalls(moves, cluster);
+    lock_ignoring_poison(&rebalancer.stalls).begin_pass();
+    progress::record_down_node_stalls(rebalancer, cluster);
     let (mut ready, mut to_fetch) = (Vec::new(), Vec::new());
     for task in tasks {
         let id = (task.keyspace, bits, task.partition, task.origin);
@@ -377,10 +377,10 @@ async fn sync(
             }
             continue;
         }
-        match moves.with_transfer(id, |copy| copy.is_fetched) {
+        match rebalancer.with_transfer(id, |copy| copy.is_fetched) {
             true => ready.push(task),
             false => {
-                moves.with_transfer(id, |copy| {
+                rebalancer.with_transfer(id, |copy| {
                     copy.from = copy.from.or_else(|| fetch::choose_source(node, cluster, &task));
                 });
                 to_fetch.push((id, task));
@@ -388,23 +388,23 @@ async fn sync(
         }
     }
     if !control.paused && !to_fetch.is_empty() {
-        fetch::fetch_all(moves, to_fetch);
+        fetch::spawn_fetch_task(rebalancer, to_fetch);
     }
-    let done = synchronize::run_sync_tasks(moves, cluster, &ready).await;
-    lock(&moves.waits).end(clock::now_ms());
+    let done = synchronize::run_sync_tasks(rebalancer, cluster, &ready).await;
+    lock_ignoring_poison(&rebalancer.stalls).end_pass(clock::now_ms());
     if done.is_empty() {
         return Ok(());
     }
     for task in done.iter().filter(|task| task.is_new) {
         let id = (task.keyspace, bits, task.partition, task.origin);
-        moves.with_transfer(id, |copy| (copy.synced, copy.is_fetched) = (true, true));
+        rebalancer.with_transfer(id, |copy| (copy.synced, copy.is_fetched) = (true, true));
     }
-    moves.record_progress();
+    rebalancer.record_progress();
     exchange::update_history(node, |history| Ok(Some(history.with_synced(me, &done)))).await?;
-    moves.wake();
+    rebalancer.wake();
     Ok(())
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,6 @@
 //! Reports the progress of partition transfers and the reasons for stalls.
 
-use super::{ATTENTION_AFTER, Rebalancer, Transfer, TransferId, lock};
+use super::{ATTENTION_AFTER, Rebalancer, Transfer, TransferId, lock_ignoring_poison};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::peer::Peer;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 const STUCK_AFTER_MS: u64 = 10_000;
 
 /// Returns whether a wait has lasted long enough to be reported as a stall.
-fn is_stuck(since_ms: u64, now_ms: u64) -> bool {
+fn exceeds_stall_threshold(since_ms: u64, now_ms: u64) -> bool {
     now_ms.saturating_sub(since_ms) >= STUCK_AFTER_MS
 }
 
@@ -35,7 +35,7 @@ impl StallTracker {
         *self = Self::default();
     }
 
-    pub(super) fn begin(&mut self) {
+    pub(super) fn begin_pass(&mut self) {
         self.collecting.clear();
     }
 
@@ -48,7 +48,7 @@ impl StallTracker {
         }
     }
 
-    pub(super) fn end(&mut self, now_ms: u64) {
+    pub(super) fn end_pass(&mut self, now_ms: u64) {
         for it in &mut self.collecting {
             let before = self.reported.iter().find(|other| is_same_stall(other, it));
             // If fewer partitions are waiting than before, there was progress, so restart the
@@ -59,8 +59,12 @@ impl StallTracker {
         self.reported = std::mem::take(&mut self.collecting);
     }
 
-    fn stuck(&self, now_ms: u64) -> Vec<Stuck> {
-        self.reported.iter().filter(|it| is_stuck(it.since_ms, now_ms)).cloned().collect()
+    fn stalls(&self, now_ms: u64) -> Vec<Stuck> {
+        self.reported
+            .iter()
+            .filter(|it| exceeds_stall_threshold(it.since_ms, now_ms))
+            .cloned()
+            .collect()
     }
 }
 
@@ -74,16 +78,16 @@ pub(super) fn record_stall(
     cluster: &Cluster,
     task: &SyncTask,
     from: Uid,
-    why: &str,
+    reason: &str,
 ) {
     let keyspace = cluster.layout.keyspace_by_id(task.keyspace);
-    lock(&moves.waits).add(Stuck {
+    lock_ignoring_poison(&moves.stalls).add(Stuck {
         keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
         partition: task.partition,
         node: moves.node.name(),
         from: cluster.name_of(from),
         step: "sync".into(),
-        why: why.into(),
+        why: reason.into(),
         since_ms: 0,
         more: 0,
     });
@@ -99,12 +103,12 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
     if down.is_empty() {
         return;
     }
-    let mut waits: BTreeMap<(Uid, &'static str), (KeyspaceId, u32, u32)> = BTreeMap::new();
+    let mut stalls: BTreeMap<(Uid, &'static str), (KeyspaceId, u32, u32)> = BTreeMap::new();
     cluster.history.for_each_in_transition(|keyspace, partition, configs| {
         let Some((newest, before)) = configs.split_last() else { return };
         let mut note = |uid: &Uid, step| {
             if down.contains_key(uid) {
-                let first = waits.entry((*uid, step)).or_insert((keyspace, partition, 0));
+                let first = stalls.entry((*uid, step)).or_insert((keyspace, partition, 0));
                 first.2 += 1;
             }
         };
@@ -119,10 +123,10 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
             && !cluster.history.has_acknowledged_head(member.uid)
     });
     for member in leaving.filter(|member| down.contains_key(&member.uid)) {
-        waits.entry((member.uid, "hand over")).or_insert((KeyspaceId(0), 0, 1));
+        stalls.entry((member.uid, "hand over")).or_insert((KeyspaceId(0), 0, 1));
     }
-    let mut found = lock(&moves.waits);
-    for ((uid, step), (keyspace, partition, count)) in waits {
+    let mut found = lock_ignoring_poison(&moves.stalls);
+    for ((uid, step), (keyspace, partition, count)) in stalls {
         let keyspace = cluster.layout.keyspace_by_id(keyspace);
         let name = cluster.name_of(uid);
         found.add(Stuck {
@@ -139,7 +143,7 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
 }
 
 /// Returns the fraction of a partition that has been fetched, from 0 to 1.
-fn fetched_ratio(copy: &Transfer, bits: u32, partition: u32) -> f64 {
+fn compute_fetched_ratio(copy: &Transfer, bits: u32, partition: u32) -> f64 {
     if copy.is_fetched {
         return 1.0;
     }
@@ -151,10 +155,10 @@ fn fetched_ratio(copy: &Transfer, bits: u32, partition: u32) -> f64 {
 impl Rebalancer {
     /// Returns the number of partitions that this node has fetched for each layout. Partly fetched
     /// partitions count as fractions.
-    pub fn fetched(&self) -> Vec<Fetched> {
+    pub fn fetch_progress(&self) -> Vec<Fetched> {
         let mut all: BTreeMap<LayoutId, f64> = BTreeMap::new();
-        for ((_, bits, partition, origin), copy) in lock(&self.transfers).iter() {
-            *all.entry(*origin).or_default() += fetched_ratio(copy, *bits, *partition);
+        for ((_, bits, partition, origin), copy) in lock_ignoring_poison(&self.transfers).iter() {
+            *all.entry(*origin).or_default() += compute_fetched_ratio(copy, *bits, *partition);
         }
         let one = |(id, copies): (LayoutId, f64)| {
             let layout_id = id.to_bytes().to_vec().into();
@@ -168,18 +172,18 @@ impl Rebalancer {
         let Ok(cluster) = self.node.cluster() else { return NodeMoves::default() };
         let now_ms = clock::now_ms();
         let one = |((keyspace, bits, partition, _), copy): (&TransferId, &Transfer)| Move {
-            keyspace: keyspace_name(&cluster, *keyspace),
+            keyspace: lookup_keyspace_name(&cluster, *keyspace),
             partition: *partition,
             from_uid: copy.from.map(|uid| uid.to_bytes().to_vec().into()).unwrap_or_default(),
             done: copy.synced,
             begun: copy.running || copy.cursor.is_some() || copy.is_fetched,
             bytes_done: copy.bytes,
-            progress_ratio: fetched_ratio(copy, *bits, *partition),
+            progress_ratio: compute_fetched_ratio(copy, *bits, *partition),
             state: if copy.is_fetched { "comparing" } else { "copying" }.into(),
-            why: stall_reason(copy, now_ms),
+            why: get_stall_reason(copy, now_ms),
         };
-        let moves = lock(&self.transfers).iter().map(one).collect();
-        let rates = self.rates();
+        let moves = lock_ignoring_poison(&self.transfers).iter().map(one).collect();
+        let rates = self.inbound_rates();
         let rate_of = |from: Uid, bytes_per_second| {
             let from_uid = from.to_bytes().to_vec().into();
             MoveRate { from_uid, bytes_per_second }
@@ -188,7 +192,7 @@ impl Rebalancer {
             node: self.node.name(),
             moves,
             bytes_per_second: rates.values().sum(),
-            stuck: self.stuck(&cluster),
+            stuck: self.collect_stalls(&cluster),
             rates: rates.into_iter().map(|(from, rate)| rate_of(from, rate)).collect(),
             moved_at_ms: self.moved_at_ms.load(Ordering::Relaxed),
         }
@@ -199,19 +203,20 @@ impl Rebalancer {
     pub fn prolonged_stall(&self) -> Option<Stuck> {
         let cluster = self.node.cluster().ok().filter(|cluster| !cluster.history.is_settled())?;
         let moved_at_ms = self.moved_at_ms.load(Ordering::Relaxed);
-        oldest_prolonged_stall(self.stuck(&cluster), moved_at_ms, clock::now_ms())
+        find_oldest_prolonged_stall(self.collect_stalls(&cluster), moved_at_ms, clock::now_ms())
     }
 
     /// Returns the stalled steps on this node, with their reasons.
-    fn stuck(&self, cluster: &Cluster) -> Vec<Stuck> {
+    fn collect_stalls(&self, cluster: &Cluster) -> Vec<Stuck> {
         let now_ms = clock::now_ms();
-        let mut stuck = lock(&self.waits).stuck(now_ms);
-        for it in
-            lock(&self.transfers).iter().filter(|(_, copy)| !stall_reason(copy, now_ms).is_empty())
+        let mut stuck = lock_ignoring_poison(&self.stalls).stalls(now_ms);
+        for it in lock_ignoring_poison(&self.transfers)
+            .iter()
+            .filter(|(_, copy)| !get_stall_reason(copy, now_ms).is_empty())
         {
             let ((keyspace, _, partition, _), copy) = it;
             stuck.push(Stuck {
-                keyspace: keyspace_name(cluster, *keyspace),
+                keyspace: lookup_keyspace_name(cluster, *keyspace),
                 partition: *partition,
                 node: self.node.name(),
                 from: copy.from.map(|uid| cluster.name_of(uid)).unwrap_or_default(),
@@ -223,18 +228,18 @@ impl Rebalancer {
         }
         // A blocked handoff stalls the transition only if this node is leaving.
         let leaves = cluster.layout.member(self.node.uid).is_none();
-        let blocker = lock(&self.handoff_blocker).clone();
-        if let Some((why, since_ms)) =
-            blocker.filter(|(_, since)| leaves && is_stuck(*since, now_ms))
+        let blocker = lock_ignoring_poison(&self.handoff_blocker).clone();
+        if let Some((reason, since_ms)) =
+            blocker.filter(|(_, since)| leaves && exceeds_stall_threshold(*since, now_ms))
         {
             let (node, step) = (self.node.name(), "hand over".into());
-            stuck.push(Stuck { node, step, why, since_ms, ..Stuck::default() });
+            stuck.push(Stuck { node, step, why: reason, since_ms, ..Stuck::default() });
         }
         stuck
     }
 }
 
-fn oldest_prolonged_stall(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> Option<Stuck> {
+fn find_oldest_prolonged_stall(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> Option<Stuck> {
     let first = stuck.into_iter().filter(|it| it.since_ms > 0).min_by_key(|it| it.since_ms)?;
     let stood_ms = now_ms.saturating_sub(first.since_ms.max(moved_at_ms));
     (stood_ms > ATTENTION_AFTER.as_millis() as u64).then_some(first)
@@ -242,14 +247,14 @@ fn oldest_prolonged_stall(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> O
 
 /// Returns the reason why a transfer is stalled, or an empty string if it has been blocked for less
 /// than `STUCK_AFTER_MS`.
-fn stall_reason(copy: &Transfer, now_ms: u64) -> String {
-    match is_stuck(copy.since_ms, now_ms) {
+fn get_stall_reason(copy: &Transfer, now_ms: u64) -> String {
+    match exceeds_stall_threshold(copy.since_ms, now_ms) {
         true => copy.why.clone(),
         false => String::new(),
     }
 }
 
-fn keyspace_name(cluster: &Cluster, id: KeyspaceId) -> String {
+fn lookup_keyspace_name(cluster: &Cluster, id: KeyspaceId) -> String {
     let keyspace = cluster.layout.keyspace_by_id(id);
     keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default()
 }
@@ -260,35 +265,37 @@ mod tests {
 
     #[test]
     fn stall_is_reported_after_a_minute_without_progress() {
-        let stuck = |why: &str, since_ms| Stuck { why: why.into(), since_ms, ..Stuck::default() };
+        let stuck =
+            |reason: &str, since_ms| Stuck { why: reason.into(), since_ms, ..Stuck::default() };
         let both = || vec![stuck("later", 50_000), stuck("first", 10_000)];
-        let reported = |moved_at_ms, now_ms| oldest_prolonged_stall(both(), moved_at_ms, now_ms);
+        let reported =
+            |moved_at_ms, now_ms| find_oldest_prolonged_stall(both(), moved_at_ms, now_ms);
         assert_eq!(reported(0, 70_001).unwrap().why, "first");
         assert_eq!(reported(0, 70_000), None);
         assert_eq!(reported(30_000, 80_000), None, "there was progress after the stall began");
-        assert_eq!(oldest_prolonged_stall(Vec::new(), 0, 90_000), None);
+        assert_eq!(find_oldest_prolonged_stall(Vec::new(), 0, 90_000), None);
     }
 
     /// Simulates one rebalancing pass in which `partitions` partitions are blocked for the same
     /// reason. Returns the reported stalls.
-    fn run_pass(waits: &mut StallTracker, partitions: u32, now_ms: u64) -> Vec<Stuck> {
-        waits.begin();
+    fn run_pass(stalls: &mut StallTracker, partitions: u32, now_ms: u64) -> Vec<Stuck> {
+        stalls.begin_pass();
         let one = |partition| Stuck { partition, why: "n2 is busy".into(), ..Stuck::default() };
-        (0..partitions).for_each(|partition| waits.add(one(partition)));
-        waits.end(now_ms);
-        waits.stuck(now_ms)
+        (0..partitions).for_each(|partition| stalls.add(one(partition)));
+        stalls.end_pass(now_ms);
+        stalls.stalls(now_ms)
     }
 
     #[test]
     fn only_long_waits_without_progress_count_as_stalls() {
-        let mut waits = StallTracker::default();
-        assert_eq!(run_pass(&mut waits, 83, 1_000), []);
-        assert_eq!(run_pass(&mut waits, 83, 10_999), []);
-        let stuck = run_pass(&mut waits, 83, 11_000);
+        let mut stalls = StallTracker::default();
+        assert_eq!(run_pass(&mut stalls, 83, 1_000), []);
+        assert_eq!(run_pass(&mut stalls, 83, 10_999), []);
+        let stuck = run_pass(&mut stalls, 83, 11_000);
         assert_eq!((stuck.len(), stuck[0].more, stuck[0].since_ms), (1, 82, 1_000));
-        assert_eq!(run_pass(&mut waits, 12, 11_500), [], "the other partitions made progress");
-        assert_eq!(run_pass(&mut waits, 0, 12_000), []);
-        assert_eq!(run_pass(&mut waits, 12, 30_000), [], "a new wait restarts the timer");
-        assert_eq!(run_pass(&mut waits, 12, 40_000).len(), 1);
+        assert_eq!(run_pass(&mut stalls, 12, 11_500), [], "the other partitions made progress");
+        assert_eq!(run_pass(&mut stalls, 0, 12_000), []);
+        assert_eq!(run_pass(&mut stalls, 12, 30_000), [], "a new wait restarts the timer");
+        assert_eq!(run_pass(&mut stalls, 12, 40_000).len(), 1);
     }
 }

@@ -5,11 +5,11 @@ use super::Rebalancer;
 use crate::repair::anti_entropy::{self, SpanGroupId, SpanGroups};
 use futures_util::future::join_all;
 use kvd_cluster::membership::exchange;
-use kvd_cluster::node::wire::layout_id;
+use kvd_cluster::node::wire::parse_layout_id;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::membership::liveness::State;
-use kvd_core::placement::history::{Coverage, SyncTask};
+use kvd_core::placement::history::{ConfigCoverage, SyncTask};
 use kvd_core::placement::partners::{PartnerState, select_partners};
 use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_net::errors::{self, Failure};
@@ -34,7 +34,7 @@ pub(super) struct SyncRequirement {
 }
 
 impl SyncRequirement {
-    fn work_id(&self) -> SpanGroupId {
+    fn span_group_id(&self) -> SpanGroupId {
         (self.keyspace, self.under, self.origin)
     }
 }
@@ -49,11 +49,12 @@ pub(super) struct SyncOutcome {
 /// Synchronizes each partition with all of its live candidate replicas. A partition is in sync only
 /// if at least its required number of replicas took part.
 pub(super) async fn sync_partitions(
-    moves: &Rebalancer,
+    rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,
-    needs: &[SyncRequirement],
+    requirements: &[SyncRequirement],
 ) -> SyncOutcome {
-    let SyncResults { in_sync: level, why } = compare_all(moves, cluster, needs).await;
+    let SyncResults { in_sync: level, why } =
+        sync_with_all_peers(rebalancer, cluster, requirements).await;
     SyncOutcome { done: level.iter().map(Result::is_ok).collect(), why }
 }
 
@@ -64,31 +65,31 @@ struct SyncResults {
     why: BTreeMap<Uid, String>,
 }
 
-async fn compare_all(
-    moves: &Rebalancer,
+async fn sync_with_all_peers(
+    rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,
-    needs: &[SyncRequirement],
+    requirements: &[SyncRequirement],
 ) -> SyncResults {
-    let node = &moves.node;
+    let node = &rebalancer.node;
     let bits = cluster.history.partition_bits();
-    let all = needs.iter().flat_map(|need| &need.candidates);
-    let standings: BTreeMap<Uid, PartnerState> =
-        all.map(|uid| (*uid, standing(node, cluster, *uid))).collect();
-    let (mut compared, chosen) = choose_peers(cluster, needs, &standings);
+    let all = requirements.iter().flat_map(|need| &need.candidates);
+    let partner_states: BTreeMap<Uid, PartnerState> =
+        all.map(|uid| (*uid, classify_partner(node, cluster, *uid))).collect();
+    let (mut compared, chosen) = choose_peers(cluster, requirements, &partner_states);
     let comparing = chosen.into_iter().filter_map(|(uid, indexes)| {
         let peer = cluster.peers.get(&uid)?;
         let mut work: SpanGroups = BTreeMap::new();
-        for need in indexes.iter().map(|at| &needs[*at]) {
-            let spans = work.entry(need.work_id()).or_default();
+        for need in indexes.iter().map(|at| &requirements[*at]) {
+            let spans = work.entry(need.span_group_id()).or_default();
             spans.push(Span::for_partition(need.partition, 1 << bits));
         }
-        let is_lossy = standings[&uid] == PartnerState::LostData;
+        let is_lossy = partner_states[&uid] == PartnerState::LostData;
         Some(async move {
             (
                 uid,
                 indexes,
                 anti_entropy::sync_with_peer(
-                    (&moves.node, &moves.tree),
+                    (&rebalancer.node, &rebalancer.tree),
                     cluster,
                     peer,
                     work,
@@ -99,29 +100,31 @@ async fn compare_all(
         })
     });
     // For each partition, count the in-sync peers that have not lost acknowledged writes.
-    let mut equal = vec![0; needs.len()];
+    let mut equal = vec![0; requirements.len()];
     // Run the rounds concurrently, because they wait for the same checkpoints.
     for (uid, indexes, outcome) in join_all(comparing.collect::<Vec<_>>()).await {
-        let (divergent, why) = match outcome {
-            Ok((divergent, why)) => (Some(divergent), why),
-            Err(why) => (None, why),
+        let (divergent, reason) = match outcome {
+            Ok((divergent, reason)) => (Some(divergent), reason),
+            Err(reason) => (None, reason),
         };
         for at in indexes {
-            let (id, place) = (needs[at].work_id(), (needs[at].partition, bits));
+            let (id, place) =
+                (requirements[at].span_group_id(), (requirements[at].partition, bits));
             let is_equal = divergent.as_ref().is_some_and(|it| it.is_in_sync(&id, id.0, place));
-            equal[at] += usize::from(is_equal && standings[&uid] == PartnerState::Available);
+            equal[at] += usize::from(is_equal && partner_states[&uid] == PartnerState::Available);
             if !is_equal {
                 compared.in_sync[at] = Err(Some(uid));
             }
         }
-        if !why.is_empty() {
-            compared.why.insert(uid, why);
+        if !reason.is_empty() {
+            compared.why.insert(uid, reason);
         }
     }
     // A peer that was considered dead may have come back in the meantime.
-    let is_dead = |uid: &Uid| standings[uid] == PartnerState::Dead;
-    let is_back = |uid: &Uid| is_dead(uid) && standing(node, cluster, *uid) != PartnerState::Dead;
-    for ((level, need), equal) in compared.in_sync.iter_mut().zip(needs).zip(equal) {
+    let is_dead = |uid: &Uid| partner_states[uid] == PartnerState::Dead;
+    let is_back =
+        |uid: &Uid| is_dead(uid) && classify_partner(node, cluster, *uid) != PartnerState::Dead;
+    for ((level, need), equal) in compared.in_sync.iter_mut().zip(requirements).zip(equal) {
         if level.is_ok() && (equal < need.needed || need.candidates.iter().any(is_back)) {
             let divergent = need.candidates.iter().find(|uid| compared.why.contains_key(uid));
             *level = Err(divergent.copied());
@@ -134,19 +137,19 @@ async fn compare_all(
 /// is unavailable, because its sync could not complete.
 fn choose_peers(
     cluster: &Cluster,
-    needs: &[SyncRequirement],
-    standings: &BTreeMap<Uid, PartnerState>,
+    requirements: &[SyncRequirement],
+    partner_states: &BTreeMap<Uid, PartnerState>,
 ) -> (SyncResults, BTreeMap<Uid, Vec<usize>>) {
     let mut compared =
-        SyncResults { in_sync: Vec::with_capacity(needs.len()), why: BTreeMap::new() };
+        SyncResults { in_sync: Vec::with_capacity(requirements.len()), why: BTreeMap::new() };
     let mut chosen: BTreeMap<Uid, Vec<usize>> = BTreeMap::new();
-    for (at, need) in needs.iter().enumerate() {
-        let candidates = need.candidates.iter().map(|uid| (*uid, standings[uid]));
+    for (at, need) in requirements.iter().enumerate() {
+        let candidates = need.candidates.iter().map(|uid| (*uid, partner_states[uid]));
         let partners = select_partners(&candidates.collect::<Vec<_>>(), need.needed);
         if let Err(Some(uid)) = partners
-            && let Some(why) = unavailable_reason(cluster, uid)
+            && let Some(reason) = describe_unavailable_replica(cluster, uid)
         {
-            compared.why.insert(uid, why);
+            compared.why.insert(uid, reason);
         }
         for uid in partners.iter().flatten() {
             chosen.entry(*uid).or_default().push(at);
@@ -157,7 +160,7 @@ fn choose_peers(
 }
 
 /// Classifies whether a replica is available as a peer for anti-entropy.
-fn standing(node: &Node, cluster: &Cluster, uid: Uid) -> PartnerState {
+fn classify_partner(node: &Node, cluster: &Cluster, uid: Uid) -> PartnerState {
     let Some(peer) = cluster.peers.get(&uid) else { return PartnerState::Dead }; // not a member
     match (peer.is_usable(), peer.has_lost_data()) {
         (true, false) => PartnerState::Available,
@@ -165,20 +168,22 @@ fn standing(node: &Node, cluster: &Cluster, uid: Uid) -> PartnerState {
         (false, _) => {
             let opinion = node.liveness.get(uid);
             let is_down = opinion.state == State::Down;
-            PartnerState::disconnected(is_down.then(|| opinion.duration().as_millis() as u64))
+            PartnerState::from_downtime(is_down.then(|| opinion.duration().as_millis() as u64))
         }
     }
 }
 
 /// Returns the reason why this node cannot synchronize with a replica. Returns `None` for a replica
 /// that has just joined, because its connection is still being established.
-fn unavailable_reason(cluster: &Cluster, uid: Uid) -> Option<String> {
+fn describe_unavailable_replica(cluster: &Cluster, uid: Uid) -> Option<String> {
     match cluster.peers.get(&uid) {
         Some(peer) if peer.is_new() => None,
         Some(peer) if peer.is_usable() => Some("it lost data and is not in sync yet".into()),
         Some(peer) => {
-            let why = peer.unavailable_reason();
-            Some(format!("it is unreachable and may hold writes that no other replica has: {why}"))
+            let reason = peer.unavailable_reason();
+            Some(format!(
+                "it is unreachable and may hold writes that no other replica has: {reason}"
+            ))
         }
         None => Some("it is not a cluster member".into()),
     }
@@ -187,27 +192,33 @@ fn unavailable_reason(cluster: &Cluster, uid: Uid) -> Option<String> {
 /// Runs anti-entropy for the given sync tasks, and returns the tasks whose partitions are now in
 /// sync.
 pub(super) async fn run_sync_tasks(
-    moves: &Rebalancer,
+    rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,
     ready: &[SyncTask],
 ) -> Vec<SyncTask> {
-    let mut needs = Vec::with_capacity(ready.len());
+    let mut requirements = Vec::with_capacity(ready.len());
     let mut of_task = Vec::with_capacity(ready.len());
     for task in ready {
-        let first = needs.len();
-        needs.push(requirement_for_task(
-            &moves.node,
+        let first = requirements.len();
+        requirements.push(build_sync_requirement(
+            &rebalancer.node,
             task,
             &task.source_layout,
             (&task.candidates, task.needed),
         ));
         let also = task.extra_sources.iter();
-        needs.extend(also.map(|it| {
-            requirement_for_task(&moves.node, task, &it.source_layout, (&it.candidates, it.needed))
+        requirements.extend(also.map(|it| {
+            build_sync_requirement(
+                &rebalancer.node,
+                task,
+                &it.source_layout,
+                (&it.candidates, it.needed),
+            )
         }));
-        of_task.push(first..needs.len());
+        of_task.push(first..requirements.len());
     }
-    let SyncResults { in_sync: level, why } = compare_all(moves, cluster, &needs).await;
+    let SyncResults { in_sync: level, why } =
+        sync_with_all_peers(rebalancer, cluster, &requirements).await;
     let mut done = Vec::new();
     for (task, of_it) in ready.iter().zip(of_task) {
         let divergent: Vec<Option<Uid>> = level[of_it].iter().filter_map(|it| it.err()).collect();
@@ -215,13 +226,13 @@ pub(super) async fn run_sync_tasks(
             done.push(task.clone());
         } else if let Some(uid) = divergent.into_iter().flatten().find(|uid| why.contains_key(uid))
         {
-            super::progress::record_stall(moves, cluster, task, uid, &why[&uid]);
+            super::progress::record_stall(rebalancer, cluster, task, uid, &why[&uid]);
         }
     }
     done
 }
 
-fn requirement_for_task(
+fn build_sync_requirement(
     node: &Node,
     task: &SyncTask,
     under: &LayoutId,
@@ -249,7 +260,8 @@ pub async fn check_sync_allowed(
     from: Uid,
     request: &TreeCall,
 ) -> Result<(), Failure> {
-    let (Some(origin), Some(under)) = (layout_id(&request.layout_id), layout_id(&request.under))
+    let (Some(origin), Some(under)) =
+        (parse_layout_id(&request.layout_id), parse_layout_id(&request.under))
     else {
         return Ok(()); // an ordinary repair, not part of a layout transition
     };
@@ -263,14 +275,14 @@ pub async fn check_sync_allowed(
     let history = &cluster.history;
     let keyspace = KeyspaceId(request.keyspace);
     let bits = history.partition_bits();
-    for span in request.spans.iter().filter_map(|span| Span::checked(span.first, span.leaves)) {
+    for span in request.spans.iter().filter_map(|span| Span::try_new(span.first, span.leaves)) {
         let place = |leaf: u32| (u64::from(leaf) << bits) / u64::from(LEAVES);
         let (first, end) = (place(span.first), place(span.end() - 1) + 1);
         for partition in first..end {
             let token = Token::range(partition as u32, bits).0;
             let may = history.check_sync_source(node.uid, (origin, under), keyspace, token);
-            if may != Coverage::Known {
-                return Err(errors::replica_closed());
+            if may != ConfigCoverage::Known {
+                return Err(errors::replica_closed_for_reads());
             }
         }
     }

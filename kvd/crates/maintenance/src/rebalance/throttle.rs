@@ -11,7 +11,7 @@ const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 const HALVINGS_MAX: u32 = 6;
 
 /// The minimum transfer rate after backoff, in bytes per second.
-const FLOOR: u64 = 1024 * 1024;
+const RATE_MIN: u64 = 1024 * 1024;
 
 /// The rate from which backoff starts if no rate limit is configured, in bytes per second.
 const UNLIMITED_BASE_RATE: u64 = 1024 * 1024 * 1024;
@@ -36,8 +36,8 @@ impl AdaptiveThrottle {
         is_busy: bool,
         bytes: u64,
     ) -> Instant {
-        self.adjust(now, is_busy);
-        let rate = self.rate(limit);
+        self.adjust_rate(now, is_busy);
+        let rate = self.effective_rate(limit);
         let from = self.ready_at.unwrap_or(now).max(now);
         let until = match rate {
             0 => now,
@@ -47,7 +47,7 @@ impl AdaptiveThrottle {
         until
     }
 
-    fn adjust(&mut self, now: Instant, is_busy: bool) {
+    fn adjust_rate(&mut self, now: Instant, is_busy: bool) {
         if self.adjusted_at.is_some_and(|at| now.duration_since(at) < ADJUST_INTERVAL) {
             return;
         }
@@ -58,11 +58,11 @@ impl AdaptiveThrottle {
         };
     }
 
-    fn rate(&self, limit: u64) -> u64 {
+    fn effective_rate(&self, limit: u64) -> u64 {
         match (self.halvings, limit) {
             (0, limit) => limit,
             (halvings, 0) => UNLIMITED_BASE_RATE >> halvings,
-            (halvings, limit) => (limit >> halvings).max(FLOOR.min(limit)),
+            (halvings, limit) => (limit >> halvings).max(RATE_MIN.min(limit)),
         }
     }
 }
@@ -88,9 +88,9 @@ mod tests {
         let (mut throttle, mut now) = (AdaptiveThrottle::default(), Instant::now());
         let mut rate_after = |is_busy: bool| {
             now += ADJUST_INTERVAL;
-            throttle.adjust(now, is_busy);
-            throttle.adjust(now, is_busy); // a second call within the interval has no effect
-            [64 * MIB, MIB / 2, 0].map(|limit| throttle.rate(limit))
+            throttle.adjust_rate(now, is_busy);
+            throttle.adjust_rate(now, is_busy); // a second call within the interval has no effect
+            [64 * MIB, MIB / 2, 0].map(|limit| throttle.effective_rate(limit))
         };
         assert_eq!(rate_after(true), [32 * MIB, MIB / 2, 512 * MIB]);
         assert_eq!(rate_after(true), [16 * MIB, MIB / 2, 256 * MIB]);

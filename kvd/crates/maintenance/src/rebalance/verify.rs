@@ -5,7 +5,7 @@
 //! repair corrupt records from this node's copy.
 
 use super::synchronize::SyncRequirement;
-use super::{Rebalancer, lock};
+use super::{Rebalancer, lock_ignoring_poison};
 use futures_util::future::join_all;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::{CallError, Lane};
@@ -48,12 +48,12 @@ struct Verification {
 }
 
 impl Verifications {
-    fn has(&self, peer: &Peer, (bits, partition): (u32, u32)) -> bool {
+    fn is_verified(&self, peer: &Peer, (bits, partition): (u32, u32)) -> bool {
         let verification = self.0.get(&peer.uid).filter(|verification| verification.is_valid(peer));
         verification.is_some_and(|verification| verification.parts.contains(bits, partition))
     }
 
-    fn add(&mut self, peer: &Peer, bits: u32, partitions: impl Iterator<Item = u32>) {
+    fn record_verified(&mut self, peer: &Peer, bits: u32, partitions: impl Iterator<Item = u32>) {
         if self.0.get(&peer.uid).is_some_and(|verification| !verification.is_valid(peer)) {
             self.0.remove(&peer.uid);
         }
@@ -80,16 +80,18 @@ impl Verification {
 /// that have not verified a partition are then removed from its candidate list. Returns an error
 /// message for each peer that did not finish.
 pub(super) async fn verify_new_owners(
-    moves: &Rebalancer,
+    rebalancer: &Rebalancer,
     cluster: &Cluster,
-    owed: &mut [SyncRequirement],
+    requirements: &mut [SyncRequirement],
 ) -> BTreeMap<Uid, String> {
     let bits = cluster.history.partition_bits();
-    let has = |peer: &Peer, partition| lock(&moves.proofs).has(peer, (bits, partition));
+    let has = |peer: &Peer, partition| {
+        lock_ignoring_poison(&rebalancer.verifications).is_verified(peer, (bits, partition))
+    };
     let usable = |uid: &Uid| cluster.peers.get(uid).filter(|peer| peer.is_usable());
     let mut requested: BTreeMap<Uid, BTreeSet<u32>> = BTreeMap::new();
-    let turn = moves.verification_rounds.fetch_add(1, Ordering::Relaxed);
-    for need in owed.iter() {
+    let turn = rebalancer.verification_rounds.fetch_add(1, Ordering::Relaxed);
+    for need in requirements.iter() {
         let up = need.candidates.iter().filter_map(usable);
         let (verified, others): (Vec<_>, Vec<_>) = up.partition(|peer| has(peer, need.partition));
         let lacking = need.needed.saturating_sub(verified.len()).min(others.len());
@@ -101,10 +103,10 @@ pub(super) async fn verify_new_owners(
     }
     let requests = requested.into_iter().filter_map(|(uid, partitions)| {
         let peer = cluster.peers.get(&uid)?;
-        Some(async move { (uid, request_verification(moves, peer, bits, partitions).await) })
+        Some(async move { (uid, request_verification(rebalancer, peer, bits, partitions).await) })
     });
     let requests = join_all(requests.collect::<Vec<_>>()).await;
-    for need in owed {
+    for need in requirements {
         let partition = need.partition;
         need.candidates.retain(|uid| usable(uid).is_none_or(|peer| has(peer, partition)));
     }
@@ -114,7 +116,7 @@ pub(super) async fn verify_new_owners(
 /// Requests that a peer verify its copies of `partitions`, and records the partitions that it
 /// verifies before the timeout.
 async fn request_verification(
-    moves: &Rebalancer,
+    rebalancer: &Rebalancer,
     peer: &Peer,
     bits: u32,
     partitions: BTreeSet<u32>,
@@ -136,7 +138,7 @@ async fn request_verification(
         let bytes = size_of_val(&left[..]);
         left = match peer.call_on(Lane::Bulk, body, bytes, clock::now() + CALL_TIMEOUT).await {
             Ok(answer::Body::Prove(answer)) => {
-                let left = answer.left.iter().map(|it| Span::checked(it.first, it.leaves));
+                let left = answer.left.iter().map(|it| Span::try_new(it.first, it.leaves));
                 left.collect::<Option<_>>().ok_or("sent invalid Merkle tree spans")?
             }
             Ok(_) => return Err("sent an unexpected response type".into()),
@@ -144,7 +146,7 @@ async fn request_verification(
             Err(CallError::Refused(error)) if error.code() == ErrorCode::ArgumentInvalid => {
                 Vec::new()
             }
-            Err(error) => return Err(error.text()),
+            Err(error) => return Err(error.describe()),
         };
         if left == requested {
             return Err("cannot verify its partitions until its compaction finishes".into());
@@ -159,9 +161,13 @@ async fn request_verification(
         let (still, verified): (BTreeSet<u32>, BTreeSet<u32>) =
             waiting.into_iter().partition(is_left);
         has_progress |= !verified.is_empty();
-        lock(&moves.proofs).add(peer, bits, verified.into_iter());
+        lock_ignoring_poison(&rebalancer.verifications).record_verified(
+            peer,
+            bits,
+            verified.into_iter(),
+        );
         waiting = still;
-        moves.record_progress();
+        rebalancer.record_progress();
     }
     Ok(())
 }
@@ -170,7 +176,7 @@ impl Rebalancer {
     /// Verifies this node's records in the requested spans, for a peer that is about to drop its
     /// own copy.
     pub async fn handle_verify_request(&self, request: ProveCall) -> Result<ProveAnswer, Failure> {
-        let spans = request.spans.iter().map(|span| Span::checked(span.first, span.leaves));
+        let spans = request.spans.iter().map(|span| Span::try_new(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();
         let spans = spans.filter(|spans| spans.len() <= SPANS_MAX);
         let spans = spans.ok_or_else(|| {

@@ -14,7 +14,8 @@ use kvd_core::id::{KeyspaceId, LayoutId};
 use kvd_core::key::Key;
 use kvd_core::paxos::Register;
 use kvd_core::repair::anti_entropy::{
-    Descent, Divergence, KeyRange, Run, SPANS_MAX, differing_keys, differing_runs, shared_spans,
+    Divergence, KeyRange, MerkleDescent, RecordRun, SPANS_MAX, find_divergent_keys,
+    find_divergent_runs, find_shared_spans,
 };
 use kvd_core::repair::merkle::{Digest, Span};
 use kvd_core::version::object::Object;
@@ -65,7 +66,7 @@ pub struct AntiEntropyRound<'a> {
     /// The number of divergent keys that could not be repaired.
     pub unrepaired: u64,
     /// The error message from the most recent repair failure.
-    pub why: String,
+    pub last_error: String,
     /// The keys and span groups that still diverge after this round.
     divergent: Divergence<SpanGroupId>,
     /// The layouts of the transition that this round belongs to, if any. The first layout
@@ -98,7 +99,7 @@ impl<'a> AntiEntropyRound<'a> {
             suspects: Vec::new(),
             rebuilt: 0,
             unrepaired: 0,
-            why: String::new(),
+            last_error: String::new(),
             divergent: Divergence::default(),
             transition: None,
             on_repaired,
@@ -135,19 +136,19 @@ pub async fn sync_with_peer(
         spans.sort_unstable();
         spans.dedup();
         round.transition = origin.map(|origin| (origin, under));
-        let compared = round.compare_and_confirm_open(keyspace, spans).await;
-        if let Err(why) = compared {
+        let compared = round.compare_and_check_replica_set(keyspace, spans).await;
+        if let Err(reason) = compared {
             if !peer.is_usable() {
-                return Err(why);
+                return Err(reason);
             }
             round.divergent.add_failed_work(id);
-            round.why = why;
+            round.last_error = reason;
         }
     }
     round.recheck_suspect_leaves().await?;
     // Omit the key count from the message, because long stalls are identified by an unchanging
     // reason.
-    Ok((round.divergent, round.why))
+    Ok((round.divergent, round.last_error))
 }
 
 /// The outcome of repairing a key that appeared to differ.
@@ -164,11 +165,12 @@ impl AntiEntropyRound<'_> {
     /// # Errors
     ///
     /// Returns the reason if the round was aborted.
-    pub async fn compare(&mut self) -> Result<(), String> {
+    pub async fn compare_and_repair(&mut self) -> Result<(), String> {
         let cluster = self.cluster;
         for keyspace in cluster.layout.keyspaces().values() {
             let history = &cluster.history;
-            let mut spans = shared_spans(&cluster.layout, keyspace.n, self.node.uid, self.peer.uid);
+            let mut spans =
+                find_shared_spans(&cluster.layout, keyspace.n, self.node.uid, self.peer.uid);
             if !self.node.read_eligibility.is_eligible() && !history.is_settled() {
                 // After data loss, sync with the replicas of every active layout. Otherwise the
                 // transition would keep waiting for this node to count toward read quorums.
@@ -180,7 +182,7 @@ impl AntiEntropyRound<'_> {
             } else if !history.is_settled() {
                 // Skip partitions in transition. They are left to rebalancing, because repair is
                 // not rate limited.
-                spans.retain(|span| history.configs(keyspace.id(), span.token()).len() == 1);
+                spans.retain(|span| history.configs(keyspace.id(), span.first_token()).len() == 1);
             }
             self.compare_keyspace(keyspace.id(), spans).await?;
         }
@@ -189,7 +191,7 @@ impl AntiEntropyRound<'_> {
 
     /// Compares and repairs the given spans, then checks that the peer's replica set was not closed
     /// during the comparison. A closed replica set may have missed writes.
-    async fn compare_and_confirm_open(
+    async fn compare_and_check_replica_set(
         &mut self,
         keyspace: KeyspaceId,
         spans: Vec<Span>,
@@ -197,7 +199,7 @@ impl AntiEntropyRound<'_> {
         self.compare_keyspace(keyspace, spans.clone()).await?;
         if self.transition.is_some() {
             for spans in spans.chunks(SPANS_MAX) {
-                self.peer_hashes(keyspace, spans, false).await?;
+                self.fetch_peer_hashes(keyspace, spans, false).await?;
             }
         }
         Ok(())
@@ -208,7 +210,7 @@ impl AntiEntropyRound<'_> {
         keyspace: KeyspaceId,
         spans: Vec<Span>,
     ) -> Result<(), String> {
-        let mut descent = Descent::new(spans);
+        let mut descent = MerkleDescent::new(spans);
         loop {
             let pending = descent.next_spans();
             if pending.is_empty() {
@@ -216,8 +218,8 @@ impl AntiEntropyRound<'_> {
             }
             self.back_off().await?;
             let fresh = !self.is_fresh;
-            let ours = self.local_hashes(keyspace, &pending, fresh);
-            let theirs = self.peer_hashes(keyspace, &pending, fresh);
+            let ours = self.read_local_hashes(keyspace, &pending, fresh);
+            let theirs = self.fetch_peer_hashes(keyspace, &pending, fresh);
             let (ours, theirs) = join(ours, theirs).await;
             let leaves = descent.compare_hashes(&pending, &ours?, &theirs?);
             self.is_fresh = true;
@@ -235,7 +237,8 @@ impl AntiEntropyRound<'_> {
             return Ok(());
         }
         let request = TreeCall { keyspace: keyspace.0, ..TreeCall::default() };
-        let answer = self.call(call::Body::Tree(request), 0).await.map_err(|error| error.text())?;
+        let answer =
+            self.call_peer(call::Body::Tree(request), 0).await.map_err(|error| error.describe())?;
         let answer::Body::Tree(answer) = answer else {
             return Err("sent an unexpected response type".into());
         };
@@ -243,19 +246,19 @@ impl AntiEntropyRound<'_> {
         done.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
     }
 
-    async fn local_hashes(
+    async fn read_local_hashes(
         &self,
         keyspace: KeyspaceId,
         spans: &[Span],
         fresh: bool,
     ) -> Result<Vec<u128>, String> {
         if fresh {
-            self.tree.refresh().await.map_err(failure_text)?;
+            self.tree.refresh().await.map_err(format_failure)?;
         }
-        self.tree.hashes(keyspace, spans.to_vec()).await.map_err(failure_text)
+        self.tree.read_hashes(keyspace, spans.to_vec()).await.map_err(format_failure)
     }
 
-    async fn call(&self, body: call::Body, bytes: usize) -> Result<answer::Body, CallError> {
+    async fn call_peer(&self, body: call::Body, bytes: usize) -> Result<answer::Body, CallError> {
         self.peer.call_on(Lane::Bulk, body, bytes, clock::now() + TREE_TIMEOUT).await
     }
 
@@ -269,7 +272,7 @@ impl AntiEntropyRound<'_> {
         let connection_lost = async {
             loop {
                 tokio::time::sleep(PROBE_INTERVAL).await;
-                let probed = self.call(call::Body::Tree(TreeCall::default()), 0).await;
+                let probed = self.call_peer(call::Body::Tree(TreeCall::default()), 0).await;
                 if let Err(error @ CallError::Lost(_)) = probed {
                     return error;
                 }
@@ -282,7 +285,7 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    async fn peer_hashes(
+    async fn fetch_peer_hashes(
         &self,
         keyspace: KeyspaceId,
         spans: &[Span],
@@ -300,9 +303,9 @@ impl AntiEntropyRound<'_> {
         let (bytes, count) = (size_of_val(&request.spans[..]), request.spans.len());
         let answer = match fresh {
             true => self.call_with_probes(request, bytes).await,
-            false => self.call(call::Body::Tree(request), bytes).await,
+            false => self.call_peer(call::Body::Tree(request), bytes).await,
         };
-        let answer::Body::Tree(answer) = answer.map_err(|error| error.text())? else {
+        let answer::Body::Tree(answer) = answer.map_err(|error| error.describe())? else {
             return Err("sent an unexpected response type".into());
         };
         let sums =
@@ -315,20 +318,20 @@ impl AntiEntropyRound<'_> {
     ///
     /// Returns the per-record digests, the per-run digests, and whether more records remain. The
     /// peer sends one digest per run of records only if `runs` is set and the range is large.
-    async fn peer_digests(
+    async fn fetch_peer_digests(
         &self,
         keyspace: KeyspaceId,
         leaf_index: u32,
         (after, through): &KeyRange,
         runs: bool,
-    ) -> Result<(Vec<(Bytes, Digest)>, Vec<Run>, bool), String> {
+    ) -> Result<(Vec<(Bytes, Digest)>, Vec<RecordRun>, bool), String> {
         let end = |key: &Option<Key>| key.as_ref().map(|key| key.bytes().clone());
         let (after_key, through_key) =
             (end(after).unwrap_or_default(), end(through).unwrap_or_default());
         let request =
             DigestsCall { keyspace: keyspace.0, place: leaf_index, after_key, through_key, runs };
-        let answer = self.call(call::Body::Digests(request), 0);
-        let answer::Body::Digests(page) = answer.await.map_err(|error| error.text())? else {
+        let answer = self.call_peer(call::Body::Digests(request), 0);
+        let answer::Body::Digests(page) = answer.await.map_err(|error| error.describe())? else {
             return Err("sent an unexpected response type".into());
         };
         let digest = |it: &KeyDigest| -> Result<u128, String> {
@@ -336,7 +339,7 @@ impl AntiEntropyRound<'_> {
             Ok(u128::from_be_bytes(digest))
         };
         let records = page.records.iter().map(|it| Ok((it.key.clone(), Digest(digest(it)?))));
-        let run = |it: &KeyDigest| Ok(Run { last: it.key.clone(), sum: digest(it)? });
+        let run = |it: &KeyDigest| Ok(RecordRun { last: it.key.clone(), sum: digest(it)? });
         let runs = page.runs.iter().map(run);
         let (records, runs) = (
             records.collect::<Result<Vec<_>, String>>()?,
@@ -348,42 +351,43 @@ impl AntiEntropyRound<'_> {
 
     /// Finds the divergent keys in one page of a Merkle leaf, starting after the key `after`. Also
     /// returns the cursor for the next page, if there is one.
-    async fn divergent_keys_in_window(
+    async fn find_divergent_keys_in_page(
         &self,
         keyspace: KeyspaceId,
         leaf_index: u32,
         after: Option<Key>,
     ) -> Result<(Vec<Bytes>, Option<Key>), String> {
         let window = (after, None);
-        let (theirs, runs, more) = self.peer_digests(keyspace, leaf_index, &window, true).await?;
+        let (theirs, runs, more) =
+            self.fetch_peer_digests(keyspace, leaf_index, &window, true).await?;
         let last = runs.last().map(|run| &run.last).or(theirs.last().map(|(key, _)| key));
         let next = last.filter(|_| more).and_then(|key| Key::new(keyspace, key.clone()).ok());
         let window = (window.0, next.clone());
-        let ours = self.local_digests(keyspace, leaf_index, window.clone()).await?;
+        let ours = self.read_local_digests(keyspace, leaf_index, window.clone()).await?;
         if runs.is_empty() {
-            return Ok((self.divergent_keys(&ours, &theirs), next));
+            return Ok((self.find_divergent_keys(&ours, &theirs), next));
         }
         let mut keys = Vec::new();
-        for stretch in differing_runs(keyspace, window.0.as_ref(), (&runs, more), &ours) {
-            let ours = self.local_digests(keyspace, leaf_index, stretch.clone());
-            let theirs = self.all_peer_digests(keyspace, leaf_index, stretch);
+        for key_range in find_divergent_runs(keyspace, window.0.as_ref(), (&runs, more), &ours) {
+            let ours = self.read_local_digests(keyspace, leaf_index, key_range.clone());
+            let theirs = self.fetch_all_peer_digests(keyspace, leaf_index, key_range);
             let (ours, theirs) = join(ours, theirs).await;
-            keys.extend(self.divergent_keys(&ours?, &theirs?));
+            keys.extend(self.find_divergent_keys(&ours?, &theirs?));
         }
         Ok((keys, next))
     }
 
-    async fn local_digests(
+    async fn read_local_digests(
         &self,
         keyspace: KeyspaceId,
         leaf_index: u32,
-        stretch: KeyRange,
+        key_range: KeyRange,
     ) -> Result<Vec<(Bytes, Digest)>, String> {
-        let ours = self.tree.digests(keyspace, leaf_index, stretch, usize::MAX).await;
-        Ok(ours.map_err(failure_text)?.records)
+        let ours = self.tree.read_digests(keyspace, leaf_index, key_range, usize::MAX).await;
+        Ok(ours.map_err(format_failure)?.records)
     }
 
-    async fn all_peer_digests(
+    async fn fetch_all_peer_digests(
         &self,
         keyspace: KeyspaceId,
         leaf_index: u32,
@@ -391,9 +395,9 @@ impl AntiEntropyRound<'_> {
     ) -> Result<Vec<(Bytes, Digest)>, String> {
         let mut all: Vec<(Bytes, Digest)> = Vec::new();
         loop {
-            let stretch = (after, through.clone());
+            let key_range = (after, through.clone());
             let (records, _, more) =
-                self.peer_digests(keyspace, leaf_index, &stretch, false).await?;
+                self.fetch_peer_digests(keyspace, leaf_index, &key_range, false).await?;
             all.extend(records);
             after = all.last().and_then(|(key, _)| Key::new(keyspace, key.clone()).ok());
             if !more {
@@ -402,8 +406,12 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    fn divergent_keys(&self, ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> Vec<Bytes> {
-        let mut keys = differing_keys(ours, theirs);
+    fn find_divergent_keys(
+        &self,
+        ours: &[(Bytes, Digest)],
+        theirs: &[(Bytes, Digest)],
+    ) -> Vec<Bytes> {
+        let mut keys = find_divergent_keys(ours, theirs);
         if self.is_lossy {
             let theirs: BTreeSet<&Bytes> = theirs.iter().map(|(key, _)| key).collect();
             keys.retain(|key| theirs.contains(key));
@@ -420,7 +428,7 @@ impl AntiEntropyRound<'_> {
         while !open.is_empty() {
             self.back_off().await?;
             let find = |(leaf_index, after): (u32, Option<Key>)| {
-                self.divergent_keys_in_window(keyspace, leaf_index, after)
+                self.find_divergent_keys_in_page(keyspace, leaf_index, after)
             };
             let leaf_indexes: Vec<u32> = open.iter().map(|(leaf_index, _)| *leaf_index).collect();
             let found = join_all(std::mem::take(&mut open).into_iter().map(find)).await;
@@ -452,8 +460,8 @@ impl AntiEntropyRound<'_> {
                 on_repaired(repaired);
             }
             for (key, it) in keys.iter().zip(outcomes) {
-                if let KeyRepairOutcome::Failed(why) = it {
-                    (self.unrepaired, self.why) = (self.unrepaired + 1, why);
+                if let KeyRepairOutcome::Failed(reason) = it {
+                    (self.unrepaired, self.last_error) = (self.unrepaired + 1, reason);
                     self.divergent.add_key(keyspace, key.token());
                 }
             }
@@ -469,10 +477,14 @@ impl AntiEntropyRound<'_> {
         let ours = read_with_repair(node, cluster, (Lane::Bulk, node.uid), key, None, deadline);
         let theirs = read_with_repair(node, cluster, (Lane::Bulk, peer), key, None, deadline);
         let (ours, theirs) = join(ours, theirs).await;
-        let (ours, theirs) = match (self.object_from_read(ours), self.object_from_read(theirs)) {
+        let (ours, theirs) = match (self.extract_object(ours), self.extract_object(theirs)) {
             (Ok(ours), Ok(theirs)) => (ours, theirs),
-            (Err(error), _) => return failed_repair("failed to read the local copy", &error),
-            (_, Err(error)) => return failed_repair("failed to read the peer's copy", &error),
+            (Err(error), _) => {
+                return build_failed_outcome("failed to read the local copy", &error);
+            }
+            (_, Err(error)) => {
+                return build_failed_outcome("failed to read the peer's copy", &error);
+            }
         };
         // If this node is taking over the peer's data, whatever the peer has lost is missing here
         // too. Mark the copy as partial so that the key does not appear absent.
@@ -494,14 +506,14 @@ impl AntiEntropyRound<'_> {
             )
             .await;
             if let Err(error) = sent {
-                return failed_repair("failed to send the merged copy", &error);
+                return build_failed_outcome("failed to send the merged copy", &error);
             }
         }
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
         if (we_lack || is_missing)
             && let Err(failure) = merge_local(node, key, theirs).await
         {
-            return KeyRepairOutcome::Failed(failure_text(failure));
+            return KeyRepairOutcome::Failed(format_failure(failure));
         }
         if key.keyspace().is_linearizable() {
             return self.repair_register(key, !we_lack && !they_lack, owed, deadline).await;
@@ -550,14 +562,14 @@ impl AntiEntropyRound<'_> {
         match proposer::synchronize_key(node, key, until).await {
             Err(_) if has_all => KeyRepairOutcome::Repaired,
             Ok(()) => KeyRepairOutcome::Repaired,
-            Err(failure) => KeyRepairOutcome::Failed(failure_text(failure)),
+            Err(failure) => KeyRepairOutcome::Failed(format_failure(failure)),
         }
     }
 
     /// Extracts the object from a replica read result. During repair, an unrepairable corrupt copy
     /// is an error. During rebalancing it is accepted, because it contains no readable data to
     /// transfer.
-    fn object_from_read(&self, held: Result<ReplicaCopy, CallError>) -> Result<Object, CallError> {
+    fn extract_object(&self, held: Result<ReplicaCopy, CallError>) -> Result<Object, CallError> {
         match held {
             Err(error) if error.is_corrupt_copy() && self.on_repaired.is_none() => {
                 Ok(Object::corrupt())
@@ -579,23 +591,28 @@ impl AntiEntropyRound<'_> {
                 return Ok(());
             }
             if after_checkpoint {
-                self.tree.refresh().await.map_err(failure_text)?;
+                self.tree.refresh().await.map_err(format_failure)?;
             }
-            let mut wrong = Vec::new();
+            let mut mismatched = Vec::new();
             for (keyspace, leaf_index) in suspects {
-                if self.tree.has_hash_mismatch(keyspace, leaf_index).await.map_err(failure_text)? {
-                    wrong.push((keyspace, leaf_index));
+                if self
+                    .tree
+                    .has_hash_mismatch(keyspace, leaf_index)
+                    .await
+                    .map_err(format_failure)?
+                {
+                    mismatched.push((keyspace, leaf_index));
                 }
             }
-            suspects = wrong;
+            suspects = mismatched;
         }
         // A compaction replaces the files, so leave the rebuild to the next round.
-        if self.node.store.compaction().borrow().running {
+        if self.node.store.subscribe_to_compaction().borrow().running {
             return Ok(());
         }
         for (keyspace, leaf_index) in suspects {
-            let rebuilt = self.tree.rebuild(keyspace, vec![leaf_index]).await;
-            self.rebuilt += rebuilt.map_err(failure_text)?;
+            let rebuilt = self.tree.rebuild_leaves(keyspace, vec![leaf_index]).await;
+            self.rebuilt += rebuilt.map_err(format_failure)?;
         }
         Ok(())
     }
@@ -619,10 +636,10 @@ impl AntiEntropyRound<'_> {
     }
 }
 
-fn failed_repair(what: &str, error: &CallError) -> KeyRepairOutcome {
-    KeyRepairOutcome::Failed(format!("{what}: {}", error.text()))
+fn build_failed_outcome(description: &str, error: &CallError) -> KeyRepairOutcome {
+    KeyRepairOutcome::Failed(format!("{description}: {}", error.describe()))
 }
 
-fn failure_text(failure: Failure) -> String {
-    CallError::Refused(failure).text()
+fn format_failure(failure: Failure) -> String {
+    CallError::Refused(failure).describe()
 }

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::node::{Cluster, Node, survey};
-use kvd_cluster::store_errors::store_failure;
+use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::preference;
@@ -63,7 +63,7 @@ pub struct TombstoneCollector {
     /// The tombstone grace period, or `None` if automatic collection is disabled. In that case, a
     /// manually requested pass uses the default grace period.
     grace_period: Option<Duration>,
-    view: Mutex<GcView>,
+    lock_view: Mutex<GcView>,
     wakeup: Notify,
 }
 
@@ -74,7 +74,7 @@ impl TombstoneCollector {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
             grace_period: after,
-            view: Mutex::default(),
+            lock_view: Mutex::default(),
             wakeup: Notify::new(),
         })
     }
@@ -92,7 +92,7 @@ impl TombstoneCollector {
             };
             let Ok(cluster) = self.node.cluster() else { continue };
             {
-                let mut view = self.view();
+                let mut view = self.lock_view();
                 (view.running, view.started_at_ms) = (true, clock::now_ms());
             }
             let mut walk = CollectionPass {
@@ -116,7 +116,7 @@ impl TombstoneCollector {
             };
             let outcome = outcome.and(walk.retire_actors().await);
             {
-                let mut view = self.view();
+                let mut view = self.lock_view();
                 (view.running, view.ended_at_ms) = (false, clock::now_ms());
                 view.reaped += reaped;
                 view.waiting = waiting as u64;
@@ -129,8 +129,8 @@ impl TombstoneCollector {
         }
     }
 
-    fn view(&self) -> MutexGuard<'_, GcView> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_view(&self) -> MutexGuard<'_, GcView> {
+        self.lock_view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     // === Admin commands ===
@@ -143,7 +143,7 @@ impl TombstoneCollector {
             answer::Body::Gc(view) => Some(view),
             _ => None,
         };
-        let (body, here) = (call::Body::Gc(params), || self.handle_local(params));
+        let (body, here) = (call::Body::Gc(params), || self.handle_local_call(params));
         let answers = survey::call_members(&self.node, &request.node, body, here, extract).await?;
         let view = |(node, outcome): (String, Result<GcView, String>)| {
             outcome.unwrap_or_else(|error| GcView { node, error, ..Default::default() })
@@ -152,11 +152,11 @@ impl TombstoneCollector {
     }
 
     /// Reports the status of tombstone collection on this node, after starting a pass if requested.
-    pub fn handle_local(&self, params: GcCall) -> GcView {
+    pub fn handle_local_call(&self, params: GcCall) -> GcView {
         if params.run {
             self.wakeup.notify_one();
         }
-        let mut view = self.view().clone();
+        let mut view = self.lock_view().clone();
         view.node = self.node.name();
         // A storage failure stops the node anyway.
         view.tombstones = self.node.store.tombstone_count().unwrap_or_default();
@@ -199,26 +199,26 @@ impl TombstoneCollector {
                 .iter()
                 .map(|(key, digest)| node.store.collect_tombstone(key.clone(), *digest));
             for removed in removing.collect::<Vec<_>>() {
-                let removed = removed.await.map_err(|_| errors::storage_dropped())?;
-                removed.map_err(|error| store_failure(&error))?;
+                let removed = removed.await.map_err(|_| errors::storage_writer_exited())?;
+                removed.map_err(|error| store_error_to_failure(&error))?;
             }
         }
         let is_read_eligible = node.read_eligibility.is_eligible();
         let members = cluster.layout.members().iter();
         let mut targets: BTreeSet<Uid> = members.map(|member| member.uid).collect();
         let now_ms = clock::now_ms();
-        let statuses = self.tree.read(move |store| {
+        let statuses = self.tree.run_blocking_read(move |store| {
             // Check every member, even those without a hint count, because log corruption may have
             // lost the count.
             targets.extend(store.hint_totals().into_keys());
             let status = |(key, digest): &(Key, Digest)| {
                 for target in &targets {
-                    if store.hint(*target, key)?.is_some() {
+                    if store.read_hint(*target, key)?.is_some() {
                         return Ok(ReapSay::KeepsHint);
                     }
                 }
                 if params.retire {
-                    return retire::retirement_status(store, key, *digest, is_read_eligible);
+                    return retire::read_retirement_status(store, key, *digest, is_read_eligible);
                 }
                 Ok(match store.record_state(key, now_ms)? {
                     RecordState::Absent if is_read_eligible => ReapSay::Clear,
@@ -258,7 +258,7 @@ enum CollectionTarget {
 }
 
 /// A tombstone and the primary replicas that must hold it.
-struct Candidate {
+struct TombstoneCandidate {
     key: Key,
     digest: Digest,
     primaries: BTreeSet<Uid>,
@@ -273,9 +273,10 @@ impl CollectionPass<'_> {
         self.grace_tracker.begin_scan();
         let mut after: Option<Key> = None;
         loop {
-            self.wait_for_turn().await?;
-            let read = move |store: &Store| store.tombstones(after.as_ref(), BATCH_MAX);
-            let page = self.gc.tree.read(read).await.map_err(|failure| failure.what)?;
+            self.yield_and_check_members().await?;
+            let read = move |store: &Store| store.list_tombstones(after.as_ref(), BATCH_MAX);
+            let page =
+                self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
             self.collect_batch(page).await?;
@@ -283,15 +284,18 @@ impl CollectionPass<'_> {
         let now_ms = clock::now_ms();
         let mut after: Option<(u64, Key)> = None;
         loop {
-            self.wait_for_turn().await?;
+            self.yield_and_check_members().await?;
             let read = move |store: &Store| store.expired_keys(after.as_ref(), now_ms, BATCH_MAX);
-            let page = self.gc.tree.read(read).await.map_err(|failure| failure.what)?;
+            let page =
+                self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
             let layout = &self.cluster.layout;
             let needs_query = |(ends_ms, key): &(u64, Key)| {
                 let keyspace = layout.keyspace_by_id(key.keyspace());
-                keyspace.is_some_and(|it| reap::needs_agreement(*ends_ms, it.ttl_max_ms, now_ms))
+                keyspace.is_some_and(|it| {
+                    reap::needs_cluster_confirmation(*ends_ms, it.ttl_max_ms, now_ms)
+                })
             };
             let keys = page.into_iter().filter(needs_query).map(|(_, key)| key).collect();
             self.collect_batch(keys).await?;
@@ -300,7 +304,7 @@ impl CollectionPass<'_> {
         Ok(())
     }
 
-    async fn wait_for_turn(&self) -> Result<(), String> {
+    async fn yield_and_check_members(&self) -> Result<(), String> {
         self.node.admission.yield_to_requests().await;
         self.check_all_members_available()
     }
@@ -308,7 +312,7 @@ impl CollectionPass<'_> {
     /// Collects the tombstones in `keys` whose grace period has elapsed. Keys whose collection is
     /// coordinated by another node are skipped.
     async fn collect_batch(&mut self, keys: Vec<Key>) -> Result<(), String> {
-        let candidates = self.candidates(keys).await.map_err(|failure| failure.what)?;
+        let candidates = self.load_candidates(keys).await.map_err(|failure| failure.what)?;
         if candidates.is_empty() {
             return Ok(());
         }
@@ -338,21 +342,22 @@ impl CollectionPass<'_> {
 
     /// Returns the primary replicas of a key, or `None` if another node coordinates the key's
     /// tombstone collection.
-    fn replicas_if_driver(&self, key: &Key) -> Option<BTreeSet<Uid>> {
+    fn find_primaries_if_coordinator(&self, key: &Key) -> Option<BTreeSet<Uid>> {
         let layout = &self.cluster.layout;
         let keyspace = layout.keyspace_by_id(key.keyspace())?;
         let primaries =
-            preference::primaries(layout, keyspace.n, key.token()).into_iter().collect();
-        (reap::collection_driver(&primaries, key.token()) == Some(self.node.uid))
+            preference::find_primaries(layout, keyspace.n, key.token()).into_iter().collect();
+        (reap::select_collection_driver(&primaries, key.token()) == Some(self.node.uid))
             .then_some(primaries)
     }
 
     /// Loads the tombstones whose collection this node coordinates. All other keys, typically two
     /// thirds of the batch, are skipped without a read.
-    async fn candidates(&self, keys: Vec<Key>) -> Result<Vec<Candidate>, Failure> {
+    async fn load_candidates(&self, keys: Vec<Key>) -> Result<Vec<TombstoneCandidate>, Failure> {
         let ours = keys.into_iter().filter_map(|key| {
-            let primaries =
-                self.replicas_if_driver(&key).filter(|_| self.grace_tracker.can_track(&key))?;
+            let primaries = self
+                .find_primaries_if_coordinator(&key)
+                .filter(|_| self.grace_tracker.can_track(&key))?;
             Some((key, primaries))
         });
         let ours: Vec<(Key, BTreeSet<Uid>)> = ours.collect();
@@ -362,11 +367,11 @@ impl CollectionPass<'_> {
         let now_ms = clock::now_ms();
         self.gc
             .tree
-            .read(move |store| {
+            .run_blocking_read(move |store| {
                 let mut candidates = Vec::new();
                 for (key, primaries) in ours {
                     if let RecordState::Tombstone(digest) = store.record_state(&key, now_ms)? {
-                        candidates.push(Candidate { key, digest, primaries });
+                        candidates.push(TombstoneCandidate { key, digest, primaries });
                     }
                 }
                 Ok(candidates)
@@ -376,26 +381,32 @@ impl CollectionPass<'_> {
 
     /// Queries every member about the candidate tombstones. Returns the candidates that have
     /// remained collectable for the whole grace period.
-    async fn confirm_candidates(&mut self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+    async fn confirm_candidates(
+        &mut self,
+        candidates: Vec<TombstoneCandidate>,
+    ) -> Vec<TombstoneCandidate> {
         let responses = self.query_members(&candidates, false).await;
         let now_ms = self.node.started.elapsed().as_millis() as u64;
-        let after_ms = self.grace_period.as_millis() as u64;
+        let grace_period_ms = self.grace_period.as_millis() as u64;
         let mut confirmed = Vec::new();
         for (at, it) in candidates.into_iter().enumerate() {
             let responses =
                 responses.iter().filter_map(|(uid, statuses)| Some((*uid, *statuses.get(at)?)));
             match reap::check_collectable(&it.primaries, &self.members, &responses.collect()) {
                 Ok(())
-                    if self
-                        .grace_tracker
-                        .record_confirmation(&it.key, it.digest, now_ms, after_ms) =>
+                    if self.grace_tracker.record_confirmation(
+                        &it.key,
+                        it.digest,
+                        now_ms,
+                        grace_period_ms,
+                    ) =>
                 {
                     confirmed.push(it)
                 }
                 Ok(()) => {}
                 Err(stays) => {
                     self.grace_tracker.remove(&it.key);
-                    let why = match stays {
+                    let reason = match stays {
                         CollectionBlocker::NoResponse(uid) => (uid, "did not respond"),
                         CollectionBlocker::MissingTombstone(uid) => {
                             (uid, "does not hold the same tombstone")
@@ -404,7 +415,7 @@ impl CollectionPass<'_> {
                             (uid, "has pending hints for these keys")
                         }
                     };
-                    *self.blocked.entry(why).or_default() += 1;
+                    *self.blocked.entry(reason).or_default() += 1;
                 }
             }
         }
@@ -412,15 +423,18 @@ impl CollectionPass<'_> {
     }
 
     /// Instructs every primary replica to remove the confirmed tombstones.
-    async fn remove_tombstones(&mut self, confirmed: Vec<Candidate>) -> Result<(), String> {
+    async fn remove_tombstones(
+        &mut self,
+        confirmed: Vec<TombstoneCandidate>,
+    ) -> Result<(), String> {
         if confirmed.is_empty() {
             return Ok(());
         }
         let gone = self.query_members(&confirmed, true).await;
         for (at, it) in confirmed.iter().enumerate() {
             self.grace_tracker.remove(&it.key);
-            let is_gone = |home: &Uid| {
-                gone.get(home)
+            let is_gone = |primary: &Uid| {
+                gone.get(primary)
                     .and_then(|statuses| statuses.get(at))
                     .is_some_and(|status| *status == TombstoneStatus::NotReplica)
             };
@@ -438,22 +452,22 @@ impl CollectionPass<'_> {
     /// result.
     async fn query_members(
         &self,
-        about: &[Candidate],
+        candidates: &[TombstoneCandidate],
         remove: bool,
     ) -> BTreeMap<Uid, Vec<TombstoneStatus>> {
-        let tombstone = |it: &Candidate| Tombstone {
+        let tombstone = |it: &TombstoneCandidate| Tombstone {
             keyspace: it.key.keyspace().0,
             key: it.key.bytes().clone(),
             digest: Bytes::copy_from_slice(&it.digest.0.to_be_bytes()),
         };
         let params = ReapCall {
-            tombstones: about.iter().map(tombstone).collect(),
+            tombstones: candidates.iter().map(tombstone).collect(),
             remove,
             retire: self.subject == CollectionTarget::Actors,
             horizons: false,
             layout_id: self.cluster.layout.id().to_bytes().to_vec().into(),
         };
-        let bytes = about.iter().map(|it| it.key.bytes().len()).sum();
+        let bytes = candidates.iter().map(|it| it.key.bytes().len()).sum();
         let queries = self.members.iter().map(|uid| {
             let params = params.clone();
             async move {
@@ -469,15 +483,15 @@ impl CollectionPass<'_> {
                     }
                 };
                 let statuses: Vec<TombstoneStatus> = answer.says().map(status_from_wire).collect();
-                (statuses.len() == about.len()).then_some((*uid, statuses))
+                (statuses.len() == candidates.len()).then_some((*uid, statuses))
             }
         });
         join_all(queries).await.into_iter().flatten().collect()
     }
 
     fn describe_blocked(&self) -> Vec<String> {
-        let words = |((uid, why), keys): (&(Uid, &str), &u64)| {
-            format!("{keys} kept: {} {why}", self.cluster.name_of(*uid))
+        let words = |((uid, reason), keys): (&(Uid, &str), &u64)| {
+            format!("{keys} kept: {} {reason}", self.cluster.name_of(*uid))
         };
         self.blocked.iter().map(words).collect()
     }

@@ -84,15 +84,15 @@ impl HintedHandoff {
                 let member = cluster.peers.contains_key(&target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.is_usable());
                 let ready = !member || (usable && !self.is_paused());
-                if ready && lock(&self.delivering_to).insert(target) {
+                if ready && lock_ignoring_poison(&self.delivering_to).insert(target) {
                     let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
                     node.spawn(async move {
                         if member {
-                            this.deliver(&cluster, target).await;
+                            this.deliver_pending_hints(&cluster, target).await;
                         } else {
                             this.redirect_to_replicas(&cluster, target).await; // the target was removed and will never return
                         }
-                        lock(&this.delivering_to).remove(&target);
+                        lock_ignoring_poison(&this.delivering_to).remove(&target);
                     });
                 }
             }
@@ -100,11 +100,11 @@ impl HintedHandoff {
     }
 
     /// Delivers the hints for `target` until none remain, a delivery fails or handoff is paused.
-    async fn deliver(&self, cluster: &Arc<Cluster>, target: Uid) {
+    async fn deliver_pending_hints(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
         let (mut after, mut window, mut delivered) = (None::<Key>, WINDOW_START, 0_u64);
         loop {
-            let Some(page) = read_page(node, target, after.take()).await else { break };
+            let Some(page) = read_hint_page(node, target, after.take()).await else { break };
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             let mut rest = &page[..];
@@ -137,7 +137,7 @@ impl HintedHandoff {
         let node = &self.node;
         let mut handed = 0_u64;
         let mut after = None::<Key>;
-        while let Some(page) = read_page(node, target, after.take()).await
+        while let Some(page) = read_hint_page(node, target, after.take()).await
             && let Some((last, _)) = page.last()
         {
             after = Some(last.clone());
@@ -146,7 +146,7 @@ impl HintedHandoff {
                 if write_to_replicas(node, cluster, key, object, until).await.is_err() {
                     continue; // retried on the next check
                 }
-                let digest = Digest::from_object(&record::stored_key(key), object);
+                let digest = Digest::from_object(&record::build_stored_key(key), object);
                 let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
                 handed += u64::from(matches!(dropped, Ok(Ok(()))));
             }
@@ -168,22 +168,22 @@ impl HintedHandoff {
     /// hint is transferred to another node.
     pub async fn hand_off_all(&self, cluster: &Arc<Cluster>) {
         let node = &self.node;
-        *lock(&self.handoff_error) = None;
+        *lock_ignoring_poison(&self.handoff_error) = None;
         for target in node.store.hint_totals().into_keys() {
             let peer = cluster.peers.get(&target);
             if peer.is_some_and(|peer| peer.is_usable()) {
                 continue; // normal delivery handles this target
             }
             let mut after = None::<Key>;
-            while let Some(page) = read_page(node, target, after.take()).await
+            while let Some(page) = read_hint_page(node, target, after.take()).await
                 && let Some((last, _)) = page.last()
             {
                 after = Some(last.clone());
                 for (key, object) in &page {
-                    if let Err(why) = hand_off_hint(node, cluster, target, (key, object)).await {
+                    if let Err(reason) = hand_off_hint(node, cluster, target, (key, object)).await {
                         let name = cluster.name_of(target);
-                        *lock(&self.handoff_error) =
-                            Some(format!("failed to hand off hints for {name}: {why}"));
+                        *lock_ignoring_poison(&self.handoff_error) =
+                            Some(format!("failed to hand off hints for {name}: {reason}"));
                         return; // retried on the next check
                     }
                 }
@@ -199,7 +199,7 @@ impl HintedHandoff {
         }
         match self.is_paused() {
             true => Some("hint delivery is paused; run: kvctl hints resume".into()),
-            false => lock(&self.handoff_error).clone(),
+            false => lock_ignoring_poison(&self.handoff_error).clone(),
         }
     }
 
@@ -212,7 +212,7 @@ impl HintedHandoff {
             "" => Vec::new(),
             name => {
                 let member = cluster.layout.member_named(name);
-                let member = member.ok_or_else(|| errors::node_unknown(name))?;
+                let member = member.ok_or_else(|| errors::node_not_found(name))?;
                 member.uid.to_bytes().to_vec()
             }
         };
@@ -222,7 +222,7 @@ impl HintedHandoff {
             _ => None,
         };
         let body = call::Body::Hints(params.clone());
-        let here = || self.handle_local(&params);
+        let here = || self.handle_local_call(&params);
         let answers = survey::call_members(&self.node, &request.node, body, here, extract).await?;
         let view = |(node, outcome): (String, Result<NodeHints, String>)| {
             outcome.unwrap_or_else(|error| NodeHints { node, error, ..Default::default() })
@@ -231,7 +231,7 @@ impl HintedHandoff {
     }
 
     /// Lists, pauses, resumes or drops hints on this node.
-    pub fn handle_local(&self, params: &HintsCall) -> NodeHints {
+    pub fn handle_local_call(&self, params: &HintsCall) -> NodeHints {
         let node = &self.node;
         let target = Uid::from_slice(&params.target_uid);
         match params.action() {
@@ -244,13 +244,13 @@ impl HintedHandoff {
             HintAction::Drop => {
                 for target in target.into_iter() {
                     let this = Arc::clone(node);
-                    node.spawn(async move { drop_all(&this, target).await });
+                    node.spawn(async move { drop_all_hints(&this, target).await });
                 }
             }
         }
         let totals = node.store.hint_totals();
         let name = |uid| node.cluster().map_or_else(|_| format!("{uid}"), |it| it.name_of(uid));
-        let delivering_to = lock(&self.delivering_to).clone();
+        let delivering_to = lock_ignoring_poison(&self.delivering_to).clone();
         let kept = totals.into_iter().filter(|(uid, _)| target.is_none_or(|target| target == *uid));
         let view = |(uid, totals): (Uid, HintTotals)| HintView {
             target: name(uid),
@@ -307,14 +307,14 @@ async fn deliver_hint(
         }
         Err(_) => return false,
     }
-    let digest = Digest::from_object(&record::stored_key(key), object);
+    let digest = Digest::from_object(&record::build_stored_key(key), object);
     let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
     matches!(dropped, Ok(Ok(())))
 }
 
 /// Reads a page of hints for `target`. Corrupt hints are dropped, because they cannot be delivered.
 /// Anti-entropy later repairs the writes that they contained.
-async fn read_page(
+async fn read_hint_page(
     node: &Arc<Node>,
     target: Uid,
     mut after: Option<Key>,
@@ -322,13 +322,13 @@ async fn read_page(
     loop {
         let store = node.store.clone();
         // This reads from disk, so keep it off the request threads.
-        let page = move || store.hints(target, after.as_ref(), WINDOW_MAX);
+        let page = move || store.list_hints(target, after.as_ref(), WINDOW_MAX);
         let page = blocking::spawn(page).await.ok()?.ok()?; // a storage failure stops the node anyway
         let last = page.last().map(|(key, _)| key.clone());
         let (damaged, intact): (Vec<_>, Vec<_>) =
             page.into_iter().partition(|(_, object)| object.is_partial());
         for (key, object) in &damaged {
-            let digest = Digest::from_object(&record::stored_key(key), object);
+            let digest = Digest::from_object(&record::build_stored_key(key), object);
             node.store.drop_hint(target, key.clone(), Some(digest)).await.ok()?.ok()?;
         }
         if !intact.is_empty() || damaged.is_empty() {
@@ -341,13 +341,13 @@ async fn read_page(
 /// Drops all hints for `target`, and records that `target` is missing writes until it completes
 /// anti-entropy. Until then, `target` is not considered in sync, and the nodes that hold the
 /// missing writes are not considered safe to remove.
-async fn drop_all(node: &Arc<Node>, target: Uid) {
+async fn drop_all_hints(node: &Arc<Node>, target: Uid) {
     let totals = node.store.hint_totals();
     let keeps_some = totals.get(&target).is_some_and(|totals| totals.keys > 0);
     if keeps_some && !matches!(node.store.record_overflow(target).await, Ok(Ok(()))) {
         return;
     }
-    while let Some(page) = read_page(node, target, None).await
+    while let Some(page) = read_hint_page(node, target, None).await
         && !page.is_empty()
     {
         for (key, _) in page {
@@ -373,13 +373,13 @@ async fn hand_off_hint(
         let keeper = keepers.find(up).ok_or("no other node is up to take over the hint")?;
         let encoded = object.encode().into();
         let kept = store_hint_remote(cluster, keeper, target, key, encoded, until).await;
-        kept.map_err(|error| format!("{}: {}", cluster.name_of(keeper), error.text()))?;
+        kept.map_err(|error| format!("{}: {}", cluster.name_of(keeper), error.describe()))?;
     }
-    let digest = Digest::from_object(&record::stored_key(key), object);
+    let digest = Digest::from_object(&record::build_stored_key(key), object);
     let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
     dropped.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

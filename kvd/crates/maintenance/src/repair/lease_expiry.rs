@@ -37,11 +37,11 @@ const SCAN_PAGE_SIZE: usize = 1024;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Expires leases until the node stops.
-pub async fn run(node: Arc<Node>, tree: Arc<MerkleTree>) {
-    tokio::join!(delete_expired(&node), scan_periodically(&node, &tree));
+pub async fn run_lease_expiry(node: Arc<Node>, tree: Arc<MerkleTree>) {
+    tokio::join!(run_expiry_loop(&node), run_lease_scan_loop(&node, &tree));
 }
 
-async fn scan_periodically(node: &Arc<Node>, tree: &MerkleTree) {
+async fn run_lease_scan_loop(node: &Arc<Node>, tree: &MerkleTree) {
     loop {
         let is_needed = node
             .cluster()
@@ -55,15 +55,19 @@ async fn scan_periodically(node: &Arc<Node>, tree: &MerkleTree) {
     }
 }
 
-async fn delete_expired(node: &Arc<Node>) {
+async fn run_expiry_loop(node: &Arc<Node>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(cluster) = node.cluster() else { continue };
         let now = clock::now();
         let mut due = Vec::new();
         for (key, lease) in node.leases.expired() {
-            let replica_sets =
-                preference::replica_sets(&cluster.history, key.keyspace(), key.token(), None);
+            let replica_sets = preference::compute_replica_sets(
+                &cluster.history,
+                key.keyspace(),
+                key.token(),
+                None,
+            );
             let primaries =
                 replica_sets.map(|replica_sets| replica_sets.primaries).unwrap_or_default();
             let Some(rank) = primaries.iter().position(|uid| *uid == node.uid) else {
@@ -103,7 +107,7 @@ async fn scan_for_leases(node: &Arc<Node>, tree: &MerkleTree) {
             };
             Ok(page.into_iter().map(with_copy).collect::<Vec<_>>())
         };
-        let Ok(page) = tree.read(read).await else { return };
+        let Ok(page) = tree.run_blocking_read(read).await else { return };
         let Some((last, _)) = page.last() else { return };
         after = Some(last.clone());
         for ((_, key), copy) in page {

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use kvd_cluster::node::wire::key_from_peer;
-use kvd_cluster::store_errors::store_failure;
+use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::KeyspaceId;
 use kvd_core::repair::anti_entropy::{self, KeyRange, SPANS_MAX};
 use kvd_core::repair::merkle::{self, Leaf, Span};
@@ -65,34 +65,35 @@ impl MerkleTree {
         }
         let began = clock::now();
         let done = self.store.checkpoint().await;
-        done.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))?;
+        done.map_err(|_| errors::storage_writer_exited())?
+            .map_err(|error| store_error_to_failure(&error))?;
         *last = Some((began, began.elapsed()));
         Ok(())
     }
 
     /// Returns the hashes of `spans` in a keyspace's tree.
-    pub async fn hashes(
+    pub async fn read_hashes(
         &self,
         keyspace: KeyspaceId,
         spans: Vec<Span>,
     ) -> Result<Vec<u128>, Failure> {
-        self.read(move |store| store.merkle_hashes(keyspace, &spans)).await
+        self.run_blocking_read(move |store| store.merkle_hashes(keyspace, &spans)).await
     }
 
     /// Reads the digests of the records in a key range within a Merkle leaf. Stops after
     /// approximately `limit` records.
-    pub async fn digests(
+    pub async fn read_digests(
         &self,
         keyspace: KeyspaceId,
         leaf_index: u32,
         (after, through): KeyRange,
         limit: usize,
     ) -> Result<DigestPage, Failure> {
-        self.read(move |store| {
+        self.run_blocking_read(move |store| {
             let (mut all, mut after) = (DigestPage::default(), after);
             loop {
                 let page =
-                    store.digests(keyspace, leaf_index, (after.as_ref(), through.as_ref()))?;
+                    store.list_digests(keyspace, leaf_index, (after.as_ref(), through.as_ref()))?;
                 all.records.extend(page.records);
                 all.has_more = page.has_more;
                 if !all.has_more || all.records.len() >= limit {
@@ -113,11 +114,12 @@ impl MerkleTree {
         leaf_index: u32,
     ) -> Result<bool, Failure> {
         let span = Span { first: leaf_index, leaves: 1 };
-        let stored = self.hashes(keyspace, vec![span]).await?;
+        let stored = self.read_hashes(keyspace, vec![span]).await?;
         let mut leaf = Leaf::default();
         let mut after = None;
         loop {
-            let listed = self.digests(keyspace, leaf_index, (after, None), DIGESTS_MAX).await?;
+            let listed =
+                self.read_digests(keyspace, leaf_index, (after, None), DIGESTS_MAX).await?;
             listed.records.iter().for_each(|(_, digest)| leaf.add(*digest));
             let last = listed.records.last().filter(|_| listed.has_more);
             after = last.and_then(|(key, _)| key_from_peer(keyspace.0, key.clone()).ok());
@@ -125,37 +127,37 @@ impl MerkleTree {
                 break;
             }
         }
-        Ok(stored != merkle::span_hashes(&[span], [(leaf_index, leaf)]))
+        Ok(stored != merkle::compute_span_hashes(&[span], [(leaf_index, leaf)]))
     }
 
     /// Recomputes the hashes of the given Merkle leaves from their records. Returns the number of
     /// leaves whose stored hash was incorrect.
-    pub async fn rebuild(
+    pub async fn rebuild_leaves(
         &self,
         keyspace: KeyspaceId,
         leaf_indexes: Vec<u32>,
     ) -> Result<u64, Failure> {
-        self.read(move |store| store.rebuild_leaves(keyspace, &leaf_indexes)).await
+        self.run_blocking_read(move |store| store.rebuild_leaves(keyspace, &leaf_indexes)).await
     }
 
     /// Runs `work` against the store on a blocking thread, subject to the limit on concurrent
     /// reads.
-    pub async fn read<T: Send + 'static>(
+    pub async fn run_blocking_read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Failure> {
         let _permit = self.reads.acquire().await;
         let store = self.store.clone();
         let done = blocking::spawn(move || work(&store)).await;
-        done.map_err(|_| errors::internal("a Merkle tree read was aborted"))?
-            .map_err(|error| store_failure(&error))
+        done.map_err(|_| errors::internal_error("a Merkle tree read was aborted"))?
+            .map_err(|error| store_error_to_failure(&error))
     }
 
     // === Requests from peers ===
 
     /// Handles a peer's request for Merkle hashes.
     pub async fn handle_hashes_request(&self, request: TreeCall) -> Result<TreeAnswer, Failure> {
-        let spans = request.spans.iter().map(|span| Span::checked(span.first, span.leaves));
+        let spans = request.spans.iter().map(|span| Span::try_new(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();
         let fit = |spans: &Vec<Span>| {
             spans.len() <= SPANS_MAX && spans.is_sorted_by(|span, next| span.end() <= next.first)
@@ -170,7 +172,7 @@ impl MerkleTree {
         if request.fresh {
             self.refresh().await?;
         }
-        let sums = self.hashes(KeyspaceId(request.keyspace), spans).await?;
+        let sums = self.read_hashes(KeyspaceId(request.keyspace), spans).await?;
         let sums = sums.into_iter().map(|sum| Bytes::copy_from_slice(&sum.to_be_bytes()));
         Ok(TreeAnswer { sums: sums.collect(), ballots: self.store.max_promised_time() })
     }
@@ -181,7 +183,7 @@ impl MerkleTree {
         request: DigestsCall,
     ) -> Result<DigestsAnswer, Failure> {
         let keyspace = KeyspaceId(request.keyspace);
-        if Span::checked(request.place, 1).is_none() {
+        if Span::try_new(request.place, 1).is_none() {
             return Err(errors::invalid_argument(
                 "Merkle tree leaf out of range",
                 request.place.to_string(),
@@ -191,9 +193,9 @@ impl MerkleTree {
             true => Ok(None),
             false => key_from_peer(request.keyspace, key).map(Some),
         };
-        let stretch = (end(request.after_key)?, end(request.through_key)?);
+        let key_range = (end(request.after_key)?, end(request.through_key)?);
         let limit = if request.runs { DIGESTS_MAX } else { 1 };
-        let page = self.digests(keyspace, request.place, stretch, limit).await?;
+        let page = self.read_digests(keyspace, request.place, key_range, limit).await?;
         let to_wire = |key, digest: u128| {
             let digest = Bytes::copy_from_slice(&digest.to_be_bytes());
             KeyDigest { key, digest }

@@ -3,8 +3,8 @@
 
 use super::scheduler::RepairScheduler;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::presence::state_of;
-use kvd_cluster::node::wire::layout_ref;
+use kvd_cluster::node::presence::get_member_state;
+use kvd_cluster::node::wire::layout_to_ref;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::health::arc::{ARC_BITS, HintsByArc, MemberReport, PartitionLags, ReplicaLag};
 use kvd_core::health::lag::{self, DataGap, HintStats, LagReport, SyncStatus};
@@ -40,7 +40,7 @@ pub async fn count_existing_hints(node: Arc<Node>) {
 
 /// Handles a `GetPartitions` request by combining the reports of all members into the status of
 /// each partition in a keyspace.
-pub async fn handle_request(
+pub async fn handle_partitions_request(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     request: GetPartitionsRequest,
 ) -> Result<PartitionsReply, Failure> {
@@ -49,19 +49,22 @@ pub async fn handle_request(
     let keyspace = cluster.keyspace(&request.keyspace)?;
     let node_filter = match request.node.as_str() {
         "" => None,
-        name => Some(layout.member_named(name).ok_or_else(|| errors::node_unknown(name))?.uid),
+        name => Some(layout.member_named(name).ok_or_else(|| errors::node_not_found(name))?.uid),
     };
     let reports = collect_reports((node, repair), &cluster).await?;
     let joined = PartitionLags::new(&reports);
-    let states: BTreeMap<Uid, NodeState> =
-        layout.members().iter().map(|it| (it.uid, state_of(node, &cluster, it.uid))).collect();
+    let states: BTreeMap<Uid, NodeState> = layout
+        .members()
+        .iter()
+        .map(|it| (it.uid, get_member_state(node, &cluster, it.uid)))
+        .collect();
     let (bits, n) = (layout.partition_bits(), keyspace.n);
     let view = |partition: u32| {
         let members: Vec<&Member> = layout.replicas(n, partition).collect();
         let uids: Vec<Uid> = members.iter().map(|member| member.uid).collect();
         let replica = |member: &&Member| {
             let lag = joined.lag(member.uid, partition, bits, &uids);
-            replica_view(member, states[&member.uid], lag)
+            build_replica_view(member, states[&member.uid], lag)
         };
         let replicas: Vec<ReplicaView> = members.iter().map(replica).collect();
         let live = replicas.iter().filter(|replica| replica.state() == NodeState::Up);
@@ -80,7 +83,7 @@ pub async fn handle_request(
     Ok(PartitionsReply {
         viewpoint: node.name(),
         observed_at_ms: clock::now_ms(),
-        layout: Some(layout_ref(layout)),
+        layout: Some(layout_to_ref(layout)),
         keyspace: keyspace.name.clone(),
         n: n.into(),
         partition_bits: bits,
@@ -96,8 +99,8 @@ pub async fn handle_request(
 
 /// Builds this node's part of a partition report, which contains its hint counts and anti-entropy
 /// results.
-pub fn local_report(node: &Node, repair: &RepairScheduler) -> NodePartitions {
-    let (totals, arcs) = node.store.hint_arcs();
+pub fn build_local_report(node: &Node, repair: &RepairScheduler) -> NodePartitions {
+    let (totals, arcs) = node.store.hint_counts_by_arc();
     let kept = |(target, arcs): (Uid, BTreeMap<u16, HintStats>)| ArcsKept {
         target_uid: target.to_bytes().to_vec().into(),
         arc: arcs.keys().copied().map(u32::from).collect(),
@@ -108,13 +111,13 @@ pub fn local_report(node: &Node, repair: &RepairScheduler) -> NodePartitions {
     NodePartitions {
         hints: hint_totals_to_wire(node, totals),
         arcs: arcs.into_iter().map(kept).collect(),
-        checks: repair.checks(),
-        last_words: last_known_stats(node),
+        checks: repair.latest_results(),
+        last_words: collect_last_known_stats(node),
     }
 }
 
 /// Returns the last statistics that this node received from each unreachable member.
-fn last_known_stats(node: &Node) -> Vec<LastWord> {
+fn collect_last_known_stats(node: &Node) -> Vec<LastWord> {
     let Ok(cluster) = node.cluster() else { return Vec::new() };
     let away = cluster.peers.values().filter(|peer| !peer.is_usable());
     let to_last_report = |peer: &Arc<Peer>| {
@@ -132,7 +135,7 @@ fn last_known_stats(node: &Node) -> Vec<LastWord> {
 
 /// Finds the writes that each surviving node is known to be missing from each `dead` node. The
 /// result is keyed by (surviving node, dead node).
-pub async fn gaps(
+pub async fn find_data_gaps(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     cluster: &Cluster,
     dead: &[Uid],
@@ -143,7 +146,8 @@ pub async fn gaps(
     };
     let body = call::Body::Partitions(PartitionsCall {});
     let answers =
-        survey::call_all_members(node, cluster, body, || local_report(node, repair), extract).await;
+        survey::call_all_members(node, cluster, body, || build_local_report(node, repair), extract)
+            .await;
     let (members, now_ms) = (cluster.history.members(), clock::now_ms());
     let mut last_reports: BTreeMap<Uid, (u64, LagReport)> = BTreeMap::new();
     for entry in answers.iter().filter_map(|it| it.1.as_ref().ok()).flat_map(|it| &it.last_words) {
@@ -167,7 +171,7 @@ pub async fn gaps(
     let pairs = left.flat_map(|of| dead.iter().map(move |dead| (of, *dead)));
     let found = pairs.filter_map(|(of, dead)| {
         let reported_at_ms = last_reports.get(&dead).map_or(0, |(at_ms, _)| *at_ms);
-        Some(((of, dead), lag::find_gap(of, (dead, reported_at_ms), &report)?))
+        Some(((of, dead), lag::find_data_gap(of, (dead, reported_at_ms), &report)?))
     });
     found.collect()
 }
@@ -182,7 +186,7 @@ async fn collect_reports(
     };
     let body = call::Body::Partitions(PartitionsCall {});
     let answers =
-        survey::call_members(node, "", body, || local_report(node, repair), extract).await?;
+        survey::call_members(node, "", body, || build_local_report(node, repair), extract).await?;
     let reports = answers.into_iter().filter_map(|(name, outcome)| {
         let uid = cluster.layout.member_named(&name)?.uid;
         Some(MemberReport { node: uid, name, report: outcome.ok().map(parse_report) })
@@ -203,7 +207,7 @@ fn parse_report(answer: NodePartitions) -> (LagReport, HintsByArc) {
     (to_lag_report(&answer.hints, &answer.checks, clock::now_ms()), arcs.collect())
 }
 
-fn replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> ReplicaView {
+fn build_replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> ReplicaView {
     let ReplicaLag { since_ms, keys, bytes, is_complete: known, checked_at_ms, differing } = lag;
     ReplicaView {
         node: member.name.clone(),

@@ -12,7 +12,7 @@ use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::read_eligibility;
-use kvd_core::repair::anti_entropy::shared_spans;
+use kvd_core::repair::anti_entropy::find_shared_spans;
 use kvd_net::errors::Failure;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
@@ -67,7 +67,7 @@ struct PeerRepairState {
 impl PeerRepairState {
     /// Returns whether an anti-entropy round that started after `at` found the peer in sync. The
     /// round must have used `layout`, which ensures that it covered every current keyspace.
-    fn has_matched(&self, at: Instant, layout: LayoutId) -> bool {
+    fn has_clean_round_since(&self, at: Instant, layout: LayoutId) -> bool {
         self.last_clean_round.is_some_and(|(matched, under)| matched > at && under == layout)
     }
 
@@ -77,16 +77,16 @@ impl PeerRepairState {
     fn is_due(
         &self,
         interval: Option<Duration>,
-        (withdrawn, layout): (Option<Instant>, LayoutId),
+        (revoked_at, layout): (Option<Instant>, LayoutId),
         up_since_ms: u64,
         now: Instant,
     ) -> bool {
         let is_scheduled =
             self.peer_up_since_ms != up_since_ms || self.due.is_none_or(|due| due <= now);
-        let needs_catch_up = withdrawn.is_some_and(|withdrawn| {
-            let untried = self.started_at.is_none_or(|began| began < withdrawn)
+        let needs_catch_up = revoked_at.is_some_and(|revoked_at| {
+            let untried = self.started_at.is_none_or(|began| began < revoked_at)
                 || self.last_clean_round.is_some_and(|(_, under)| under != layout);
-            !self.has_matched(withdrawn, layout) && (untried || is_scheduled)
+            !self.has_clean_round_since(revoked_at, layout) && (untried || is_scheduled)
         });
         self.is_requested || (interval.is_some() && is_scheduled) || needs_catch_up
     }
@@ -114,10 +114,10 @@ impl RepairScheduler {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
-            let withdrawn =
+            let revoked_at =
                 (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
-            if let Some(at) = withdrawn {
-                let matched = self.matched_since(at, cluster.layout.id());
+            if let Some(at) = revoked_at {
+                let matched = self.peers_in_sync_since(at, cluster.layout.id());
                 restore_read_eligibility(node, &cluster, at, &matched).await;
             }
             for peer in cluster.peers.values() {
@@ -130,9 +130,9 @@ impl RepairScheduler {
                     continue;
                 }
                 let is_due = {
-                    let mut pairs = lock(&self.pairs);
+                    let mut pairs = lock_ignoring_poison(&self.pairs);
                     let pair = pairs.entry(peer.uid).or_default();
-                    pair.is_due(self.interval, (withdrawn, layout), connected_ms, clock::now())
+                    pair.is_due(self.interval, (revoked_at, layout), connected_ms, clock::now())
                 };
                 if is_due {
                     self.run_round(&cluster, peer, connected_ms).await;
@@ -146,25 +146,28 @@ impl RepairScheduler {
         let node = &self.node;
         let began = clock::now();
         let began_ms = clock::now_ms();
-        self.with_pair(peer.uid, |pair| {
+        self.with_peer_state(peer.uid, |pair| {
             (pair.is_requested, pair.peer_up_since_ms) = (false, up_since_ms);
             pair.started_at = Some(began);
             pair.view.running = true;
             (pair.view.started_at_ms, pair.view.repaired_last) = (began_ms, 0);
         });
         let on_repaired = |keys| {
-            self.with_pair(peer.uid, |pair| {
+            self.with_peer_state(peer.uid, |pair| {
                 pair.view.repaired += keys;
                 pair.view.repaired_last += keys;
             });
         };
         let mut round =
             AntiEntropyRound::new((node, &self.tree), cluster, peer, Some(&on_repaired));
-        let outcome = round.compare().await;
+        let outcome = round.compare_and_repair().await;
         let error = match outcome {
             Err(why) => why,
             Ok(()) if round.unrepaired > 0 => {
-                format!("failed to repair {} divergent keys: {}", round.unrepaired, round.why)
+                format!(
+                    "failed to repair {} divergent keys: {}",
+                    round.unrepaired, round.last_error
+                )
             }
             Ok(()) => String::new(),
         };
@@ -179,7 +182,7 @@ impl RepairScheduler {
             }
             None => RETRY_DELAY,
         };
-        let repaired = self.with_pair(peer.uid, |pair| {
+        let repaired = self.with_peer_state(peer.uid, |pair| {
             pair.due = Some(began + delay);
             pair.view.running = false;
             pair.view.ended_at_ms = clock::now_ms();
@@ -222,7 +225,7 @@ impl RepairScheduler {
             &self.node,
             &request.node,
             body,
-            || self.handle_local(params),
+            || self.handle_local_call(params),
             extract,
         )
         .await?;
@@ -234,13 +237,13 @@ impl RepairScheduler {
 
     /// Reports the status of anti-entropy on this node, after scheduling a round with every peer if
     /// requested.
-    pub fn handle_local(&self, params: RepairCall) -> RepairView {
+    pub fn handle_local_call(&self, params: RepairCall) -> RepairView {
         let node = &self.node;
         let Ok(cluster) = node.cluster() else { return RepairView::default() };
-        let sharing = self.sharing_peers(&cluster);
+        let sharing = self.peers_sharing_partitions(&cluster);
         let peers = sharing.iter().filter_map(|uid| cluster.peers.get(uid));
         let pair = |peer: &Arc<Peer>| {
-            let mut view = self.with_pair(peer.uid, |pair| {
+            let mut view = self.with_peer_state(peer.uid, |pair| {
                 pair.is_requested |= params.start;
                 pair.view.clone()
             });
@@ -260,17 +263,17 @@ impl RepairScheduler {
 
     /// Returns the peers that were found to be in sync by a round that started after `at` and used
     /// `layout`.
-    fn matched_since(&self, at: Instant, layout: LayoutId) -> BTreeSet<Uid> {
-        let pairs = lock(&self.pairs);
-        let matched = pairs.iter().filter(|(_, pair)| pair.has_matched(at, layout));
+    fn peers_in_sync_since(&self, at: Instant, layout: LayoutId) -> BTreeSet<Uid> {
+        let pairs = lock_ignoring_poison(&self.pairs);
+        let matched = pairs.iter().filter(|(_, pair)| pair.has_clean_round_since(at, layout));
         matched.map(|(uid, _)| *uid).collect()
     }
 
     /// Returns the latest anti-entropy result for each peer that shares partitions with this node.
-    pub fn checks(&self) -> Vec<PairCheck> {
+    pub fn latest_results(&self) -> Vec<PairCheck> {
         let Ok(cluster) = self.node.cluster() else { return Vec::new() };
         let check = |uid: Uid| {
-            let pair = self.with_pair(uid, |pair| pair.clone());
+            let pair = self.with_peer_state(uid, |pair| pair.clone());
             let ago_ms = |at: Instant| at.elapsed().as_millis() as u64;
             PairCheck {
                 peer_uid: uid.to_bytes().to_vec().into(),
@@ -280,13 +283,13 @@ impl RepairScheduler {
                 tried_ago_ms: pair.ended_at.map_or(0, |at| ago_ms(at).max(1)),
             }
         };
-        self.sharing_peers(&cluster).into_iter().map(check).collect()
+        self.peers_sharing_partitions(&cluster).into_iter().map(check).collect()
     }
 
     /// Returns the peers that share partitions with this node. The result is cached per layout,
     /// because every heartbeat needs it.
-    fn sharing_peers(&self, cluster: &Cluster) -> Vec<Uid> {
-        let mut known = lock(&self.sharing);
+    fn peers_sharing_partitions(&self, cluster: &Cluster) -> Vec<Uid> {
+        let mut known = lock_ignoring_poison(&self.sharing);
         let layout = &cluster.layout;
         if let Some((id, sharing)) = &*known
             && *id == layout.id()
@@ -297,15 +300,15 @@ impl RepairScheduler {
             layout
                 .tables()
                 .keys()
-                .any(|n| !shared_spans(layout, *n, self.node.uid, *peer).is_empty())
+                .any(|n| !find_shared_spans(layout, *n, self.node.uid, *peer).is_empty())
         };
         let sharing: Vec<Uid> = cluster.peers.keys().copied().filter(shares).collect();
         *known = Some((layout.id(), sharing.clone()));
         sharing
     }
 
-    fn with_pair<T>(&self, peer: Uid, work: impl FnOnce(&mut PeerRepairState) -> T) -> T {
-        work(lock(&self.pairs).entry(peer).or_default())
+    fn with_peer_state<T>(&self, peer: Uid, work: impl FnOnce(&mut PeerRepairState) -> T) -> T {
+        work(lock_ignoring_poison(&self.pairs).entry(peer).or_default())
     }
 }
 
@@ -315,7 +318,7 @@ impl RepairScheduler {
 async fn restore_read_eligibility(
     node: &Arc<Node>,
     cluster: &Cluster,
-    withdrawn: Instant,
+    revoked_at: Instant,
     matched: &BTreeSet<Uid>,
 ) {
     if node.read_eligibility.is_eligible()
@@ -325,9 +328,9 @@ async fn restore_read_eligibility(
     }
     let this = Arc::clone(node);
     let persisted = blocking::spawn(move || {
-        let mut directory = this.identity.directory();
+        let mut directory = this.identity.lock_directory();
         // Stay excluded if the node has lost data again in the meantime.
-        if this.read_eligibility.revoked_at() != withdrawn {
+        if this.read_eligibility.revoked_at() != revoked_at {
             return Ok(false);
         }
         directory.clear_data_loss()?;
@@ -349,7 +352,7 @@ async fn restore_read_eligibility(
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -370,8 +373,8 @@ mod tests {
         assert!(!done.is_due(interval, (None, layout), 7, now));
         assert!(done.is_due(interval, (None, layout), 7, later));
         assert!(done.is_due(interval, (None, layout), 8, now), "the peer has reconnected");
-        let off = |pair: &PeerRepairState, withdrawn| {
-            pair.is_due(None, (Some(withdrawn), layout), 7, now)
+        let off = |pair: &PeerRepairState, revoked_at| {
+            pair.is_due(None, (Some(revoked_at), layout), 7, now)
         };
         assert!(off(&done, now), "this node lost data");
         let tried = PeerRepairState {

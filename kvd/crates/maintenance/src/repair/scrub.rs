@@ -9,7 +9,7 @@ use super::merkle_tree::MerkleTree;
 use bytes::{Buf, Bytes};
 use kvd_cluster::node::{Node, survey};
 use kvd_cluster::replica::corrupt;
-use kvd_cluster::store_errors::store_failure;
+use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Span;
@@ -43,7 +43,7 @@ pub struct ScrubConfig {
 pub struct Scrubber {
     node: Arc<Node>,
     tree: Arc<MerkleTree>,
-    view: Mutex<ScrubView>,
+    lock_view: Mutex<ScrubView>,
     wakeup: Notify,
     config: ScrubConfig,
     /// A lock that is held during each page read and the rate-limiting sleep after it, so that all
@@ -94,7 +94,7 @@ impl Scrubber {
         Arc::new(Self {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
-            view: Mutex::default(),
+            lock_view: Mutex::default(),
             wakeup: Notify::new(),
             config,
             rate_lock: tokio::sync::Mutex::new(()),
@@ -103,7 +103,7 @@ impl Scrubber {
 
     /// Starts a scrub unless one is already running.
     fn start(&self) {
-        let mut view = self.view();
+        let mut view = self.lock_view();
         if !view.running {
             *view = ScrubView {
                 running: true,
@@ -124,7 +124,7 @@ impl Scrubber {
             let now = clock::now_ms();
             let due = schedule.due_at_ms(self.config.interval, now);
             {
-                let mut view = self.view();
+                let mut view = self.lock_view();
                 (view.full_at_ms, view.due_at_ms) = (schedule.full_at_ms, due.unwrap_or(0));
             }
             let left = due.map(|due| Duration::from_millis(due.saturating_sub(now)));
@@ -143,12 +143,12 @@ impl Scrubber {
                 schedule.full_at_ms = schedule.counted_from_ms;
                 schedule.save(store).await;
             }
-            self.finish(outcome, schedule.counted_from_ms);
+            self.record_outcome(outcome, schedule.counted_from_ms);
         }
     }
 
-    fn finish(&self, outcome: Result<(), Failure>, now_ms: u64) {
-        let mut view = self.view();
+    fn record_outcome(&self, outcome: Result<(), Failure>, now_ms: u64) {
+        let mut view = self.lock_view();
         (view.running, view.ended_at_ms) = (false, now_ms);
         match outcome {
             Ok(()) => (view.progress_ratio, view.full_at_ms) = (1.0, now_ms),
@@ -166,7 +166,7 @@ impl Scrubber {
         loop {
             let (page, healed) = self.verify_page(from, Token(u128::MAX)).await?;
             {
-                let mut view = self.view();
+                let mut view = self.lock_view();
                 view.records += page.records;
                 view.bytes += page.bytes;
                 view.bad += page.corrupt_keys.len() as u64;
@@ -174,7 +174,7 @@ impl Scrubber {
             }
             let Some(next) = page.next else { return Ok(()) };
             if let Some((token, ..)) = record::parse_key(&next) {
-                self.view().progress_ratio = token.0 as f64 / u128::MAX as f64;
+                self.lock_view().progress_ratio = token.0 as f64 / u128::MAX as f64;
             }
             from = next;
         }
@@ -186,12 +186,12 @@ impl Scrubber {
     /// A record that cannot be repaired is marked, so that anti-entropy treats it as divergent from
     /// every intact copy.
     pub async fn verify_span(&self, span: Span, until: Instant) -> Result<Option<Span>, Failure> {
-        let (first, last) = span.tokens();
+        let (first, last) = span.token_range();
         let mut from = first.to_bytes().to_vec();
         loop {
             let (page, healed) = self.verify_page(from, last).await?;
             // A leaf rebuilt during a compaction may be missing from the replacement file.
-            let mut compaction = self.node.store.compaction();
+            let mut compaction = self.node.store.subscribe_to_compaction();
             if healed < page.corrupt_keys.len() as u64 && compaction.borrow().running {
                 let ended = compaction.wait_for(|compaction| !compaction.running);
                 let _ = tokio::time::timeout_at(until.into(), ended).await; // the peer requests this span again
@@ -220,8 +220,8 @@ impl Scrubber {
             let store = self.node.store.clone();
             // A page is thousands of cold records, so keep it off the request threads.
             let page = blocking::spawn(move || store.verify_checksums(&from, through)).await;
-            let page = page.map_err(|_| errors::internal("the scrub was aborted"))?;
-            let page = page.map_err(|error| store_failure(&error))?;
+            let page = page.map_err(|_| errors::internal_error("the scrub was aborted"))?;
+            let page = page.map_err(|error| store_error_to_failure(&error))?;
             let seconds = page.bytes as f64 / self.config.bytes_per_second.max(1) as f64;
             tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
             page
@@ -235,16 +235,16 @@ impl Scrubber {
         let mut unhealed: BTreeMap<KeyspaceId, Vec<u32>> = BTreeMap::new();
         for (key, copy) in bad.iter().zip(copies) {
             if !copy.is_ok_and(|copy| !copy.is_partial()) {
-                let marked = self.node.store.expose_corruption(key.clone()).await;
-                let marked = marked.map_err(|_| errors::storage_dropped())?;
-                marked.map_err(|error| store_failure(&error))?;
+                let marked = self.node.store.expose_corruption_to_anti_entropy(key.clone()).await;
+                let marked = marked.map_err(|_| errors::storage_writer_exited())?;
+                marked.map_err(|error| store_error_to_failure(&error))?;
                 let leaf = Span::leaf_of(key.token()).first;
                 unhealed.entry(key.keyspace()).or_default().push(leaf);
             }
         }
         let healed = bad.len() - unhealed.values().map(Vec::len).sum::<usize>();
         for (keyspace, leaves) in unhealed {
-            self.tree.rebuild(keyspace, leaves).await?;
+            self.tree.rebuild_leaves(keyspace, leaves).await?;
         }
         Ok((page, healed as u64))
     }
@@ -256,7 +256,7 @@ impl Scrubber {
             answer::Body::Scrub(view) => Some(view),
             _ => None,
         };
-        let (body, here) = (call::Body::Scrub(params), || self.handle_local(params));
+        let (body, here) = (call::Body::Scrub(params), || self.handle_local_call(params));
         let answers = survey::call_members(&self.node, &request.node, body, here, extract).await?;
         let view = |(node, outcome): (String, Result<ScrubView, String>)| {
             outcome.unwrap_or_else(|error| ScrubView { node, error, ..Default::default() })
@@ -265,15 +265,15 @@ impl Scrubber {
     }
 
     /// Reports the scrub progress on this node, after starting a scrub if requested.
-    pub fn handle_local(&self, params: ScrubCall) -> ScrubView {
+    pub fn handle_local_call(&self, params: ScrubCall) -> ScrubView {
         if params.start {
             self.start();
         }
-        ScrubView { node: self.node.name(), ..self.view().clone() }
+        ScrubView { node: self.node.name(), ..self.lock_view().clone() }
     }
 
-    fn view(&self) -> MutexGuard<'_, ScrubView> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_view(&self) -> MutexGuard<'_, ScrubView> {
+        self.lock_view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_scrub_is_due_one_interval_after_the_last_despite_clock_changes() {
+    fn scrub_is_due_after_one_interval_despite_clock_changes() {
         let schedule = ScrubSchedule { full_at_ms: 5_000, counted_from_ms: 5_000 };
         let interval = Some(Duration::from_secs(10));
         assert_eq!(schedule.due_at_ms(interval, 6_000), Some(15_000));

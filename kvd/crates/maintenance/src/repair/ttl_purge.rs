@@ -53,7 +53,7 @@ struct PurgeRule {
 }
 
 /// An expired record that is eligible for removal according to the local copy.
-struct Candidate {
+struct PurgeCandidate {
     key: Key,
     digest: Digest,
     rule: PurgeRule,
@@ -75,7 +75,7 @@ struct PurgeRound<'a> {
 }
 
 /// Purges expired records until the node stops.
-pub async fn run(node: Arc<Node>, tree: Arc<MerkleTree>) {
+pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
     let mut postponed = None;
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
@@ -83,10 +83,13 @@ pub async fn run(node: Arc<Node>, tree: Arc<MerkleTree>) {
         let now_ms = clock::now_ms();
         let responsive = cluster.peers.keys().copied().filter(|uid| cluster.is_usable(*uid));
         let responsive: BTreeSet<Uid> = responsive.collect();
-        let all_report =
+        let all_members_can_report =
             responsive.len() == cluster.peers.len() && node.read_eligibility.is_eligible();
         let rules = cluster.layout.keyspaces().iter().filter_map(|(id, keyspace)| {
-            Some((*id, PurgeRule::for_keyspace(keyspace, &node, &cluster, now_ms, all_report)?))
+            Some((
+                *id,
+                PurgeRule::for_keyspace(keyspace, &node, &cluster, now_ms, all_members_can_report)?,
+            ))
         });
         let rules: BTreeMap<KeyspaceId, PurgeRule> = rules.collect();
         if postponed.as_ref().is_some_and(|(last, until)| *last == rules && clock::now() < *until) {
@@ -117,8 +120,8 @@ pub(super) async fn report_horizons(
 ) -> Result<ReapAnswer, Failure> {
     let keys = keys.into_iter().map(|it| key_from_peer(it.keyspace, it.key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
-    let had_vote = node.read_eligibility.is_eligible();
-    let horizons = tree.read(move |store| {
+    let was_read_eligible = node.read_eligibility.is_eligible();
+    let horizons = tree.run_blocking_read(move |store| {
         let horizon = |key| Ok(store.horizon(key)?.map_or(0, |(horizon_ms, _)| horizon_ms));
         keys.iter().map(horizon).collect::<Result<Vec<u64>, StoreError>>()
     });
@@ -127,7 +130,7 @@ pub(super) async fn report_horizons(
     if node.cluster()?.layout.id() != cluster.layout.id() {
         return Err(errors::layout_stale());
     }
-    let no_vote = !(had_vote && node.read_eligibility.is_eligible());
+    let no_vote = !(was_read_eligible && node.read_eligibility.is_eligible());
     Ok(ReapAnswer { horizons_ms, no_vote, ..ReapAnswer::default() })
 }
 
@@ -138,11 +141,11 @@ impl PurgeRule {
         node: &Node,
         cluster: &Cluster,
         now_ms: u64,
-        all_report: bool,
+        all_members_can_report: bool,
     ) -> Option<Self> {
         let ttl_max_ms = keyspace.ttl_max_ms;
         let margin = Duration::from_millis(reap::max_clock_skew_ms(ttl_max_ms));
-        if ttl_max_ms == 0 || !clocks_agree(cluster, margin) {
+        if ttl_max_ms == 0 || !is_clock_in_sync_with_majority(cluster, margin) {
             return None;
         }
         let needs_reports =
@@ -151,7 +154,7 @@ impl PurgeRule {
             false => reap::removal_cutoff_ms(ttl_max_ms, now_ms)?,
             // While data moves, a majority of one replica set need not overlap a majority of the other.
             true if !cluster.history.is_settled() => return None,
-            true => reap::horizon_limit_ms(ttl_max_ms, now_ms, all_report)?,
+            true => reap::horizon_limit_ms(ttl_max_ms, now_ms, all_members_can_report)?,
         };
         Some(Self { ttl_max_ms, replicas: keyspace.n, through_ms, needs_reports })
     }
@@ -170,13 +173,13 @@ impl PurgeRound<'_> {
             }
             let read =
                 move |store: &Store| store.expired_keys(after.as_ref(), through_ms, KEYS_MAX);
-            let page = self.tree.read(read).await?;
+            let page = self.tree.run_blocking_read(read).await?;
             let Some(last) = page.last().cloned() else { return Ok(()) };
             after = Some(last);
-            let mut candidates = self.candidates(page).await?;
+            let mut candidates = self.select_candidates(page).await?;
             self.collect_reports(&mut candidates).await;
             let mut removals = Vec::with_capacity(candidates.len());
-            for Candidate { key, digest, rule, reports } in candidates {
+            for PurgeCandidate { key, digest, rule, reports } in candidates {
                 if !rule.needs_reports
                     || reap::can_remove_expired(
                         &reports,
@@ -199,14 +202,17 @@ impl PurgeRound<'_> {
     /// The index reflects only the last checkpoint, so a key may have been overwritten since.
     /// Removing the newer write would resurrect the value that it replaced. This function therefore
     /// checks the current record, and the removal is conditional on that record's digest.
-    async fn candidates(&mut self, page: Vec<(u64, Key)>) -> Result<Vec<Candidate>, Failure> {
+    async fn select_candidates(
+        &mut self,
+        page: Vec<(u64, Key)>,
+    ) -> Result<Vec<PurgeCandidate>, Failure> {
         let due = page.into_iter().filter_map(|(ends_ms, key)| {
             let rule = *self.rules.get(&key.keyspace())?;
             (ends_ms <= rule.through_ms).then_some((key, rule))
         });
         let due: Vec<(Key, PurgeRule)> = due.collect();
-        let had_vote = self.node.read_eligibility.is_eligible();
-        let current = self.tree.read(move |store| {
+        let was_read_eligible = self.node.read_eligibility.is_eligible();
+        let current = self.tree.run_blocking_read(move |store| {
             let current = due.into_iter().map(|(key, rule)| match rule.needs_reports {
                 true => Ok((store.horizon(&key)?, key, rule)),
                 false => Ok((store.expiry(&key)?, key, rule)),
@@ -214,13 +220,13 @@ impl PurgeRound<'_> {
             current.collect::<Result<Vec<_>, StoreError>>()
         });
         let current = current.await?;
-        let votes = had_vote && self.node.read_eligibility.is_eligible();
+        let is_read_eligible = was_read_eligible && self.node.read_eligibility.is_eligible();
         let mut candidates = Vec::with_capacity(current.len());
         for (record, key, rule) in current {
             match record {
                 Some((horizon_ms, digest)) if horizon_ms <= rule.through_ms => {
-                    let reports = vec![ExpiryReport { horizon_ms, is_eligible: votes }];
-                    candidates.push(Candidate { key, digest, rule, reports });
+                    let reports = vec![ExpiryReport { horizon_ms, is_eligible: is_read_eligible }];
+                    candidates.push(PurgeCandidate { key, digest, rule, reports });
                 }
                 Some(_) => self.has_kept_records = true,
                 None => {}
@@ -231,12 +237,12 @@ impl PurgeRound<'_> {
 
     /// Requests expiry reports from the other replicas of each candidate key, and attaches them to
     /// the candidates.
-    async fn collect_reports(&mut self, candidates: &mut [Candidate]) {
+    async fn collect_reports(&mut self, candidates: &mut [PurgeCandidate]) {
         let mut indexes_by_peer: BTreeMap<Uid, Vec<usize>> = BTreeMap::new();
         for (index, it) in candidates.iter_mut().enumerate().filter(|(_, it)| it.rule.needs_reports)
         {
             let replicas =
-                preference::primaries(&self.cluster.layout, it.rule.replicas, it.key.token());
+                preference::find_primaries(&self.cluster.layout, it.rule.replicas, it.key.token());
             if !replicas.contains(&self.node.uid) {
                 it.reports.clear(); // a stray copy is handed over to the replicas instead
                 continue;
@@ -256,7 +262,7 @@ impl PurgeRound<'_> {
                 key: key.bytes().clone(),
                 ..Tombstone::default()
             });
-            request_reports(self.cluster, *peer, keys.collect())
+            request_expiry_reports(self.cluster, *peer, keys.collect())
         });
         let responses = join_all(requests.collect::<Vec<_>>()).await;
         for ((peer, indexes), response) in calls.into_iter().zip(responses) {
@@ -271,7 +277,11 @@ impl PurgeRound<'_> {
     }
 }
 
-async fn request_reports(cluster: &Cluster, from: Uid, keys: Vec<Tombstone>) -> Option<ReapAnswer> {
+async fn request_expiry_reports(
+    cluster: &Cluster,
+    from: Uid,
+    keys: Vec<Tombstone>,
+) -> Option<ReapAnswer> {
     let (count, bytes) = (keys.len(), keys.iter().map(|it| it.key.len()).sum());
     let layout_id = cluster.layout.id().to_bytes().to_vec().into();
     let request = ReapCall { tombstones: keys, horizons: true, layout_id, ..ReapCall::default() };
@@ -284,7 +294,7 @@ async fn request_reports(cluster: &Cluster, from: Uid, keys: Vec<Tombstone>) -> 
 
 /// Returns whether a majority of members, including this node, have clocks within `margin / 2` of
 /// this node's clock.
-fn clocks_agree(cluster: &Cluster, margin: Duration) -> bool {
+fn is_clock_in_sync_with_majority(cluster: &Cluster, margin: Duration) -> bool {
     let differs = cluster.peers.values().map(|peer| peer.clock_skew());
     let agree = 1 + differs.flatten().filter(|by| *by <= margin / 2).count();
     2 * agree > cluster.peers.len() + 1

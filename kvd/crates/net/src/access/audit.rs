@@ -2,7 +2,7 @@
 //! It is stored in the data directory of the node that received the request.
 
 use kvd_runtime::clock;
-use kvd_runtime::permissions::private_file;
+use kvd_runtime::permissions::private_file_options;
 use proto::error::{code_name, detail};
 use serde::Serialize;
 use std::fs::File;
@@ -60,10 +60,16 @@ impl AuditLog {
 
     /// Appends an entry. If the write fails, the entry goes to the server log instead, because an
     /// administrative change must not depend on this file being writable.
-    pub fn record(&self, caller: Caller<'_>, what: &str, on: &str, outcome: Result<(), &Status>) {
+    pub fn record(
+        &self,
+        caller: Caller<'_>,
+        action: &str,
+        target: &str,
+        outcome: Result<(), &Status>,
+    ) {
         let truncate = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
         let detail = outcome.err().and_then(detail);
-        let why = match (&detail, outcome) {
+        let reason = match (&detail, outcome) {
             (Some(detail), _) => detail.what.as_str(),
             (None, Err(status)) => status.message(),
             (None, Ok(())) => "",
@@ -72,14 +78,14 @@ impl AuditLog {
             at_ms: clock::now_ms(),
             who: caller.name.unwrap_or("anybody"),
             from: caller.from.map(|from| from.to_string()).unwrap_or_default(),
-            what,
-            on: &truncate(on),
+            what: action,
+            on: &truncate(target),
             outcome: match (&detail, outcome) {
                 (_, Ok(())) => "done",
                 (Some(detail), Err(_)) => code_name(detail.code()),
                 (None, Err(_)) => "FAILED",
             },
-            why: &truncate(why),
+            why: &truncate(reason),
         };
         let Ok(mut text) = serde_json::to_vec(&line) else { return };
         text.push(b'\n');
@@ -100,7 +106,7 @@ impl AuditLog {
         }
         let file = match &mut *open {
             Some(file) => file,
-            none => none.insert(private_file().create(true).append(true).open(path)?),
+            none => none.insert(private_file_options().create(true).append(true).open(path)?),
         };
         // Truncate after a failed write so that a full disk cannot leave a partial line.
         let length = file.metadata()?.len();
@@ -118,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_record_action_and_outcome_and_file_is_rotated() {
+    fn audit_log_records_actions_and_rotates_at_size_limit() {
         let dir = tempfile::tempdir().unwrap();
         let audit = AuditLog::new(dir.path());
         audit.record(Caller::default(), "drain", "n2", Ok(()));

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// A permission level. The levels are ordered: `Admin` includes `Write`, which includes `Read`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Right {
+pub enum Permission {
     /// Allows gets and scans.
     Read,
     /// Allows gets, scans, puts and deletes.
@@ -21,7 +21,7 @@ pub enum Right {
     Admin,
 }
 
-impl Right {
+impl Permission {
     /// Returns the permission's name as written in the access file.
     pub fn name(self) -> &'static str {
         match self {
@@ -39,7 +39,7 @@ const ANY_KEYSPACE: &str = "*";
 /// client is allowed to do everything.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Access {
-    map: Option<BTreeMap<String, BTreeMap<String, Right>>>,
+    map: Option<BTreeMap<String, BTreeMap<String, Permission>>>,
 }
 
 /// An error that occurred while loading the access file.
@@ -75,11 +75,11 @@ impl Access {
     }
 
     fn parse(file: &Path, text: &str) -> Result<Self, AccessError> {
-        let map: BTreeMap<String, BTreeMap<String, Right>> = toml::from_str(text)
+        let map: BTreeMap<String, BTreeMap<String, Permission>> = toml::from_str(text)
             .map_err(|error| AccessError::Parse(file.to_owned(), error.to_string()))?;
         for (name, rights) in &map {
-            let is_scoped_admin = |(keyspace, right): &(&String, &Right)| {
-                **right == Right::Admin && keyspace.as_str() != ANY_KEYSPACE
+            let is_scoped_admin = |(keyspace, right): &(&String, &Permission)| {
+                **right == Permission::Admin && keyspace.as_str() != ANY_KEYSPACE
             };
             if let Some((keyspace, _)) = rights.iter().find(is_scoped_admin) {
                 return Err(AccessError::KeyspaceScopedAdmin(
@@ -90,7 +90,8 @@ impl Access {
             }
         }
         let access = Self { map: Some(map) };
-        let is_admin = |name: &String| access.right(name, ANY_KEYSPACE) == Some(Right::Admin);
+        let is_admin =
+            |name: &String| access.permission_for(name, ANY_KEYSPACE) == Some(Permission::Admin);
         match access.map.iter().flatten().any(|(name, _)| is_admin(name)) {
             true => Ok(access),
             false => Err(AccessError::NoAdmin(file.to_owned())),
@@ -102,15 +103,20 @@ impl Access {
         self.map.is_some()
     }
 
-    fn right(&self, name: &str, keyspace: &str) -> Option<Right> {
+    fn permission_for(&self, name: &str, keyspace: &str) -> Option<Permission> {
         let rights = self.map.as_ref()?.get(name)?;
         rights.get(keyspace).or_else(|| rights.get(ANY_KEYSPACE)).copied()
     }
 
     /// Checks that the client with certificate name `name` has `right` in `keyspace`.
-    pub fn check(&self, name: Option<&str>, right: Right, keyspace: &str) -> Result<(), Failure> {
+    pub fn check(
+        &self,
+        name: Option<&str>,
+        right: Permission,
+        keyspace: &str,
+    ) -> Result<(), Failure> {
         let keyspace = if keyspace.is_empty() { "default" } else { keyspace };
-        match self.allows(name, right, keyspace) {
+        match self.is_allowed(name, right, keyspace) {
             true => Ok(()),
             false => Err(permission_error(name, right, Some(keyspace))),
         }
@@ -118,9 +124,9 @@ impl Access {
 
     /// Checks that the client is allowed to administer the cluster.
     pub fn check_admin(&self, name: Option<&str>) -> Result<(), Failure> {
-        match self.allows(name, Right::Admin, ANY_KEYSPACE) {
+        match self.is_allowed(name, Permission::Admin, ANY_KEYSPACE) {
             true => Ok(()),
-            false => Err(permission_error(name, Right::Admin, None)),
+            false => Err(permission_error(name, Permission::Admin, None)),
         }
     }
 
@@ -128,15 +134,17 @@ impl Access {
     pub fn check_status_access(&self, name: Option<&str>) -> Result<(), Failure> {
         match self.can_view_status(name) {
             true => Ok(()),
-            false => Err(permission_error(name, Right::Read, None)),
+            false => Err(permission_error(name, Permission::Read, None)),
         }
     }
 
-    fn allows(&self, name: Option<&str>, right: Right, keyspace: &str) -> bool {
+    fn is_allowed(&self, name: Option<&str>, right: Permission, keyspace: &str) -> bool {
         match (&self.map, name) {
             (None, _) => true,
             (Some(_), None) => false,
-            (Some(_), Some(name)) => self.right(name, keyspace).is_some_and(|has| has >= right),
+            (Some(_), Some(name)) => {
+                self.permission_for(name, keyspace).is_some_and(|has| has >= right)
+            }
         }
     }
 
@@ -151,10 +159,10 @@ impl Access {
     }
 }
 
-fn permission_error(name: Option<&str>, right: Right, keyspace: Option<&str>) -> Failure {
+fn permission_error(name: Option<&str>, right: Permission, keyspace: Option<&str>) -> Failure {
     match name {
         None => errors::certificate_required(),
-        Some(name) => errors::not_permitted(name, right.name(), keyspace),
+        Some(name) => errors::permission_denied(name, right.name(), keyspace),
     }
 }
 
@@ -171,35 +179,52 @@ mod tests {
         billing = "read"
     "#;
 
-    fn parse(text: &str) -> Result<Access, AccessError> {
+    fn parse_access_file(text: &str) -> Result<Access, AccessError> {
         Access::parse(Path::new("access.toml"), text)
     }
 
     #[test]
-    fn rights_include_lower_rights_and_named_keyspace_overrides_wildcard() {
-        let access = parse(MAP).unwrap();
-        let may = |name, right, keyspace| access.allows(Some(name), right, keyspace);
-        assert!(may("orders", Right::Write, "orders") && may("orders", Right::Read, "orders"));
-        assert!(may("orders", Right::Read, "billing") && !may("orders", Right::Write, "billing"));
-        assert!(!may("orders", Right::Admin, "*"));
-        assert!(may("audit", Right::Read, "billing") && !may("audit", Right::Read, "orders"));
-        assert!(may("ops", Right::Write, "orders") && may("ops", Right::Admin, "*"));
-        assert!(!may("nobody", Right::Read, "orders") && !access.can_view_status(Some("nobody")));
+    fn permissions_are_cumulative_and_keyspace_entry_overrides_wildcard() {
+        let access = parse_access_file(MAP).unwrap();
+        let is_allowed = |name, right, keyspace| access.is_allowed(Some(name), right, keyspace);
         assert!(
-            !access.allows(None, Right::Read, "orders") && access.can_view_status(Some("audit"))
+            is_allowed("orders", Permission::Write, "orders")
+                && is_allowed("orders", Permission::Read, "orders")
         );
-        assert!(Access::default().allows(None, Right::Admin, "*"));
+        assert!(
+            is_allowed("orders", Permission::Read, "billing")
+                && !is_allowed("orders", Permission::Write, "billing")
+        );
+        assert!(!is_allowed("orders", Permission::Admin, "*"));
+        assert!(
+            is_allowed("audit", Permission::Read, "billing")
+                && !is_allowed("audit", Permission::Read, "orders")
+        );
+        assert!(
+            is_allowed("ops", Permission::Write, "orders")
+                && is_allowed("ops", Permission::Admin, "*")
+        );
+        assert!(
+            !is_allowed("nobody", Permission::Read, "orders")
+                && !access.can_view_status(Some("nobody"))
+        );
+        assert!(
+            !access.is_allowed(None, Permission::Read, "orders")
+                && access.can_view_status(Some("audit"))
+        );
+        assert!(Access::default().is_allowed(None, Permission::Admin, "*"));
     }
 
     #[test]
     fn invalid_access_file_is_rejected_with_an_explanation() {
-        let why = |text| parse(text).unwrap_err().to_string();
-        assert!(why("a = { default = \"read\" }").contains("defines no admin"));
+        let error_message = |text| parse_access_file(text).unwrap_err().to_string();
+        assert!(error_message("a = { default = \"read\" }").contains("defines no admin"));
         assert!(
-            why("a = { default = \"admin\" }").contains("admin rights on keyspace default only")
+            error_message("a = { default = \"admin\" }")
+                .contains("admin rights on keyspace default only")
         );
-        let unknown = why("\na = { default = \"rw\" }");
+        let unknown = error_message("\na = { default = \"rw\" }");
         assert!(unknown.contains("line 2") && unknown.contains("rw"), "{unknown}");
-        assert!(why("a = 1").contains("line 1"));
+        assert!(error_message("a = 1").contains("line 1"));
     }
 }

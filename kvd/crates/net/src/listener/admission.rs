@@ -97,7 +97,7 @@ impl AdmissionControl {
     /// Admits a request, or returns an error if the node is overloaded, drained or shutting down.
     pub fn admit(&self) -> Result<AdmissionPermit<'_>, Failure> {
         self.check_capacity()?;
-        let permit = self.permits.try_acquire().map_err(|_| overloaded())?;
+        let permit = self.permits.try_acquire().map_err(|_| overload_error())?;
         if self.in_flight() > LOADED_CONCURRENCY
             && self.contended.fetch_add(1, Ordering::Relaxed) + 1 == LOADED_REQUESTS
         {
@@ -110,7 +110,7 @@ impl AdmissionControl {
     pub fn check_capacity(&self) -> Result<(), Failure> {
         self.check_accepting()?;
         match self.in_flight() as usize >= self.limit.load(Ordering::Relaxed) {
-            true => Err(overloaded()),
+            true => Err(overload_error()),
             false => Ok(()),
         }
     }
@@ -118,10 +118,10 @@ impl AdmissionControl {
     /// Checks that the node is neither shutting down nor drained, regardless of its load.
     pub fn check_accepting(&self) -> Result<(), Failure> {
         if self.is_stopping() {
-            return Err(errors::shutting_down());
+            return Err(errors::node_shutting_down());
         }
         match &*self.drained.load() {
-            Some(name) => Err(errors::drained(name)),
+            Some(name) => Err(errors::node_drained(name)),
             None => Ok(()),
         }
     }
@@ -153,9 +153,9 @@ impl AdmissionControl {
 
     /// Drains the node if `node_name` is `Some`, and undrains it otherwise. Returns whether the
     /// state changed.
-    pub fn set_drained(&self, named: Option<String>) -> bool {
-        let drains = named.is_some();
-        let changed = self.drained.swap(named.map(Arc::new)).is_some() != drains;
+    pub fn set_drained(&self, node_name: Option<String>) -> bool {
+        let drains = node_name.is_some();
+        let changed = self.drained.swap(node_name.map(Arc::new)).is_some() != drains;
         if changed {
             self.changed.notify_one();
         }
@@ -212,6 +212,6 @@ impl AdmissionControl {
     }
 }
 
-fn overloaded() -> Failure {
-    errors::overloaded("more requests are in flight than the node can complete in time")
+fn overload_error() -> Failure {
+    errors::node_overloaded("more requests are in flight than the node can complete in time")
 }

@@ -40,7 +40,7 @@ pub struct BrowserPolicy {
 
 /// The kind of client that sent an accepted request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Sender {
+pub(super) enum SenderKind {
     /// A client that is not a browser.
     Program,
     /// A browser request that was initiated by the user or by a same-origin page.
@@ -51,48 +51,48 @@ pub(super) enum Sender {
 
 impl BrowserPolicy {
     /// Classifies the sender of a request, or rejects the request.
-    pub(super) fn check<B>(&self, request: &Request<B>) -> Result<Sender, Failure> {
+    pub(super) fn check<B>(&self, request: &Request<B>) -> Result<SenderKind, Failure> {
         let headers = request.headers();
-        let origin = header_text(headers, ORIGIN.as_str());
+        let origin = get_header_str(headers, ORIGIN.as_str());
         if let Some(allowed) = headers.get(ORIGIN).filter(|it| self.origins.contains(it)) {
-            return Ok(Sender::AllowedOrigin(allowed.clone()));
+            return Ok(SenderKind::AllowedOrigin(allowed.clone()));
         }
         // Browsers send this only to localhost and over HTTPS, and neither can be rebound.
-        if let Some(site) = header_text(headers, "sec-fetch-site") {
+        if let Some(site) = get_header_str(headers, "sec-fetch-site") {
             let follows_link = request.method() == Method::GET
-                && header_text(headers, "sec-fetch-dest") == Some("document");
+                && get_header_str(headers, "sec-fetch-dest") == Some("document");
             return match matches!(site, "same-origin" | "none") || follows_link {
-                true => Ok(Sender::Browser),
-                false => Err(failures::cross_origin(origin)),
+                true => Ok(SenderKind::Browser),
+                false => Err(failures::cross_origin_rejected(origin)),
             };
         }
         let authority = request.uri().authority().map(Authority::as_str);
-        let host = authority.or_else(|| header_text(headers, HOST.as_str())).unwrap_or_default();
+        let host = authority.or_else(|| get_header_str(headers, HOST.as_str())).unwrap_or_default();
         match origin {
             Some(origin) if !is_same_origin(origin, host, headers) => {
-                Err(failures::cross_origin(Some(origin)))
+                Err(failures::cross_origin_rejected(Some(origin)))
             }
-            None if !is_unlabeled_browser_read(request) => Ok(Sender::Program),
-            _ if self.is_tls || self.trusts_host(host) => Ok(Sender::Browser),
-            _ => Err(failures::unknown_host(host)),
+            None if !is_unlabeled_browser_read(request) => Ok(SenderKind::Program),
+            _ if self.is_tls || self.trusts_host(host) => Ok(SenderKind::Browser),
+            _ => Err(failures::host_not_allowed(host)),
         }
     }
 
     fn trusts_host(&self, host: &str) -> bool {
-        let Some(name) = host_name(host) else { return false };
+        let Some(name) = parse_host_name(host) else { return false };
         // A name without a dot is an IPv6 address, a local name, or the upstream name of a proxy.
         !name.contains('.')
             || name.parse::<Ipv4Addr>().is_ok()
             || PRIVATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
             || self.hosts.0.iter().any(|allowed| *allowed == name || allowed == "*")
-            || host_name(&self.advertised) == Some(name)
+            || parse_host_name(&self.advertised) == Some(name)
     }
 }
 
-impl Sender {
+impl SenderKind {
     /// Returns the response to a CORS preflight, if the request is a preflight from a configured
     /// origin.
-    pub(super) fn preflight<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
+    pub(super) fn preflight_response<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         if !matches!(self, Self::AllowedOrigin(_)) || request.method() != Method::OPTIONS {
             return None;
         }
@@ -134,7 +134,7 @@ impl Sender {
 
 /// Returns the value of a header. A non-ASCII value is returned as an empty string, so that the
 /// header still counts as present.
-fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn get_header_str<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
@@ -143,7 +143,7 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 /// need a successful preflight.
 fn is_same_origin(origin: &str, host: &str, headers: &HeaderMap) -> bool {
     let Some((_, authority)) = origin.split_once("://") else { return false };
-    let mut hosts = [host].into_iter().chain(header_text(headers, "x-forwarded-host"));
+    let mut hosts = [host].into_iter().chain(get_header_str(headers, "x-forwarded-host"));
     hosts.any(|host| host.eq_ignore_ascii_case(authority))
 }
 
@@ -164,7 +164,7 @@ fn is_unlabeled_browser_read<B>(request: &Request<B>) -> bool {
 }
 
 /// Returns the host part of `HOST[:PORT]`, in lower case and without a trailing dot.
-fn host_name(authority: &str) -> Option<String> {
+fn parse_host_name(authority: &str) -> Option<String> {
     let authority = authority.parse::<Authority>().ok()?;
     Some(authority.host().trim_end_matches('.').to_ascii_lowercase())
 }
@@ -232,7 +232,7 @@ impl FromStr for AllowedHosts {
         let normalize = |name: &str| match name {
             "*" => Some(name.to_owned()),
             _ if name.contains(['*', '@', ':']) => None,
-            _ => host_name(name),
+            _ => parse_host_name(name),
         };
         let expected = "a host name without a port, such as kv.example.net, or *";
         parse_list(list, expected, normalize).map(Self)
@@ -245,7 +245,11 @@ fn parse_list(
     normalize: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>, String> {
     let items = list.split(',').map(str::trim).filter(|item| !item.is_empty());
-    items.map(|item| normalize(item).ok_or_else(|| format!("invalid value {item:?}: expected {expected}"))).collect()
+    items
+        .map(|item| {
+            normalize(item).ok_or_else(|| format!("invalid value {item:?}: expected {expected}"))
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -257,7 +261,7 @@ mod tests {
         let origins: AllowedOrigins =
             "HTTPS://App.example.net:443, http://[::1]:8080".parse().unwrap();
         assert_eq!(origins.0, ["https://app.example.net", "http://[::1]:8080"]);
-        for wrong in [
+        for invalid in [
             "*",
             "null",
             "a.net",
@@ -267,15 +271,15 @@ mod tests {
             "https://a.net:x",
             "ftp://a.net",
         ] {
-            assert!(wrong.parse::<AllowedOrigins>().is_err(), "{wrong}");
+            assert!(invalid.parse::<AllowedOrigins>().is_err(), "{invalid}");
         }
-        for wrong in ["a.net:80", "*.a.net", "http://a.net", "a.net/"] {
-            assert!(wrong.parse::<AllowedHosts>().is_err(), "{wrong}");
+        for invalid in ["a.net:80", "*.a.net", "http://a.net", "a.net/"] {
+            assert!(invalid.parse::<AllowedHosts>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_public_host_name_must_be_advertised_configured_or_proven_by_tls() {
+    fn public_host_name_is_rejected_unless_allowed_or_tls_is_enabled() {
         let accepts = |policy: &BrowserPolicy, host: &str| {
             let request = Request::put("/").header(HOST, host);
             let request = request.header(ORIGIN, format!("http://{host}")).body(()).unwrap();

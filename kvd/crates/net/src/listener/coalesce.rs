@@ -153,7 +153,7 @@ mod tests {
 
     /// Returns the server and client ends of a pipe that buffers `capacity` bytes. The server end
     /// has already read `initial_bytes` from the client.
-    async fn connect(
+    async fn make_stream_pair(
         initial_bytes: &[u8],
         capacity: usize,
     ) -> (CoalescingStream<DuplexStream>, DuplexStream) {
@@ -171,7 +171,7 @@ mod tests {
 
     #[tokio::test]
     async fn coalesced_responses_are_sent_without_another_flush() {
-        let (mut server, mut client) = connect(PREFACE, 100).await;
+        let (mut server, mut client) = make_stream_pair(PREFACE, 100).await;
         write_and_flush(&mut server, b"a").await;
         write_and_flush(&mut server, b"b").await;
         assert!(client.read_u8().now_or_never().is_none());
@@ -182,7 +182,8 @@ mod tests {
 
     #[tokio::test]
     async fn http1_writes_are_not_buffered() {
-        let (mut server, mut client) = connect(b"GET /health HTTP/1.1\r\nHost: a\r\n", 100).await;
+        let (mut server, mut client) =
+            make_stream_pair(b"GET /health HTTP/1.1\r\nHost: a\r\n", 100).await;
         write_and_flush(&mut server, b"a").await;
         assert_eq!(client.read_u8().now_or_never().unwrap().unwrap(), b'a');
     }
@@ -208,7 +209,7 @@ mod tests {
             let writes: Vec<_> = (0_u8..).zip(lengths).map(|(byte, n)| vec![byte; n]).collect();
             let mut received = Vec::new();
             tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-                let (mut server, mut client) = connect(PREFACE, capacity).await;
+                let (mut server, mut client) = make_stream_pair(PREFACE, capacity).await;
                 let serve = async {
                     for bytes in &writes {
                         write_and_flush(&mut server, bytes).await;

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A per-address connection rate limiter.
-pub struct ConnectRate {
+pub struct ConnectRateLimiter {
     interval: Duration,
     /// The burst allowance, expressed as the time that the burst would take at the sustained rate.
     burst: Duration,
@@ -31,7 +31,7 @@ pub struct ConnectRate {
     arrival_times: Mutex<HashMap<IpAddr, Instant>>,
 }
 
-impl ConnectRate {
+impl ConnectRateLimiter {
     /// Creates a limiter that allows each address `per_second` connections per second, plus a burst
     /// of `burst` connections after an idle period. Up to `waiting_max` further connections are
     /// delayed.
@@ -66,31 +66,39 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn address(number: u32) -> IpAddr {
+    fn make_address(number: u32) -> IpAddr {
         std::net::Ipv4Addr::from(number).into()
     }
 
     #[test]
     fn burst_is_immediate_and_later_connections_are_delayed() {
-        let (rate, start) = (ConnectRate::new(NonZeroU32::new(10).unwrap(), 3, 2), Instant::now());
+        let (rate, start) =
+            (ConnectRateLimiter::new(NonZeroU32::new(10).unwrap(), 3, 2), Instant::now());
         let connect = |address, after| rate.reserve(address, start + after);
-        let waits: Vec<_> = (0..6).map(|_| connect(address(1), Duration::ZERO)).collect();
+        let waits: Vec<_> = (0..6).map(|_| connect(make_address(1), Duration::ZERO)).collect();
         let ms = |ms: u32| Some(ms * MS);
         assert_eq!(waits, [ms(0), ms(0), ms(0), ms(100), ms(200), None]);
-        assert_eq!(connect(address(2), Duration::ZERO), ms(0), "other addresses are not delayed");
+        assert_eq!(
+            connect(make_address(2), Duration::ZERO),
+            ms(0),
+            "other addresses are not delayed"
+        );
         // The rejected connection was not counted, so the six admitted ones are paid off after 600
         // ms and the full burst is available again.
-        assert_eq!(connect(address(1), 100 * MS), ms(200));
-        let waits: Vec<_> = (0..4).map(|_| connect(address(1), 600 * MS)).collect();
+        assert_eq!(connect(make_address(1), 100 * MS), ms(200));
+        let waits: Vec<_> = (0..4).map(|_| connect(make_address(1), 600 * MS)).collect();
         assert_eq!(waits, [ms(0), ms(0), ms(0), ms(100)]);
     }
 
     #[test]
     fn expired_addresses_are_pruned() {
         let (rate, start) =
-            (ConnectRate::new(NonZeroU32::new(1000).unwrap(), 1, 1), Instant::now());
+            (ConnectRateLimiter::new(NonZeroU32::new(1000).unwrap(), 1, 1), Instant::now());
         for number in 0..100_000 {
-            assert_eq!(rate.reserve(address(number), start + number * MS), Some(Duration::ZERO));
+            assert_eq!(
+                rate.reserve(make_address(number), start + number * MS),
+                Some(Duration::ZERO)
+            );
         }
         assert!(rate.arrival_times.lock().unwrap().capacity() < 100);
     }

@@ -11,8 +11,8 @@ const UPLOAD_TIMED_OUT: &str = "the request body did not arrive in time";
 /// Returns the error for a request body that did not arrive in time. The handler has not acted on
 /// the request.
 pub fn upload_timed_out(limit: Duration) -> Failure {
-    let why = format!("the upload was still incomplete after {limit:?}");
-    let mut failure = errors::invalid_argument(UPLOAD_TIMED_OUT, why);
+    let reason = format!("the upload was still incomplete after {limit:?}");
+    let mut failure = errors::invalid_argument(UPLOAD_TIMED_OUT, reason);
     failure.advice = "retry over a faster connection, or send a smaller request".into();
     failure
 }
@@ -25,16 +25,16 @@ pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
 
 /// Returns the error for a request whose handler exceeded the time limit. If the request is a
 /// write, it continues in the background.
-pub fn timed_out(limit: Duration) -> Failure {
-    let why = format!("receiving and processing the request took longer than {limit:?}");
-    with_unknown_outcome(ErrorCode::QuorumUnmet, "the request timed out", why)
+pub fn request_timed_out(limit: Duration) -> Failure {
+    let reason = format!("receiving and processing the request took longer than {limit:?}");
+    unknown_outcome_error(ErrorCode::QuorumUnmet, "the request timed out", reason)
 }
 
 /// Returns the error for a request whose handler panicked. The outcome of a write is unknown.
-pub fn panicked() -> Failure {
-    let why = "this is a bug in kvd; the node's log has the details".into();
+pub fn handler_panicked() -> Failure {
+    let reason = "this is a bug in kvd; the node's log has the details".into();
     let mut failure =
-        with_unknown_outcome(ErrorCode::Internal, "the request hit an internal error", why);
+        unknown_outcome_error(ErrorCode::Internal, "the request hit an internal error", reason);
     failure.advice = "report the bug, and read the key to see whether a write was applied".into();
     failure
 }
@@ -43,40 +43,43 @@ pub fn panicked() -> Failure {
 pub fn catch_panic<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> impl Future<Output = Result<T, Failure>> {
-    panics::contain(Box::pin(work)).map(|outcome| outcome.unwrap_or_else(|_| Err(panicked())))
+    panics::contain(Box::pin(work))
+        .map(|outcome| outcome.unwrap_or_else(|_| Err(handler_panicked())))
 }
 
 /// Returns the error for a cross-origin browser request. `origin` is `None` if the browser did not
 /// send an `Origin` header.
-pub fn cross_origin(origin: Option<&str>) -> Failure {
-    let why = match origin {
+pub fn cross_origin_rejected(origin: Option<&str>) -> Failure {
+    let reason = match origin {
         Some(origin) => format!("the request came from a web page at {origin:?}"),
         None => "the request came from a web page on another origin".into(),
     };
     let advice = "to allow that page, add its origin to --allowed-origins on the node";
-    forbidden("cross-origin request rejected", why, advice)
+    forbidden_error("cross-origin request rejected", reason, advice)
 }
 
 /// Returns the error for a browser request whose `Host` header is not trusted and may indicate DNS
 /// rebinding.
-pub fn unknown_host(host: &str) -> Failure {
-    let why = format!("a browser used the unknown host {host:?}, which may indicate a DNS rebinding attack");
+pub fn host_not_allowed(host: &str) -> Failure {
+    let reason = format!(
+        "a browser used the unknown host {host:?}, which may indicate a DNS rebinding attack"
+    );
     let advice = "use the node's IP address, or add the name to --allowed-hosts on the node";
-    forbidden("host name not allowed", why, advice)
+    forbidden_error("host name not allowed", reason, advice)
 }
 
-fn forbidden(what: &str, why: String, advice: &str) -> Failure {
-    let mut failure = errors::invalid_argument(what, why);
+fn forbidden_error(message: &str, reason: String, advice: &str) -> Failure {
+    let mut failure = errors::invalid_argument(message, reason);
     failure.code = ErrorCode::NotPermitted.into();
     failure.advice = advice.into();
     failure
 }
 
-fn with_unknown_outcome(code: ErrorCode, what: &str, why: String) -> Failure {
+fn unknown_outcome_error(code: ErrorCode, message: &str, reason: String) -> Failure {
     Box::new(ErrorDetail {
         code: code.into(),
-        what: what.into(),
-        why,
+        what: message.into(),
+        why: reason,
         state: "the write may or may not have been applied (outcome: unknown)".into(),
         advice: "retry; for a write, use the same context and request ID".into(),
         outcome: Outcome::Unknown.into(),

@@ -76,7 +76,7 @@ impl FairShare {
 
     /// Records a request from `connection_id` at `now`. Returns `true` if no other connection has
     /// been active within the activity window.
-    fn record_and_check_alone(&self, connection_id: u64, now: Instant) -> bool {
+    fn record_request_and_check_uncontended(&self, connection_id: u64, now: Instant) -> bool {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         // The most recent other connection is the one that was active just before this connection's
         // current run of requests.
@@ -98,7 +98,9 @@ impl ConnectionShare {
         // become active in the meantime.
         let (requested_at, free) =
             (clock::now(), Arc::clone(&self.permits).try_acquire_owned().ok());
-        if self.shared.record_and_check_alone(self.connection_id, requested_at) || free.is_some() {
+        if self.shared.record_request_and_check_uncontended(self.connection_id, requested_at)
+            || free.is_some()
+        {
             return free;
         }
         let permit = Arc::clone(&self.permits).acquire_owned();
@@ -131,11 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn connection_is_alone_unless_another_was_recently_active() {
+    fn connection_is_uncontended_unless_another_was_recently_active() {
         let (fair_share, start) = (FairShare::with_limits(1, ACTIVITY_WINDOW), Instant::now());
         let is_alone = |connection_id, after_ms| {
-            fair_share
-                .record_and_check_alone(connection_id, start + Duration::from_millis(after_ms))
+            fair_share.record_request_and_check_uncontended(
+                connection_id,
+                start + Duration::from_millis(after_ms),
+            )
         };
         assert!(is_alone(1, 0) && is_alone(1, 10), "no other connection is active");
         assert!(!is_alone(2, 20) && !is_alone(2, 900), "connection 1 was active recently");

@@ -5,7 +5,7 @@
 //! is limited separately.
 
 use super::admission::AdmissionControl;
-use super::protocol::{ClientRequest, Protocol};
+use super::protocol::{ClientRequestKind, Protocol};
 use super::session::Session;
 use super::timeout::ResponseDeadline;
 use super::trace::Trace;
@@ -44,28 +44,28 @@ impl ClientMemory {
 
     /// Charges `bytes` to `address` and returns `true`, or returns `false` if the charge would
     /// exceed a limit. The limits are ignored if `overdraw` is set.
-    fn charge(&self, address: IpAddr, bytes: usize, overdraw: bool) -> bool {
+    fn try_charge(&self, address: IpAddr, bytes: usize, overdraw: bool) -> bool {
         let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = self.used.load(Ordering::Relaxed);
+        let charged = self.used.load(Ordering::Relaxed);
         let address_bytes = by_address.entry(address).or_default();
         // An address's first charge is exempt from the per-address limit, because request size is
         // limited separately.
         let fits = *address_bytes == 0 || *address_bytes + bytes <= self.bytes_max / 2;
-        if !overdraw && (held + bytes > self.bytes_max || !fits) {
+        if !overdraw && (charged + bytes > self.bytes_max || !fits) {
             if *address_bytes == 0 {
                 by_address.remove(&address);
             }
             return false;
         }
         *address_bytes += bytes;
-        self.used.store(held + bytes, Ordering::Relaxed);
+        self.used.store(charged + bytes, Ordering::Relaxed);
         true
     }
 
     fn release(&self, address: IpAddr, bytes: usize) {
         let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = self.used.load(Ordering::Relaxed);
-        self.used.store(held.saturating_sub(bytes), Ordering::Relaxed);
+        let charged = self.used.load(Ordering::Relaxed);
+        self.used.store(charged.saturating_sub(bytes), Ordering::Relaxed);
         if let Some(address_bytes) = by_address.get_mut(&address) {
             *address_bytes = address_bytes.saturating_sub(bytes);
             if *address_bytes == 0 {
@@ -116,7 +116,7 @@ impl MemoryLease {
 
     fn try_charge(&self, bytes: usize) -> bool {
         let overdraw = self.is_write.load(Ordering::Relaxed);
-        let taken = bytes == 0 || self.memory.charge(self.session.ip(), bytes, overdraw);
+        let taken = bytes == 0 || self.memory.try_charge(self.session.ip(), bytes, overdraw);
         if taken {
             self.session.add_pending_bytes(bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -127,12 +127,12 @@ impl MemoryLease {
 
     /// Returns an overload error for a request that exceeds the memory budget, and counts the
     /// failure in the statistics.
-    fn reject(&self, why: &str) -> Failure {
-        let refused = errors::overloaded(why);
+    fn reject(&self, reason: &str) -> Failure {
+        let rejection = errors::node_overloaded(reason);
         if let Some(stats) = &self.failure_stats {
-            stats.count_failure(&refused);
+            stats.count_failure(&rejection);
         }
-        refused
+        rejection
     }
 
     /// Records that the body transfer is complete, so that the stall timeout does not apply while
@@ -213,38 +213,39 @@ where
         let protocol = Protocol::from_request(&request);
         if protocol.is_from_peer(&request) {
             if !session.may_be_node() {
-                let refused =
+                let rejection =
                     proto::error::status(&errors::node_certificate_required(&session.describe()));
-                return Box::pin(async move { Ok(refused.into_http()) });
+                return Box::pin(async move { Ok(rejection.into_http()) });
             }
             return Box::pin(self.inner.call(request));
         }
-        let client = protocol.client_request(&request);
+        let client = protocol.classify_client_request(&request);
         // Keep rejections cheap under overload: the request body is neither buffered nor decoded.
         let can_drain = protocol.can_drain_body(&request);
         if let Some(client) = client
-            && let Err(refused) = self.admission.check_capacity()
+            && let Err(rejection) = self.admission.check_capacity()
         {
-            self.stats.count_failure(&refused);
+            self.stats.count_failure(&rejection);
             self.stats.refused.increment();
-            let is_read = client == ClientRequest::Read;
-            let refused = if is_read { errors::into_read_failure(refused) } else { refused };
-            let held = MemoryLease::new(&self.memory, &session, None);
+            let is_read = client == ClientRequestKind::Read;
+            let rejection = if is_read { errors::into_read_failure(rejection) } else { rejection };
+            let charged = MemoryLease::new(&self.memory, &session, None);
             return Box::pin(async move {
                 if can_drain {
-                    drain(request.into_body()).await;
+                    drain_body(request.into_body()).await;
                 }
-                drop(held);
-                Ok(protocol.error_response(&refused))
+                drop(charged);
+                Ok(protocol.error_response(&rejection))
             });
         }
-        let held = MemoryLease::new(&self.memory, &session, client.map(|_| &self.stats));
+        let charged = MemoryLease::new(&self.memory, &session, client.map(|_| &self.stats));
         let rest: UnreadBody = Arc::default();
         let mut counted = {
-            let (held, rest) = (Arc::clone(&held), can_drain.then(|| Arc::clone(&rest)));
-            request.map(|body| Body::new(LeasedBody { body, lease: held, is_request: true, rest }))
+            let (charged, rest) = (Arc::clone(&charged), can_drain.then(|| Arc::clone(&rest)));
+            request
+                .map(|body| Body::new(LeasedBody { body, lease: charged, is_request: true, rest }))
         };
-        counted.extensions_mut().insert(Arc::clone(&held));
+        counted.extensions_mut().insert(Arc::clone(&charged));
         if let Some(until) = ResponseDeadline::from_headers(counted.headers()) {
             counted.extensions_mut().insert(until);
         }
@@ -254,21 +255,21 @@ where
         let response_future = self.inner.call(counted);
         Box::pin(async move {
             let response = response_future.await?;
-            held.release();
+            charged.release();
             let left = rest.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(left) = left {
-                drain(left).await;
+                drain_body(left).await;
             }
             let bytes = response.extensions().get::<ResponseBytes>().map_or(0, |bytes| bytes.0);
-            if !held.try_charge(bytes) {
-                let refused = held.reject(
+            if !charged.try_charge(bytes) {
+                let rejection = charged.reject(
                     "the client memory limit was reached because clients are reading responses \
                      too slowly",
                 );
-                return Ok(protocol.error_response(&errors::into_read_failure(refused)));
+                return Ok(protocol.error_response(&errors::into_read_failure(rejection)));
             }
             Ok(response.map(|body| {
-                Body::new(LeasedBody { body, lease: held, is_request: false, rest: None })
+                Body::new(LeasedBody { body, lease: charged, is_request: false, rest: None })
             }))
         })
     }
@@ -283,9 +284,9 @@ const DRAINED_MAX: usize = 64 * 1024 * 1024;
 /// Reads and discards the remaining body of a rejected request. Otherwise, data arriving after the
 /// response would count as an HTTP/2 error, and repeated errors would close the connection and all
 /// of its streams.
-async fn drain(mut body: Body) {
+async fn drain_body(mut body: Body) {
     let mut bytes = 0;
-    while let Some(Ok(frame)) = next_frame(&mut body).await {
+    while let Some(Ok(frame)) = read_next_frame(&mut body).await {
         bytes += frame.data_ref().map_or(0, Bytes::len);
         if bytes > DRAINED_MAX {
             return;
@@ -293,7 +294,7 @@ async fn drain(mut body: Body) {
     }
 }
 
-async fn next_frame(body: &mut Body) -> Option<Result<Frame<Bytes>, tonic::Status>> {
+async fn read_next_frame(body: &mut Body) -> Option<Result<Frame<Bytes>, tonic::Status>> {
     std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await
 }
 
@@ -339,8 +340,8 @@ impl HttpBody for LeasedBody {
             _ => 0,
         };
         if !this.lease.try_charge(bytes) {
-            let why = "the memory limit for client requests has been reached";
-            return Poll::Ready(Some(Err(proto::error::status(&this.lease.reject(why)))));
+            let reason = "the memory limit for client requests has been reached";
+            return Poll::Ready(Some(Err(proto::error::status(&this.lease.reject(reason)))));
         }
         if this.is_request {
             if frame.is_none() || this.body.is_end_stream() {
@@ -350,11 +351,11 @@ impl HttpBody for LeasedBody {
         }
         // The transport may buffer these bytes for a long time, so they stay charged until it drops
         // them.
-        let held = &this.lease;
+        let charged = &this.lease;
         Poll::Ready(frame.map(|frame| {
             let kept = |bytes| match bytes {
                 small if Bytes::len(&small) < SMALL_BYTES => small,
-                bytes => Bytes::from_owner(LeasedBytes { bytes, _lease: Arc::clone(held) }),
+                bytes => Bytes::from_owner(LeasedBytes { bytes, _lease: Arc::clone(charged) }),
             };
             frame.map(|frame| frame.map_data(kept))
         }))
@@ -390,12 +391,12 @@ mod tests {
     use tower::service_fn;
 
     /// A test body that yields four-byte frames and counts the frames that have been read.
-    struct Frames {
+    struct CountingBody {
         left: usize,
         frames_read: Arc<AtomicUsize>,
     }
 
-    impl HttpBody for Frames {
+    impl HttpBody for CountingBody {
         type Data = Bytes;
         type Error = tonic::Status;
 
@@ -420,9 +421,9 @@ mod tests {
         let mut service = layer.layer(service_fn(|request: Request<Body>| async move {
             let mut body = request.into_body();
             loop {
-                match next_frame(&mut body).await {
+                match read_next_frame(&mut body).await {
                     Some(Ok(_)) => {}
-                    Some(Err(refused)) => return Ok::<_, Infallible>(refused.into_http()),
+                    Some(Err(rejection)) => return Ok::<_, Infallible>(rejection.into_http()),
                     None => return Ok(Response::new(Body::empty())),
                 }
             }
@@ -432,7 +433,8 @@ mod tests {
         let session = Session::new(from, false, None, age, FairShare::new().register()).unwrap();
         for (frames, is_refused) in [(1, false), (1000, true), (1, false)] {
             let frames_read = Arc::new(AtomicUsize::new(0));
-            let body = Body::new(Frames { left: frames, frames_read: Arc::clone(&frames_read) });
+            let body =
+                Body::new(CountingBody { left: frames, frames_read: Arc::clone(&frames_read) });
             let mut request = Request::post("/kvd.v1.Kv/Put").body(body).unwrap();
             request.extensions_mut().insert(Arc::clone(&session));
             let response = service.call(request).await.unwrap();
@@ -445,17 +447,20 @@ mod tests {
     fn per_address_and_total_limits_are_enforced() {
         let memory = ClientMemory::new(100);
         let [a, b, c] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
-        assert!(memory.charge(a, 30, false) && memory.charge(a, 20, false));
-        assert!(!memory.charge(a, 1, false), "one address may use at most half of the budget");
-        assert!(memory.charge(b, 50, false));
-        assert!(!memory.charge(c, 1, false), "the budget is exhausted");
+        assert!(memory.try_charge(a, 30, false) && memory.try_charge(a, 20, false));
+        assert!(!memory.try_charge(a, 1, false), "one address may use at most half of the budget");
+        assert!(memory.try_charge(b, 50, false));
+        assert!(!memory.try_charge(c, 1, false), "the budget is exhausted");
         memory.release(a, 50);
-        assert!(memory.charge(c, 50, false));
+        assert!(memory.try_charge(c, 50, false));
         memory.release(c, 50);
-        assert!(memory.charge(a, 50, false), "released memory is available again");
+        assert!(memory.try_charge(a, 50, false), "released memory is available again");
         memory.release(a, 50);
         memory.release(b, 50);
-        assert!(memory.charge(a, 80, false), "a single request may exceed the per-address limit");
+        assert!(
+            memory.try_charge(a, 80, false),
+            "a single request may exceed the per-address limit"
+        );
         assert_eq!(memory.by_address.lock().unwrap().len(), 1);
     }
 }

@@ -37,7 +37,7 @@ pub mod trace;
 
 use crate::tls::Tls;
 use coalesce::CoalescingStream;
-use connect_rate::ConnectRate;
+use connect_rate::ConnectRateLimiter;
 use fair_share::FairShare;
 use kvd_runtime::clock;
 use proto::dial::{PREFACE, sending_away};
@@ -123,9 +123,9 @@ pub trait MemberLookup: Send + Sync + 'static {
 /// The queues of accepted connections.
 pub struct AcceptedConnections {
     /// Connections from nodes, identified by certificate or, without TLS, by address.
-    pub nodes: mpsc::Receiver<io::Result<Incoming>>,
+    pub nodes: mpsc::Receiver<io::Result<IncomingConnection>>,
     /// Connections from clients.
-    pub clients: mpsc::Receiver<io::Result<Incoming>>,
+    pub clients: mpsc::Receiver<io::Result<IncomingConnection>>,
     /// Node and client connections that started with the peer link greeting instead of HTTP.
     pub links: mpsc::Receiver<InboundLink<Stream>>,
 }
@@ -133,8 +133,8 @@ pub struct AcceptedConnections {
 /// The sending ends of the [`AcceptedConnections`] queues.
 #[derive(Clone)]
 struct AcceptSenders {
-    nodes: mpsc::Sender<io::Result<Incoming>>,
-    clients: mpsc::Sender<io::Result<Incoming>>,
+    nodes: mpsc::Sender<io::Result<IncomingConnection>>,
+    clients: mpsc::Sender<io::Result<IncomingConnection>>,
     links: mpsc::Sender<InboundLink<Stream>>,
 }
 
@@ -148,7 +148,7 @@ pub struct Listener {
     node_handshakes: Arc<Semaphore>,
     clients: Arc<Semaphore>,
     handshakes_by_address: AddressCounts,
-    connect_rate: ConnectRate,
+    connect_rate: ConnectRateLimiter,
     waiting: Arc<Semaphore>,
     clients_by_address: AddressCounts,
     nodes_by_address: AddressCounts,
@@ -160,7 +160,7 @@ pub struct Listener {
 pub type Stream = Either<TcpStream, tokio_rustls::server::TlsStream<TcpStream>>;
 
 /// An accepted connection.
-pub type Incoming = CoalescingStream<GuardedStream<Stream>>;
+pub type IncomingConnection = CoalescingStream<GuardedStream<Stream>>;
 
 impl Listener {
     /// Creates a listener that does not accept connections until [`Listener::start`] is called.
@@ -174,7 +174,7 @@ impl Listener {
             node_handshakes: Arc::new(Semaphore::new(NODE_HANDSHAKES_MAX)),
             clients: Arc::new(Semaphore::new(limits.connections)),
             handshakes_by_address: AddressCounts::default(),
-            connect_rate: ConnectRate::new(
+            connect_rate: ConnectRateLimiter::new(
                 limits.connects_per_second,
                 limits.connections_per_address as u32,
                 WAITING_PER_ADDRESS_MAX,
@@ -198,7 +198,7 @@ impl Listener {
         let (clients, clients_in) = mpsc::channel(ACCEPTED_MAX);
         let (links, links_in) = mpsc::channel(ACCEPTED_MAX);
         if let Some(tls) = &self.tls {
-            tokio::spawn(Arc::clone(self).watch_certificates(tls.reloads()));
+            tokio::spawn(Arc::clone(self).watch_certificates(tls.subscribe_to_reloads()));
         }
         let (this, senders) = (Arc::clone(self), AcceptSenders { nodes, clients, links });
         tokio::spawn(async move {
@@ -207,7 +207,7 @@ impl Listener {
                 senders.clients.closed().await;
             };
             tokio::select! {
-                () = this.accept(listener, &senders, &client_threads) => {}
+                () = this.run_accept_loop(listener, &senders, &client_threads) => {}
                 () = all_gone => {}
             }
         });
@@ -218,21 +218,22 @@ impl Listener {
     /// certificates are no longer trusted.
     async fn watch_certificates(self: Arc<Self>, mut reloads: watch::Receiver<u64>) {
         while reloads.changed().await.is_ok() {
-            self.close_untrusted();
+            self.close_untrusted_connections();
         }
     }
 
-    fn close_untrusted(&self) {
+    fn close_untrusted_connections(&self) {
         let Some(tls) = &self.tls else { return };
         let now = tls.current();
         // Copy the list so that new connections do not wait for the lock during verification.
-        let sessions: Vec<_> = lock(&self.sessions).iter().filter_map(Weak::upgrade).collect();
+        let sessions: Vec<_> =
+            lock_ignoring_poison(&self.sessions).iter().filter_map(Weak::upgrade).collect();
         for session in sessions.iter().filter(|session| !now.still_trusts(session.chain())) {
             session.close(NOT_TRUSTED);
         }
     }
 
-    async fn accept(
+    async fn run_accept_loop(
         self: &Arc<Self>,
         listener: TcpListener,
         senders: &AcceptSenders,
@@ -257,18 +258,18 @@ impl Listener {
             };
             let Some(wait) = wait else {
                 let rate = self.limits.connects_per_second;
-                let why = format!("rejected: more than {rate} new connections per second");
-                self.log.warn(&address.to_string(), &why);
+                let reason = format!("rejected: more than {rate} new connections per second");
+                self.log.warn(&address.to_string(), &reason);
                 continue;
             };
             let arrival = match wait.is_zero() {
-                true => self.reserve_slot(address, is_member).map(Arrival::Admitted),
-                false => self.reserve_waiting_slot().map(Arrival::Delayed),
+                true => self.reserve_slot(address, is_member).map(ConnectionAdmission::Admitted),
+                false => self.reserve_waiting_slot().map(ConnectionAdmission::Delayed),
             };
             let arrival = match arrival {
                 Ok(arrival) => arrival,
-                Err(why) => {
-                    self.log.warn(&address.to_string(), &why);
+                Err(reason) => {
+                    self.log.warn(&address.to_string(), &reason);
                     continue;
                 }
             };
@@ -278,21 +279,22 @@ impl Listener {
             let Ok(stream) = stream.into_std() else { continue };
             threads.spawn(async move {
                 let reservation = match arrival {
-                    Arrival::Delayed(slot) => {
+                    ConnectionAdmission::Delayed(slot) => {
                         let rate = this.limits.connects_per_second;
-                        let why = format!("delayed: more than {rate} new connections per second");
-                        this.log.warn(&address.to_string(), &why);
+                        let reason =
+                            format!("delayed: more than {rate} new connections per second");
+                        this.log.warn(&address.to_string(), &reason);
                         tokio::time::sleep(wait).await;
                         drop(slot);
                         this.reserve_slot(address, is_member)
                     }
-                    Arrival::Admitted(reservation) => Ok(reservation),
+                    ConnectionAdmission::Admitted(reservation) => Ok(reservation),
                 };
                 let reservation = match reservation {
                     Ok(reservation) => reservation,
-                    Err(why) => return this.log.warn(&address.to_string(), &why),
+                    Err(reason) => return this.log.warn(&address.to_string(), &reason),
                 };
-                let established = this.establish(stream, from, (is_member, reservation));
+                let established = this.establish_connection(stream, from, (is_member, reservation));
                 let established = tokio::time::timeout(HANDSHAKE_MAX, established);
                 let established = established.await.unwrap_or_else(|_| {
                     Err(format!(
@@ -302,24 +304,24 @@ impl Listener {
                 });
                 let established = match established {
                     Ok(established) => established,
-                    Err(why) => return this.log.warn(&address.to_string(), &why),
+                    Err(reason) => return this.log.warn(&address.to_string(), &reason),
                 };
                 let (sender, threads) = match established.is_node {
                     true => (senders.nodes, node_runtime),
                     false => (senders.clients, client_runtime),
                 };
-                let moves = established.is_node != is_member;
+                let changes_runtime = established.is_node != is_member;
                 // Create the connection's timers on the runtime that will serve it.
                 let links = senders.links;
                 let hand_off = async move {
-                    match this.prepare_for_serving(established, links, moves) {
+                    match this.prepare_for_serving(established, links, changes_runtime) {
                         Ok(incoming) => drop(sender.send(Ok(incoming)).await), // fails only during shutdown
                         Err(error) => {
                             this.log.warn(&address.to_string(), &format!("lost: {error}"));
                         }
                     }
                 };
-                match moves {
+                match changes_runtime {
                     true => drop(threads.spawn(hand_off)),
                     false => hand_off.await,
                 }
@@ -370,7 +372,7 @@ impl Listener {
 
     /// Completes the TLS handshake, if any, and reserves a connection slot. On failure, returns the
     /// reason for rejecting the connection.
-    async fn establish(
+    async fn establish_connection(
         self: &Arc<Self>,
         stream: std::net::TcpStream,
         from: SocketAddr,
@@ -392,7 +394,7 @@ impl Listener {
         };
         let chain: Option<Vec<CertificateDer<'static>>> = chain;
         let has_node_certificate = match &self.tls {
-            Some(tls) => tls.current().is_node(chain.as_deref().unwrap_or_default()),
+            Some(tls) => tls.current().is_node_certificate(chain.as_deref().unwrap_or_default()),
             None => true,
         };
         let session = Session::new(
@@ -426,10 +428,10 @@ impl Listener {
         &self,
         established: EstablishedConnection,
         links: mpsc::Sender<InboundLink<Stream>>,
-        moves: bool,
-    ) -> io::Result<Incoming> {
+        changes_runtime: bool,
+    ) -> io::Result<IncomingConnection> {
         let EstablishedConnection { mut stream, session, slot: place, .. } = established;
-        if moves {
+        if changes_runtime {
             let tcp = match &mut stream {
                 Either::Left(tcp) => tcp,
                 Either::Right(tls_stream) => tls_stream.get_mut().0,
@@ -445,7 +447,7 @@ impl Listener {
     }
 
     fn track_session(&self, session: &Arc<Session>) {
-        let mut sessions = lock(&self.sessions);
+        let mut sessions = lock_ignoring_poison(&self.sessions);
         // Prune closed sessions only when the vector would otherwise grow.
         if sessions.len() == sessions.capacity() {
             sessions.retain(|session| session.strong_count() > 0);
@@ -490,13 +492,13 @@ impl Listener {
 pub struct ThrottledLog(Mutex<HashMap<String, Instant>>);
 
 impl ThrottledLog {
-    fn warn(&self, who: &str, what: &str) {
-        let mut logged = lock(&self.0);
-        let line = format!("{who} {what}");
+    fn warn(&self, remote: &str, message: &str) {
+        let mut logged = lock_ignoring_poison(&self.0);
+        let line = format!("{remote} {message}");
         let now = clock::now();
         logged.retain(|_, at| at.elapsed() < LOG_INTERVAL);
         if logged.len() < THROTTLED_LINES_MAX && logged.insert(line, now).is_none() {
-            tracing::warn!("connection from {who} {what}");
+            tracing::warn!("connection from {remote} {message}");
         }
     }
 }
@@ -510,7 +512,7 @@ struct EstablishedConnection {
 }
 
 /// The admission decision for a new connection: admitted immediately, or delayed by the rate limit.
-enum Arrival {
+enum ConnectionAdmission {
     Admitted(Reservation),
     /// The connection is delayed by the rate limit and holds a waiting slot.
     Delayed(OwnedSemaphorePermit),
@@ -547,7 +549,7 @@ struct AddressCountGuard {
 impl AddressCounts {
     /// Increments the count for `address`, unless it has already reached `limit`.
     fn try_increment(&self, address: IpAddr, limit: usize) -> Option<AddressCountGuard> {
-        let mut counts = lock(&self.0);
+        let mut counts = lock_ignoring_poison(&self.0);
         let count = counts.entry(address).or_default();
         // With a nonzero limit, this early return never leaves a zero count in the map.
         if *count >= limit {
@@ -560,7 +562,7 @@ impl AddressCounts {
 
 impl Drop for AddressCountGuard {
     fn drop(&mut self) {
-        let mut counts = lock(&self.counts.0);
+        let mut counts = lock_ignoring_poison(&self.counts.0);
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -620,6 +622,6 @@ async fn reject_plaintext(stream: &mut TcpStream) {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -32,7 +32,7 @@ pub enum Protocol {
 
 /// The kind of a key-value request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ClientRequest {
+pub enum ClientRequestKind {
     /// A request that does not modify data.
     Read,
     /// A request that may modify data, such as a put or a delete.
@@ -54,7 +54,7 @@ impl Protocol {
     }
 
     /// Classifies a key-value request as a read or a write. Returns `None` for other requests.
-    pub fn client_request<B>(self, request: &Request<B>) -> Option<ClientRequest> {
+    pub fn classify_client_request<B>(self, request: &Request<B>) -> Option<ClientRequestKind> {
         let path = request.uri().path();
         let is_read = match self {
             Self::Grpc => matches!(path.strip_prefix("/kvd.v1.Kv/")?, "Get" | "Scan"),
@@ -63,7 +63,7 @@ impl Protocol {
                 *request.method() == Method::GET || *request.method() == Method::HEAD
             }
         };
-        Some(if is_read { ClientRequest::Read } else { ClientRequest::Write })
+        Some(if is_read { ClientRequestKind::Read } else { ClientRequestKind::Write })
     }
 
     /// Returns whether the request calls the internal node-to-node gRPC service.
@@ -75,7 +75,7 @@ impl Protocol {
     /// outcome.
     pub fn is_read<B>(self, request: &Request<B>) -> bool {
         match self {
-            Self::Grpc => self.client_request(request) == Some(ClientRequest::Read),
+            Self::Grpc => self.classify_client_request(request) == Some(ClientRequestKind::Read),
             Self::Http => request.method().is_safe(),
         }
     }
@@ -93,7 +93,7 @@ impl Protocol {
     pub fn error_response(self, failure: &Failure) -> Response<Body> {
         match self {
             Self::Grpc => proto::error::status(failure).into_http(),
-            Self::Http => http_error_response(failure),
+            Self::Http => build_http_error_response(failure),
         }
     }
 }
@@ -110,42 +110,42 @@ fn is_grpc_content_type(content_type: &HeaderValue) -> bool {
     matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
-fn http_error_response(failure: &Failure) -> Response<Body> {
+fn build_http_error_response(failure: &Failure) -> Response<Body> {
     let status = if failures::is_upload_timeout(failure) { 408 } else { http_status(failure) };
-    let mut answer = json_response(status, &to_json(failure));
-    let headers = answer.headers_mut();
+    let mut response = build_json_response(status, &error_to_json(failure));
+    let headers = response.headers_mut();
     if status == 429 || status == 503 {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     if !failure.request_id.is_empty() {
-        for (name, text) in retry_headers(failure) {
+        for (name, text) in build_retry_headers(failure) {
             if let Ok(value) = text.parse() {
                 headers.insert(name, value);
             }
         }
     }
-    answer
+    response
 }
 
 /// Builds a response that contains a newline-terminated JSON document.
-pub fn json_response(status: u16, document: &Value) -> Response<Body> {
-    let mut answer = Response::new(Body::new(format!("{document}\n")));
-    *answer.status_mut() =
+pub fn build_json_response(status: u16, document: &Value) -> Response<Body> {
+    let mut response = Response::new(Body::new(format!("{document}\n")));
+    *response.status_mut() =
         StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let headers = answer.headers_mut();
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    answer
+    response
 }
 
 /// Returns the headers to send when retrying a write whose outcome is unknown.
-fn retry_headers(failure: &ErrorDetail) -> [(HeaderName, String); 2] {
+fn build_retry_headers(failure: &ErrorDetail) -> [(HeaderName, String); 2] {
     let id = proto::format::hex(&failure.request_id);
     [(CONTEXT, context::to_text(&failure.context)), (REQUEST_ID, id)]
 }
 
 /// Converts an error to its JSON representation.
-pub fn to_json(failure: &ErrorDetail) -> Value {
+pub fn error_to_json(failure: &ErrorDetail) -> Value {
     let code = match failure.code() {
         ErrorCode::Unspecified => "INTERNAL",
         code => code_name(code),
@@ -185,29 +185,29 @@ pub fn to_json(failure: &ErrorDetail) -> Value {
         add("revision", json!(current.revision.to_string()));
     }
     if !failure.request_id.is_empty() {
-        let [(_, context), (_, id)] = retry_headers(failure);
+        let [(_, context), (_, id)] = build_retry_headers(failure);
         add("context", json!(context));
         add("request_id", json!(id));
     }
     error
 }
 
-fn replica_to_json(answer: &ReplicaAnswer) -> Value {
-    let verdict = answer.verdict().as_str_name().to_lowercase();
-    json!({ "node": answer.node, "verdict": verdict, "error": answer.error })
+fn replica_to_json(response: &ReplicaAnswer) -> Value {
+    let verdict = response.verdict().as_str_name().to_lowercase();
+    json!({ "node": response.node, "verdict": verdict, "error": response.error })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn request(method: &str, path: &str, kind: &str) -> Request<()> {
+    fn make_request(method: &str, path: &str, kind: &str) -> Request<()> {
         Request::builder().method(method).uri(path).header(CONTENT_TYPE, kind).body(()).unwrap()
     }
 
     #[test]
     fn requests_are_classified_by_method_path_and_content_type() {
-        use ClientRequest::{Read, Write};
+        use ClientRequestKind::{Read, Write};
         let grpc = "application/grpc+proto";
         for (method, path, kind, protocol, client) in [
             ("POST", "/kvd.v1.Kv/Get", grpc, Protocol::Grpc, Some(Read)),
@@ -223,21 +223,22 @@ mod tests {
             ("PUT", "/v1/kv/default/k", "text/plain", Protocol::Http, Some(Write)),
             ("GET", "/healthz", "", Protocol::Http, None),
         ] {
-            let request = request(method, path, kind);
+            let request = make_request(method, path, kind);
             assert_eq!(Protocol::from_request(&request), protocol, "{path}");
-            assert_eq!(protocol.client_request(&request), client, "{path}");
+            assert_eq!(protocol.classify_client_request(&request), client, "{path}");
         }
     }
 
     #[test]
     fn write_with_unknown_outcome_includes_retry_headers() {
-        let mut failure = crate::errors::mark_outcome_unknown(crate::errors::overloaded("why"));
+        let mut failure =
+            crate::errors::mark_outcome_unknown(crate::errors::node_overloaded("why"));
         failure = crate::errors::with_retry_info(failure, vec![1].into(), vec![0xab; 16].into());
-        let answer = Protocol::Http.error_response(&failure);
-        assert_eq!(answer.status(), 504);
-        assert_eq!(answer.headers()[CONTEXT], "kvc1.AQ");
-        assert_eq!(answer.headers()[REQUEST_ID], "ab".repeat(16));
-        let json = to_json(&failure);
+        let response = Protocol::Http.error_response(&failure);
+        assert_eq!(response.status(), 504);
+        assert_eq!(response.headers()[CONTEXT], "kvc1.AQ");
+        assert_eq!(response.headers()[REQUEST_ID], "ab".repeat(16));
+        let json = error_to_json(&failure);
         assert_eq!((&json["outcome"], &json["context"]), (&json!("unknown"), &json!("kvc1.AQ")));
     }
 }

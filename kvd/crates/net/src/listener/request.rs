@@ -4,7 +4,7 @@
 use super::browser::BrowserPolicy;
 use super::failures;
 use super::protocol::Protocol;
-use super::timeout::grpc_timeout;
+use super::timeout::get_grpc_timeout;
 use crate::errors::{self, Failure};
 use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
@@ -45,7 +45,7 @@ impl<S> Handler for S where
 }
 
 /// Responds to one request. Failures are reported in the protocol that the request uses.
-pub(super) async fn handle(
+pub(super) async fn handle_request(
     handler: impl Handler,
     browsers: Arc<BrowserPolicy>,
     request: Request<Body>,
@@ -58,9 +58,11 @@ pub(super) async fn handle(
     let is_head = request.method() == Method::HEAD;
     let mut response = match browsers.check(&request) {
         Ok(sender) => {
-            let mut response = match sender.preflight(&request) {
+            let mut response = match sender.preflight_response(&request) {
                 Some(response) => response,
-                None => with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse),
+                None => {
+                    call_with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse)
+                }
             };
             sender.add_headers(response.headers_mut());
             response
@@ -82,20 +84,20 @@ fn remove_body(response: &mut Response<Body>) {
     }
 }
 
-async fn with_time_limit(
+async fn call_with_time_limit(
     handler: impl Handler,
     protocol: Protocol,
     request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
     let started = clock::now();
     let limit =
-        grpc_timeout(request.headers()).map_or(RESPONSE_TIMEOUT, |it| it.min(RESPONSE_TIMEOUT));
+        get_grpc_timeout(request.headers()).map_or(RESPONSE_TIMEOUT, |it| it.min(RESPONSE_TIMEOUT));
     let deadline = started + limit;
     let request = match protocol {
         Protocol::Grpc => request,
-        Protocol::Http => request.map(|body| Body::new(Upload { body, deadline, limit })),
+        Protocol::Http => request.map(|body| Body::new(DeadlineBody { body, deadline, limit })),
     };
-    let mut response = pin!(call(handler, protocol, request));
+    let mut response = pin!(call_handler(handler, protocol, request));
     if let Ok(response) = timeout_at(deadline.into(), &mut response).await {
         return response;
     }
@@ -106,11 +108,11 @@ async fn with_time_limit(
         // more precise than "unknown".
         Protocol::Http => timeout_at((started + RESPONSE_TIMEOUT).into(), response)
             .await
-            .unwrap_or_else(|_| Err(failures::timed_out(RESPONSE_TIMEOUT))),
+            .unwrap_or_else(|_| Err(failures::request_timed_out(RESPONSE_TIMEOUT))),
     }
 }
 
-async fn call(
+async fn call_handler(
     handler: impl Handler,
     protocol: Protocol,
     request: Request<Body>,
@@ -120,20 +122,20 @@ async fn call(
     let response = pin!(handler.oneshot(request));
     let Ok(response) = match is_fail_stop {
         true => response.await,
-        false => panics::contain(response).await.map_err(|_| failures::panicked())?,
+        false => panics::contain(response).await.map_err(|_| failures::handler_panicked())?,
     };
     Ok(response)
 }
 
 /// A request body that returns an error if it is still incomplete at its deadline. It needs no
 /// timer, because [`call_with_time_limit`] wakes the reading task at the deadline.
-struct Upload {
+struct DeadlineBody {
     body: Body,
     deadline: Instant,
     limit: Duration,
 }
 
-impl HttpBody for Upload {
+impl HttpBody for DeadlineBody {
     type Data = Bytes;
     type Error = Status;
 

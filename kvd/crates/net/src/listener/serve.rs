@@ -4,7 +4,7 @@
 //! example, tonic reports a timeout as `200 OK` with a `grpc-status` header, which an HTTP client
 //! would interpret as success.
 
-use super::Incoming;
+use super::IncomingConnection;
 use super::browser::BrowserPolicy;
 use super::request::{self, Handler};
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -48,7 +48,7 @@ pub struct Server<H> {
 
 impl<H: Handler> Server<H> {
     /// Serves connections until `stop` is cancelled, then waits for them to close.
-    pub async fn run(self, incoming: impl Stream<Item = io::Result<Incoming>>) {
+    pub async fn run(self, incoming: impl Stream<Item = io::Result<IncomingConnection>>) {
         let (open, mut all_closed) = mpsc::channel::<Infallible>(1);
         {
             let mut incoming = pin!(incoming.take_until(self.stop.cancelled()));
@@ -63,18 +63,20 @@ impl<H: Handler> Server<H> {
     }
 
     /// Serves one connection in its own task, and drops `open` when the connection has closed.
-    fn spawn(&self, connection: Incoming, open: mpsc::Sender<Infallible>) {
+    fn spawn(&self, connection: IncomingConnection, open: mpsc::Sender<Infallible>) {
         let (session, handler) = (connection.connect_info(), self.handler.clone());
         let browsers = Arc::clone(&self.browsers);
         let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-            session.head_received();
+            session.record_headers_received();
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(Arc::clone(&session));
-            request::handle(handler.clone(), Arc::clone(&browsers), request)
+            request::handle_request(handler.clone(), Arc::clone(&browsers), request)
                 .map(Ok::<_, Infallible>)
                 .boxed()
         });
-        let connection = builder().serve_connection(TokioIo::new(connection), service).into_owned();
+        let connection = http_connection_builder()
+            .serve_connection(TokioIo::new(connection), service)
+            .into_owned();
         // A child token, because polling the shared one would take a lock that all connections contend for.
         let (stop, age) = (self.stop.child_token(), self.connection_age);
         tokio::spawn(async move {
@@ -94,7 +96,7 @@ impl<H: Handler> Server<H> {
     }
 }
 
-fn builder() -> Builder<TokioExecutor> {
+fn http_connection_builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     // hyper's timeout also runs between requests, and would close idle connections. The session limits
     // both idle time and the time that request headers may take.

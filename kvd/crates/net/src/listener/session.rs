@@ -163,8 +163,8 @@ impl Session {
     }
 
     /// Requests that the connection be closed, which happens within a second.
-    pub fn close(&self, why: &'static str) {
-        self.close_reason.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
+    pub fn close(&self, reason: &'static str) {
+        self.close_reason.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
     }
 
     /// Records bytes read from the connection. On an idle HTTP/1.1 connection, this starts the
@@ -186,7 +186,7 @@ impl Session {
     }
 
     /// Records that the headers of a request are complete.
-    pub(super) fn head_received(&self) {
+    pub(super) fn record_headers_received(&self) {
         self.head_started_ms.store(NO_HEAD, Ordering::Relaxed);
         self.record_activity();
     }
@@ -222,8 +222,8 @@ impl Session {
     /// Returns the reason for closing the connection if a timeout has expired or a close was
     /// requested. `progress` records when the connection last met the minimum transfer rate.
     fn check_timeouts(&self, progress: &mut TransferProgress) -> Option<&'static str> {
-        if let Some(why) = *self.close_reason.lock().unwrap_or_else(PoisonError::into_inner) {
-            return Some(why);
+        if let Some(reason) = *self.close_reason.lock().unwrap_or_else(PoisonError::into_inner) {
+            return Some(reason);
         }
         let age = self.opened.elapsed();
         if age > PREFACE_MAX && self.read.load(Ordering::Relaxed) < PREFACE_BYTES {
@@ -353,16 +353,16 @@ impl<S> GuardedStream<S> {
     /// the next check.
     fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         while self.check_timer.as_mut().poll(context).is_ready() {
-            if let Some(why) = self.session.check_timeouts(&mut self.progress) {
-                tracing::debug!(from = %self.session.describe(), why, "closing connection");
-                return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+            if let Some(reason) = self.session.check_timeouts(&mut self.progress) {
+                tracing::debug!(from = %self.session.describe(), why = reason, "closing connection");
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
             self.check_timer.set(sleep(CHECK_INTERVAL));
         }
         Ok(())
     }
 
-    fn check_if_pending<T>(
+    fn check_timeouts_if_pending<T>(
         &mut self,
         context: &mut Context<'_>,
         outcome: Poll<io::Result<T>>,
@@ -412,7 +412,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedStream<S> {
                 Poll::Ready(_) => {
                     return Poll::Ready(Err(io::Error::other("the connection was rejected")));
                 }
-                Poll::Pending => return self.check_if_pending(context, Poll::Pending),
+                Poll::Pending => return self.check_timeouts_if_pending(context, Poll::Pending),
             }
         }
     }
@@ -444,7 +444,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedStream<S> {
             this.reject_tls(context);
             return this.drain_input(context);
         }
-        this.check_if_pending(context, outcome)
+        this.check_timeouts_if_pending(context, outcome)
     }
 }
 
@@ -457,7 +457,7 @@ impl<S: AsyncWrite + Unpin> GuardedStream<S> {
         if let Poll::Ready(Ok(written)) = &outcome {
             self.session.written.fetch_add(*written as u64, Ordering::Relaxed);
         }
-        self.check_if_pending(context, outcome)
+        self.check_timeouts_if_pending(context, outcome)
     }
 }
 
@@ -492,14 +492,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
         let this = self.get_mut();
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let outcome = Pin::new(stream).poll_flush(context);
-        this.check_if_pending(context, outcome)
+        this.check_timeouts_if_pending(context, outcome)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let outcome = Pin::new(stream).poll_shutdown(context);
-        this.check_if_pending(context, outcome)
+        this.check_timeouts_if_pending(context, outcome)
     }
 }
 
@@ -509,7 +509,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_http1_bytes_between_requests_start_the_header_timeout() {
+    async fn header_timeout_starts_only_on_idle_http1_connections() {
         let new = || {
             let from = "127.0.0.1:2".parse().unwrap();
             Session::new(from, false, None, IDLE_MAX, FairShare::new().register()).unwrap()
@@ -522,7 +522,7 @@ mod tests {
         let http1 = new();
         http1.record_received(b"PUT /");
         assert!(is_timed(&http1));
-        http1.head_received();
+        http1.record_headers_received();
         http1.record_received(b"body before the handler runs");
         http1.begin_request();
         http1.record_received(b"more body");

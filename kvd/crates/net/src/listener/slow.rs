@@ -22,7 +22,7 @@ tokio::task_local! {
 
 /// Adds `time` to the queue wait of the current request.
 pub(super) fn record_queue_wait(time: Duration) {
-    let _ = QUEUE_WAIT.try_with(|turn| turn.set(turn.get() + time)); // ignored outside a tracked request
+    let _ = QUEUE_WAIT.try_with(|queue_wait| queue_wait.set(queue_wait.get() + time)); // ignored outside a tracked request
 }
 
 /// The description of a client request in the slow request log.
@@ -107,8 +107,8 @@ struct LogWindow {
 
 impl SlowRequestLog {
     /// Sets the duration above which requests are logged. Zero disables the log.
-    pub fn set_threshold(&self, after_ms: u32) {
-        self.threshold_ms.store(after_ms, Ordering::Relaxed);
+    pub fn set_threshold(&self, threshold_ms: u32) {
+        self.threshold_ms.store(threshold_ms, Ordering::Relaxed);
     }
 
     /// Returns whether a request that started at `began` has exceeded the slow request threshold.
@@ -118,8 +118,8 @@ impl SlowRequestLog {
     }
 
     fn exceeds_threshold(&self, took: Duration) -> bool {
-        let after_ms = self.threshold_ms.load(Ordering::Relaxed);
-        after_ms > 0 && took.as_millis() > after_ms.into()
+        let threshold_ms = self.threshold_ms.load(Ordering::Relaxed);
+        threshold_ms > 0 && took.as_millis() > threshold_ms.into()
     }
 
     /// Records the completion of a peer's call, and logs the call if it was slow. `began` is the
@@ -127,28 +127,28 @@ impl SlowRequestLog {
     /// returns the names of the calling node and the keyspace.
     pub fn record_peer_call(
         &self,
-        part: &PeerCallSummary,
+        call: &PeerCallSummary,
         began: Instant,
         outcome: Option<Result<(), ErrorCode>>,
         names: impl Fn() -> (String, String),
     ) {
         let now = clock::now();
-        let took = now.duration_since(part.since);
-        let (task, place) = part.kind.labels();
+        let took = now.duration_since(call.since);
+        let (task, place) = call.kind.labels();
         let failed = outcome.and_then(Result::err).map(code_name);
         let why = if outcome.is_none() { Some("timeout") } else { failed };
         Trace::end_span(task, || names().1, took, why);
         if self.exceeds_threshold(took)
-            && let Some(left_out) = self.try_log(now)
+            && let Some(left_out) = self.try_reserve_log_line(now)
         {
             let (caller, keyspace) = names();
             let went = match outcome {
                 Some(_) => format!("{place} {}", format_ms(now.duration_since(began))),
                 None => format!("no response from {place}"),
             };
-            let turn = format_ms(began.duration_since(part.since));
-            let key = (!part.key.is_empty()).then(|| format_key(&part.key));
-            let keys = (part.keys > 1).then_some(part.keys);
+            let queue_wait = format_ms(began.duration_since(call.since));
+            let key = (!call.key.is_empty()).then(|| format_key(&call.key));
+            let keys = (call.keys > 1).then_some(call.keys);
             let took_ms = took.as_millis() as u64;
             tracing::warn!(
                 took_ms,
@@ -157,7 +157,7 @@ impl SlowRequestLog {
                 keys,
                 failed,
                 left_out,
-                "slow {task} for {caller}: {turn} queued; {went}"
+                "slow {task} for {caller}: {queue_wait} queued; {went}"
             );
         }
     }
@@ -176,12 +176,12 @@ impl SlowRequestLog {
             let outcome = work.await;
             (outcome, QUEUE_WAIT.with(Cell::get))
         };
-        let (outcome, turn) = QUEUE_WAIT.scope(Cell::default(), work).await;
+        let (outcome, queue_wait) = QUEUE_WAIT.scope(Cell::default(), work).await;
         let took = began.elapsed();
         let failed = outcome.as_ref().err().map(|failure| code_name(failure.code()));
         Trace::end_span(summary.verb, || summary.keyspace.clone(), took, failed);
         if self.exceeds_threshold(took)
-            && let Some(left_out) = self.try_log(clock::now())
+            && let Some(left_out) = self.try_reserve_log_line(clock::now())
         {
             let (replicas, coordinator) = match &outcome {
                 Ok(reply) => parts(reply),
@@ -189,7 +189,7 @@ impl SlowRequestLog {
             };
             let RequestSummary { verb, keyspace, key } = summary;
             let key = (!key.is_empty()).then(|| format_key(&key));
-            let went = format_time_breakdown(turn, replicas, coordinator, &own_name());
+            let went = format_time_breakdown(queue_wait, replicas, coordinator, &own_name());
             let took_ms = took.as_millis() as u64;
             tracing::warn!(took_ms, keyspace, key, failed, left_out, "slow {verb}: {went}");
         }
@@ -199,7 +199,7 @@ impl SlowRequestLog {
     /// Applies the log's rate limit. Returns `None` if the line must be suppressed. Otherwise, the
     /// inner value is the number of lines suppressed since the last logged line, or `None` if there
     /// were none.
-    fn try_log(&self, now: Instant) -> Option<Option<u64>> {
+    fn try_reserve_log_line(&self, now: Instant) -> Option<Option<u64>> {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         if lines.since.is_none_or(|since| now.duration_since(since) >= Duration::from_secs(1)) {
             (lines.since, lines.logged) = (Some(now), 0);
@@ -220,12 +220,12 @@ fn format_ms(time: Duration) -> String {
 /// Formats the queue wait and each replica's latency. The coordinator's name is included only if
 /// the request succeeded and was coordinated by another node.
 fn format_time_breakdown(
-    turn: Duration,
+    queue_wait: Duration,
     replicas: &[ReplicaAnswer],
     coordinator: &str,
     own_name: &str,
 ) -> String {
-    let mut parts = vec![format!("{} queued", format_ms(turn))];
+    let mut parts = vec![format!("{} queued", format_ms(queue_wait))];
     if !coordinator.is_empty() && coordinator != own_name {
         parts.push(format!("coordinated by {coordinator}"));
     }
@@ -263,14 +263,14 @@ mod tests {
             replica("n4", Verdict::Failed, 50_000),
             replica("n5", Verdict::NotAsked, 0),
         ];
-        let turn = Duration::from_millis(12);
+        let queue_wait = Duration::from_millis(12);
         assert_eq!(
-            format_time_breakdown(turn, &replicas, "n1", "n1"),
+            format_time_breakdown(queue_wait, &replicas, "n1", "n1"),
             "12.0 ms queued; local disk 3.4 ms; n2 900.0 ms; no response from n3; n4 failed \
              after 50.0 ms: gone"
         );
         assert_eq!(
-            format_time_breakdown(turn, &replicas[..2], "n2", "n9"),
+            format_time_breakdown(queue_wait, &replicas[..2], "n2", "n9"),
             "12.0 ms queued; coordinated by n2; n1 3.4 ms; n2 900.0 ms"
         );
     }
@@ -278,7 +278,8 @@ mod tests {
     #[test]
     fn slow_request_log_is_rate_limited() {
         let (slow, now) = (SlowRequestLog::default(), clock::now());
-        let try_log = |after_ms| slow.try_log(now + Duration::from_millis(after_ms));
+        let try_log =
+            |threshold_ms| slow.try_reserve_log_line(now + Duration::from_millis(threshold_ms));
         assert!((0..LINES_PER_SECOND).all(|_| try_log(0) == Some(None)));
         assert!((0..7).all(|_| try_log(999).is_none()));
         assert_eq!([try_log(1000), try_log(1001)], [Some(Some(7)), Some(None)]);

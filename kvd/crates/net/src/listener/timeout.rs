@@ -19,36 +19,39 @@ impl ResponseDeadline {
     /// Computes the response deadline from the `grpc-timeout` header, measured from now. Returns
     /// `None` if the header is missing or invalid.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
-        let timeout = grpc_timeout(headers)?;
+        let timeout = get_grpc_timeout(headers)?;
         Some(Self(clock::now() + timeout.saturating_sub(DEADLINE_MARGIN_MAX.min(timeout / 20))))
     }
 }
 
 /// Returns the value of a request's `grpc-timeout` header, if it has a valid one.
-pub(super) fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
-    parse(headers.get("grpc-timeout")?.to_str().ok()?)
+pub(super) fn get_grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
+    parse_grpc_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// Returns the effective timeout of a request in milliseconds: the shorter of `requested_ms` and
 /// the time until the deadline stored in `extensions`. Zero selects the node's default timeout.
-pub fn timeout_ms(from: &Extensions, requested_ms: u32) -> u32 {
-    let deadline = from.get::<ResponseDeadline>();
+pub fn effective_timeout_ms(extensions: &Extensions, requested_ms: u32) -> u32 {
+    let deadline = extensions.get::<ResponseDeadline>();
     min_timeout(
         requested_ms,
         deadline.map(|deadline| deadline.0.saturating_duration_since(clock::now())),
     )
 }
 
-fn min_timeout(requested_ms: u32, left: Option<Duration>) -> u32 {
-    let left = left.map(|left| u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1));
-    match (requested_ms, left) {
-        (0, left) => left.unwrap_or(0),
-        (requested_ms, left) => left.map_or(requested_ms, |left| left.min(requested_ms)),
+fn min_timeout(requested_ms: u32, remaining: Option<Duration>) -> u32 {
+    let remaining =
+        remaining.map(|remaining| u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1));
+    match (requested_ms, remaining) {
+        (0, remaining) => remaining.unwrap_or(0),
+        (requested_ms, remaining) => {
+            remaining.map_or(requested_ms, |remaining| remaining.min(requested_ms))
+        }
     }
 }
 
 /// Parses a `grpc-timeout` value, which is at most eight digits followed by a unit.
-fn parse(text: &str) -> Option<Duration> {
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
@@ -74,16 +77,16 @@ mod tests {
         for (text, ms) in
             [("2S", 2000), ("300m", 300), ("1M", 60_000), ("30000000u", 30_000), ("0n", 0)]
         {
-            assert_eq!(parse(text), Some(Duration::from_millis(ms)), "{text}");
+            assert_eq!(parse_grpc_timeout(text), Some(Duration::from_millis(ms)), "{text}");
         }
-        assert_eq!(parse("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
+        assert_eq!(parse_grpc_timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
         for text in ["", "S", "+1S", "-1S", "1", "1s", "123456789m", "1 S", "1é"] {
-            assert_eq!(parse(text), None, "{text}");
+            assert_eq!(parse_grpc_timeout(text), None, "{text}");
         }
     }
 
     #[test]
-    fn shorter_timeout_wins_and_default_applies_only_without_either() {
+    fn shorter_timeout_wins_and_default_applies_if_none_is_set() {
         let ms = |ms| Some(Duration::from_millis(ms));
         assert_eq!(
             [min_timeout(0, None), min_timeout(500, None), min_timeout(0, ms(300))],

@@ -53,13 +53,13 @@ impl Trace {
     }
 
     /// Creates a trace context from the wire form that a peer sent with its call.
-    pub fn from_peer(wire: &v1::Trace) -> Self {
+    pub fn from_wire(wire: &v1::Trace) -> Self {
         let id = u128::from(wire.id_high) << 64 | u128::from(wire.id_low);
         Self { id, span: wire.span, parent: None, flags: wire.flags as u8 }
     }
 
     /// Returns the current request's trace context in wire form, for inclusion in calls to peers.
-    pub fn for_peer() -> Option<Box<v1::Trace>> {
+    pub fn current_to_wire() -> Option<Box<v1::Trace>> {
         let Self { id, span, flags, .. } = Self::current()?;
         let (id_high, id_low) = ((id >> 64) as u64, id as u64);
         Some(Box::new(v1::Trace { id_high, id_low, span, flags: flags.into() }))
@@ -102,7 +102,7 @@ impl Trace {
 
     /// Runs `work` in this trace, so that its log lines and peer calls carry the trace ID. Starts a
     /// new span if the request is sampled and export is enabled.
-    pub fn begin<T>(
+    pub fn run_traced<T>(
         self,
         work: Pin<Box<impl Future<Output = T> + ?Sized>>,
     ) -> impl Future<Output = T> {
@@ -127,12 +127,12 @@ impl Trace {
 
 /// Spawns a task that inherits the current request's trace context, if there is one.
 pub fn spawn<T: Send + 'static>(
-    on: &Handle,
+    runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     match Trace::current() {
-        None => on.spawn(work),
-        Some(trace) => on.spawn(trace.in_scope(Box::pin(work) as BoxFuture<'static, T>)),
+        None => runtime.spawn(work),
+        Some(trace) => runtime.spawn(trace.in_scope(Box::pin(work) as BoxFuture<'static, T>)),
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
         let known = Some(Trace { id, span: 0x00f0_67aa_0ba9_02b7, parent: None, flags: 1 });
         assert_eq!(parse(&format!("00-{trace}-{parent}-01")), known);
         assert_eq!(parse(&format!("01-{trace}-{parent}-01-more")), known);
-        for wrong in [
+        for invalid in [
             "",
             trace,
             &format!("00-{trace}-{parent}"),
@@ -162,16 +162,16 @@ mod tests {
             &format!("00-{trace}-{}-01", "0".repeat(16)),
             &format!("00-+{}-{parent}-01", &trace[1..]),
         ] {
-            assert_eq!(parse(wrong), None, "{wrong}");
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
         assert_eq!(Trace::from_headers(&HeaderMap::new()), None);
     }
     #[tokio::test]
     async fn trace_propagates_only_to_tasks_and_calls_of_its_request() {
         let trace = Trace { id: 7 << 64 | 5, span: 3, parent: None, flags: 1 };
-        let round_trip = || async { Trace::for_peer().map(|wire| Trace::from_peer(&wire)) };
+        let round_trip = || async { Trace::current_to_wire().map(|wire| Trace::from_wire(&wire)) };
         let in_a_task = || async move { spawn(&Handle::current(), round_trip()).await.unwrap() };
-        assert_eq!(trace.begin(Box::pin(in_a_task())).await, Some(trace));
+        assert_eq!(trace.run_traced(Box::pin(in_a_task())).await, Some(trace));
         assert_eq!(in_a_task().await, None);
     }
 }

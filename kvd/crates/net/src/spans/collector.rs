@@ -49,7 +49,7 @@ pub fn start(address: &str) {
             let config = BatchConfigBuilder::default().with_max_queue_size(SPANS_MAX).build();
             let logging_exporter = LoggingExporter { exporter, is_failing: AtomicBool::new(false) };
             let mut processor = BatchSpanProcessor::new(logging_exporter, config);
-            processor.set_resource(&resource(address));
+            processor.set_resource(&build_resource(address));
             tracing::info!(collector, "exporting spans to the OTLP collector");
             let _ = COLLECTOR.set(processor); // called only once, at startup
         }
@@ -63,7 +63,7 @@ pub fn start(address: &str) {
 
 /// Builds the OpenTelemetry resource. The service name is `kvd` unless the environment overrides
 /// it.
-fn resource(address: &str) -> Resource {
+fn build_resource(address: &str) -> Resource {
     let name = Resource::builder().build().get(&Key::from_static_str("service.name"));
     let name = name.map(|name| name.to_string()).filter(|it| !it.starts_with("unknown_service"));
     Resource::builder()

@@ -76,7 +76,13 @@ pub struct RequestStats(ArcSwap<BTreeMap<String, KeyspaceRequestStats>>);
 
 impl RequestStats {
     /// Records one request. `error` is its error code if it failed.
-    pub fn add(&self, keyspace: &str, kind: RequestKind, error: Option<ErrorCode>, took: Duration) {
+    pub fn record(
+        &self,
+        keyspace: &str,
+        kind: RequestKind,
+        error: Option<ErrorCode>,
+        took: Duration,
+    ) {
         let keyspace = if keyspace.is_empty() { "default" } else { keyspace };
         let count = |tallies: &KeyspaceRequestStats| {
             let tally = &tallies[kind as usize];
@@ -120,7 +126,7 @@ mod tests {
         let requests = RequestStats::default();
         for number in 0..1000 {
             for error in [None, Some(ErrorCode::QuorumUnmet)] {
-                requests.add(
+                requests.record(
                     &format!("ks{number}"),
                     RequestKind::Put,
                     error,
@@ -142,7 +148,7 @@ mod tests {
     fn unknown_keyspace_gets_no_named_entry() {
         let requests = RequestStats::default();
         let unknown = Some(ErrorCode::KeyspaceUnknown);
-        requests.add("made up", RequestKind::Get, unknown, Duration::ZERO);
+        requests.record("made up", RequestKind::Get, unknown, Duration::ZERO);
         assert_eq!(requests.all().keys().collect::<Vec<_>>(), [""]);
     }
 }

@@ -55,8 +55,8 @@ pub fn evict_cached(file: &File) -> io::Result<()> {
 pub fn write_zeros_direct(file: &File, length: u64) -> io::Result<()> {
     /// A buffer with the alignment that direct I/O requires.
     #[repr(align(4096))]
-    struct Aligned([u8; 256 * 1024]);
-    static ZEROS: Aligned = Aligned([0; 256 * 1024]);
+    struct AlignedBuffer([u8; 256 * 1024]);
+    static ZEROS: AlignedBuffer = AlignedBuffer([0; 256 * 1024]);
 
     let flags = fcntl_getfl(file)?;
     fcntl_setfl(file, flags | OFlags::DIRECT)?;
@@ -130,11 +130,14 @@ pub fn open_files() -> Option<usize> {
 
 /// Returns the memory limit of this process's control group (v2), if it has one.
 pub fn memory_limit_bytes() -> Option<u64> {
-    cgroup_limit_bytes(&read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
+    read_cgroup_memory_limit(
+        &read_to_string("/proc/self/cgroup").ok()?,
+        Path::new("/sys/fs/cgroup"),
+    )
 }
 
 /// Returns the lowest memory limit of a control group and its ancestors.
-fn cgroup_limit_bytes(groups: &str, root: &Path) -> Option<u64> {
+fn read_cgroup_memory_limit(groups: &str, root: &Path) -> Option<u64> {
     let own = root.join(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
     // A group without a limit contains `max`, which does not parse.
     let limit = |group: &Path| read_to_string(group.join("memory.max")).ok()?.trim().parse().ok();
@@ -157,14 +160,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let own = root.path().join("pod/kvd");
         fs::create_dir_all(&own).unwrap();
-        let limit = || cgroup_limit_bytes("1:name=systemd:/\n0::/pod/kvd\n", root.path());
+        let limit = || read_cgroup_memory_limit("1:name=systemd:/\n0::/pod/kvd\n", root.path());
         assert_eq!(limit(), None);
         fs::write(own.join("memory.max"), "max\n").unwrap();
         fs::write(root.path().join("pod/memory.max"), "536870912\n").unwrap();
         assert_eq!(limit(), Some(512 << 20));
         fs::write(own.join("memory.max"), "1048576\n").unwrap();
         assert_eq!(limit(), Some(1 << 20));
-        assert_eq!(cgroup_limit_bytes("4:memory:/a\n", root.path()), None, "cgroup v1");
+        assert_eq!(read_cgroup_memory_limit("4:memory:/a\n", root.path()), None, "cgroup v1");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use super::ballots::BALLOTS_ENTRY;
 use super::batch::Batch;
 use super::hint_arcs::HintChange;
-use super::hint_totals::hint_key;
+use super::hint_totals::encode_hint_key;
 use super::job::{PaxosResult, Relocation};
 use super::retire;
 use super::state::StoreInner;
@@ -21,20 +21,21 @@ use kvd_core::version::object::{LocalActor, Object, Outline};
 use kvd_runtime::clock;
 use std::sync::atomic::Ordering;
 
-pub(super) fn merge(
+pub(super) fn merge_object(
     store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
     object: &Object,
     is_repair: bool,
 ) -> Result<(), StoreError> {
-    let stored_key = Bytes::from(record::stored_key(key));
+    let stored_key = Bytes::from(record::build_stored_key(key));
     // A repair must read the full record, because it may add no new versions and only replace
     // corrupt data. A register that is merely being marked partial is also read in full, because it
     // is rewritten and its outline lacks the request history.
     let needs_record = is_repair || (object.is_partial() && key.keyspace().is_linearizable());
-    let without_values =
-        |placed: &PointerRecord| placed.before_merge(object).filter(|_| !needs_record);
+    let without_values = |pointer_record: &PointerRecord| {
+        pointer_record.base_for_merge(object).filter(|_| !needs_record)
+    };
     let local = batch.current_object(store, &stored_key, without_values)?;
     let is_new = local.is_none();
     if is_new && is_repair {
@@ -47,7 +48,7 @@ pub(super) fn merge(
         false => copy.merge(object),
         true => {
             let mut register = Register::from_object(copy);
-            let has_changed = register.learn(&Register::from_object(object.clone()));
+            let has_changed = register.adopt_if_newer(&Register::from_object(object.clone()));
             copy = register.into_object();
             has_changed
         }
@@ -67,7 +68,7 @@ pub(super) fn merge(
     retire::add_candidate(store, key, &copy);
     let amendment = match was_partial {
         true => None, // the value in the log may be the corrupt one
-        false => batch.amendment(store, (Namespace::Records, &stored_key), &copy)?,
+        false => batch.build_amendment(store, (Namespace::Records, &stored_key), &copy)?,
     };
     let bytes = amendment.unwrap_or_else(|| record::encode(&stored_key, &copy).into());
     batch.put_record(stored_key, bytes, is_new);
@@ -82,7 +83,7 @@ pub(super) fn merge_outline(
     key: &Key,
     outline: &Outline,
 ) -> Result<bool, StoreError> {
-    let stored_key = Bytes::from(record::stored_key(key));
+    let stored_key = Bytes::from(record::build_stored_key(key));
     let stored = batch.stored_entry(store, Namespace::Records, &stored_key)?;
     let Some(local) = stored.and_then(|it| record::decode_pointer_record(&stored_key, &it)) else {
         return Ok(false);
@@ -102,7 +103,7 @@ pub(super) fn apply_paxos_request(
     key: &Key,
     request: AcceptorRequest,
 ) -> Result<PaxosResult, StoreError> {
-    let stored_key = Bytes::from(record::stored_key(key));
+    let stored_key = Bytes::from(record::build_stored_key(key));
     let local = batch.current_object(store, &stored_key, |_| None)?;
     if local.as_ref().is_some_and(Object::is_partial) {
         return Err(StoreError::BadRecord); // the replica's earlier promise is unknown
@@ -114,10 +115,10 @@ pub(super) fn apply_paxos_request(
         Ok(next) => next,
         Err(refused) => return Ok(Err(refused)),
     };
-    let fact = ballots.promise(next.promised_ballot().time);
+    let metadata_entry = ballots.record_promise(next.promised_ballot().time);
     drop(ballots);
-    if let Some(fact) = fact {
-        batch.put_node_metadata(BALLOTS_ENTRY, fact);
+    if let Some(metadata_entry) = metadata_entry {
+        batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
     }
     let bytes = record::encode(&stored_key, next.object()).into();
     batch.put_record(stored_key, bytes, is_new);
@@ -125,15 +126,15 @@ pub(super) fn apply_paxos_request(
 }
 
 pub(super) fn raise_ballot_floor(store: &StoreInner, batch: &mut Batch, through: u64) {
-    let fact = lock(&store.ballots).raise_floor(through);
-    if let Some(fact) = fact {
-        batch.put_node_metadata(BALLOTS_ENTRY, fact);
+    let metadata_entry = lock(&store.ballots).raise_floor(through);
+    if let Some(metadata_entry) = metadata_entry {
+        batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
     }
 }
 
 /// Rewrites a record so that its segment can be recycled, unless the key has been overwritten since
 /// the record was read. The rewrite is an ordinary log entry, so later entries supersede it.
-pub(super) fn relocate(
+pub(super) fn relocate_record(
     store: &StoreInner,
     batch: &mut Batch,
     it: Relocation,
@@ -151,9 +152,9 @@ pub(super) fn relocate(
     // record.
     let stored = batch.stored_entry(store, space, &key)?;
     if let Some(pointer) =
-        stored.filter(|stored| record::value_pointer(&key, stored) == Some(place))
+        stored.filter(|stored| record::parse_value_pointer(&key, stored) == Some(place))
     {
-        let record = record::resolve(&key, pointer, Some(record));
+        let record = record::resolve_pointer(&key, pointer, Some(record));
         batch.write(space, key, record);
     }
     Ok(())
@@ -161,12 +162,12 @@ pub(super) fn relocate(
 
 /// Makes a corrupt record visible to anti-entropy. The corrupt bytes are copied from the value log
 /// into the database, which gives the record a digest that matches no intact copy.
-pub(super) fn expose_corruption(
+pub(super) fn expose_corruption_to_anti_entropy(
     store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
 ) -> Result<(), StoreError> {
-    let stored_key = Bytes::from(record::stored_key(key));
+    let stored_key = Bytes::from(record::build_stored_key(key));
     let Some(found) = batch.latest_record(store, Namespace::Records, &stored_key)? else {
         return Ok(());
     };
@@ -191,7 +192,7 @@ pub(super) fn remove_if_unchanged(
     (key, digest): (&Key, Digest),
     only_tombstone: bool,
 ) -> Result<(), StoreError> {
-    let stored_key = Bytes::from(record::stored_key(key));
+    let stored_key = Bytes::from(record::build_stored_key(key));
     let Some(stored) = batch.stored_entry(store, Namespace::Records, &stored_key)? else {
         return Ok(());
     };
@@ -206,8 +207,9 @@ pub(super) fn remove_if_unchanged(
             let register = Register::from_object(copy);
             raise_ballot_floor(store, batch, register.newest_time());
             if only_tombstone && register.version().is_some() {
-                let fact = lock(&store.ballots).collect(key, register.newest_time());
-                batch.put_node_metadata(BALLOTS_ENTRY, fact);
+                let metadata_entry =
+                    lock(&store.ballots).record_collected_tombstone(key, register.newest_time());
+                batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
             }
         }
         batch.remove(stored_key);
@@ -221,27 +223,27 @@ pub(super) fn store_hint(
     store: &StoreInner,
     batch: &mut Batch,
     (target, key): (Uid, &Key),
-    (object, mine): (&Object, Option<LocalActor>),
+    (object, local_actor): (&Object, Option<LocalActor>),
     now_ms: u64,
 ) -> Result<(), StoreError> {
-    let hint_key = hint_key(target, &record::stored_key(key));
-    let bytes_before = hint_bytes(store, batch, &hint_key)?;
+    let hint_key = encode_hint_key(target, &record::build_stored_key(key));
+    let bytes_before = stored_hint_size(store, batch, &hint_key)?;
     let before = batch.latest_record(store, Namespace::Hints, &hint_key)?;
     let mut hint =
         before.map(|bytes| store.decode_or_empty_partial(&hint_key, bytes)).unwrap_or_default();
     if !hint.merge(object) {
         return Ok(());
     }
-    if mine.is_some() {
-        hint = hint.with_local_actor(mine);
+    if local_actor.is_some() {
+        hint = hint.with_local_actor(local_actor);
     }
-    let amendment = batch.amendment(store, (Namespace::Hints, &hint_key), &hint)?;
+    let amendment = batch.build_amendment(store, (Namespace::Hints, &hint_key), &hint)?;
     if hint.is_partial() {
         record_lost_hint(store, batch, target);
         hint = hint.with_partial(false);
     }
     let bytes = amendment.unwrap_or_else(|| record::encode(&hint_key, &hint).into());
-    let bytes_now = hint_key.len() + record::full_length(&hint_key, &bytes);
+    let bytes_now = hint_key.len() + record::full_record_length(&hint_key, &bytes);
     let hint_bytes_max = store.options.hint_bytes_max;
     let totals = batch.hint_totals(store, target);
     let after = totals.bytes + bytes_now as u64 - bytes_before as u64;
@@ -267,9 +269,13 @@ pub(super) fn store_hint(
 
 /// Returns the size in bytes that a hint contributes to the hint totals, or 0 if the hint does not
 /// exist. Amending the hint's pointer record does not change the size.
-fn hint_bytes(store: &StoreInner, batch: &Batch, hint_key: &Bytes) -> Result<usize, StoreError> {
+fn stored_hint_size(
+    store: &StoreInner,
+    batch: &Batch,
+    hint_key: &Bytes,
+) -> Result<usize, StoreError> {
     let stored = batch.stored_entry(store, Namespace::Hints, hint_key)?;
-    Ok(stored.map_or(0, |stored| hint_key.len() + record::full_length(hint_key, &stored)))
+    Ok(stored.map_or(0, |stored| hint_key.len() + record::full_record_length(hint_key, &stored)))
 }
 
 /// Sets the overflow flag of `target` after one of its hints was lost to corruption. The flag
@@ -285,12 +291,12 @@ pub(super) fn drop_hint(
     (target, key): (Uid, &Key),
     digest: Option<Digest>,
 ) -> Result<(), StoreError> {
-    let stored_key = record::stored_key(key);
-    let hint_key = hint_key(target, &stored_key);
+    let stored_key = record::build_stored_key(key);
+    let hint_key = encode_hint_key(target, &stored_key);
     let Some(bytes) = batch.latest_record(store, Namespace::Hints, &hint_key)? else {
         return Ok(());
     };
-    let length = hint_bytes(store, batch, &hint_key)? as u64;
+    let length = stored_hint_size(store, batch, &hint_key)? as u64;
     if let Some(digest) = digest {
         match store.decode_or_empty_partial(&hint_key, bytes) {
             hint if hint.is_partial() => record_lost_hint(store, batch, target),

@@ -70,7 +70,7 @@ impl BallotBounds {
 
     /// Records that a ballot with the given time was promised. If this raises the ceiling, returns
     /// a metadata entry that must be persisted together with the promise.
-    pub(super) fn promise(&mut self, time: u64) -> Option<Bytes> {
+    pub(super) fn record_promise(&mut self, time: u64) -> Option<Bytes> {
         self.max_promised = self.max_promised.max(time);
         if self.max_promised <= self.ceiling {
             return None;
@@ -90,22 +90,23 @@ impl BallotBounds {
 
     /// Records that a key's tombstone was collected, which also discards the key's request history.
     /// Returns the metadata entry to persist.
-    pub(super) fn collect(&mut self, key: &Key, time: u64) -> Bytes {
-        let newest = self.collected_by_bucket.entry(bucket(key)).or_default();
+    pub(super) fn record_collected_tombstone(&mut self, key: &Key, time: u64) -> Bytes {
+        let newest = self.collected_by_bucket.entry(bucket_index(key)).or_default();
         *newest = time.max(*newest);
         self.collected = time.max(self.collected);
         self.to_entry()
     }
 
-    fn collected_time(&self, key: &Key) -> u64 {
-        let in_bucket = self.collected_by_bucket.get(&bucket(key)).copied().unwrap_or_default();
+    fn max_collected_time(&self, key: &Key) -> u64 {
+        let in_bucket =
+            self.collected_by_bucket.get(&bucket_index(key)).copied().unwrap_or_default();
         in_bucket.max(self.collected_before_start)
     }
 }
 
 /// Returns the hash bucket of a key. The bucket is derived from the key's bytes instead of its
 /// token, because all keys in a key group share one token.
-fn bucket(key: &Key) -> u32 {
+fn bucket_index(key: &Key) -> u32 {
     (crc32fast::hash(key.bytes()) ^ (key.keyspace().0 >> 32) as u32) % COLLECTED_BUCKETS
 }
 
@@ -136,8 +137,8 @@ impl Store {
 
     /// Returns an upper bound on the ballot time of any tombstone that has been collected for
     /// `key`.
-    pub fn collected_through(&self, key: &Key) -> u64 {
-        lock(&self.inner.ballots).collected_time(key)
+    pub fn max_collected_ballot_time(&self, key: &Key) -> u64 {
+        lock(&self.inner.ballots).max_collected_time(key)
     }
 
     /// Makes this node reject all future ballots with a time at or below `through`.
@@ -155,9 +156,9 @@ mod tests {
     #[test]
     fn ballot_bounds_survive_a_restart() {
         let mut ballots = BallotBounds::default();
-        let written = ballots.promise(Counter::at_ms(500).0).unwrap();
+        let written = ballots.record_promise(Counter::at_ms(500).0).unwrap();
         assert_eq!(
-            ballots.promise(Counter::at_ms(1_500).0),
+            ballots.record_promise(Counter::at_ms(1_500).0),
             None,
             "a ballot below the ceiling needs no write"
         );
@@ -172,12 +173,15 @@ mod tests {
     }
 
     #[test]
-    fn a_collected_tombstone_is_remembered_across_a_restart() {
+    fn collected_tombstone_time_survives_a_restart() {
         let keyspace = kvd_core::id::KeyspaceId::from_name("locks");
         let [collected, other] = ["a", "b"].map(|key| Key::new(keyspace, key.into()).unwrap());
         let mut ballots = BallotBounds::default();
-        let stored = ballots.collect(&collected, 9);
-        assert_eq!((ballots.collected_time(&collected), ballots.collected_time(&other)), (9, 0));
-        assert_eq!(BallotBounds::from_entry(Some(stored)).collected_time(&collected), 9);
+        let stored = ballots.record_collected_tombstone(&collected, 9);
+        assert_eq!(
+            (ballots.max_collected_time(&collected), ballots.max_collected_time(&other)),
+            (9, 0)
+        );
+        assert_eq!(BallotBounds::from_entry(Some(stored)).max_collected_time(&collected), 9);
     }
 }

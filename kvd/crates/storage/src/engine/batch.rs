@@ -54,11 +54,11 @@ impl Batch {
             let stored =
                 store.stored_entry(Namespace::Records, key).map_err(|error| store.stop(&error))?;
             let Some(stored) = stored else { return Ok(None) };
-            let placed = record::decode_pointer_record(key, &stored);
-            if let Some(enough) = placed.as_ref().and_then(without_values) {
+            let pointer_record = record::decode_pointer_record(key, &stored);
+            if let Some(enough) = pointer_record.as_ref().and_then(without_values) {
                 return Ok(Some(enough));
             }
-            if placed.is_none() {
+            if pointer_record.is_none() {
                 return Ok(Some(store.decode_or_empty_partial(key, stored)));
             }
         }
@@ -87,14 +87,15 @@ impl Batch {
         key: &Bytes,
     ) -> Result<Option<Bytes>, StoreError> {
         let _reading = store.segments.read_guard();
-        let record = self.stored_entry(store, space, key)?.map(|stored| store.resolve(key, stored));
+        let record =
+            self.stored_entry(store, space, key)?.map(|stored| store.resolve_entry(key, stored));
         record.transpose().map_err(|error| store.stop(&error))
     }
 
     /// Builds an amended pointer record that can be written instead of the full `copy`. Returns
     /// `None` unless the stored record has the same siblings as `copy`. The caller must already
     /// have verified the stored record.
-    pub(super) fn amendment(
+    pub(super) fn build_amendment(
         &self,
         store: &StoreInner,
         (space, key): (Namespace, &Bytes),
@@ -104,8 +105,9 @@ impl Batch {
             return Ok(None);
         }
         let stored = self.stored_entry(store, space, key)?;
-        Ok(stored
-            .and_then(|stored| record::decode_pointer_record(key, &stored)?.amended_to(key, copy)))
+        Ok(stored.and_then(|stored| {
+            record::decode_pointer_record(key, &stored)?.encode_amendment_for(key, copy)
+        }))
     }
 
     pub(super) fn put_record(&mut self, key: Bytes, value: Bytes, is_new: bool) {

@@ -39,7 +39,11 @@ const CHECKPOINT_NICENESS: i32 = 10;
 /// After every checkpoint, the thread signals `collect` to trigger value-log garbage collection,
 /// because only checkpoints update the dead byte counts. It also triggers garbage collection
 /// periodically while the disk is full or an operator has requested that all space be reclaimed.
-pub(super) fn run(store: &Weak<StoreInner>, spares: &SparePool, collect: &SyncSender<()>) {
+pub(super) fn run_checkpoint_thread(
+    store: &Weak<StoreInner>,
+    spares: &SparePool,
+    collect: &SyncSender<()>,
+) {
     platform::set_thread_niceness(CHECKPOINT_NICENESS); // requests take priority
     let mut last = clock::now();
     let (mut compactor, mut merging, mut merged) = (None, RunMerger::default(), 0);
@@ -98,9 +102,9 @@ pub(super) fn run(store: &Weak<StoreInner>, spares: &SparePool, collect: &SyncSe
                         error => error,
                     }
                 }
-                CheckpointTask::Stop(why) => {
+                CheckpointTask::Stop(reason) => {
                     compactor.take().into_iter().for_each(|it| it.abort(&store));
-                    Err(StoreError::Stopped(why))
+                    Err(StoreError::Stopped(reason))
                 }
             };
         let is_closing = lock(&store.jobs).is_none();
@@ -152,7 +156,7 @@ enum CheckpointTask {
 /// than the flush adds. If merges ran only when the store was idle, a steady load would starve
 /// them. All writes would eventually stall until a whole table had been merged, which takes ten
 /// seconds for ten million keys.
-fn merge_debt(memtable: &Memtable, merged: usize) -> usize {
+fn remaining_merge_records(memtable: &Memtable, merged: usize) -> usize {
     // With a smaller factor, if all four shards become due together, the last one accumulates too
     // many runs before it is merged.
     (memtable.records.len() * 3 / 2).saturating_sub(merged)
@@ -161,11 +165,13 @@ fn merge_debt(memtable: &Memtable, merged: usize) -> usize {
 /// Publishes an estimate of the time needed to merge the records counted by
 /// [`remaining_merge_records`], based on the merge rate so far. The writer uses the estimate to
 /// throttle writes.
-fn publish_merge_backlog(store: &StoreInner, merged: usize, took: Duration) {
-    let debt =
-        read(&store.memtables).frozen.as_ref().map_or(0, |memtable| merge_debt(memtable, merged));
+fn publish_merge_backlog(store: &StoreInner, merged: usize, elapsed: Duration) {
+    let debt = read(&store.memtables)
+        .frozen
+        .as_ref()
+        .map_or(0, |memtable| remaining_merge_records(memtable, merged));
     // The commit dominates, so a few records take as long as a full merge step.
-    let ms = took.as_millis() as usize * debt / merged.max(MERGE_STEP_RECORDS);
+    let ms = elapsed.as_millis() as usize * debt / merged.max(MERGE_STEP_RECORDS);
     store.merge_backlog_ms.store(ms as u64, Ordering::Relaxed);
 }
 
@@ -193,8 +199,8 @@ fn wait_for_task(
         checkpoint = waited.unwrap_or_else(PoisonError::into_inner).0;
     }
     let stopped = store.stopped.borrow().clone();
-    if let Some(why) = stopped {
-        return CheckpointTask::Stop(why);
+    if let Some(reason) = stopped {
+        return CheckpointTask::Stop(reason);
     }
     if !checkpoint.merge_waiters.is_empty() && !checkpoint.closing {
         return CheckpointTask::MergeAll(std::mem::take(&mut checkpoint.merge_waiters));
@@ -202,7 +208,7 @@ fn wait_for_task(
     let comes_first = |memtable: &Memtable| match merged {
         // During shutdown, runs are left unmerged.
         Some(merged) if !checkpoint.closing && !is_closing => {
-            merge_debt(memtable, merged) == 0 && !store.shards.is_behind()
+            remaining_merge_records(memtable, merged) == 0 && !store.shards.has_merge_backlog()
         }
         _ => true,
     };
@@ -237,7 +243,7 @@ fn flush_memtable(
     (through, mut keys): (u64, [u64; SHARDS]),
     compactor: &mut Option<Compactor>,
 ) -> Result<(), StoreError> {
-    store.ensure_space(reserve::checkpoint_bytes(memtable.bytes()))?;
+    store.ensure_space(reserve::estimate_checkpoint_bytes(memtable.bytes()))?;
     let _writing = store.reserve.lock_database();
     let began = clock::now();
     if !store.is_replay_counted.load(Ordering::Relaxed) {
@@ -268,7 +274,7 @@ fn flush_memtable(
 fn recycle_segments(
     store: &StoreInner,
     spares: &SparePool,
-    (through, ended): (u64, &[u64]),
+    (through, closed): (u64, &[u64]),
 ) -> Result<(), StoreError> {
     let live_bytes = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
     let flushed_segments = store.segments.written_bytes(through).into_keys();
@@ -278,6 +284,6 @@ fn recycle_segments(
     let is_low_on_space = GcReason::current(store) == GcReason::DiskSpace;
     let recycled = dead.iter().try_for_each(|segment| spares.recycle(*segment, is_low_on_space));
     let truncated =
-        recycled.and_then(|()| ended.iter().try_for_each(|it| store.segments.truncate_tail(*it)));
+        recycled.and_then(|()| closed.iter().try_for_each(|it| store.segments.truncate_tail(*it)));
     truncated.map_err(|error| store.stop(&error))
 }

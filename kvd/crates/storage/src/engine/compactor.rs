@@ -3,11 +3,13 @@
 
 use super::job::Completion;
 use super::state::StoreInner;
-use crate::disk::{DiskSpace, is_full};
+use crate::disk::{DiskSpace, is_disk_full_error};
 use crate::error::StoreError;
 use crate::locks::lock;
 use crate::memtable::Memtable;
-use crate::shards::{DatabaseError, FlushTarget, MergedRecords, SHARDS, ShardCopy, shard_name};
+use crate::shards::{
+    DatabaseError, FlushTarget, MergedRecords, SHARDS, ShardCopy, shard_file_name,
+};
 use kvd_runtime::clock;
 use std::io;
 use std::time::{Duration, Instant};
@@ -45,7 +47,7 @@ enum CompactionError {
 impl From<DatabaseError> for CompactionError {
     fn from(error: DatabaseError) -> Self {
         match error {
-            DatabaseError::Io(error) if is_full(&error) => {
+            DatabaseError::Io(error) if is_disk_full_error(&error) => {
                 Self::Aborted("no space left on the disk".into())
             }
             error => Self::Failed(error),
@@ -79,7 +81,7 @@ impl Compactor {
                 Ok(Some(Self::Checkpoint(checkpoint, clock::now() + CHECKPOINT_POLL_INTERVAL)))
             }
             Some(Self::Checkpoint(mut checkpoint, _)) => match checkpoint.try_recv() {
-                Ok(Ok(())) => Self::begin(store, 0).map(Some),
+                Ok(Ok(())) => Self::begin_shard(store, 0).map(Some),
                 Ok(Err(error)) => Err(CompactionError::Aborted(error.to_string())),
                 Err(TryRecvError::Empty) => {
                     Ok(Some(Self::Checkpoint(checkpoint, clock::now() + CHECKPOINT_POLL_INTERVAL)))
@@ -88,36 +90,40 @@ impl Compactor {
                     Err(CompactionError::Aborted("the writer thread has exited".into()))
                 }
             },
-            Some(Self::Copy(copy, _)) if copy.is_complete() => Self::finish(copy, store),
-            Some(Self::Copy(copy, _)) => Self::step(copy, store).map(Some),
+            Some(Self::Copy(copy, _)) if copy.is_complete() => Self::finish_shard(copy, store),
+            Some(Self::Copy(copy, _)) => Self::copy_next_chunk(copy, store).map(Some),
         };
         match outcome {
             Ok(Some(compactor)) => return Ok(Some(compactor)),
             Ok(None) => mark_ended(store, String::new()),
-            Err(CompactionError::Aborted(why)) => mark_ended(store, why),
+            Err(CompactionError::Aborted(reason)) => mark_ended(store, reason),
             Err(CompactionError::Failed(error)) => return Err(store.stop(&error)),
         }
         Ok(None)
     }
 
-    fn begin(store: &StoreInner, index: usize) -> Result<Self, CompactionError> {
-        let name = shard_name(index);
+    fn begin_shard(store: &StoreInner, index: usize) -> Result<Self, CompactionError> {
+        let name = shard_file_name(index);
         let needed = store.disk.allocated_bytes(&name)?;
-        check_free_space(store.disk.disk_space(), needed, store.reserve.size()).map_err(|why| {
-            CompactionError::Aborted(format!("not enough disk space to copy store/{name}: {why}"))
-        })?;
+        check_free_space(store.disk.disk_space(), needed, store.reserve.size()).map_err(
+            |reason| {
+                CompactionError::Aborted(format!(
+                    "not enough disk space to copy store/{name}: {reason}"
+                ))
+            },
+        )?;
         Ok(Self::Copy(ShardCopy::begin(&*store.disk, index)?, clock::now()))
     }
 
-    fn step(mut copy: ShardCopy, store: &StoreInner) -> Result<Self, CompactionError> {
+    fn copy_next_chunk(mut copy: ShardCopy, store: &StoreInner) -> Result<Self, CompactionError> {
         let part = store.options.write_buffer_bytes / STEP_DIVISOR;
         let step_bytes = part.min(STEP_BYTES_MAX) as u64;
         let space = check_free_space(store.disk.disk_space(), 2 * step_bytes, store.reserve.size());
         let copied = space.map_err(CompactionError::Aborted);
-        match copied.and_then(|()| Ok(copy.step(&store.shards, step_bytes)?)) {
+        match copied.and_then(|()| Ok(copy.copy_next_chunk(&store.shards, step_bytes)?)) {
             Ok(bytes) => {
                 let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64);
-                let ratio = (copy.index() as f64 + copy.ratio()) / SHARDS as f64;
+                let ratio = (copy.index() as f64 + copy.progress_ratio()) / SHARDS as f64;
                 store.compaction.send_modify(|compaction| compaction.ratio = ratio);
                 Ok(Self::Copy(copy, clock::now() + pause))
             }
@@ -129,9 +135,9 @@ impl Compactor {
     }
 
     /// Replaces the old shard file with the new one, and starts compacting the next shard.
-    fn finish(copy: ShardCopy, store: &StoreInner) -> Result<Option<Self>, CompactionError> {
+    fn finish_shard(copy: ShardCopy, store: &StoreInner) -> Result<Option<Self>, CompactionError> {
         let index = copy.index();
-        let name = shard_name(index);
+        let name = shard_file_name(index);
         let before = store.disk.allocated_bytes(&name)?;
         copy.finish(&store.shards, &*store.disk)?;
         let after = store.disk.allocated_bytes(&name)?;
@@ -142,7 +148,7 @@ impl Compactor {
         });
         match index + 1 {
             SHARDS => Ok(None),
-            next => Self::begin(store, next).map(Some),
+            next => Self::begin_shard(store, next).map(Some),
         }
     }
 
@@ -182,9 +188,9 @@ impl Compactor {
         match update(&mut copy).map_err(CompactionError::from) {
             Ok(()) => Ok(Some(Self::Copy(copy, due))),
             Err(CompactionError::Failed(error)) => Err(store.stop(&error)),
-            Err(CompactionError::Aborted(why)) => {
+            Err(CompactionError::Aborted(reason)) => {
                 copy.abandon(&*store.disk).map_err(|error| store.stop(&error))?;
-                mark_ended(store, why);
+                mark_ended(store, reason);
                 Ok(None)
             }
         }
@@ -235,8 +241,8 @@ mod tests {
         let space =
             |free_bytes| DiskSpace { total_bytes: 1 << 40, free_bytes, ..DiskSpace::default() };
         assert_eq!(check_free_space(space(300), 200, 100), Ok(()));
-        let why = check_free_space(space(299), 200, 100).unwrap_err();
-        assert_eq!(why, "1 MiB required, including headroom for the WAL, but only 0 MiB free");
+        let reason = check_free_space(space(299), 200, 100).unwrap_err();
+        assert_eq!(reason, "1 MiB required, including headroom for the WAL, but only 0 MiB free");
         assert_eq!(check_free_space(DiskSpace::default(), 200, 100), Ok(()));
     }
 }

@@ -56,7 +56,7 @@ impl ArcCounts {
     /// Creates empty counts, and schedules a scan if `totals` shows that hints already exist.
     pub(super) fn from_totals(totals: &BTreeMap<Uid, HintTotals>) -> Self {
         let has_hints = totals.values().any(|totals| totals.keys > 0);
-        let progress = has_hints.then(|| ScanProgress::before(totals, Bound::Unbounded));
+        let progress = has_hints.then(|| ScanProgress::at_next_target(totals, Bound::Unbounded));
         Self { progress: progress.unwrap_or_default(), ..Self::default() }
     }
 
@@ -121,7 +121,7 @@ impl ArcCounts {
         for (hint_key, value) in found.records.iter().filter(|(_, value)| !value.is_empty()) {
             self.add(&HintChange {
                 keys: 1,
-                bytes: (hint_key.len() + record::full_length(hint_key, value)) as i64,
+                bytes: (hint_key.len() + record::full_record_length(hint_key, value)) as i64,
                 // Hints have no timestamp, so use the target's `since_ms` as a lower bound.
                 now_ms: totals.get(&target).map_or(0, |totals| totals.since_ms),
                 hint_key: hint_key.clone(),
@@ -129,14 +129,14 @@ impl ArcCounts {
         }
         self.progress = match found.through {
             Some(last) => ScanProgress::Through(target, last),
-            None => ScanProgress::before(totals, Bound::Excluded(target)),
+            None => ScanProgress::at_next_target(totals, Bound::Excluded(target)),
         };
         self.progress != ScanProgress::Done
     }
 
     /// Returns the hint counts by target node and arc. The result is empty until the startup scan
     /// is complete.
-    pub(super) fn counted(&self) -> BTreeMap<Uid, BTreeMap<u16, HintStats>> {
+    pub(super) fn counts_by_target(&self) -> BTreeMap<Uid, BTreeMap<u16, HintStats>> {
         match self.progress {
             ScanProgress::Done => self.counted.clone(),
             ScanProgress::Through(..) => BTreeMap::new(),
@@ -155,7 +155,7 @@ impl ArcCounts {
 impl ScanProgress {
     /// Returns the scan position at the start of the next target node's hints. `after` is the lower
     /// bound on the target's UID.
-    fn before(totals: &BTreeMap<Uid, HintTotals>, after: Bound<Uid>) -> Self {
+    fn at_next_target(totals: &BTreeMap<Uid, HintTotals>, after: Bound<Uid>) -> Self {
         let next = totals.range((after, Bound::Unbounded)).next();
         next.map_or(Self::Done, |(target, _)| {
             Self::Through(*target, target.to_bytes().to_vec().into())
@@ -166,31 +166,31 @@ impl ScanProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::hint_totals::hint_key;
+    use crate::engine::hint_totals::encode_hint_key;
     use crate::record::stored_key_from_parts;
     use kvd_core::id::KeyspaceId;
     use proto_base::token::Token;
 
-    fn change(target: u128, arc: u128, name: &str, keys: i64, now_ms: u64) -> HintChange {
+    fn make_change(target: u128, arc: u128, name: &str, keys: i64, now_ms: u64) -> HintChange {
         let token = Token(arc << (128 - ARC_BITS));
         let stored = stored_key_from_parts(token, KeyspaceId(1), name.as_bytes());
-        let hint_key = hint_key(Uid(target), &stored);
+        let hint_key = encode_hint_key(Uid(target), &stored);
         HintChange { hint_key, keys, bytes: keys * 10, now_ms }
     }
 
     #[test]
     fn arc_timestamp_resets_when_the_arc_becomes_empty() {
         let mut arcs = ArcCounts::default();
-        arcs.apply(&change(1, 7, "a", 1, 100));
-        arcs.apply(&change(1, 7, "b", 1, 200));
-        arcs.apply(&change(1, 8, "c", 1, 300));
+        arcs.apply(&make_change(1, 7, "a", 1, 100));
+        arcs.apply(&make_change(1, 7, "b", 1, 200));
+        arcs.apply(&make_change(1, 8, "c", 1, 300));
         let kept =
             |keys, since_ms| HintStats { keys, bytes: keys * 10, since_ms, ..HintStats::default() };
         assert_eq!(arcs.counted[&Uid(1)], [(7, kept(2, 100)), (8, kept(1, 300))].into());
-        arcs.apply(&change(1, 7, "a", -1, 0));
+        arcs.apply(&make_change(1, 7, "a", -1, 0));
         assert_eq!(arcs.counted[&Uid(1)][&7], kept(1, 100));
-        arcs.apply(&change(1, 7, "b", -1, 0));
-        arcs.apply(&change(1, 7, "a", 1, 400));
+        arcs.apply(&make_change(1, 7, "b", -1, 0));
+        arcs.apply(&make_change(1, 7, "a", 1, 400));
         assert_eq!(arcs.counted[&Uid(1)][&7], kept(1, 400));
         assert_eq!(arcs.len, 2);
     }
@@ -198,28 +198,28 @@ mod tests {
     #[test]
     fn changes_beyond_the_scan_position_are_ignored() {
         let mut arcs = ArcCounts {
-            progress: ScanProgress::Through(Uid(1), change(1, 500, "m", 1, 0).hint_key),
+            progress: ScanProgress::Through(Uid(1), make_change(1, 500, "m", 1, 0).hint_key),
             ..ArcCounts::default()
         };
-        arcs.apply(&change(1, 400, "a", 1, 5));
-        arcs.apply(&change(1, 600, "a", 1, 5));
-        arcs.apply(&change(2, 1, "a", 1, 5));
+        arcs.apply(&make_change(1, 400, "a", 1, 5));
+        arcs.apply(&make_change(1, 600, "a", 1, 5));
+        arcs.apply(&make_change(2, 1, "a", 1, 5));
         assert!(!arcs.counted.contains_key(&Uid(2)));
         assert_eq!(arcs.counted[&Uid(1)].keys().collect::<Vec<_>>(), [&400]);
     }
 
     #[test]
-    fn target_over_the_arc_limit_is_untracked_without_affecting_others() {
+    fn exceeding_the_arc_limit_stops_tracking_only_that_target() {
         let mut arcs = ArcCounts::default();
         for target in 0..64 {
-            (0..1024).for_each(|arc| arcs.apply(&change(target, arc, "a", 1, 5)));
+            (0..1024).for_each(|arc| arcs.apply(&make_change(target, arc, "a", 1, 5)));
         }
-        arcs.apply(&change(99, 1, "a", 1, 5));
+        arcs.apply(&make_change(99, 1, "a", 1, 5));
         assert!(arcs.untracked.contains(&Uid(99)) && arcs.len == ARCS_MAX);
         let has_hints = HintTotals { keys: 1, ..HintTotals::default() };
         arcs.retain_targets(&[(Uid(3), has_hints)].into());
         assert_eq!((arcs.len, arcs.untracked.len()), (1024, 0));
-        arcs.apply(&change(99, 1, "a", 1, 5));
+        arcs.apply(&make_change(99, 1, "a", 1, 5));
         assert_eq!(arcs.counted[&Uid(99)].len(), 1);
     }
 }

@@ -34,7 +34,7 @@ impl HintTotals {
 }
 
 /// Returns the name and value of the node metadata entry that stores `totals`.
-pub(super) fn to_entry(target: Uid, totals: HintTotals) -> (String, Bytes) {
+pub(super) fn encode_entry(target: Uid, totals: HintTotals) -> (String, Bytes) {
     let mut value = Vec::new();
     if !totals.is_empty() {
         value.put_u64(totals.keys);
@@ -58,7 +58,7 @@ fn parse_entry(name: &str, mut value: &[u8]) -> Option<(Uid, HintTotals)> {
 
 /// Loads the hint totals from the database. Entries in `newer`, the memtable that was replayed from
 /// the log, override the persisted totals.
-pub(super) fn load(
+pub(super) fn load_totals(
     shards: &Shards,
     newer: &Memtable,
 ) -> Result<BTreeMap<Uid, HintTotals>, DatabaseError> {
@@ -70,7 +70,7 @@ pub(super) fn load(
 }
 
 /// Returns the key under which the hint for `target` and `stored_key` is stored.
-pub(super) fn hint_key(target: Uid, stored_key: &[u8]) -> Bytes {
+pub(super) fn encode_hint_key(target: Uid, stored_key: &[u8]) -> Bytes {
     [&target.to_bytes()[..], stored_key].concat().into()
 }
 

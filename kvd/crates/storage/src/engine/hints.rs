@@ -1,6 +1,6 @@
 //! Storing, reading, dropping and counting hints.
 
-use super::hint_totals::{HintTotals, hint_key};
+use super::hint_totals::{HintTotals, encode_hint_key};
 use super::job::{Completion, Job};
 use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
@@ -64,9 +64,9 @@ impl Store {
     }
 
     /// Returns the hint stored for `target` and `key`, unless it is absent or corrupt.
-    pub fn hint(&self, target: Uid, key: &Key) -> Result<Option<Object>, StoreError> {
+    pub fn read_hint(&self, target: Uid, key: &Key) -> Result<Option<Object>, StoreError> {
         self.inner.check_running()?;
-        let stored_key = hint_key(target, &record::stored_key(key));
+        let stored_key = encode_hint_key(target, &record::build_stored_key(key));
         let found = self.inner.latest_record(Namespace::Hints, &stored_key);
         let found = found.map_err(|error| self.inner.stop(&error))?;
         Ok(found
@@ -77,7 +77,7 @@ impl Store {
     /// Returns up to `limit` hints for `target` in key order, starting after the key `after` if it
     /// is given. An empty result means that no hints remain. A corrupt hint is returned as a
     /// partial object, and the caller must drop it instead of delivering it.
-    pub fn hints(
+    pub fn list_hints(
         &self,
         target: Uid,
         after: Option<&Key>,
@@ -86,7 +86,9 @@ impl Store {
         self.inner.check_running()?;
         let mut start = match after {
             None => target.to_bytes().to_vec(),
-            Some(key) => [&hint_key(target, &record::stored_key(key))[..], &[0]].concat(),
+            Some(key) => {
+                [&encode_hint_key(target, &record::build_stored_key(key))[..], &[0]].concat()
+            }
         };
         loop {
             let find = || self.inner.scan_hints(target, &start, limit);
@@ -132,11 +134,11 @@ impl Store {
 
     /// Returns the hint totals of each target node, together with the target's hint counts for each
     /// ring arc. The per-arc counts are missing for a target that has not been scanned yet.
-    pub fn hint_arcs(
+    pub fn hint_counts_by_arc(
         &self,
     ) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, HintStats>>) {
         let totals = lock(&self.inner.hints);
-        let counted = lock(&self.inner.arcs).counted();
+        let counted = lock(&self.inner.arcs).counts_by_target();
         (totals.clone(), counted)
     }
 }

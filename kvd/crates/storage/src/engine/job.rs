@@ -55,7 +55,7 @@ impl PreparedWrite {
         Self {
             encoded,
             outline: (intent.action == WriteAction::Touch)
-                .then(|| record::outline_to_send(&done.object))
+                .then(|| record::encode_outline_for_replicas(&done.object))
                 .flatten(),
             siblings: done.object.value_count(now_ms) as u32,
             dot: done.dot,

@@ -52,7 +52,7 @@ impl Store {
             let whole = Span { first: first.first, leaves: last.end() - first.first };
             let leaves = self.inner.shards.leaves(keyspace.0, whole);
             let leaves = leaves.map_err(|error| self.inner.stop(&error))?;
-            hashes.extend(merkle::span_hashes(run, leaves));
+            hashes.extend(merkle::compute_span_hashes(run, leaves));
         }
         Ok(hashes)
     }
@@ -61,17 +61,17 @@ impl Store {
     ///
     /// `after` is an optional exclusive lower bound, and `through` is an optional inclusive upper
     /// bound. A corrupt record has the digest of an empty partial copy.
-    pub fn digests(
+    pub fn list_digests(
         &self,
         keyspace: KeyspaceId,
         leaf_index: u32,
         (after, through): (Option<&Key>, Option<&Key>),
     ) -> Result<DigestPage, StoreError> {
         self.inner.check_running()?;
-        let (first, last) = Span { first: leaf_index, leaves: 1 }.tokens();
-        let end = through.map(record::stored_key);
+        let (first, last) = Span { first: leaf_index, leaves: 1 }.token_range();
+        let end = through.map(record::build_stored_key);
         let mut start = match after {
-            Some(key) => [&record::stored_key(key)[..], &[0]].concat(),
+            Some(key) => [&record::build_stored_key(key)[..], &[0]].concat(),
             None => first.to_bytes().to_vec(),
         };
         let mut page = DigestPage::default();
@@ -116,10 +116,14 @@ impl Store {
 
     /// Returns up to `limit` keys that were tombstones at the last checkpoint, starting after the
     /// key `after` if it is given. An empty result means that no tombstones remain.
-    pub fn tombstones(&self, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, StoreError> {
+    pub fn list_tombstones(
+        &self,
+        after: Option<&Key>,
+        limit: usize,
+    ) -> Result<Vec<Key>, StoreError> {
         self.inner.check_running()?;
         let start =
-            after.map_or_else(Vec::new, |key| [&record::stored_key(key)[..], &[0]].concat());
+            after.map_or_else(Vec::new, |key| [&record::build_stored_key(key)[..], &[0]].concat());
         let found = self.inner.shards.tombstones(&start, limit.min(EXAMINED_RECORDS_MAX));
         let found = found.map_err(|error| self.inner.stop(&error))?;
         let key = |stored: &Bytes| {
@@ -155,7 +159,7 @@ impl Store {
         limit: usize,
     ) -> Result<Vec<(u64, Key)>, StoreError> {
         self.inner.check_running()?;
-        let after = after.map(|(expiry_ms, key)| (*expiry_ms, record::stored_key(key)));
+        let after = after.map(|(expiry_ms, key)| (*expiry_ms, record::build_stored_key(key)));
         let after = after.or_else(|| (from_ms > 0).then(|| (from_ms, Vec::new())));
         let found = self.inner.shards.expired_keys(after, now_ms, limit.min(EXAMINED_RECORDS_MAX));
         let found = found.map_err(|error| self.inner.stop(&error))?;
@@ -193,7 +197,7 @@ impl Store {
 
     fn record_summary(&self, key: &Key) -> Result<Option<RecordSummary>, StoreError> {
         self.inner.check_running()?;
-        let stored_key = record::stored_key(key);
+        let stored_key = record::build_stored_key(key);
         let stored = self.inner.stored_entry(Namespace::Records, &stored_key);
         let stored = stored.map_err(|error| self.inner.stop(&error))?;
         Ok(stored.map(|stored| record::summarize(&stored_key, &stored)))

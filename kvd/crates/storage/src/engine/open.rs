@@ -64,20 +64,20 @@ impl OpenError {
         let path = directory.path().to_owned();
         match error {
             ShardError::Missing(name) => DirectoryError::DatabaseMissing(path, name).into(),
-            ShardError::Unusable(name, why) => {
-                Self::Files(format!("{}/{name}", path.display()), why)
+            ShardError::Unusable(name, reason) => {
+                Self::Files(format!("{}/{name}", path.display()), reason)
             }
-            ShardError::Io(why) => Self::Io(path.display().to_string(), why),
+            ShardError::Io(reason) => Self::Io(path.display().to_string(), reason),
             ShardError::WrongTokenRange(name) => {
-                let why = format!("{name} belongs to a different token range");
-                Self::Files(path.display().to_string(), why)
+                let reason = format!("{name} belongs to a different token range");
+                Self::Files(path.display().to_string(), reason)
             }
         }
     }
 
     fn from_database_error(location: &str, error: &DatabaseError) -> Self {
         match shards::as_os_error(error) {
-            Some(refusal) => Self::Io(location.to_owned(), refusal.to_string()),
+            Some(os_error) => Self::Io(location.to_owned(), os_error.to_string()),
             None => Self::Files(location.to_owned(), error.to_string()),
         }
     }
@@ -102,7 +102,7 @@ impl Store {
         let location = disk.location();
         let database_error = |error| OpenError::from_database_error(&location, &error);
         let io_error = |error: io::Error| OpenError::Io(location.clone(), error.to_string());
-        let is_ours = |name: &String| shards::is_shard_file(name) || wal::is_segment(name);
+        let is_ours = |name: &String| shards::is_shard_file(name) || wal::is_segment_file(name);
         if !directory.is_new() && !disk.list().map_err(io_error)?.iter().any(is_ours) {
             directory.mark_wiped()?;
         }
@@ -132,7 +132,7 @@ impl Store {
         let applied = headers.applied.iter().copied().min().unwrap_or(0);
         let unread = (applied, log_exists);
         let log = Log::open(Arc::clone(&disk), options.segment_bytes, unread, |location, entry| {
-            memtable.insert(entry.into_database_entry(location).detached());
+            memtable.insert(entry.into_database_entry(location).into_detached());
         });
         let (mut log, replayed) = log.map_err(io_error)?;
         directory.finish_boot(boot_id)?; // the log now exists
@@ -141,7 +141,8 @@ impl Store {
             directory.record_data_loss("the WAL is corrupt")?; // before the segment is recycled
         }
         let segments = Segments::new(Arc::clone(&disk));
-        let missing = adopt_segments(&shards, &mut log, &segments).map_err(database_error)?;
+        let missing =
+            register_live_segments(&shards, &mut log, &segments).map_err(database_error)?;
         if !missing.is_empty() {
             directory.record_data_loss("a WAL segment is missing")?;
             shards.merge_all().map_err(database_error)?; // the lookup uses the tables
@@ -149,7 +150,9 @@ impl Store {
         }
         let log_bytes = log.closed_segments().len() as u64 * options.segment_bytes;
         if needs_flush_before_serving((log_bytes, memtable.bytes()), options) {
-            reserve.ensure_space(reserve::checkpoint_bytes(memtable.bytes())).map_err(io_error)?;
+            reserve
+                .ensure_space(reserve::estimate_checkpoint_bytes(memtable.bytes()))
+                .map_err(io_error)?;
             let memtable = std::mem::take(&mut memtable);
             let records = shards
                 .record_counts()
@@ -182,7 +185,7 @@ impl Store {
         options: &StoreOptions,
     ) -> Result<Self, DatabaseError> {
         let keys = shards.record_counts()?;
-        let hints = hint_totals::load(&shards, &memtable)?;
+        let hints = hint_totals::load_totals(&shards, &memtable)?;
         let ceiling = match memtable.node_metadata.get(CLOCK_CEILING_ENTRY) {
             Some(ceiling) => Some(ceiling.clone()),
             None => shards.node_metadata(CLOCK_CEILING_ENTRY)?,
@@ -248,9 +251,11 @@ impl Store {
         *lock(&inner.threads) = vec![
             spawn_thread("kvd-writer", move || writer.run(waiting)),
             spawn_thread("kvd-checkpoint", move || {
-                checkpoint::run(&checkpointer, &spares, &collect)
+                checkpoint::run_checkpoint_thread(&checkpointer, &spares, &collect)
             }),
-            spawn_thread("kvd-collector", move || value_log_gc::run(&collector, &gc_requests)),
+            spawn_thread("kvd-collector", move || {
+                value_log_gc::run_gc_thread(&collector, &gc_requests)
+            }),
             spawn_thread("kvd-segments", move || {
                 maintain_spares(&preparer, &more_spares, &when_taken)
             }),
@@ -273,13 +278,13 @@ fn needs_flush_before_serving(
 /// Registers the log segments that contain live records, and recycles all other flushed segments.
 /// Returns the numbers of any segments that are referenced by the database but missing from the
 /// disk.
-fn adopt_segments(
+fn register_live_segments(
     shards: &Shards,
     log: &mut Log,
     segments: &Segments,
 ) -> Result<BTreeSet<u64>, DatabaseError> {
     let (spares, mut live_bytes) = (log.spares(), shards.live_bytes_by_segment()?);
-    for segment in log.take_applied() {
+    for segment in log.take_applied_segments() {
         if segments.is_empty(segment)? {
             spares.recycle(segment, true)?;
             continue;
@@ -306,7 +311,7 @@ fn mark_lost_records(
     for (space, index) in shards::all_tables() {
         let mut after = Bytes::new();
         loop {
-            let found = shards.records_in_segments(
+            let found = shards.find_records_in_segments(
                 (space, index),
                 missing,
                 (&after, MARK_BATCH_RECORDS),
@@ -326,11 +331,11 @@ fn mark_lost_records(
 
 /// Creates new spare segments to replace the ones that the log has used. Does nothing if the disk
 /// is full, because the remaining space is needed for essential writes.
-fn replenish(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<()> {
+fn replenish_spares(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<()> {
     let has_space = || store.upgrade().is_some_and(|store| store.reserve.is_allocated());
-    let prepare = || if has_space() { spares.prepare() } else { Ok(()) };
+    let prepare = || if has_space() { spares.create_spare_if_needed() } else { Ok(()) };
     prepare()?;
-    if spares.has_enough() {
+    if spares.has_enough_spares() {
         return Ok(());
     }
     // Creating two segments at once could use up the reserve's whole safety margin.
@@ -344,10 +349,10 @@ fn replenish(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<()> {
 /// whenever `taken` signals that the writer has used a spare, and trims the pool while the log is
 /// idle. It exits when the writer thread exits.
 fn maintain_spares(store: &Weak<StoreInner>, spares: &SparePool, taken: &Receiver<()>) {
-    let mut outcome = replenish(store, spares);
+    let mut outcome = replenish_spares(store, spares);
     while outcome.is_ok() {
         outcome = match taken.recv_timeout(SPARE_IDLE_TIMEOUT) {
-            Ok(()) => replenish(store, spares),
+            Ok(()) => replenish_spares(store, spares),
             Err(RecvTimeoutError::Timeout) => spares.trim(),
             Err(RecvTimeoutError::Disconnected) => return,
         };

@@ -34,7 +34,7 @@ impl Store {
     /// Advances actor retirement for a key. If `confirmed` is `None`, marks the key's old actors
     /// for retirement. Otherwise removes the marked actors, given the digest that all members have
     /// confirmed.
-    pub fn retire(&self, key: Key, confirmed: Option<Digest>) -> Completion<()> {
+    pub fn retire_actors(&self, key: Key, confirmed: Option<Digest>) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Retire { key, confirmed, synced }, 0);
         when_synced
@@ -52,13 +52,13 @@ pub(super) fn add_candidate(store: &StoreInner, key: &Key, copy: &Object) {
     }
 }
 
-pub(super) fn advance(
+pub(super) fn advance_retirement(
     store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
     confirmed: Option<Digest>,
 ) -> Result<(), StoreError> {
-    let stored_key = Bytes::from(record::stored_key(key));
+    let stored_key = Bytes::from(record::build_stored_key(key));
     let Some(mut copy) = batch.current_object(store, &stored_key, |_| None)? else { return Ok(()) };
     let has_changed = match confirmed {
         None => copy.mark_for_retirement(),

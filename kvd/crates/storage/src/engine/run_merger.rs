@@ -57,9 +57,9 @@ impl RunMerger {
             }
             None => return Ok(0),
         };
-        store.ensure_space(merging.bytes_max())?;
+        store.ensure_space(merging.max_step_bytes())?;
         let _writing = store.reserve.lock_database();
-        let merged = store.shards.merge(&mut merging);
+        let merged = store.shards.run_merge_step(&mut merging);
         let (records, is_last) = merged.map_err(|error| store.stop(&error))?;
         if let Some(before) = compactor.take() {
             *compactor = before.apply_merge(store, merging.index, &records)?;

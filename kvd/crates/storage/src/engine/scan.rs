@@ -49,7 +49,7 @@ impl Store {
 
     /// Scans like [`Store::scan`], but returns each large object as an outline, which avoids
     /// reading its values from the log.
-    pub fn scan_outlined(
+    pub fn scan_outlines(
         &self,
         keyspace: KeyspaceId,
         from: &ScanPosition,
@@ -59,7 +59,7 @@ impl Store {
     ) -> Result<Page<PageEntry>, StoreError> {
         let found = self.scan_records((keyspace, from, to), prefix, limit, true)?;
         Ok(build_page(found, (keyspace, to), limit, |key, value| {
-            self.inner.decode_copy(key, value, true)
+            self.inner.decode_page_entry(key, value, true)
         }))
     }
 
@@ -100,14 +100,18 @@ impl Store {
         let mode = (range.order, outlines);
         let found = self.inner.scan_key_group((&low, &high), mode, limit.max(1));
         let found = found.map_err(|error| self.inner.stop(&error))?;
-        let copied = |key: &Bytes, value| self.inner.decode_copy(key, value, outlines);
+        let copied = |key: &Bytes, value| self.inner.decode_page_entry(key, value, outlines);
         Ok(build_page(found, (keyspace, token), limit, copied))
     }
 
     /// Returns the last token of the empty range that follows `from`. The keyspace is known to have
     /// no records after `from` up to and including the returned token. Returns `from` if no empty
     /// range is known.
-    pub fn empty_through(&self, keyspace: KeyspaceId, from: Token) -> Result<Token, StoreError> {
+    pub fn find_end_of_empty_range(
+        &self,
+        keyspace: KeyspaceId,
+        from: Token,
+    ) -> Result<Token, StoreError> {
         self.inner.check_running()?;
         let Some(next) = from.0.checked_add(1).map(Token) else { return Ok(from) };
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
@@ -116,11 +120,11 @@ impl Store {
         let recent =
             read(&self.inner.memtables).scan_chunk(Namespace::Records, range, filter, 1).through;
         // Read the runs before the Merkle tree, so that a concurrent merge cannot hide a record.
-        let in_runs = self.inner.shards.next_in_runs(keyspace, &next.to_bytes());
+        let in_runs = self.inner.shards.next_key_in_runs(keyspace, &next.to_bytes());
         let in_runs = in_runs.map_err(|error| self.inner.stop(&error))?;
         let leaf = self.inner.shards.next_leaf(keyspace.0, Span::leaf_of(next).first);
         let leaf = leaf.map_err(|error| self.inner.stop(&error))?;
-        let leaf = leaf.map(|first| Span { first, leaves: 1 }.token());
+        let leaf = leaf.map(|first| Span { first, leaves: 1 }.first_token());
         let token = |key: Bytes| record::parse_key(&key).map(|(token, ..)| token);
         let unindexed = recent.into_iter().chain(in_runs).filter_map(token);
         let first_token = leaf.into_iter().chain(unindexed).min();
@@ -163,9 +167,11 @@ impl Store {
 impl StoreInner {
     /// Decodes a scanned record into a page entry. If `outlines` is set, a pointer record is
     /// decoded to its outline only.
-    fn decode_copy(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> PageEntry {
-        let outline = match outlines && record::value_pointer(stored_key, &value).is_some() {
-            true => record::outline(&value).and_then(|outline| Outline::decode(outline).ok()),
+    fn decode_page_entry(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> PageEntry {
+        let outline = match outlines && record::parse_value_pointer(stored_key, &value).is_some() {
+            true => {
+                record::extract_outline(&value).and_then(|outline| Outline::decode(outline).ok())
+            }
             false => None,
         };
         match outline {
@@ -194,13 +200,13 @@ fn build_page<Copy>(
             return Page { entries, through: Some((token, key)) };
         }
     }
-    let through = found.through.and_then(|last| position_after(keyspace, &last));
+    let through = found.through.and_then(|last| scan_position_after(keyspace, &last));
     Page { entries, through: through.filter(|(token, _)| *token <= to) }
 }
 
 /// Returns the position at which a scan of `keyspace` resumes after it has examined `stored_key`,
 /// which may belong to a different keyspace. Returns `None` at the end of the ring.
-fn position_after(keyspace: KeyspaceId, stored_key: &[u8]) -> Option<ScanPosition> {
+fn scan_position_after(keyspace: KeyspaceId, stored_key: &[u8]) -> Option<ScanPosition> {
     let (token, record_keyspace, key) = record::parse_key(stored_key)?;
     match record_keyspace.cmp(&keyspace) {
         cmp::Ordering::Less => Some((token, Bytes::new())),

@@ -17,7 +17,7 @@ impl Store {
     /// Returns the total size of each keyspace's records in bytes, including their keys. The sizes
     /// are exact if every sampled range fits in one page, and are otherwise extrapolated from the
     /// sample.
-    pub fn keyspace_sizes(&self) -> Result<BTreeMap<KeyspaceId, u64>, StoreError> {
+    pub fn estimate_keyspace_sizes(&self) -> Result<BTreeMap<KeyspaceId, u64>, StoreError> {
         self.inner.check_running()?;
         let (mut sizes, mut sampled, mut is_exact) = (BTreeMap::new(), 0_u64, true);
         for part in 0..SAMPLED_RANGES {
@@ -30,7 +30,7 @@ impl Store {
                 let Some((_, keyspace, _)) = record::parse_key(key) else { continue };
                 sampled += 1;
                 *sizes.entry(keyspace).or_default() +=
-                    (key.len() + record::full_length(key, value)) as u64;
+                    (key.len() + record::full_record_length(key, value)) as u64;
             }
         }
         if !is_exact && sampled > 0 {

@@ -14,7 +14,7 @@ use crate::reserve::{self, Reserve};
 use crate::scan_chunk::{ScanChunk, ScanFilter};
 use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, Shards};
-use crate::wal::{Namespace, is_segment};
+use crate::wal::{Namespace, is_segment_file};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
@@ -151,7 +151,7 @@ impl StoreInner {
 
     /// Queues a job for the writer. Rejects the job if the queue is full or the store has stopped.
     pub(super) fn submit(&self, job: Job, bytes: usize) {
-        let _fail_stop = kvd_runtime::panics::fail_stop();
+        let _fail_stop = kvd_runtime::panics::enter_fail_stop();
         if let Err(error) = self.check_running() {
             return job.reject(error);
         }
@@ -176,7 +176,7 @@ impl StoreInner {
     pub(super) fn check_running(&self) -> Result<(), StoreError> {
         match &*self.stopped.borrow() {
             None => Ok(()),
-            Some(why) => Err(StoreError::Stopped(why.clone())),
+            Some(reason) => Err(StoreError::Stopped(reason.clone())),
         }
     }
 
@@ -187,7 +187,7 @@ impl StoreInner {
         when_done
     }
 
-    pub(super) fn record(&self, stored_key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
+    pub(super) fn read_record(&self, stored_key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         self.latest_record(Namespace::Records, stored_key)
     }
 
@@ -197,14 +197,14 @@ impl StoreInner {
         key: &[u8],
     ) -> Result<Option<Bytes>, DatabaseError> {
         let _reading = self.segments.read_guard();
-        self.stored_entry(space, key)?.map(|stored| self.resolve(key, stored)).transpose()
+        self.stored_entry(space, key)?.map(|stored| self.resolve_entry(key, stored)).transpose()
     }
 
     /// Returns the full record for the entry `stored`, reading it from the value log if the entry
     /// is a pointer. The caller must hold a `ReadGuard` that it acquired before reading `stored`.
-    pub(super) fn resolve(&self, key: &[u8], stored: Bytes) -> Result<Bytes, DatabaseError> {
-        match record::value_pointer(key, &stored) {
-            Some(pointer) => Ok(record::resolve(key, stored, self.segments.read(pointer)?)),
+    pub(super) fn resolve_entry(&self, key: &[u8], stored: Bytes) -> Result<Bytes, DatabaseError> {
+        match record::parse_value_pointer(key, &stored) {
+            Some(pointer) => Ok(record::resolve_pointer(key, stored, self.segments.read(pointer)?)),
             None => Ok(stored),
         }
     }
@@ -216,7 +216,7 @@ impl StoreInner {
         space: Namespace,
         key: &[u8],
     ) -> Result<Option<Bytes>, DatabaseError> {
-        let _fail_stop = kvd_runtime::panics::fail_stop();
+        let _fail_stop = kvd_runtime::panics::enter_fail_stop();
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
         let recent = read(&self.memtables).record(space, key).cloned();
         match recent {
@@ -231,9 +231,9 @@ impl StoreInner {
         key: &Key,
         open: impl FnOnce(&[u8], Bytes) -> Result<T, record::BadRecord>,
     ) -> Result<Option<T>, StoreError> {
-        let _fail_stop = kvd_runtime::panics::fail_stop();
-        let stored_key = record::stored_key(key);
-        let found = self.record(&stored_key).map_err(|error| self.stop(&error))?;
+        let _fail_stop = kvd_runtime::panics::enter_fail_stop();
+        let stored_key = record::build_stored_key(key);
+        let found = self.read_record(&stored_key).map_err(|error| self.stop(&error))?;
         found.map(|bytes| self.verify_record(&stored_key, bytes, open)).transpose()
     }
 
@@ -244,8 +244,8 @@ impl StoreInner {
         record: Bytes,
         open: impl FnOnce(&[u8], Bytes) -> Result<T, record::BadRecord>,
     ) -> Result<T, StoreError> {
-        open(stored_key, record).map_err(|why| {
-            self.report_corrupt_record(stored_key, &why);
+        open(stored_key, record).map_err(|reason| {
+            self.report_corrupt_record(stored_key, &reason);
             StoreError::BadRecord
         })
     }
@@ -272,18 +272,18 @@ impl StoreInner {
     ) -> Result<ScanChunk, DatabaseError> {
         let _reading = self.segments.read_guard();
         let mut found = find()?;
-        found.truncate_to_bytes(PAGE_BYTES_MAX, record::full_length);
+        found.truncate_to_bytes(PAGE_BYTES_MAX, record::full_record_length);
         let pointers = found.records.iter().enumerate();
         let pointers = pointers.filter_map(|(at, (key, it))| {
-            let pointer = record::value_pointer(key, it)?;
-            (!outlines || record::outline(it).is_none()).then_some((pointer, at))
+            let pointer = record::parse_value_pointer(key, it)?;
+            (!outlines || record::extract_outline(it).is_none()).then_some((pointer, at))
         });
         let mut pointers: Vec<(ValuePointer, usize)> = pointers.collect();
         pointers.sort_unstable(); // read in log order
         let (pointers, positions): (Vec<ValuePointer>, Vec<usize>) = pointers.into_iter().unzip();
         for (record, at) in self.segments.read_all(&pointers)?.into_iter().zip(positions) {
             let (key, stored) = &mut found.records[at];
-            *stored = record::resolve(key, std::mem::take(stored), record);
+            *stored = record::resolve_pointer(key, std::mem::take(stored), record);
         }
         Ok(found)
     }
@@ -327,16 +327,16 @@ impl StoreInner {
     /// Decodes the object in a record. A corrupt record is counted and logged, and yields an empty
     /// partial object.
     pub(super) fn decode_or_empty_partial(&self, stored_key: &[u8], bytes: Bytes) -> Object {
-        record::decode(stored_key, bytes).unwrap_or_else(|why| {
-            self.report_corrupt_record(stored_key, &why);
+        record::decode(stored_key, bytes).unwrap_or_else(|reason| {
+            self.report_corrupt_record(stored_key, &reason);
             Object::corrupt()
         })
     }
 
-    pub(super) fn report_corrupt_record(&self, stored_key: &[u8], why: &record::BadRecord) {
+    pub(super) fn report_corrupt_record(&self, stored_key: &[u8], reason: &record::BadRecord) {
         self.bad_records.fetch_add(1, Ordering::Relaxed);
         let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
-        tracing::error!(key = key.as_deref().unwrap_or("?"), why = %why, "found a corrupt record; treating it as absent");
+        tracing::error!(key = key.as_deref().unwrap_or("?"), why = %reason, "found a corrupt record; treating it as absent");
     }
 
     /// Ensures that the disk has room for `bytes` additional bytes, releasing the reserved space if
@@ -357,22 +357,23 @@ impl StoreInner {
             used => used,
         };
         let names = self.disk.list()?;
-        let others = names.iter().filter(|name| *name != reserve::FILE_NAME && !is_segment(name));
+        let others =
+            names.iter().filter(|name| *name != reserve::FILE_NAME && !is_segment_file(name));
         Ok(self.segments.bytes() + others.map(used).sum::<io::Result<u64>>()?)
     }
 
     /// Stops the store permanently. Only the first reason is recorded.
     pub(super) fn stop(&self, error: &dyn fmt::Display) -> StoreError {
-        let why = match self.shards.first_error() {
+        let reason = match self.shards.first_error() {
             Some(first) => format!("{}: {first}", self.disk.location()),
             None => format!("{}: {error}", self.disk.location()),
         };
         self.stopped.send_if_modified(|stopped| {
             let first = stopped.is_none();
-            stopped.get_or_insert_with(|| why.clone());
+            stopped.get_or_insert_with(|| reason.clone());
             first
         });
         self.checkpoint_changed.notify_all();
-        StoreError::Stopped(why)
+        StoreError::Stopped(reason)
     }
 }

@@ -65,18 +65,18 @@ impl Store {
 
     /// Returns this node's copy of `key` in encoded form. For a large record, returns only the
     /// outline if one is available, which avoids reading the values from the log.
-    pub fn read_outlined(&self, key: &Key) -> Result<Option<EncodedCopy>, StoreError> {
+    pub fn read_outline_or_full(&self, key: &Key) -> Result<Option<EncodedCopy>, StoreError> {
         self.inner.check_running()?;
-        let stored_key = record::stored_key(key);
+        let stored_key = record::build_stored_key(key);
         let stored = self.inner.stored_entry(Namespace::Records, &stored_key);
         let Some(stored) = stored.map_err(|error| self.inner.stop(&error))? else {
             return Ok(None);
         };
-        if record::value_pointer(&stored_key, &stored).is_none() {
+        if record::parse_value_pointer(&stored_key, &stored).is_none() {
             let opened = self.inner.verify_record(&stored_key, stored, record::verify)?;
             return Ok(Some(EncodedCopy::Full(opened)));
         }
-        match record::outline(&stored) {
+        match record::extract_outline(&stored) {
             Some(outline) => Ok(Some(EncodedCopy::Outline(outline))),
             None => Ok(self.read_encoded(key)?.map(EncodedCopy::Full)),
         }
@@ -85,10 +85,10 @@ impl Store {
     /// Returns the rank and dot of the current version of a key in a last-write-wins keyspace. Does
     /// not read the value.
     pub fn lww_version(&self, key: &Key) -> Option<(Rank, Dot)> {
-        let stored_key = record::stored_key(key);
+        let stored_key = record::build_stored_key(key);
         // A disk error can be ignored here, because the caller's preceding operation reports it.
         let stored = self.inner.stored_entry(Namespace::Records, &stored_key).ok()??;
-        record::lww_version(&stored_key, &stored)
+        record::decode_lww_version(&stored_key, &stored)
     }
 
     /// Applies a client write, using this node's actor. The first completion resolves when the new
@@ -104,7 +104,7 @@ impl Store {
         now_ms: u64,
         fresh_actor: Actor,
     ) -> (Completion<PreparedWrite>, Completion<()>) {
-        kvd_runtime::panics::inject("storage", key.bytes());
+        kvd_runtime::panics::inject_test_panic("storage", key.bytes());
         let bytes = intent.size();
         let (prepared, when_prepared) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -168,7 +168,7 @@ impl Store {
 
     /// Makes a corrupt copy visible to anti-entropy when it cannot be repaired directly. After the
     /// next checkpoint, the copy's digest matches no intact copy.
-    pub fn expose_corruption(&self, key: Key) -> Completion<()> {
+    pub fn expose_corruption_to_anti_entropy(&self, key: Key) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::ExposeCorruption { key, synced }, 0);
         when_synced
@@ -266,7 +266,7 @@ impl Store {
     }
 
     /// Subscribes to the progress of compactions.
-    pub fn compaction(&self) -> watch::Receiver<CompactionProgress> {
+    pub fn subscribe_to_compaction(&self) -> watch::Receiver<CompactionProgress> {
         self.inner.compaction.subscribe()
     }
 
@@ -290,7 +290,7 @@ impl Store {
 
     /// Returns a watch receiver that holds `None` while the store is running, and the reason once
     /// the store has stopped.
-    pub fn stopped(&self) -> watch::Receiver<Option<String>> {
+    pub fn subscribe_to_stop(&self) -> watch::Receiver<Option<String>> {
         self.inner.stopped.subscribe()
     }
 

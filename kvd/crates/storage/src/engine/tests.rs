@@ -34,7 +34,7 @@ pub(super) const OPTIONS: StoreOptions = StoreOptions {
 };
 pub(super) const SHARD: &str = "store/shard-0.redb";
 
-pub(super) fn try_open(path: &Path) -> (DataDirectory, Result<Store, OpenError>) {
+pub(super) fn try_open_store(path: &Path) -> (DataDirectory, Result<Store, OpenError>) {
     let mut directory = DataDirectory::open(path).unwrap();
     let disk = Arc::new(RealDisk::new(&path.join(STORE_DIR)).unwrap());
     let store = Store::open(&mut directory, disk, &OPTIONS);
@@ -43,10 +43,13 @@ pub(super) fn try_open(path: &Path) -> (DataDirectory, Result<Store, OpenError>)
 
 /// Opens a store and resumes its previous incarnation, as if all other members had confirmed that
 /// it is the latest one.
-pub(super) fn open(path: &Path) -> (DataDirectory, Store) {
-    let (mut directory, store) = try_open(path);
+pub(super) fn open_store(path: &Path) -> (DataDirectory, Store) {
+    let (mut directory, store) = try_open_store(path);
     let store = store.unwrap();
-    directory.resume().into_iter().for_each(|incarnation| store.set_incarnation(incarnation));
+    directory
+        .resume_incarnation()
+        .into_iter()
+        .for_each(|incarnation| store.set_incarnation(incarnation));
     (directory, store)
 }
 
@@ -58,7 +61,10 @@ pub(super) fn drop_and_wait(directory: DataDirectory, store: Store) {
     drop((store, directory));
     let until = clock::now() + std::time::Duration::from_secs(60);
     while Arc::strong_count(&permits) > 1 {
-        assert!(clock::now() < until, "timed out waiting for the background threads to release the store");
+        assert!(
+            clock::now() < until,
+            "timed out waiting for the background threads to release the store"
+        );
         std::thread::yield_now();
     }
 }
@@ -73,7 +79,7 @@ pub(super) fn copy_store(from: &Path, to: &Path) {
     }
 }
 
-pub(super) fn key(name: &str) -> Key {
+pub(super) fn make_key(name: &str) -> Key {
     Key::new(KeyspaceId::from_name("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
 }
 
@@ -86,7 +92,8 @@ pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot 
         expires_at_ms: None,
     };
     let intent = WriteIntent::new(Some(Clock::new()), record);
-    let (prepared, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
+    let (prepared, synced) =
+        store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
     prepared.blocking_recv().unwrap().unwrap().dot
 }
@@ -94,16 +101,16 @@ pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot 
 #[test]
 fn synced_writes_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
-    let (directory, store) = open(dir.path());
+    let (directory, store) = open_store(dir.path());
     put(&store, "k", "v", 1);
     store.put_node_metadata("colour", b"blue".to_vec()).blocking_recv().unwrap().unwrap();
     assert!(store.close().is_some());
     drop_and_wait(directory, store);
-    let (_directory, store) = open(dir.path());
-    assert_eq!(store.read(&key("k")).unwrap().unwrap().live(0).len(), 1);
+    let (_directory, store) = open_store(dir.path());
+    assert_eq!(store.read(&make_key("k")).unwrap().unwrap().live_values(0).len(), 1);
     assert_eq!(store.node_metadata("colour").unwrap().unwrap(), b"blue");
     assert_eq!(store.stats().keys, 1);
-    assert!(store.read(&key("other")).unwrap().is_none());
+    assert!(store.read(&make_key("other")).unwrap().is_none());
 }
 
 #[test]
@@ -111,7 +118,7 @@ fn dot_counters_increase_across_restarts_with_a_frozen_wall_clock() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = Counter::default();
     for start in 0..3 {
-        let (_directory, store) = open(dir.path());
+        let (_directory, store) = open_store(dir.path());
         for write in 0..3 {
             let dot = put(&store, "k", "v", start * 10 + write + 1);
             assert!(dot.counter > last);
@@ -126,7 +133,7 @@ fn log_position_never_decreases() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;
     for start in 0..6 {
-        let (directory, store) = open(dir.path());
+        let (directory, store) = open_store(dir.path());
         let recovered = directory.start().recovered;
         assert!(recovered >= last && store.log_position() == recovered);
         last = recovered;
@@ -153,53 +160,53 @@ fn log_position_never_decreases() {
 #[test]
 fn corrupt_record_is_counted_and_overwritten_with_a_new_actor() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let first = put(&store, "k", "precious", 1);
-    let healthy = store.read(&key("k")).unwrap().unwrap();
-    let stored_key = Bytes::from(record::stored_key(&key("k")));
-    let mut bytes = store.inner.record(&stored_key).unwrap().unwrap().to_vec();
+    let healthy = store.read(&make_key("k")).unwrap().unwrap();
+    let stored_key = Bytes::from(record::build_stored_key(&make_key("k")));
+    let mut bytes = store.inner.read_record(&stored_key).unwrap().unwrap().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     let damaged = Entry::Record { space: Namespace::Records, key: stored_key, value: bytes.into() };
     write(&store.inner.memtables).active.insert(damaged);
 
-    assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
+    assert_eq!(store.read(&make_key("k")), Err(StoreError::BadRecord));
     assert_eq!(store.stats().bad_records, 1);
     let second = put(&store, "k", "new", 2);
     assert_ne!(second.actor, first.actor, "the actor of the corrupt copy must not be reused");
     // Neither a new write nor a copy from one peer proves that the lost siblings have been
     // recovered.
-    let read = || store.read(&key("k")).unwrap().unwrap();
+    let read = || store.read(&make_key("k")).unwrap().unwrap();
     assert!(read().is_partial());
-    store.merge(key("k"), healthy).blocking_recv().unwrap().unwrap();
-    assert!(read().is_partial() && read().live(0).len() == 2);
+    store.merge(make_key("k"), healthy).blocking_recv().unwrap().unwrap();
+    assert!(read().is_partial() && read().live_values(0).len() == 2);
     assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 1);
-    store.repair_copy(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
-    assert!(!read().is_partial() && read().live(0).len() == 2);
+    store.repair_copy(make_key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    assert!(!read().is_partial() && read().live_values(0).len() == 2);
     assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 0);
 }
 
 #[test]
 fn repair_removes_a_partial_copy_that_no_other_replica_has() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
-    store.merge(key("k"), Object::corrupt()).blocking_recv().unwrap().unwrap();
-    assert_eq!(store.read(&key("k")), Ok(Some(Object::corrupt())));
-    store.repair_copy(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
-    assert_eq!((store.read(&key("k")), store.stats().keys), (Ok(None), 0));
+    let (_directory, store) = open_store(dir.path());
+    store.merge(make_key("k"), Object::corrupt()).blocking_recv().unwrap().unwrap();
+    assert_eq!(store.read(&make_key("k")), Ok(Some(Object::corrupt())));
+    store.repair_copy(make_key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    assert_eq!((store.read(&make_key("k")), store.stats().keys), (Ok(None), 0));
     // The copy was dropped while it was being repaired.
     let object = Object::default().with_partial(true);
-    store.repair_copy(key("k"), object).blocking_recv().unwrap().unwrap();
-    assert_eq!(store.read(&key("k")), Ok(None));
+    store.repair_copy(make_key("k"), object).blocking_recv().unwrap().unwrap();
+    assert_eq!(store.read(&make_key("k")), Ok(None));
 }
 
 #[test]
 fn repeated_overwrites_of_one_key_trigger_a_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let value = "x".repeat(20_000);
     let copy = || {
         put(&store, "k", &value, 1);
-        store.read(&key("k")).unwrap().unwrap()
+        store.read(&make_key("k")).unwrap().unwrap()
     };
     let first = copy();
     let segments = || {
@@ -210,7 +217,7 @@ fn repeated_overwrites_of_one_key_trigger_a_checkpoint() {
     };
     let before = segments();
     for request in 2..400 {
-        let context = Some(store.read(&key("k")).unwrap().unwrap().clock().clone());
+        let context = Some(store.read(&make_key("k")).unwrap().unwrap().clock().clone());
         let value = Some(Value::Plain(value.clone().into()));
         let record = Record {
             value,
@@ -220,20 +227,20 @@ fn repeated_overwrites_of_one_key_trigger_a_checkpoint() {
             expires_at_ms: None,
         };
         let intent = WriteIntent::new(context, record);
-        let (_, synced) = store.coordinate(key("k"), intent, None, 1000, Actor(9));
+        let (_, synced) = store.coordinate(make_key("k"), intent, None, 1000, Actor(9));
         synced.blocking_recv().unwrap().unwrap();
     }
     assert!(
         segments() > before,
         "8 MB of log with a 1 MB write buffer did not trigger a checkpoint"
     );
-    assert_ne!(store.read(&key("k")).unwrap().unwrap(), first);
+    assert_ne!(store.read(&make_key("k")).unwrap().unwrap(), first);
 }
 
 #[test]
 fn writes_survive_checkpoints_and_segments_are_recycled() {
     let dir = tempfile::tempdir().unwrap();
-    let (directory, store) = open(dir.path());
+    let (directory, store) = open_store(dir.path());
     let value = "x".repeat(20); // small values, because large records stay in the log
     for i in 0..100 {
         put(&store, &format!("k{}", i % 60), &value, i + 1);
@@ -247,10 +254,10 @@ fn writes_survive_checkpoints_and_segments_are_recycled() {
     assert_eq!(logs, 1, "{names:?}: only the active segment should remain");
     assert_eq!(store.stats().keys, 61);
     drop_and_wait(directory, store); // simulates kill -9
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     store.checkpoint().blocking_recv().unwrap().unwrap();
     assert_eq!(store.stats().keys, 61);
     for name in (0..60).map(|i| format!("k{i}")).chain(["last".into()]) {
-        assert!(store.read(&key(&name)).unwrap().is_some(), "{name}");
+        assert!(store.read(&make_key(&name)).unwrap().is_some(), "{name}");
     }
 }

@@ -26,8 +26,8 @@ const CHECKPOINT_BUDGET: Duration = Duration::from_secs(2);
 /// Under load, waiting reduces the CPU time of a put by 5%, because there are fewer syncs and the
 /// resulting messages are sent in larger batches. Waiting for longer than one sync has no further
 /// benefit.
-pub(super) fn linger_time(writes: usize, took: Duration) -> Duration {
-    if writes < BUSY_WRITES { Duration::ZERO } else { took.min(LINGER_MAX) }
+pub(super) fn compute_linger_time(writes: usize, sync_time: Duration) -> Duration {
+    if writes < BUSY_WRITES { Duration::ZERO } else { sync_time.min(LINGER_MAX) }
 }
 
 /// Returns how long to pause after a commit group while a checkpoint is running. The group used
@@ -37,7 +37,11 @@ pub(super) fn linger_time(writes: usize, took: Duration) -> Duration {
 /// pause, they would fill the buffer and then stall until the checkpoint ends. A checkpoint that
 /// has been running for `elapsed` is assumed to need up to twice that time to finish, and the pause
 /// makes the buffer last that long.
-pub(super) fn checkpoint_pause(consumed: usize, remaining: usize, elapsed: Duration) -> Duration {
+pub(super) fn compute_checkpoint_pause(
+    consumed: usize,
+    remaining: usize,
+    elapsed: Duration,
+) -> Duration {
     (2 * elapsed).mul_f64(consumed_fraction(consumed, remaining)).min(PAUSE_MAX)
 }
 
@@ -81,18 +85,18 @@ mod tests {
     const BUFFER_BYTES: usize = 32 << 20;
 
     #[test]
-    fn pauses_stretch_one_second_of_buffer_over_a_ten_second_checkpoint() {
+    fn pauses_keep_the_write_buffer_from_filling_during_a_slow_checkpoint() {
         let (group, takes) = (BUFFER_BYTES / 100, Duration::from_millis(10));
         let (mut remaining, mut elapsed) = (BUFFER_BYTES, Duration::from_secs(1));
         while elapsed < Duration::from_secs(10) {
             remaining = remaining.checked_sub(group).expect("the write buffer must not run out");
-            elapsed += takes + checkpoint_pause(group, remaining, elapsed);
+            elapsed += takes + compute_checkpoint_pause(group, remaining, elapsed);
         }
-        assert_eq!(checkpoint_pause(group, 0, elapsed), PAUSE_MAX);
+        assert_eq!(compute_checkpoint_pause(group, 0, elapsed), PAUSE_MAX);
     }
 
     #[test]
-    fn large_groups_are_spread_evenly_over_long_merges() {
+    fn large_commit_groups_are_throttled_evenly_during_long_merges() {
         let (group, takes) = (BUFFER_BYTES / 40, Duration::from_millis(20));
         let (mut remaining, mut merges) = (2 * BUFFER_BYTES, Duration::from_secs(15));
         let mut throttle = Throttle { credit: THROTTLE_MAX };
@@ -119,16 +123,19 @@ mod tests {
     #[test]
     fn writer_lingers_only_when_busy_and_for_at_most_one_sync() {
         let (quick, slow) = (Duration::from_micros(50), Duration::from_secs(1));
-        assert_eq!(linger_time(1, slow), Duration::ZERO);
-        assert_eq!((linger_time(64, quick), linger_time(64, slow)), (quick, LINGER_MAX));
+        assert_eq!(compute_linger_time(1, slow), Duration::ZERO);
+        assert_eq!(
+            (compute_linger_time(64, quick), compute_linger_time(64, slow)),
+            (quick, LINGER_MAX)
+        );
     }
 
     #[test]
     fn single_write_is_barely_delayed() {
         assert!(
-            checkpoint_pause(1024, BUFFER_BYTES, Duration::from_secs(10))
+            compute_checkpoint_pause(1024, BUFFER_BYTES, Duration::from_secs(10))
                 < Duration::from_millis(1)
         );
-        assert_eq!(checkpoint_pause(0, 0, Duration::from_secs(10)), Duration::ZERO);
+        assert_eq!(compute_checkpoint_pause(0, 0, Duration::from_secs(10)), Duration::ZERO);
     }
 }

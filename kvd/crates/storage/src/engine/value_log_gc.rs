@@ -92,7 +92,7 @@ struct Collector {
 /// Runs the garbage collection thread, which performs one round for each request from the
 /// checkpoint thread and exits when the checkpoint thread exits. Between rounds it holds only a
 /// weak reference to the store, so that the store can be dropped.
-pub(super) fn run(store: &Weak<StoreInner>, requests: &Receiver<()>) {
+pub(super) fn run_gc_thread(store: &Weak<StoreInner>, requests: &Receiver<()>) {
     let mut collector = Collector::default();
     while requests.recv().is_ok() {
         let Some(store) = store.upgrade() else { return };
@@ -108,12 +108,12 @@ impl Collector {
     /// segments.
     fn collect(&mut self, store: &StoreInner, reason: GcReason) -> Result<(), StoreError> {
         if reason != GcReason::DeadBytes {
-            checkpoint(store)?; // count the dead bytes of recent deletes too
+            checkpoint_and_wait(store)?; // count the dead bytes of recent deletes too
         }
         let flush_count = store.flush_count.load(Ordering::Acquire);
-        let last = last_applied(store);
+        let last = last_flushed_segment(store);
         let live = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
-        let written = self.candidates(store.segments.written_bytes(last), &live, last);
+        let written = self.select_candidates(store.segments.written_bytes(last), &live, last);
         let segment_bytes = store.options.segment_bytes;
         // Rewritten records use disk space before the old segments are recycled.
         let fit = match store.disk.disk_space() {
@@ -134,29 +134,29 @@ impl Collector {
         };
         for segment in plan.segments {
             let live = match self.needs_full_scan.contains(&segment) {
-                true => live_records_by_full_scan(store, segment),
-                false => live_records(store, segment),
+                true => find_live_records_by_full_scan(store, segment),
+                false => find_live_records(store, segment),
             };
             let live = live.map_err(|error| store.stop(&error))?;
             let (mut moving, mut through) = (&live[..], 0);
             while !moving.is_empty() {
                 let bytes = relocate_batch(store, &mut moving)?;
-                through = wal::segment_at(store.position.load(Ordering::Acquire));
+                through = wal::segment_of_position(store.position.load(Ordering::Acquire));
                 let min_rate = if is_urgent() { URGENT_BYTES_PER_SECOND } else { 0.0 };
                 let rate = plan.bytes_per_second.max(min_rate);
-                pause(store, Duration::from_secs_f64(bytes as f64 / rate))?;
+                sleep_unless_stopped(store, Duration::from_secs_f64(bytes as f64 / rate))?;
             }
             self.emptied.insert(segment, through);
             if is_urgent() || is_outdated() {
                 break;
             }
         }
-        if reason == GcReason::DeadBytes { Ok(()) } else { checkpoint(store) }
+        if reason == GcReason::DeadBytes { Ok(()) } else { checkpoint_and_wait(store) }
     }
 
     /// Returns the segments in `written` that are eligible for collection. All segments up to and
     /// including `last` must have been flushed.
-    fn candidates(
+    fn select_candidates(
         &mut self,
         mut written: BTreeMap<u64, u64>,
         live: &BTreeMap<u64, u64>,
@@ -178,7 +178,7 @@ impl Collector {
 }
 
 /// Sleeps for `duration`. Returns an error early if the store closes or stops.
-fn pause(store: &StoreInner, duration: Duration) -> Result<(), StoreError> {
+fn sleep_unless_stopped(store: &StoreInner, duration: Duration) -> Result<(), StoreError> {
     let until = clock::now() + duration;
     let mut checkpoint = lock(&store.checkpoint);
     loop {
@@ -197,7 +197,7 @@ fn pause(store: &StoreInner, duration: Duration) -> Result<(), StoreError> {
 
 /// Requests a checkpoint and waits for it to complete. A full write queue is not treated as an
 /// error, because such a heavy load triggers a checkpoint anyway.
-fn checkpoint(store: &StoreInner) -> Result<(), StoreError> {
+fn checkpoint_and_wait(store: &StoreInner) -> Result<(), StoreError> {
     match store.request_checkpoint().blocking_recv() {
         Ok(Err(StoreError::Overloaded)) => Ok(()),
         Ok(outcome) => outcome,
@@ -206,7 +206,7 @@ fn checkpoint(store: &StoreInner) -> Result<(), StoreError> {
 }
 
 /// Returns the last fully flushed segment. Live byte counts are accurate only up to that segment.
-fn last_applied(store: &StoreInner) -> u64 {
+fn last_flushed_segment(store: &StoreInner) -> u64 {
     let checkpoint = lock(&store.checkpoint);
     let flushing = checkpoint.segments.as_ref().and_then(|segments| segments.iter().min());
     let first = flushing.copied().unwrap_or(u64::MAX);
@@ -269,7 +269,7 @@ fn plan_gc(
 
 /// Returns the live records of a segment by reading the segment and checking which entries the
 /// database still points to.
-pub(super) fn live_records(
+pub(super) fn find_live_records(
     store: &StoreInner,
     segment: u64,
 ) -> Result<Vec<Relocation>, DatabaseError> {
@@ -299,7 +299,7 @@ pub(super) fn live_records(
         let current = store.shards.get_many(namespace, logged().map(|(_, key, ..)| &key[..]))?;
         for ((space, key, record, at), stored) in logged().zip(current) {
             let Some(stored) = stored else { continue };
-            let location = record::value_pointer(key, &stored);
+            let location = record::parse_value_pointer(key, &stored);
             if let Some(location) = location.filter(|it| (it.segment, it.offset.into()) == *at) {
                 let key = Bytes::copy_from_slice(key); // release the segment's buffer
                 let flush_count = (!record::is_amended(&stored)).then_some(flush_count);
@@ -318,13 +318,13 @@ pub(super) fn live_records(
 
 /// Returns the intact live records of a segment by scanning every record in the database. Unlike
 /// [`find_live_records`], this also finds records whose commit group contains a corrupt entry.
-pub(super) fn live_records_by_full_scan(
+pub(super) fn find_live_records_by_full_scan(
     store: &StoreInner,
     segment: u64,
 ) -> Result<Vec<Relocation>, DatabaseError> {
     let mut live = Vec::new();
     for (space, index) in shards::all_tables() {
-        let found = store.shards.records_in_segments(
+        let found = store.shards.find_records_in_segments(
             (space, index),
             &[segment].into(),
             (&[], usize::MAX),
@@ -358,7 +358,7 @@ fn relocate_batch(store: &StoreInner, moving: &mut &[Relocation]) -> Result<usiz
         let (done, when_done) = oneshot::channel();
         store.submit(Job::Relocate { relocations, done }, bytes);
         match when_done.blocking_recv() {
-            Ok(Err(StoreError::Overloaded)) => pause(store, OVERLOAD_BACKOFF)?,
+            Ok(Err(StoreError::Overloaded)) => sleep_unless_stopped(store, OVERLOAD_BACKOFF)?,
             Ok(outcome) => {
                 outcome?;
                 *moving = &moving[group..];
@@ -425,7 +425,7 @@ mod tests {
         let mut candidates = |live: &[(u64, u64)], last| -> Vec<u64> {
             let live = live.iter().copied().collect();
             collector.emptied.entry(2).or_insert(6);
-            collector.candidates(lengths(), &live, last).into_keys().collect()
+            collector.select_candidates(lengths(), &live, last).into_keys().collect()
         };
         assert_eq!(candidates(&[(1, 9), (2, 9)], 5), [1, 3, 4]);
         assert_eq!(

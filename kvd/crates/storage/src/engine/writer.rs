@@ -2,8 +2,8 @@
 //! the active memtable when it is full.
 
 use super::apply::{
-    apply_paxos_request, drop_hint, expose_corruption, merge, merge_outline, raise_ballot_floor,
-    relocate, remove_if_unchanged, store_hint,
+    apply_paxos_request, drop_hint, expose_corruption_to_anti_entropy, merge_object, merge_outline,
+    raise_ballot_floor, relocate_record, remove_if_unchanged, store_hint,
 };
 use super::batch::Batch;
 use super::job::{CompletionSender, Job, PreparedWrite, QueuedJob, notify_all};
@@ -80,8 +80,8 @@ impl Writer {
             preemption::apply_policy();
             let Some(store) = self.store.upgrade() else { return };
             let stopped = store.stopped.borrow().clone();
-            if let Some(why) = stopped {
-                let reject = |(job, _): QueuedJob| job.reject(StoreError::Stopped(why.clone()));
+            if let Some(reason) = stopped {
+                let reject = |(job, _): QueuedJob| job.reject(StoreError::Stopped(reason.clone()));
                 group.drain(..).for_each(reject);
                 continue;
             }
@@ -95,7 +95,7 @@ impl Writer {
                 Ok(outcome) => outcome,
                 Err(_) => Err(store.stop(&"the writer thread panicked")),
             };
-            buffer = batch.log.emptied();
+            buffer = batch.log.into_empty();
             if waiting.is_empty() && !linger_helped {
                 self.linger = Duration::ZERO; // every active client was already in this group
             }
@@ -129,7 +129,7 @@ impl Writer {
         let mut linger = std::mem::take(&mut self.linger);
         while !group.is_empty() {
             free_slots -= group.len();
-            self.apply(store, group, batch)?;
+            self.apply_jobs(store, group, batch)?;
             if batch.log.bytes() >= GATHERED_BYTES_MAX || free_slots == 0 {
                 break;
             }
@@ -145,7 +145,7 @@ impl Writer {
 
     /// Applies the jobs in `group` to `batch`, and registers their callers to be notified after the
     /// commit.
-    fn apply(
+    fn apply_jobs(
         &mut self,
         store: &StoreInner,
         group: &mut Vec<QueuedJob>,
@@ -157,14 +157,14 @@ impl Writer {
                 Job::Coordinate {
                     key,
                     intent,
-                    fallback_for: stand_in_for,
+                    fallback_for: fallback_primary,
                     now_ms,
                     fresh_actor,
                     prepared,
                     synced,
                 } => {
                     let time_and_actor = (now_ms, fresh_actor);
-                    let done = match stand_in_for {
+                    let done = match fallback_primary {
                         None => self.coordinate(store, batch, &key, &intent, time_and_actor),
                         Some(primary) => self.coordinate_as_fallback(
                             store,
@@ -205,11 +205,11 @@ impl Writer {
                     }
                     let _ = prepared.send(Ok(results)); // the caller may have stopped waiting
                 }
-                Job::Merge { objects, is_repair: makes_whole, synced } => {
+                Job::Merge { objects, is_repair: is_repair_merge, synced } => {
                     batch.synced.push(synced);
                     for (key, object) in objects {
-                        self.additions.record_from(&object);
-                        merge(store, batch, &key, &object, makes_whole)?;
+                        self.additions.record_increments_from(&object);
+                        merge_object(store, batch, &key, &object, is_repair_merge)?;
                     }
                 }
                 Job::MergeOutline { key, outline, merged, synced } => {
@@ -218,9 +218,9 @@ impl Writer {
                     let _ = merged.send(outcome.clone()); // the caller may have stopped waiting
                     outcome?;
                 }
-                Job::Paxos { key, request: ask, decided, synced } => {
+                Job::Paxos { key, request: paxos_request, decided, synced } => {
                     batch.synced.push(synced);
-                    match apply_paxos_request(store, batch, &key, ask) {
+                    match apply_paxos_request(store, batch, &key, paxos_request) {
                         Err(stopped) if !matches!(stopped, StoreError::BadRecord) => {
                             let _ = decided.send(Err(stopped.clone()));
                             return Err(stopped);
@@ -238,7 +238,7 @@ impl Writer {
                 }
                 Job::Retire { key, confirmed, synced } => {
                     batch.synced.push(synced);
-                    retire::advance(store, batch, &key, confirmed)?;
+                    retire::advance_retirement(store, batch, &key, confirmed)?;
                 }
                 Job::StoreHint { target, key, object, now_ms, synced } => {
                     match store_hint(store, batch, (target, &key), (&object, None), now_ms) {
@@ -268,12 +268,12 @@ impl Writer {
                 Job::Relocate { relocations: moved, done } => {
                     batch.synced.push(done);
                     for it in moved {
-                        relocate(store, batch, it)?;
+                        relocate_record(store, batch, it)?;
                     }
                 }
                 Job::ExposeCorruption { key, synced } => {
                     batch.synced.push(synced);
-                    expose_corruption(store, batch, &key)?;
+                    expose_corruption_to_anti_entropy(store, batch, &key)?;
                 }
                 Job::CountHints { done } => batch.hint_count_waiters.push(done),
                 Job::Checkpoint { done } => batch.checkpoints.push(done),
@@ -285,7 +285,7 @@ impl Writer {
     /// Makes a commit group durable, and then visible to readers.
     fn commit(&mut self, store: &StoreInner, batch: &mut Batch) -> Result<(), StoreError> {
         for (target, totals) in batch.hints.clone() {
-            let (name, value) = hint_totals::to_entry(target, totals);
+            let (name, value) = hint_totals::encode_entry(target, totals);
             batch.put_node_metadata(&name, value);
         }
         if batch.log.is_empty() {
@@ -299,9 +299,9 @@ impl Writer {
             Ok(written)
         });
         let (segment, offset) = written.map_err(|error| store.stop(&error))?;
-        let took = began.elapsed();
-        store.metrics.log.record(took);
-        self.linger = throttle::linger_time(batch.written.len(), took);
+        let elapsed = began.elapsed();
+        store.metrics.log.record(elapsed);
+        self.linger = throttle::compute_linger_time(batch.written.len(), elapsed);
         store.metrics.writes.increment_by(batch.written.len() as u64);
         drop(writing);
         store.position.store(self.log.position(), Ordering::Release);
@@ -334,8 +334,8 @@ impl Writer {
         intent: &WriteIntent,
         (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<PreparedWrite, StoreError> {
-        let stored_key = Bytes::from(record::stored_key(key));
-        let without_values = |placed: &PointerRecord| placed.before_write(intent);
+        let stored_key = Bytes::from(record::build_stored_key(key));
+        let without_values = |pointer_record: &PointerRecord| pointer_record.base_for_write(intent);
         let local = batch.current_object(store, &stored_key, without_values)?;
         let is_new = local.is_none();
         let incarnation = *read(&store.incarnation);
@@ -349,7 +349,8 @@ impl Writer {
         let bytes = Bytes::from(record::encode(&stored_key, &done.object));
         let object_at = bytes.len() - done.object.encoded_len();
         let encoded = bytes.slice(object_at..);
-        let amendment = batch.amendment(store, (Namespace::Records, &stored_key), &done.object)?;
+        let amendment =
+            batch.build_amendment(store, (Namespace::Records, &stored_key), &done.object)?;
         batch.put_record(stored_key, amendment.unwrap_or(bytes), is_new);
         retire::add_candidate(store, key, &done.object);
         Ok(PreparedWrite::new(encoded, &done, intent, now_ms))
@@ -366,7 +367,7 @@ impl Writer {
         intent: &WriteIntent,
         (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<PreparedWrite, StoreError> {
-        let hint_key = hint_totals::hint_key(primary, &record::stored_key(key));
+        let hint_key = hint_totals::encode_hint_key(primary, &record::build_stored_key(key));
         let hint = batch.latest_record(store, Namespace::Hints, &hint_key)?;
         let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
         let incarnation = *read(&store.incarnation);
@@ -397,13 +398,15 @@ impl Writer {
         incarnation: Incarnation,
         (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<AppliedWrite, StoreError> {
-        let minter = DotSource { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
-        let checksum = |number: &[u8]| record::value_checksum(key.bytes(), Some(number));
+        let dot_source = DotSource { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
+        let checksum = |number: &[u8]| record::compute_value_checksum(key.bytes(), Some(number));
         let done = match intent.action {
             WriteAction::Add(by) => {
-                self.additions.coordinate(local, (intent, by), checksum, minter)?
+                self.additions.coordinate(local, (intent, by), checksum, dot_source)?
             }
-            WriteAction::Write | WriteAction::Touch => Object::coordinate(local, intent, minter)?,
+            WriteAction::Write | WriteAction::Touch => {
+                Object::coordinate(local, intent, dot_source)?
+            }
         };
         if let Some(ceiling) = done.ceiling {
             batch.put_node_metadata(
@@ -448,7 +451,7 @@ impl Writer {
             // The previous checkpoint is still running, and the write buffer still has space.
             checkpoint.next_waiters.extend(waiters);
             if merges.is_zero() {
-                let pause = throttle::checkpoint_pause(
+                let pause = throttle::compute_checkpoint_pause(
                     consumed,
                     remaining,
                     self.checkpoint_began.elapsed(),
@@ -462,8 +465,8 @@ impl Writer {
             checkpoint = changed.unwrap_or_else(PoisonError::into_inner);
         }
         let stopped = store.stopped.borrow().clone();
-        if let Some(why) = stopped {
-            return notify_all(waiters, &Err(StoreError::Stopped(why)));
+        if let Some(reason) = stopped {
+            return notify_all(waiters, &Err(StoreError::Stopped(reason)));
         }
         if read(&store.memtables).active.is_empty() {
             if is_closing {

@@ -21,7 +21,7 @@ const PROBE_BITS: u32 = LINE_BITS.ilog2();
 
 /// Computes the Bloom filter hash of a key. Filters are stored on disk, so this function must never
 /// change.
-pub fn hash(key: &[u8]) -> u64 {
+pub fn hash_key(key: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(key);
     hasher.finish()
@@ -31,7 +31,7 @@ pub fn hash(key: &[u8]) -> u64 {
 pub(super) struct Filter(Vec<[u64; WORDS]>);
 
 /// Returns the bit mask that a key sets in its filter line.
-fn bits(hash: u64) -> [u64; WORDS] {
+fn compute_bit_mask(hash: u64) -> [u64; WORDS] {
     let (mut line, mut rest) = ([0; WORDS], hash.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     for _ in 0..PROBES {
         let bit = rest % LINE_BITS;
@@ -41,7 +41,7 @@ fn bits(hash: u64) -> [u64; WORDS] {
     line
 }
 
-fn line_index(hash: u64, lines: usize) -> usize {
+fn compute_line_index(hash: u64, lines: usize) -> usize {
     ((u128::from(hash) * lines as u128) >> 64) as usize
 }
 
@@ -50,15 +50,20 @@ impl Filter {
     pub(super) fn from_hashes(hashes: &[u64]) -> Self {
         let mut filter = Self(vec![[0; WORDS]; hashes.len().div_ceil(KEYS_PER_LINE)]);
         for hash in hashes {
-            let line = line_index(*hash, filter.0.len());
-            filter.0[line].iter_mut().zip(bits(*hash)).for_each(|(word, bits)| *word |= bits);
+            let line = compute_line_index(*hash, filter.0.len());
+            filter.0[line]
+                .iter_mut()
+                .zip(compute_bit_mask(*hash))
+                .for_each(|(word, bits)| *word |= bits);
         }
         filter
     }
 
     pub(super) fn may_contain(&self, hash: u64) -> bool {
-        let line = self.0.get(line_index(hash, self.0.len()));
-        line.is_some_and(|line| line.iter().zip(bits(hash)).all(|(word, bits)| word & bits == bits))
+        let line = self.0.get(compute_line_index(hash, self.0.len()));
+        line.is_some_and(|line| {
+            line.iter().zip(compute_bit_mask(hash)).all(|(word, bits)| word & bits == bits)
+        })
     }
 
     pub(super) fn encode_into(&self, out: &mut Vec<u8>) {
@@ -95,18 +100,19 @@ impl SharedFilter {
     pub fn add(&self, hash: u64) -> bool {
         let is_new = !self.may_contain(hash);
         if is_new {
-            self.words(hash).for_each(|(word, bits)| _ = word.fetch_or(bits, Ordering::Relaxed));
+            self.words_with_masks(hash)
+                .for_each(|(word, bits)| _ = word.fetch_or(bits, Ordering::Relaxed));
         }
         is_new
     }
 
     /// Returns whether the key with the given hash may have been added.
     pub fn may_contain(&self, hash: u64) -> bool {
-        self.words(hash).all(|(word, bits)| word.load(Ordering::Relaxed) & bits == bits)
+        self.words_with_masks(hash).all(|(word, bits)| word.load(Ordering::Relaxed) & bits == bits)
     }
 
-    fn words(&self, hash: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
-        self.0[line_index(hash, self.0.len())].iter().zip(bits(hash))
+    fn words_with_masks(&self, hash: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
+        self.0[compute_line_index(hash, self.0.len())].iter().zip(compute_bit_mask(hash))
     }
 }
 
@@ -116,16 +122,16 @@ mod tests {
 
     #[test]
     fn filter_has_no_false_negatives_and_few_false_positives() {
-        let hashes = |from: u32| (from..from + 10_000).map(|it| hash(&it.to_be_bytes()));
+        let hashes = |from: u32| (from..from + 10_000).map(|it| hash_key(&it.to_be_bytes()));
         let filter = Filter::from_hashes(&hashes(0).collect::<Vec<_>>());
         assert!(hashes(0).all(|hash| filter.may_contain(hash)));
         let wrongly = hashes(10_000).filter(|hash| filter.may_contain(*hash)).count();
         assert!(wrongly < 100, "{wrongly} false positives in 10,000 lookups");
-        assert!(!Filter::default().may_contain(hash(b"")));
+        assert!(!Filter::default().may_contain(hash_key(b"")));
     }
 
     #[test]
     fn filter_hash_is_stable() {
-        assert_eq!(hash(b"key"), 16_096_343_404_774_037_440);
+        assert_eq!(hash_key(b"key"), 16_096_343_404_774_037_440);
     }
 }

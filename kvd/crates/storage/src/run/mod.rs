@@ -12,7 +12,7 @@
 
 mod filter;
 
-pub use filter::{SharedFilter, hash};
+pub use filter::{SharedFilter, hash_key};
 
 use super::sorted_map::key_prefix;
 use bytes::{Buf, BufMut, Bytes};
@@ -72,11 +72,11 @@ pub struct Block<'a> {
 
 impl<'a> Block<'a> {
     /// Parses and verifies a block. Returns `None` if it is corrupt.
-    pub fn open(bytes: &'a [u8]) -> Option<Self> {
-        let (mut head, rest) = bytes.split_at_checked(BLOCK_HEADER_BYTES)?;
-        let (expected, records) = (head.get_u32(), head.get_u32());
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (mut header, rest) = bytes.split_at_checked(BLOCK_HEADER_BYTES)?;
+        let (expected, records) = (header.get_u32(), header.get_u32());
         let (ends, rest) = rest.split_at_checked(records as usize * OFFSETS_BYTES)?;
-        let keys_end = ends.last_chunk::<OFFSETS_BYTES>().map_or(0, |last| u32_at(last, 0));
+        let keys_end = ends.last_chunk::<OFFSETS_BYTES>().map_or(0, |last| read_u32_at(last, 0));
         let (keys, values) = rest.split_at_checked(keys_end)?;
         let checksummed_len = BLOCK_HEADER_BYTES + ends.len() + keys.len();
         let block = Self { ends, keys, values };
@@ -89,7 +89,7 @@ impl<'a> Block<'a> {
     fn has_valid_offsets(&self) -> bool {
         let mut offsets = self.ends.as_chunks::<OFFSETS_BYTES>().0.iter();
         let last = offsets.try_fold((0, 0), |(key_start, value_start), ends| {
-            let (key_end, value_end) = (u32_at(ends, 0), u32_at(ends, 4));
+            let (key_end, value_end) = (read_u32_at(ends, 0), read_u32_at(ends, 4));
             (key_start <= key_end && value_start <= value_end).then_some((key_end, value_end))
         });
         last == Some((self.keys.len(), self.values.len()))
@@ -103,7 +103,7 @@ impl<'a> Block<'a> {
     fn record(&self, at: usize) -> (&'a [u8], &'a [u8]) {
         let ends = |at: usize| {
             let ends = &self.ends[at * OFFSETS_BYTES..][..OFFSETS_BYTES];
-            (u32_at(ends, 0), u32_at(ends, 4))
+            (read_u32_at(ends, 0), read_u32_at(ends, 4))
         };
         let (key, value) = at.checked_sub(1).map_or((0, 0), ends);
         let (key_end, value_end) = ends(at);
@@ -131,7 +131,7 @@ impl<'a> Block<'a> {
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> usize {
+fn read_u32_at(bytes: &[u8], at: usize) -> usize {
     bytes[at..].first_chunk().map_or(0, |it| u32::from_be_bytes(*it) as usize)
 }
 
@@ -148,7 +148,7 @@ pub struct RunHeader {
 
 impl RunHeader {
     /// Returns the number of blocks in the run.
-    pub fn blocks(&self) -> usize {
+    pub fn block_count(&self) -> usize {
         self.first_keys.len()
     }
 
@@ -163,7 +163,7 @@ impl RunHeader {
     pub fn find_block(&self, key: &[u8]) -> Option<usize> {
         let target = (key_prefix(key), key);
         self.first_keys
-            .partition_point(|(head, first)| (*head, &first[..]) <= target)
+            .partition_point(|(header, first)| (*header, &first[..]) <= target)
             .checked_sub(1)
     }
 
@@ -217,14 +217,14 @@ impl RunBuilder {
             self.head.first_keys.push((key_prefix(key), Bytes::copy_from_slice(key)));
         }
         self.block.push(key, value);
-        self.hashes.push(hash(key));
+        self.hashes.push(hash_key(key));
         self.head.records += 1;
         full
     }
 
     /// Returns the number of blocks, including the one under construction.
-    pub fn blocks(&self) -> usize {
-        self.head.blocks()
+    pub fn block_count(&self) -> usize {
+        self.head.block_count()
     }
 
     /// Finishes the run, and returns its last block and its header.
@@ -237,11 +237,11 @@ impl RunBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutation::fuzz;
+    use crate::mutation::fuzz_decoder;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn records() -> impl Strategy<Value = BTreeMap<Vec<u8>, Vec<u8>>> {
+    fn arbitrary_records() -> impl Strategy<Value = BTreeMap<Vec<u8>, Vec<u8>>> {
         let key = prop::collection::vec(0..4_u8, 0..40);
         let value = prop_oneof![
             9 => prop::collection::vec(any::<u8>(), 0..300),
@@ -254,54 +254,54 @@ mod tests {
         let mut writer = RunBuilder::default();
         let full = records.iter().filter_map(|(key, value)| writer.push(key, value));
         let mut blocks: Vec<Vec<u8>> = full.collect();
-        let (last, head) = writer.finish();
+        let (last, header) = writer.finish();
         blocks.push(last);
-        (blocks, head)
+        (blocks, header)
     }
 
     proptest! {
         #[test]
         fn run_contains_exactly_the_written_records(
-            records in records(), other in prop::collection::vec(0..4_u8, 0..40)
+            records in arbitrary_records(), other in prop::collection::vec(0..4_u8, 0..40)
         ) {
-            let (blocks, head) = build_run(&records);
-            prop_assert_eq!(RunHeader::decode(&head.encode()), Some(head.clone()));
-            prop_assert_eq!((head.blocks(), head.records), (blocks.len(), records.len() as u64));
-            let opened: Vec<Block<'_>> = blocks.iter().map(|it| Block::open(it).unwrap()).collect();
+            let (blocks, header) = build_run(&records);
+            prop_assert_eq!(RunHeader::decode(&header.encode()), Some(header.clone()));
+            prop_assert_eq!((header.block_count(), header.records), (blocks.len(), records.len() as u64));
+            let opened: Vec<Block<'_>> = blocks.iter().map(|it| Block::parse(it).unwrap()).collect();
             let all = opened.iter().flat_map(Block::records);
             prop_assert!(all.eq(records.iter().map(|(key, value)| (&key[..], &value[..]))));
             for key in records.keys().chain([&other]) {
-                let found = head.find_block(key).and_then(|block| opened[block].get(key));
+                let found = header.find_block(key).and_then(|block| opened[block].get(key));
                 prop_assert_eq!(found, records.get(key).map(|value| &value[..]));
-                prop_assert!(found.is_none() || head.may_contain(hash(key)));
+                prop_assert!(found.is_none() || header.may_contain(hash_key(key)));
             }
         }
 
         #[test]
-        fn corrupt_block_keys_and_corrupt_headers_are_rejected(records in records(), at in any::<prop::sample::Index>()) {
-            let (blocks, head) = build_run(&records);
-            let mut corrupt = head.encode();
+        fn corrupt_block_keys_and_corrupt_headers_are_rejected(records in arbitrary_records(), at in any::<prop::sample::Index>()) {
+            let (blocks, header) = build_run(&records);
+            let mut corrupt = header.encode();
             let offset = at.index(corrupt.len());
             corrupt[offset] ^= 1;
             prop_assert_eq!(RunHeader::decode(&corrupt), None);
             let mut corrupt = blocks[0].clone();
-            let keys_end = corrupt.len() - Block::open(&blocks[0]).unwrap().values.len();
+            let keys_end = corrupt.len() - Block::parse(&blocks[0]).unwrap().values.len();
             let offset = at.index(keys_end);
             corrupt[offset] ^= 1;
-            prop_assert!(Block::open(&corrupt).is_none());
+            prop_assert!(Block::parse(&corrupt).is_none());
         }
     }
 
-    fn small_run() -> (Vec<Vec<u8>>, RunHeader) {
+    fn build_small_run() -> (Vec<Vec<u8>>, RunHeader) {
         build_run(&(0..6).map(|number| (vec![number; 12], vec![number; number.into()])).collect())
     }
 
     /// Recomputes the checksum of a mutated block. The checksummed range is taken from the block's
     /// own, possibly mutated, length fields.
-    fn reseal_block(block: &mut [u8]) -> Option<()> {
-        let ends = BLOCK_HEADER_BYTES + u32_at(block.get(4..)?, 0) * OFFSETS_BYTES;
+    fn recompute_block_checksum(block: &mut [u8]) -> Option<()> {
+        let ends = BLOCK_HEADER_BYTES + read_u32_at(block.get(4..)?, 0) * OFFSETS_BYTES;
         let last = block.get(BLOCK_HEADER_BYTES..ends)?.last_chunk::<OFFSETS_BYTES>();
-        let keys_end = ends + last.map_or(0, |last| u32_at(last, 0));
+        let keys_end = ends + last.map_or(0, |last| read_u32_at(last, 0));
         let checksum = crc32fast::hash(block.get(4..keys_end)?);
         block[..4].copy_from_slice(&checksum.to_be_bytes());
         Some(())
@@ -309,9 +309,9 @@ mod tests {
 
     #[test]
     fn a_mutated_block_with_a_valid_checksum_is_rejected_or_readable() {
-        fuzz(&small_run().0[0], |mut bytes| {
-            reseal_block(&mut bytes);
-            let Some(block) = Block::open(&bytes) else { return false };
+        fuzz_decoder(&build_small_run().0[0], |mut bytes| {
+            recompute_block_checksum(&mut bytes);
+            let Some(block) = Block::parse(&bytes) else { return false };
             for (key, _) in block.records() {
                 block.get(key);
             }
@@ -320,16 +320,16 @@ mod tests {
     }
 
     #[test]
-    fn a_mutated_head_with_a_valid_checksum_is_rejected_or_usable() {
-        fuzz(&small_run().1.encode(), |mut bytes| {
+    fn mutated_header_with_a_valid_checksum_is_rejected_or_usable() {
+        fuzz_decoder(&build_small_run().1.encode(), |mut bytes| {
             if let Some((checksum, rest)) = bytes.split_first_chunk_mut() {
                 *checksum = crc32fast::hash(rest).to_be_bytes();
             }
-            let Some(head) = RunHeader::decode(&bytes) else { return false };
-            assert_eq!(head.encode(), bytes);
+            let Some(header) = RunHeader::decode(&bytes) else { return false };
+            assert_eq!(header.encode(), bytes);
             for key in [&[][..], &[3; 12], &[0xff; 20]] {
-                head.may_contain(hash(key));
-                assert!(head.find_block(key).is_none_or(|block| block < head.blocks()));
+                header.may_contain(hash_key(key));
+                assert!(header.find_block(key).is_none_or(|block| block < header.block_count()));
             }
             true
         });

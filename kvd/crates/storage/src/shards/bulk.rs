@@ -39,7 +39,7 @@ pub(super) enum WriteMethod {
 ///
 /// A corrupt key in a branch page can misdirect a rewrite, which is detected only partway through.
 /// In that case the transaction is rolled back, and `work` runs again with plain inserts.
-pub(super) fn begin_with<T>(
+pub(super) fn begin_bulk_write<T>(
     database: &Database,
     mut work: impl FnMut(&WriteTransaction, WriteMethod) -> Result<T, DatabaseError>,
 ) -> Result<(WriteTransaction, T), DatabaseError> {
@@ -55,14 +55,14 @@ pub(super) fn begin_with<T>(
 
 /// Writes entries to a table, and calls `replaced` with each entry and the previous value of its
 /// key.
-pub(super) fn write(
+pub(super) fn write_entries(
     table: &mut ByteTable<'_>,
     entries: &[Entry<'_>],
     method: WriteMethod,
     mut replaced: impl FnMut(Entry<'_>, Option<Bytes>) -> Result<(), DatabaseError>,
 ) -> Result<(), DatabaseError> {
     if method == WriteMethod::Rewrite
-        && let Some(range) = RangeCopy::to_rewrite(table, entries)?
+        && let Some(range) = RangeCopy::copy_if_worth_rewriting(table, entries)?
     {
         return range.rewrite(table, entries, replaced);
     }
@@ -88,7 +88,7 @@ impl<'a> RangeCopy<'a> {
     /// Returns `None` if the entries are too sparse, or if corruption has left a key out of order
     /// in or near the range. An out-of-order key would misdirect the cursor and spread the
     /// corruption from one page to the whole range.
-    fn to_rewrite(
+    fn copy_if_worth_rewriting(
         table: &ByteTable<'_>,
         entries: &[Entry<'a>],
     ) -> Result<Option<Self>, DatabaseError> {
@@ -98,7 +98,7 @@ impl<'a> RangeCopy<'a> {
         let (first, last) = (entries[0].0, entries[entries.len() - 1].0);
         let mut range = Self { first, last, bytes: Vec::new(), offsets: Vec::new() };
         let (mut cursor, mut passed) = (table.lower_bound(Bound::Included(first))?, 0);
-        let mut margin = Margin::default();
+        let mut margin = MarginCounter::default();
         while let Some((key, value)) = cursor.next()? {
             let (key, value) = (key.value(), value.value());
             if key > last {
@@ -115,7 +115,7 @@ impl<'a> RangeCopy<'a> {
             }
         }
         let (mut cursor, mut margin) =
-            (table.lower_bound(Bound::Included(first))?, Margin::default());
+            (table.lower_bound(Bound::Included(first))?, MarginCounter::default());
         while let Some((key, value)) = cursor.prev()? {
             if key.value() >= first {
                 return Ok(None);
@@ -177,12 +177,12 @@ impl<'a> RangeCopy<'a> {
 /// A counter for the data that has been checked just outside a key range. The check must cover the
 /// page in which the range ends and the adjacent page, because redb may merge the two.
 #[derive(Default)]
-struct Margin {
+struct MarginCounter {
     entries: usize,
     bytes: usize,
 }
 
-impl Margin {
+impl MarginCounter {
     fn advance(&mut self, key: &[u8], value: &[u8]) -> bool {
         self.entries += 1;
         self.bytes += key.len() + value.len();
@@ -201,30 +201,35 @@ mod tests {
 
     type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-    fn in_memory() -> Database {
+    fn create_in_memory_database() -> Database {
         Database::builder().create_with_backend(InMemoryBackend::new()).unwrap()
     }
 
-    fn key(number: usize) -> Vec<u8> {
+    fn make_key(number: usize) -> Vec<u8> {
         format!("key-{number:05}").into()
     }
 
-    fn numbered(numbers: impl Iterator<Item = usize>) -> Map {
-        numbers.map(|number| (key(number), vec![7; 150])).collect()
+    fn make_numbered_entries(numbers: impl Iterator<Item = usize>) -> Map {
+        numbers.map(|number| (make_key(number), vec![7; 150])).collect()
     }
 
-    fn entries(map: &Map) -> Vec<Entry<'_>> {
+    fn to_entries(map: &Map) -> Vec<Entry<'_>> {
         map.iter().map(|(key, value)| (&key[..], &value[..])).collect()
     }
 
     /// Writes and commits the entries, and returns their previous values.
     fn commit(database: &Database, map: &Map) -> Vec<Option<Vec<u8>>> {
-        let written = begin_with(database, |transaction, method| {
+        let written = begin_bulk_write(database, |transaction, method| {
             let mut old_entries = Vec::new();
-            write(&mut transaction.open_table(RECORDS)?, &entries(map), method, |_, old| {
-                old_entries.push(old.map(Vec::from));
-                Ok(())
-            })?;
+            write_entries(
+                &mut transaction.open_table(RECORDS)?,
+                &to_entries(map),
+                method,
+                |_, old| {
+                    old_entries.push(old.map(Vec::from));
+                    Ok(())
+                },
+            )?;
             Ok(old_entries)
         });
         let (transaction, old_entries) = written.unwrap();
@@ -232,43 +237,45 @@ mod tests {
         old_entries
     }
 
-    fn inspect<T>(database: &Database, at: impl FnOnce(&ByteTable<'_>) -> T) -> T {
+    fn with_table<T>(database: &Database, at: impl FnOnce(&ByteTable<'_>) -> T) -> T {
         at(&database.begin_write().unwrap().open_table(RECORDS).unwrap())
     }
 
-    fn is_rewritten(database: &Database, map: &Map) -> bool {
-        inspect(database, |table| RangeCopy::to_rewrite(table, &entries(map)).unwrap().is_some())
+    fn would_rewrite_range(database: &Database, map: &Map) -> bool {
+        with_table(database, |table| {
+            RangeCopy::copy_if_worth_rewriting(table, &to_entries(map)).unwrap().is_some()
+        })
     }
 
     #[test]
     fn pages_stay_full_as_a_table_grows() {
-        let database = in_memory();
+        let database = create_in_memory_database();
         for first in 0..3 {
-            commit(&database, &numbered((first..6000).step_by(3)));
+            commit(&database, &make_numbered_entries((first..6000).step_by(3)));
         }
-        let stats = inspect(&database, |table| table.stats().unwrap());
+        let stats = with_table(&database, |table| table.stats().unwrap());
         let percent = 100 * stats.stored_bytes() / (stats.leaf_pages() * PAGE_BYTES as u64);
         assert!(percent >= 90, "the leaf pages are only {percent}% full");
     }
 
     #[test]
     fn sparse_entries_do_not_trigger_a_rewrite() {
-        let database = in_memory();
-        commit(&database, &numbered(0..6000));
-        assert!(is_rewritten(&database, &numbered((0..6000).step_by(10))));
-        assert!(!is_rewritten(&database, &numbered((0..6000).step_by(30))));
+        let database = create_in_memory_database();
+        commit(&database, &make_numbered_entries(0..6000));
+        assert!(would_rewrite_range(&database, &make_numbered_entries((0..6000).step_by(10))));
+        assert!(!would_rewrite_range(&database, &make_numbered_entries((0..6000).step_by(30))));
     }
 
     /// Returns the contents of a database file whose table has `keys` keys.
-    fn database_file(keys: usize) -> Vec<u8> {
+    fn build_database_file(keys: usize) -> Vec<u8> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        commit(&Database::create(&file).unwrap(), &numbered(0..keys));
+        commit(&Database::create(&file).unwrap(), &make_numbered_entries(0..keys));
         std::fs::read(file).unwrap()
     }
 
     /// Returns two corrupted copies of a database file. In the first copy, the key at offset `at`
     /// is changed to sort before all other keys. In the second, it sorts after them.
-    fn corrupted_copies(file: &[u8], at: usize) -> [Database; 2] {
+    fn make_corrupted_copies(file: &[u8], at: usize) -> [Database; 2] {
         [b"c", b"o"].map(|byte| {
             let memory = InMemoryBackend::new();
             memory.set_len(file.len() as u64).unwrap();
@@ -280,12 +287,15 @@ mod tests {
 
     #[test]
     fn range_with_an_out_of_order_key_is_not_rewritten() {
-        let file = database_file(400);
+        let file = build_database_file(400);
         for number in [102, 150, 197] {
-            let in_leaf = [key(number), key(number + 1)].concat();
+            let in_leaf = [make_key(number), make_key(number + 1)].concat();
             let at = file.windows(in_leaf.len()).position(|it| it == in_leaf).unwrap();
-            for database in corrupted_copies(&file, at) {
-                assert!(!is_rewritten(&database, &numbered(100..200)), "key {number}");
+            for database in make_corrupted_copies(&file, at) {
+                assert!(
+                    !would_rewrite_range(&database, &make_numbered_entries(100..200)),
+                    "key {number}"
+                );
             }
         }
     }
@@ -293,20 +303,20 @@ mod tests {
     #[test]
     fn corrupt_branch_page_loses_no_entries() {
         const BRANCH: u8 = 2;
-        let file = database_file(400);
+        let file = build_database_file(400);
         let is_in_branch = |at: &usize| {
             file[at / PAGE_BYTES * PAGE_BYTES] == BRANCH && file[*at..].starts_with(b"key-")
         };
         let separators: Vec<usize> = (0..file.len()).filter(is_in_branch).collect();
         assert!(separators.len() > 10);
         for (at, first) in separators.into_iter().flat_map(|at| [(at, 10), (at, 290)]) {
-            for database in corrupted_copies(&file, at) {
-                let more = numbered(first..first + 110);
-                if !is_rewritten(&database, &more) {
+            for database in make_corrupted_copies(&file, at) {
+                let more = make_numbered_entries(first..first + 110);
+                if !would_rewrite_range(&database, &more) {
                     continue; // the first seek detected the corruption
                 }
                 commit(&database, &more);
-                let left = inspect(&database, |table| -> BTreeSet<Vec<u8>> {
+                let left = with_table(&database, |table| -> BTreeSet<Vec<u8>> {
                     table.iter().unwrap().map(|it| it.unwrap().0.value().to_vec()).collect()
                 });
                 assert_eq!(left.len(), 400, "byte {at}, from key {first}");
@@ -314,11 +324,15 @@ mod tests {
         }
     }
 
-    fn writes() -> impl Strategy<Value = Map> {
+    fn arbitrary_writes() -> impl Strategy<Value = Map> {
         let length = prop_oneof![20 => 1..300_usize, 8 => Just(0), 1 => 4000..9000_usize];
         let value = (any::<u8>(), length).prop_map(|(byte, length)| vec![byte; length]);
         (0..300_usize).prop_flat_map(move |from| {
-            prop::collection::btree_map((from..from + 400).prop_map(key), value.clone(), 0..200)
+            prop::collection::btree_map(
+                (from..from + 400).prop_map(make_key),
+                value.clone(),
+                0..200,
+            )
         })
     }
 
@@ -326,17 +340,17 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
         #[test]
-        fn bulk_write_is_equivalent_to_individual_inserts(all in prop::collection::vec(writes(), 1..8)) {
-            let (database, mut model) = (in_memory(), Map::new());
+        fn bulk_write_is_equivalent_to_individual_inserts(all in prop::collection::vec(arbitrary_writes(), 1..8)) {
+            let (database, mut model) = (create_in_memory_database(), Map::new());
             for writes in all {
                 let old_entries: Vec<_> = writes.keys().map(|key| model.get(key).cloned()).collect();
                 prop_assert_eq!(commit(&database, &writes), old_entries);
                 model.extend(writes);
                 model.retain(|_, value| !value.is_empty());
-                let found = inspect(&database, |table| -> Map {
+                let found = with_table(&database, |table| -> Map {
                     assert_eq!(table.len().unwrap(), model.len() as u64);
                     let get = |key: Vec<u8>| Some((key.clone(), table.get(&key[..]).unwrap()?.value().to_vec()));
-                    (0..700).map(key).filter_map(get).collect()
+                    (0..700).map(make_key).filter_map(get).collect()
                 });
                 prop_assert_eq!(&found, &model);
             }

@@ -11,10 +11,10 @@
 
 use super::bulk::WriteMethod;
 use super::runs::{self, RUNS};
-use super::tables::{self, HINTS, RECORDS, table};
+use super::tables::{self, HINTS, RECORDS, table_definition};
 use super::{
     DatabaseError, FlushTarget, META, META_STOP_MARK, MergedRecords, SHARDS, Shard, Shards,
-    catch_redb_panic, open_shard, shard_entries, shard_name,
+    catch_redb_panic, iter_shard_entries, open_shard, shard_file_name,
 };
 use crate::disk::{Disk, RedbBackend};
 use crate::locks;
@@ -51,7 +51,7 @@ impl ShardCopy {
     /// Creates the new file for shard `index`.
     pub fn begin(disk: &dyn Disk, index: usize) -> Result<Self, DatabaseError> {
         let begun = catch_redb_panic(|| {
-            let file = disk.open(&copy_name(index))?;
+            let file = disk.open(&copy_file_name(index))?;
             file.set_len(0)?;
             // Track its errors separately, because abandoning the copy is not a database failure.
             let backend = RedbBackend { file, first_error: Arc::new(OnceLock::new()) };
@@ -59,21 +59,26 @@ impl ShardCopy {
             builder.set_cache_size(CACHE_BYTES);
             let database = Shard::new(builder.create_with_backend(backend)?);
             let transaction = database.begin_write()?;
-            tables::create(&transaction)?;
+            tables::create_tables(&transaction)?;
             transaction.commit()?;
             Ok(Self { index, database, space: Namespace::Records, through: None, complete: false })
         });
         if begun.is_err() {
-            let _ = disk.remove(&copy_name(index)); // startup removes any leftover
+            let _ = disk.remove(&copy_file_name(index)); // startup removes any leftover
         }
         begun
     }
 
     /// Copies the next chunk of approximately `bytes_max` bytes, and returns the number of bytes
     /// copied.
-    pub fn step(&mut self, shards: &Shards, bytes_max: u64) -> Result<u64, DatabaseError> {
+    pub fn copy_next_chunk(
+        &mut self,
+        shards: &Shards,
+        bytes_max: u64,
+    ) -> Result<u64, DatabaseError> {
         catch_redb_panic(|| {
-            let from = shards.shard(self.index).begin_read()?.open_table(table(self.space))?;
+            let from =
+                shards.shard(self.index).begin_read()?.open_table(table_definition(self.space))?;
             let start = self.through.as_ref().map_or(Bound::Unbounded, |k| Bound::Excluded(&k[..]));
             let (mut bytes, mut page, mut ended) = (0, Vec::new(), false);
             let mut records = from.range::<&[u8]>((start, Bound::Unbounded))?;
@@ -88,7 +93,7 @@ impl ShardCopy {
             }
             let transaction = self.database.begin_write()?;
             let records = page.iter().map(|(key, value)| (key.value(), value.value()));
-            write(&transaction, self.space, records)?;
+            write_entries(&transaction, self.space, records)?;
             transaction.commit()?;
             if let Some((key, _)) = page.last() {
                 self.through = Some(Bytes::copy_from_slice(key.value()));
@@ -116,8 +121,8 @@ impl ShardCopy {
             let transaction = self.database.begin_write()?;
             for space in [Namespace::Records, Namespace::Hints] {
                 if space == Namespace::Hints || target == FlushTarget::Table {
-                    let records = shard_entries(memtable, space, self.index);
-                    write(
+                    let records = iter_shard_entries(memtable, space, self.index);
+                    write_entries(
                         &transaction,
                         space,
                         records.filter(|(key, _)| self.is_copied(space, key)),
@@ -142,7 +147,7 @@ impl ShardCopy {
             let transaction = self.database.begin_write()?;
             let records = merged.iter().map(|(key, value)| (&key[..], &value[..]));
             let behind = records.filter(|(key, _)| self.is_copied(Namespace::Records, key));
-            write(&transaction, Namespace::Records, behind)?;
+            write_entries(&transaction, Namespace::Records, behind)?;
             Ok(transaction.commit()?)
         })
     }
@@ -167,7 +172,7 @@ impl ShardCopy {
     }
 
     /// Returns the fraction of the shard's token range that has been copied.
-    pub fn ratio(&self) -> f64 {
+    pub fn progress_ratio(&self) -> f64 {
         if self.complete || self.space == Namespace::Hints {
             return 1.0;
         }
@@ -180,14 +185,14 @@ impl ShardCopy {
     /// Replaces the old shard file with the new one. Every checkpoint since the last call to
     /// [`ShardCopy::copy_next_chunk`] must have been passed to [`ShardCopy::apply_flush`].
     pub fn finish(self, shards: &Shards, disk: &dyn Disk) -> Result<(), DatabaseError> {
-        let (index, name) = (self.index, copy_name(self.index));
+        let (index, name) = (self.index, copy_file_name(self.index));
         let old = shards.shard(index);
         self.seal(&old)?;
         let as_corrupt = |error: super::ShardError| DatabaseError::Corrupted(format!("{error:?}"));
         let (cache, errors) = (shards.cache_bytes, &shards.first_error);
         let new =
             open_shard(disk, (index, &name), (false, true), cache, errors).map_err(as_corrupt)?;
-        disk.rename(&name, &shard_name(index))?;
+        disk.rename(&name, &shard_file_name(index))?;
         // The rename must be durable before a checkpoint writes to the file and recycles log
         // segments.
         disk.sync_directory()?;
@@ -216,7 +221,8 @@ impl ShardCopy {
                     let (at, block) = entry?;
                     to.insert(at.value(), block.value())?;
                 }
-                runs::live_bytes_delta(&runs, &blocks, &transaction)?.write(&transaction)?;
+                runs::compute_live_bytes_delta(&runs, &blocks, &transaction)?
+                    .write(&transaction)?;
                 let expected = (old.open_table(RECORDS)?.len()?, old.open_table(HINTS)?.len()?);
                 let found = (
                     transaction.open_table(RECORDS)?.len()?,
@@ -225,11 +231,11 @@ impl ShardCopy {
                 (expected, found)
             };
             if expected != found {
-                let what = format!(
+                let message = format!(
                     "entry count mismatch after shard compaction: found {found:?} records and \
                      hints, expected {expected:?}"
                 );
-                return Err(DatabaseError::Corrupted(what));
+                return Err(DatabaseError::Corrupted(message));
             }
             transaction.commit()?;
             // Close the database explicitly, because dropping it would hide an error.
@@ -244,13 +250,13 @@ impl ShardCopy {
 
     /// Closes and deletes the unfinished file.
     pub fn abandon(self, disk: &dyn Disk) -> io::Result<()> {
-        let name = copy_name(self.index);
+        let name = copy_file_name(self.index);
         drop(self);
         disk.remove(&name)
     }
 }
 
-fn write<'a>(
+fn write_entries<'a>(
     transaction: &WriteTransaction,
     space: Namespace,
     records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
@@ -274,12 +280,12 @@ fn close_when_unused(mut old: Arc<Shard>) {
 }
 
 /// Removes the files of unfinished compactions.
-pub(super) fn remove_leftovers(disk: &dyn Disk) -> io::Result<()> {
+pub(super) fn remove_unfinished_copies(disk: &dyn Disk) -> io::Result<()> {
     let names = disk.list()?;
-    let leftovers = (0..SHARDS).map(copy_name).filter(|name| names.contains(name));
+    let leftovers = (0..SHARDS).map(copy_file_name).filter(|name| names.contains(name));
     leftovers.into_iter().try_for_each(|name| disk.remove(&name))
 }
 
-fn copy_name(index: usize) -> String {
-    shard_name(index) + COPY_SUFFIX
+fn copy_file_name(index: usize) -> String {
+    shard_file_name(index) + COPY_SUFFIX
 }

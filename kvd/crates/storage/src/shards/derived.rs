@@ -18,11 +18,12 @@ impl Shards {
     pub fn next_leaf(&self, keyspace: u64, first: u32) -> Result<Option<u32>, DatabaseError> {
         catch_redb_panic(|| {
             let rest = Span { first, leaves: LEAVES - first };
-            for database in
-                self.all().skip(shard_index(Namespace::Records, &rest.token().to_bytes()))
+            for database in self
+                .all_shards()
+                .skip(shard_index(Namespace::Records, &rest.first_token().to_bytes()))
             {
                 let tree = database.begin_read()?.open_table(tables::TREE)?;
-                if let Some(leaf) = tables::next_leaf(&tree, keyspace, rest)? {
+                if let Some(leaf) = tables::find_next_leaf(&tree, keyspace, rest)? {
                     return Ok(Some(leaf));
                 }
             }
@@ -33,18 +34,18 @@ impl Shards {
     /// Returns a lower bound on the first key of `keyspace` in the sorted runs, searching from
     /// `start`. Returns `None` if the runs have no such key. This complements
     /// [`Shards::next_leaf`], because records in runs are not in the Merkle tree yet.
-    pub fn next_in_runs(
+    pub fn next_key_in_runs(
         &self,
         keyspace: KeyspaceId,
         start: &[u8],
     ) -> Result<Option<Bytes>, DatabaseError> {
         catch_redb_panic(|| {
-            for shard in self.all().skip(shard_index(Namespace::Records, start)) {
+            for shard in self.all_shards().skip(shard_index(Namespace::Records, start)) {
                 let runs = shard.runs();
                 if !runs.is_empty() {
                     let blocks = shard.begin_read()?.open_table(RUNS)?;
                     let range = (Bound::Included(start), Bound::Unbounded);
-                    let next = runs::next_candidate_key(
+                    let next = runs::find_next_candidate_key(
                         (&runs, &blocks),
                         range,
                         ScanFilter::Prefix(keyspace, b""),
@@ -65,7 +66,7 @@ impl Shards {
             let start = tables::TreeKey::new(span.first, 0);
             let last = tables::TreeKey::new(span.end() - 1, u64::MAX);
             let mut leaves = Vec::new();
-            for database in self.all().skip(shard_index(Namespace::Records, &start.0)) {
+            for database in self.all_shards().skip(shard_index(Namespace::Records, &start.0)) {
                 let tree = database.begin_read()?.open_table(tables::TREE)?;
                 for entry in tree.range(&start.0[..]..=&last.0[..])? {
                     let (key, value) = entry?;
@@ -91,8 +92,8 @@ impl Shards {
             leaf_indexes.iter().map(|leaf_index| tables::TreeKey::new(*leaf_index, keyspace));
         let keys: BTreeSet<tables::TreeKey> = keys.collect();
         catch_redb_panic(|| {
-            let mut wrong = 0;
-            for (index, database) in self.all().enumerate() {
+            let mut corrected = 0;
+            for (index, database) in self.all_shards().enumerate() {
                 let is_in_shard =
                     |key: &&tables::TreeKey| shard_index(Namespace::Records, &key.0) == index;
                 let keys: BTreeSet<_> = keys.iter().filter(is_in_shard).copied().collect();
@@ -101,10 +102,10 @@ impl Shards {
                 }
                 let mut transaction = database.begin_write()?;
                 transaction.set_quick_repair(true);
-                wrong += tables::rebuild_leaves(&transaction, &keys)?;
+                corrected += tables::rebuild_leaves(&transaction, &keys)?;
                 database.commit(transaction, None)?;
             }
-            Ok(wrong)
+            Ok(corrected)
         })
     }
 
@@ -113,7 +114,7 @@ impl Shards {
     pub fn tombstones(&self, start: &[u8], limit: usize) -> Result<Vec<Bytes>, DatabaseError> {
         catch_redb_panic(|| {
             let mut found = Vec::new();
-            for database in self.all().skip(shard_index(Namespace::Records, start)) {
+            for database in self.all_shards().skip(shard_index(Namespace::Records, start)) {
                 let table = database.begin_read()?.open_table(tables::TOMBSTONES)?;
                 for entry in table.range(start..)?.take(limit - found.len()) {
                     found.push(Bytes::copy_from_slice(entry?.0.value()));
@@ -132,12 +133,12 @@ impl Shards {
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<(u64, Bytes)>, DatabaseError> {
-        let after = after.map(|(expiry_ms, key)| tables::expiry_key(expiry_ms, &key));
+        let after = after.map(|(expiry_ms, key)| tables::encode_expiry_key(expiry_ms, &key));
         let start = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(&after[..]));
-        let end = tables::expiry_key(now_ms.saturating_add(1), &[]);
+        let end = tables::encode_expiry_key(now_ms.saturating_add(1), &[]);
         catch_redb_panic(|| {
             let mut found = Vec::new();
-            for database in self.all() {
+            for database in self.all_shards() {
                 let table = database.begin_read()?.open_table(tables::EXPIRIES)?;
                 for entry in table.range::<&[u8]>((start, Bound::Excluded(&end[..])))?.take(limit) {
                     found.extend(tables::parse_expiry_key(entry?.0.value()));
@@ -153,7 +154,7 @@ impl Shards {
     pub fn tombstone_count(&self) -> Result<u64, DatabaseError> {
         catch_redb_panic(|| {
             let mut sum = 0;
-            for database in self.all() {
+            for database in self.all_shards() {
                 sum += database.begin_read()?.open_table(tables::TOMBSTONES)?.len()?;
             }
             Ok(sum)

@@ -6,7 +6,7 @@ use super::runs::{self, RUNS, Runs};
 use super::view::ShardView;
 use super::{
     DatabaseError, FlushTarget, META, META_APPLIED, META_KEYS, META_SHARD, ShardError, as_os_error,
-    bulk, catch_redb_panic, node_metadata_key, read_fixed_bytes, shard_entries, tables,
+    bulk, catch_redb_panic, iter_shard_entries, node_metadata_key, read_fixed_bytes, tables,
 };
 use crate::disk::{Disk, RedbBackend};
 use crate::locks::{lock, read, write};
@@ -88,12 +88,12 @@ impl Shard {
     /// Begins a write transaction, writes `records` to the table and adds their keys to the key
     /// filter. All writes to the table must use this function, because lookups skip keys that are
     /// not in the filter.
-    pub(super) fn begin_with<'a>(
+    pub(super) fn begin_record_write<'a>(
         &self,
         records: impl Iterator<Item = bulk::Entry<'a>>,
     ) -> Result<(WriteTransaction, tables::LiveBytesDelta), DatabaseError> {
         let records: Vec<_> = records.inspect(|(key, _)| self.key_filter.add(key)).collect();
-        bulk::begin_with(self, |transaction, method| {
+        bulk::begin_bulk_write(self, |transaction, method| {
             tables::write_records(transaction, &records, method)
         })
     }
@@ -105,9 +105,9 @@ impl Shard {
         through: u64,
         count: u64,
     ) -> Result<FlushTarget, DatabaseError> {
-        let mut records = shard_entries(memtable, Namespace::Records, index).peekable();
-        let mut hints = shard_entries(memtable, Namespace::Hints, index).peekable();
-        let flushed_records = shard_entries(memtable, Namespace::Records, index).count();
+        let mut records = iter_shard_entries(memtable, Namespace::Records, index).peekable();
+        let mut hints = iter_shard_entries(memtable, Namespace::Hints, index).peekable();
+        let flushed_records = iter_shard_entries(memtable, Namespace::Records, index).count();
         self.key_filter
             .continue_build(&self.begin_read()?.open_table(tables::RECORDS)?, flushed_records)?;
         let mut run = self.begin_run(flushed_records as u64)?;
@@ -121,7 +121,7 @@ impl Shard {
                 transaction
             } else {
                 let (transaction, live_delta) =
-                    self.begin_with(records.by_ref().take(RECORDS_PER_TRANSACTION))?;
+                    self.begin_record_write(records.by_ref().take(RECORDS_PER_TRANSACTION))?;
                 live_delta.write(&transaction)?;
                 transaction
             };
@@ -238,8 +238,8 @@ pub(super) fn open_shard(
         // Compaction also opens files, and the next commit may be a long time away.
         transaction.set_quick_repair(true);
         match is_old {
-            true => tables::upgrade(&transaction)?,
-            false => tables::create(&transaction)?,
+            true => tables::upgrade_tables(&transaction)?,
+            false => tables::create_tables(&transaction)?,
         }
         {
             let mut meta = transaction.open_table(META)?;
@@ -249,7 +249,7 @@ pub(super) fn open_shard(
         }
         transaction.commit()?;
         let blocks = database.begin_read()?.open_table(RUNS)?;
-        database.runs = RwLock::new(runs::load(&blocks)?);
+        database.runs = RwLock::new(runs::load_runs(&blocks)?);
         database.key_filter = KeyFilter::new(filter_bytes);
         database.refresh_view()?;
         Ok(database)

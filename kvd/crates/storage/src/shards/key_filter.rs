@@ -12,7 +12,7 @@
 use super::{DatabaseError, OpenTable};
 use crate::locks::lock;
 use crate::record;
-use crate::run::{SharedFilter, hash};
+use crate::run::{SharedFilter, hash_key};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use redb::ReadableTableMetadata;
@@ -34,11 +34,11 @@ pub(super) struct KeyFilter {
     /// The complete filter, which contains every key in the table. `None` until the first filter
     /// has been built.
     filter: ArcSwapOption<SharedFilter>,
-    next: Mutex<NextFilter>,
+    next: Mutex<FilterBuildState>,
 }
 
 /// The construction state of the next filter.
-enum NextFilter {
+enum FilterBuildState {
     /// No filter is being built. `capacity` is the number of keys that the current filter was sized
     /// for, and `added` is the number of keys inserted since it was built. Removed keys are not
     /// subtracted.
@@ -48,7 +48,7 @@ enum NextFilter {
     Building { filter: Arc<SharedFilter>, capacity: usize, through: Option<Vec<u8>> },
 }
 
-impl Default for NextFilter {
+impl Default for FilterBuildState {
     fn default() -> Self {
         Self::Idle { capacity: 0, added: 0 }
     }
@@ -70,11 +70,11 @@ impl KeyFilter {
     /// Adds a key that is being written to the table. Must be called before that write is
     /// committed.
     pub(super) fn add(&self, key: &[u8]) {
-        let hash = hash(key);
+        let hash = hash_key(key);
         let is_new = self.filter.load().as_ref().is_some_and(|filter| filter.add(hash));
         match &mut *lock(&self.next) {
-            NextFilter::Idle { added, .. } => *added += usize::from(is_new),
-            NextFilter::Building { filter, .. } => _ = filter.add(hash),
+            FilterBuildState::Idle { added, .. } => *added += usize::from(is_new),
+            FilterBuildState::Building { filter, .. } => _ = filter.add(hash),
         }
     }
 
@@ -88,18 +88,18 @@ impl KeyFilter {
     ) -> Result<(), DatabaseError> {
         let (mut next, keys) = (lock(&self.next), table.len()? as usize + flushed_records);
         // Check the table size too, because an overfull filter reports no key as new.
-        if matches!(*next, NextFilter::Idle { capacity: made_for, added } if added.max(keys / 2) >= made_for)
+        if matches!(*next, FilterBuildState::Idle { capacity: made_for, added } if added.max(keys / 2) >= made_for)
         {
             let filter = Arc::new(SharedFilter::new(keys, self.bytes_max));
-            *next = NextFilter::Building { filter, capacity: keys, through: None };
+            *next = FilterBuildState::Building { filter, capacity: keys, through: None };
         }
-        let NextFilter::Building { filter, capacity: made_for, through } = &mut *next else {
+        let FilterBuildState::Building { filter, capacity: made_for, through } = &mut *next else {
             return Ok(());
         };
         let start = through.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         for (read, entry) in table.range::<&[u8]>((start, Bound::Unbounded))?.enumerate() {
             let (key, value) = entry?;
-            filter.add(hash(key.value()));
+            filter.add(hash_key(key.value()));
             // Never resume from a corrupt key, which could skip other keys and hide them from
             // lookups.
             let is_intact = || {
@@ -111,7 +111,7 @@ impl KeyFilter {
             }
         }
         self.filter.store(Some(Arc::clone(filter)));
-        *next = NextFilter::Idle { capacity: *made_for, added: 0 };
+        *next = FilterBuildState::Idle { capacity: *made_for, added: 0 };
         Ok(())
     }
 }

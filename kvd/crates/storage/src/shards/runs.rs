@@ -75,7 +75,7 @@ pub(super) struct Run {
 /// The runs of one shard, newest first.
 pub(super) type Runs = Arc<Vec<Arc<Run>>>;
 
-fn block_key(run: u32, block: usize) -> u64 {
+fn encode_block_key(run: u32, block: usize) -> u64 {
     u64::from(run) << 32 | block as u64
 }
 
@@ -84,18 +84,18 @@ fn corrupt_run_error() -> DatabaseError {
 }
 
 /// Loads the headers of all complete runs in a shard.
-pub(super) fn load(blocks: &BlockTable) -> Result<Runs, DatabaseError> {
+pub(super) fn load_runs(blocks: &BlockTable) -> Result<Runs, DatabaseError> {
     let (mut runs, mut from) = (Vec::new(), 0);
     while let Some(entry) = blocks.range(from..)?.next() {
         let (at, header) = entry?;
         let number = (at.value() >> 32) as u32;
         // A run without a header is unfinished, and its records are still in the log.
-        if at.value() == block_key(number, 0) {
+        if at.value() == encode_block_key(number, 0) {
             let header = RunHeader::decode(header.value()).ok_or_else(corrupt_run_error)?;
             runs.push(Arc::new(Run { number, header, created_at: clock::now() }));
         }
         let Some(next) = number.checked_add(1) else { break };
-        from = block_key(next, 0);
+        from = encode_block_key(next, 0);
     }
     runs.reverse();
     Ok(Arc::new(runs))
@@ -133,11 +133,11 @@ impl RunWriter {
             self.live_delta.record_move(
                 key,
                 before.value_pointer(key)?,
-                record::value_pointer(key, value),
+                record::parse_value_pointer(key, value),
             );
-            let blocks = self.builder.blocks();
+            let blocks = self.builder.block_count();
             if let Some(full) = self.builder.push(key, value) {
-                table.insert(block_key(self.number, blocks), &full[..])?;
+                table.insert(encode_block_key(self.number, blocks), &full[..])?;
             }
         }
         Ok(())
@@ -148,8 +148,8 @@ impl RunWriter {
         self.live_delta.write(transaction)?;
         let (last, header) = self.builder.finish();
         let mut table = transaction.open_table(RUNS)?;
-        table.insert(block_key(self.number, header.blocks()), &last[..])?;
-        table.insert(block_key(self.number, 0), &header.encode()[..])?;
+        table.insert(encode_block_key(self.number, header.block_count()), &last[..])?;
+        table.insert(encode_block_key(self.number, 0), &header.encode()[..])?;
         Ok(Run { number: self.number, header, created_at: clock::now() })
     }
 }
@@ -163,8 +163,10 @@ impl Run {
         key: &[u8],
     ) -> Result<Option<Bytes>, DatabaseError> {
         let Some(block) = self.header.find_block(key) else { return Ok(None) };
-        let Some(block) = blocks.get(block_key(self.number, block + 1))? else { return Ok(None) };
-        let block = Block::open(block.value()).ok_or_else(corrupt_run_error)?;
+        let Some(block) = blocks.get(encode_block_key(self.number, block + 1))? else {
+            return Ok(None);
+        };
+        let block = Block::parse(block.value()).ok_or_else(corrupt_run_error)?;
         Ok(block.get(key).map(Bytes::copy_from_slice))
     }
 
@@ -183,7 +185,7 @@ impl Run {
             Bound::Included(key) | Bound::Excluded(key) => {
                 self.header.find_block(key).map_or(0, |last| last + 1)
             }
-            Bound::Unbounded => self.header.blocks(),
+            Bound::Unbounded => self.header.block_count(),
         };
         let (number, mut left) = (self.number, first..after_last);
         let next = std::iter::from_fn(move || match order {
@@ -191,11 +193,11 @@ impl Run {
             Order::Descending => left.next_back(),
         });
         next.flat_map(move |block| {
-            let mut records = match read_block(blocks, block_key(number, block + 1)) {
+            let mut records = match read_block(blocks, encode_block_key(number, block + 1)) {
                 Ok(records) => records,
                 Err(error) => return vec![Err(error)],
             };
-            records.retain(|(key, _)| contains((start, end), key));
+            records.retain(|(key, _)| range_contains((start, end), key));
             if order == Order::Descending {
                 records.reverse();
             }
@@ -228,7 +230,7 @@ impl Run {
 
 /// Returns a lower bound on the first key in `range` that matches `filter` in any of the runs.
 /// Returns `None` if no key in the range matches.
-pub(super) fn next_candidate_key(
+pub(super) fn find_next_candidate_key(
     (runs, blocks): (&Runs, &BlockTable),
     range: KeyRange<'_>,
     filter: ScanFilter<'_>,
@@ -241,7 +243,7 @@ pub(super) fn next_candidate_key(
     Ok(next)
 }
 
-fn contains((start, end): KeyRange<'_>, key: &[u8]) -> bool {
+fn range_contains((start, end): KeyRange<'_>, key: &[u8]) -> bool {
     let is_after = match start {
         Bound::Included(start) => start <= key,
         Bound::Excluded(start) => start < key,
@@ -259,7 +261,7 @@ fn contains((start, end): KeyRange<'_>, key: &[u8]) -> bool {
 fn read_block(blocks: &BlockTable, at: u64) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> {
     let Some(stored) = blocks.get(at)? else { return Ok(Vec::new()) };
     let bytes = Bytes::copy_from_slice(stored.value());
-    let block = Block::open(&bytes).ok_or_else(corrupt_run_error)?;
+    let block = Block::parse(&bytes).ok_or_else(corrupt_run_error)?;
     Ok(block.records().map(|(key, value)| (bytes.slice_ref(key), bytes.slice_ref(value))).collect())
 }
 
@@ -299,7 +301,7 @@ fn merge_records(
 
 /// Computes how the given runs change the live bytes of each segment, relative to the record table
 /// in `transaction`.
-pub(super) fn live_bytes_delta(
+pub(super) fn compute_live_bytes_delta(
     runs: &Runs,
     blocks: &BlockTable,
     transaction: &WriteTransaction,
@@ -311,8 +313,8 @@ pub(super) fn live_bytes_delta(
         for (key, value) in &records {
             let superseded = table
                 .get(&key[..])?
-                .and_then(|superseded| record::value_pointer(key, superseded.value()));
-            live_delta.record_move(key, superseded, record::value_pointer(key, value));
+                .and_then(|superseded| record::parse_value_pointer(key, superseded.value()));
+            live_delta.record_move(key, superseded, record::parse_value_pointer(key, value));
         }
         through = records.last().map(|(key, _)| key.clone());
         if records.len() < MERGE_STEP_RECORDS {
@@ -336,7 +338,7 @@ pub struct MergeProgress {
 impl MergeProgress {
     /// Returns an upper bound on the disk space that the next merge step needs, in bytes. In the
     /// worst case, each record rewrites one leaf page and some branch pages.
-    pub fn bytes_max(&self) -> u64 {
+    pub fn max_step_bytes(&self) -> u64 {
         const PAGES_BYTES: u64 = 2 * 4096;
         self.records.min(MERGE_STEP_RECORDS as u64) * PAGES_BYTES
     }
@@ -377,7 +379,7 @@ impl Shard {
     }
 
     /// Returns whether the shard has accumulated so many runs that flushes must wait for a merge.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn has_merge_backlog(&self) -> bool {
         self.runs().len() >= 2 * RUNS_MAX
     }
 
@@ -392,7 +394,7 @@ impl Shard {
     /// and `true` if the merge is complete and the runs have been deleted.
     ///
     /// A crash during a merge is harmless, because the restarted merge writes the same records.
-    pub(super) fn merge(
+    pub(super) fn run_merge_step(
         &self,
         progress: &mut MergeProgress,
     ) -> Result<(MergedRecords, bool), DatabaseError> {
@@ -407,11 +409,11 @@ impl Shard {
             merge_records(&blocks, &runs, progress.through.as_deref(), MERGE_STEP_RECORDS)?;
         let is_last = records.len() < MERGE_STEP_RECORDS;
         let pairs = records.iter().map(|(key, value)| (&key[..], &value[..]));
-        let (mut transaction, _) = self.begin_with(pairs)?; // live bytes were counted with the runs
+        let (mut transaction, _) = self.begin_record_write(pairs)?; // live bytes were counted with the runs
         transaction.set_quick_repair(true);
         if is_last {
             let mut blocks = transaction.open_table(RUNS)?;
-            blocks.retain_in(..block_key(progress.newest + 1, 0), |_, _| false)?;
+            blocks.retain_in(..encode_block_key(progress.newest + 1, 0), |_, _| false)?;
         }
         let newer = || all.iter().filter(|run| run.number > progress.newest).cloned().collect();
         self.commit(transaction, is_last.then(|| Arc::new(newer())))?;

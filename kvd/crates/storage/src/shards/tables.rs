@@ -31,7 +31,7 @@ pub(super) const EXPIRIES: TableDefinition<'static, &[u8], ()> = TableDefinition
 pub(super) const SEGMENTS: TableDefinition<'static, u64, u64> = TableDefinition::new("segments");
 
 /// Returns the definition of the table that stores a namespace.
-pub(super) fn table(space: Namespace) -> ByteTableDefinition {
+pub(super) fn table_definition(space: Namespace) -> ByteTableDefinition {
     match space {
         Namespace::Records => RECORDS,
         Namespace::Hints => HINTS,
@@ -51,9 +51,9 @@ pub(super) struct TreeKey(pub(super) [u8; TREE_KEY_BYTES]);
 
 impl TreeKey {
     /// Creates the key for the leaf with the given index in a keyspace.
-    pub(super) fn new(place: u32, keyspace: u64) -> Self {
+    pub(super) fn new(position: u32, keyspace: u64) -> Self {
         let mut key = [0; TREE_KEY_BYTES];
-        key[..LEAF_INDEX_BYTES].copy_from_slice(&(place << LEAF_INDEX_SHIFT).to_be_bytes());
+        key[..LEAF_INDEX_BYTES].copy_from_slice(&(position << LEAF_INDEX_SHIFT).to_be_bytes());
         key[LEAF_INDEX_BYTES..].copy_from_slice(&keyspace.to_be_bytes());
         Self(key)
     }
@@ -66,8 +66,8 @@ impl TreeKey {
 
     /// Parses a stored leaf key into its leaf index and keyspace ID.
     pub(super) fn parse(mut key: &[u8]) -> Option<(u32, u64)> {
-        let place = key.try_get_u32().ok()? >> LEAF_INDEX_SHIFT;
-        Some((place, key.try_get_u64().ok()?))
+        let position = key.try_get_u32().ok()? >> LEAF_INDEX_SHIFT;
+        Some((position, key.try_get_u64().ok()?))
     }
 }
 
@@ -78,23 +78,23 @@ pub(super) fn parse_leaf(mut value: &[u8]) -> Option<Leaf> {
 
 /// Returns the first leaf in `span` that may contain records of a keyspace. If the search examines
 /// [`EXAMINED_RECORDS_MAX`] leaves without a match, it stops early and returns the current leaf.
-pub(super) fn next_leaf(
+pub(super) fn find_next_leaf(
     tree: &impl ReadableTable<&'static [u8], &'static [u8]>,
     keyspace: u64,
     span: Span,
 ) -> Result<Option<u32>, DatabaseError> {
     let (first, last) = (TreeKey::new(span.first, 0), TreeKey::new(span.end() - 1, u64::MAX));
     for (examined, entry) in tree.range(&first.0[..]..=&last.0[..])?.enumerate() {
-        let Some((place, leaf_keyspace)) = TreeKey::parse(entry?.0.value()) else { continue };
+        let Some((position, leaf_keyspace)) = TreeKey::parse(entry?.0.value()) else { continue };
         if leaf_keyspace == keyspace || examined >= EXAMINED_RECORDS_MAX {
-            return Ok(Some(place));
+            return Ok(Some(position));
         }
     }
     Ok(None)
 }
 
 /// Builds a key for the [`EXPIRIES`] table.
-pub(super) fn expiry_key(expiry_ms: u64, stored_key: &[u8]) -> Vec<u8> {
+pub(super) fn encode_expiry_key(expiry_ms: u64, stored_key: &[u8]) -> Vec<u8> {
     [&expiry_ms.to_be_bytes()[..], stored_key].concat()
 }
 
@@ -104,7 +104,7 @@ pub(super) fn parse_expiry_key(mut key: &[u8]) -> Option<(u64, Bytes)> {
     Some((expiry_ms, Bytes::copy_from_slice(key)))
 }
 
-fn leaf_bytes(leaf: Leaf) -> [u8; 24] {
+fn encode_leaf(leaf: Leaf) -> [u8; 24] {
     let mut bytes = [0; 24];
     bytes[..16].copy_from_slice(&leaf.sum.to_be_bytes());
     bytes[16..].copy_from_slice(&leaf.records.to_be_bytes());
@@ -112,7 +112,7 @@ fn leaf_bytes(leaf: Leaf) -> [u8; 24] {
 }
 
 /// Creates all tables, so that read transactions can open them.
-pub(super) fn create(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
+pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
     transaction.open_table(RECORDS)?;
     transaction.open_table(HINTS)?;
     transaction.open_table(TREE)?;
@@ -129,8 +129,8 @@ pub(super) fn needs_upgrade(transaction: &ReadTransaction) -> Result<bool, Datab
 }
 
 /// Creates the tables that an older file lacks, and fills them from its records.
-pub(super) fn upgrade(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
-    create(transaction)?;
+pub(super) fn upgrade_tables(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
+    create_tables(transaction)?;
     let records = transaction.open_table(RECORDS)?;
     let mut tombstones = transaction.open_table(TOMBSTONES)?;
     let mut leaves: BTreeMap<TreeKey, Leaf> = BTreeMap::new();
@@ -171,10 +171,10 @@ impl LiveBytesDelta {
         old: Option<ValuePointer>,
         new: Option<ValuePointer>,
     ) {
-        for (place, sign) in [(old, -1), (new, 1)] {
-            if let Some(place) = place {
-                let bytes = wal::entry_bytes(key.len(), place.full_length) as i64;
-                *self.0.entry(place.segment).or_default() += sign * bytes;
+        for (position, sign) in [(old, -1), (new, 1)] {
+            if let Some(position) = position {
+                let bytes = wal::encoded_entry_size(key.len(), position.full_length) as i64;
+                *self.0.entry(position.segment).or_default() += sign * bytes;
             }
         }
     }
@@ -209,9 +209,9 @@ pub(super) fn write_records(
     let mut table = transaction.open_table(RECORDS)?;
     let mut tombstones = transaction.open_table(TOMBSTONES)?;
     let mut expiries = transaction.open_table(EXPIRIES)?;
-    bulk::write(&mut table, records, method, |(key, value), old| {
-        let place = old.as_ref().and_then(|old| record::value_pointer(key, old));
-        live_delta.record_move(key, place, record::value_pointer(key, value));
+    bulk::write_entries(&mut table, records, method, |(key, value), old| {
+        let position = old.as_ref().and_then(|old| record::parse_value_pointer(key, old));
+        live_delta.record_move(key, position, record::parse_value_pointer(key, value));
         let Some(leaf) = TreeKey::from_stored_key(key) else { return Ok(()) };
         let old_summary = old.map(|old| record::summarize(key, &old));
         let new_summary = (!value.is_empty()).then(|| summarize(key, value));
@@ -225,10 +225,10 @@ pub(super) fn write_records(
         let end = |it: &Option<RecordSummary>| it.as_ref().and_then(|it| it.expiry_ms);
         if end(&old_summary) != end(&new_summary) {
             if let Some(expiry_ms) = end(&old_summary) {
-                expiries.remove(&expiry_key(expiry_ms, key)[..])?;
+                expiries.remove(&encode_expiry_key(expiry_ms, key)[..])?;
             }
             if let Some(expiry_ms) = end(&new_summary) {
-                expiries.insert(&expiry_key(expiry_ms, key)[..], ())?;
+                expiries.insert(&encode_expiry_key(expiry_ms, key)[..], ())?;
             }
         }
         let was_tombstone = old_summary
@@ -268,10 +268,10 @@ fn write_leaves(
                 }
             }
         };
-        leaves.push((key, (!leaf.is_empty()).then(|| leaf_bytes(leaf))));
+        leaves.push((key, (!leaf.is_empty()).then(|| encode_leaf(leaf))));
     }
     let leaves = leaves.iter().map(|(key, leaf)| (&key.0[..], leaf.as_slice().as_flattened()));
-    bulk::write(tree, &leaves.collect::<Vec<_>>(), method, |_, _| Ok(()))
+    bulk::write_entries(tree, &leaves.collect::<Vec<_>>(), method, |_, _| Ok(()))
 }
 
 /// Computes a Merkle leaf from its records.
@@ -280,8 +280,8 @@ fn build_leaf(
     key: TreeKey,
 ) -> Result<Leaf, DatabaseError> {
     let mut leaf = Leaf::default();
-    let Some((place, _)) = TreeKey::parse(&key.0) else { return Ok(leaf) };
-    let (first, last) = Span { first: place, leaves: 1 }.tokens();
+    let Some((position, _)) = TreeKey::parse(&key.0) else { return Ok(leaf) };
+    let (first, last) = Span { first: position, leaves: 1 }.token_range();
     for entry in records.range(&first.to_bytes()[..]..)? {
         let (stored_key, value) = entry?;
         match record::parse_key(stored_key.value()) {
@@ -300,7 +300,7 @@ fn put_leaf(
 ) -> Result<(), DatabaseError> {
     match leaf.is_empty() {
         true => drop(tree.remove(&key.0[..])?),
-        false => drop(tree.insert(&key.0[..], &leaf_bytes(leaf)[..])?),
+        false => drop(tree.insert(&key.0[..], &encode_leaf(leaf)[..])?),
     }
     Ok(())
 }
@@ -316,8 +316,8 @@ pub(super) fn write_hints<'a>(
             true => table.remove(key)?,
             false => table.insert(key, value)?,
         };
-        let place = old.as_ref().and_then(|old| record::value_pointer(key, old.value()));
-        live_delta.record_move(key, place, record::value_pointer(key, value));
+        let position = old.as_ref().and_then(|old| record::parse_value_pointer(key, old.value()));
+        live_delta.record_move(key, position, record::parse_value_pointer(key, value));
     }
     live_delta.write(transaction)
 }
@@ -330,16 +330,16 @@ pub(super) fn rebuild_leaves(
 ) -> Result<u64, DatabaseError> {
     let records = transaction.open_table(RECORDS)?;
     let mut tree = transaction.open_table(TREE)?;
-    let mut wrong = 0;
+    let mut incorrect = 0;
     for key in keys {
-        let right = build_leaf(&records, *key)?;
+        let expected = build_leaf(&records, *key)?;
         let stored = tree.get(&key.0[..])?.and_then(|leaf| parse_leaf(leaf.value()));
-        if stored.unwrap_or_default() != right {
-            wrong += 1;
-            put_leaf(&mut tree, *key, right)?;
+        if stored.unwrap_or_default() != expected {
+            incorrect += 1;
+            put_leaf(&mut tree, *key, expected)?;
         }
     }
-    Ok(wrong)
+    Ok(incorrect)
 }
 
 #[cfg(test)]
@@ -351,28 +351,28 @@ mod tests {
     use redb::backends::InMemoryBackend;
 
     #[test]
-    fn a_wrong_leaf_is_rebuilt_and_counted() {
+    fn incorrect_leaf_is_rebuilt_and_counted() {
         let memory = InMemoryBackend::new();
         let database = redb::Database::builder().create_with_backend(memory).unwrap();
         let transaction = database.begin_write().unwrap();
-        create(&transaction).unwrap();
+        create_tables(&transaction).unwrap();
         let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
-        let key = record::stored_key(&key);
+        let key = record::build_stored_key(&key);
         let value = record::encode(&key, &Object::default());
         let live_delta =
             write_records(&transaction, &[(&key, &value)], WriteMethod::Insert).unwrap();
         live_delta.write(&transaction).unwrap();
-        let place = TreeKey::from_stored_key(&key).unwrap();
+        let position = TreeKey::from_stored_key(&key).unwrap();
         let stored = || {
             let tree = transaction.open_table(TREE).unwrap();
-            let leaf = tree.get(&place.0[..]).unwrap().unwrap();
+            let leaf = tree.get(&position.0[..]).unwrap().unwrap();
             parse_leaf(leaf.value()).unwrap()
         };
-        let right = stored();
-        let wrong = Leaf { sum: !right.sum, records: 2 };
-        put_leaf(&mut transaction.open_table(TREE).unwrap(), place, wrong).unwrap();
-        assert_eq!(rebuild_leaves(&transaction, &[place].into()).unwrap(), 1);
-        assert_eq!(stored(), right);
-        assert_eq!(rebuild_leaves(&transaction, &[place].into()).unwrap(), 0);
+        let expected = stored();
+        let incorrect = Leaf { sum: !expected.sum, records: 2 };
+        put_leaf(&mut transaction.open_table(TREE).unwrap(), position, incorrect).unwrap();
+        assert_eq!(rebuild_leaves(&transaction, &[position].into()).unwrap(), 1);
+        assert_eq!(stored(), expected);
+        assert_eq!(rebuild_leaves(&transaction, &[position].into()).unwrap(), 0);
     }
 }

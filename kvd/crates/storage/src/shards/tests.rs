@@ -4,7 +4,7 @@ use super::{SHARDS, ShardCopy, Shards, shard_index};
 use crate::disk::RealDisk;
 use crate::memtable::Memtable;
 use crate::scan_chunk::ScanFilter;
-use crate::wal::{Entry, Namespace, entry_bytes};
+use crate::wal::{Entry, Namespace, encoded_entry_size};
 use crate::{record, run};
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
@@ -38,7 +38,7 @@ enum Step {
     Reopen,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn arbitrary_step() -> impl Strategy<Value = Step> {
     let length = prop_oneof![3 => (0..600_u16).prop_map(Some), 1 => Just(None)];
     let writes = prop::collection::vec((0..KEYS, length), 1..30);
     prop_oneof![
@@ -49,14 +49,14 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn stored_key(number: u16) -> Bytes {
+fn make_stored_key(number: u16) -> Bytes {
     let keyspace = KEYSPACES[usize::from(number.is_multiple_of(8))];
     let key = Key::new(keyspace, Bytes::from(format!("key-{number}"))).unwrap();
-    record::stored_key(&key).into()
+    record::build_stored_key(&key).into()
 }
 
 /// Builds the database entry for a write to `key` with the sequence number `version`.
-fn database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
+fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
     let dot = Dot { actor: Actor(7), counter: Counter(version) };
     let mut clock = Clock::new();
     clock.advance(dot);
@@ -77,7 +77,7 @@ struct Model {
     had_runs: usize,
 }
 
-fn open(dir: &TempDir, is_new: bool) -> Shards {
+fn open_shards(dir: &TempDir, is_new: bool) -> Shards {
     let disk = RealDisk::new(dir.path()).unwrap();
     Shards::open(&disk, (is_new, true), 1 << 20).unwrap_or_else(|error| panic!("{error:?}"))
 }
@@ -85,7 +85,7 @@ fn open(dir: &TempDir, is_new: bool) -> Shards {
 impl Model {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let shards = open(&dir, true);
+        let shards = open_shards(&dir, true);
         let records = BTreeMap::new();
         let mut model = Self { dir, shards, records, writes: 0, memtables: 0, had_runs: 0 };
         model.flush((0..KEYS).map(|key| (key, Some(9))), None);
@@ -106,8 +106,9 @@ impl Model {
         let (before, mut memtable) = (self.counts(), Memtable::default());
         for (key, length) in writes {
             self.writes += 1;
-            let key = stored_key(key);
-            let value = length.map_or_else(Bytes::new, |it| database_entry(&key, self.writes, it));
+            let key = make_stored_key(key);
+            let value =
+                length.map_or_else(Bytes::new, |it| make_database_entry(&key, self.writes, it));
             match value.is_empty() {
                 true => drop(self.records.remove(&key)),
                 false => drop(self.records.insert(key.clone(), value.clone())),
@@ -129,10 +130,10 @@ impl Model {
                 let disk = RealDisk::new(self.dir.path()).unwrap();
                 for index in 0..SHARDS {
                     let mut copy = ShardCopy::begin(&disk, index).unwrap();
-                    copy.step(&self.shards, 4096).unwrap();
+                    copy.copy_next_chunk(&self.shards, 4096).unwrap();
                     self.flush(writes.iter().copied(), Some(&mut copy));
                     while !copy.is_complete() {
-                        copy.step(&self.shards, 1 << 20).unwrap();
+                        copy.copy_next_chunk(&self.shards, 1 << 20).unwrap();
                     }
                     copy.finish(&self.shards, &disk).unwrap();
                 }
@@ -140,31 +141,31 @@ impl Model {
             Step::Merge { pieces } => {
                 for mut merging in self.shards.pending_merges() {
                     for _ in 0..pieces {
-                        self.shards.merge(&mut merging).unwrap();
+                        self.shards.run_merge_step(&mut merging).unwrap();
                     }
                 }
             }
             Step::Reopen => {
                 let elsewhere = tempfile::tempdir().unwrap();
-                self.shards = open(&elsewhere, true); // close the files before reopening them
-                self.shards = open(&self.dir, false);
+                self.shards = open_shards(&elsewhere, true); // close the files before reopening them
+                self.shards = open_shards(&self.dir, false);
             }
         }
         self.had_runs += usize::from(!self.shards.pending_merges().is_empty());
     }
 
-    fn check(&self) {
+    fn assert_matches_model(&self) {
         for number in 0..KEYS {
-            let key = stored_key(number);
+            let key = make_stored_key(number);
             let found = self.shards.record(Namespace::Records, &key).unwrap();
             assert_eq!(found.as_ref(), self.records.get(&key));
         }
         assert_eq!(self.shards.record_counts().unwrap(), self.counts());
         let mut live_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for (key, stored) in &self.records {
-            if let Some(place) = record::value_pointer(key, stored) {
+            if let Some(place) = record::parse_value_pointer(key, stored) {
                 *live_bytes.entry(place.segment).or_default() +=
-                    entry_bytes(key.len(), place.full_length);
+                    encoded_entry_size(key.len(), place.full_length);
             }
         }
         assert_eq!(
@@ -193,8 +194,9 @@ impl Model {
             let first = self.records.range(start.clone()..).find(|(key, _)| filter.matches(key));
             let (token, ..) = record::parse_key(start).unwrap();
             let leaf = self.shards.next_leaf(keyspace.0, Span::leaf_of(token).first).unwrap();
-            let leaf = leaf.map(|first| Span { first, leaves: 1 }.token().to_bytes().to_vec());
-            let in_runs = self.shards.next_in_runs(*keyspace, start).unwrap();
+            let leaf =
+                leaf.map(|first| Span { first, leaves: 1 }.first_token().to_bytes().to_vec());
+            let in_runs = self.shards.next_key_in_runs(*keyspace, start).unwrap();
             let next = leaf.into_iter().chain(in_runs.map(|key| key.to_vec())).min();
             let is_known =
                 first.is_none_or(|(key, _)| next.is_some_and(|next| next[..] <= key[..]));
@@ -209,7 +211,7 @@ impl Model {
     }
 
     /// Merges all runs and checks that the Merkle tree matches the records.
-    fn check_tree(&self) {
+    fn assert_merkle_tree_matches(&self) {
         self.shards.merge_all().unwrap();
         for keyspace in KEYSPACES {
             let mut expected: BTreeMap<u32, Leaf> = BTreeMap::new();
@@ -227,7 +229,7 @@ impl Model {
 }
 
 #[test]
-fn without_runs_records_are_counted_in_the_table() {
+fn record_count_is_the_table_length_when_there_are_no_runs() {
     let model = Model::new();
     let mut memtable = Memtable::default();
     for (key, value) in &model.records {
@@ -267,23 +269,23 @@ fn overfull_key_filter_is_rebuilt() {
 fn assert_few_false_positives(model: &Model) {
     let may_be_present = |key: &Bytes| {
         let filter = model.shards.shard(shard_index(Namespace::Records, key)).key_filter.filter();
-        filter.unwrap().may_contain(run::hash(key))
+        filter.unwrap().may_contain(run::hash_key(key))
     };
-    let wrongly = (50_000..51_000).map(stored_key).filter(may_be_present).count();
+    let wrongly = (50_000..51_000).map(make_stored_key).filter(may_be_present).count();
     assert!(wrongly < 150, "{wrongly} false positives in 1,000 lookups");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
     #[test]
-    fn runs_and_table_behave_like_a_single_map(steps in prop::collection::vec(step(), 10..20)) {
+    fn runs_and_table_behave_like_a_single_map(steps in prop::collection::vec(arbitrary_step(), 10..20)) {
         let mut model = Model::new();
         for step in steps {
             model.apply_step(step);
-            model.check();
+            model.assert_matches_model();
         }
         prop_assert!(model.had_runs > 0);
-        model.check_tree();
-        model.check();
+        model.assert_merkle_tree_matches();
+        model.assert_matches_model();
     }
 }

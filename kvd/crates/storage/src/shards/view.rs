@@ -1,7 +1,7 @@
 //! A consistent snapshot of a shard: its record table and the runs that shadow it.
 
 use super::runs::{BlockTable, KeyRange, RUNS, Runs};
-use super::tables::{self, table};
+use super::tables::{self, table_definition};
 use super::{DatabaseError, OpenTable, Shard, leaf_index};
 use crate::record::{self, ValuePointer};
 use crate::run::{self, SharedFilter};
@@ -39,7 +39,7 @@ impl ShardView {
             Namespace::Hints => Runs::default(),
         };
         let transaction = shard.begin_read()?;
-        let table = transaction.open_table(table(space))?;
+        let table = transaction.open_table(table_definition(space))?;
         let filter = shard.key_filter.filter().filter(|_| space == Namespace::Records);
         Ok(Self { runs, blocks: OnceLock::new(), filter, table, transaction })
     }
@@ -54,7 +54,7 @@ impl ShardView {
 
     /// Returns the record or pointer record stored under a key.
     pub(super) fn record(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        let hash = run::hash(key);
+        let hash = run::hash_key(key);
         for run in self.runs.iter().filter(|run| run.header.may_contain(hash)) {
             if let Some(found) = run.get(self.blocks()?, key)? {
                 return Ok(Some(found).filter(|record| !record.is_empty())); // empty: removed
@@ -68,13 +68,13 @@ impl ShardView {
 
     /// Returns the log location of a key's record, if the record is in the value log.
     pub(super) fn value_pointer(&self, key: &[u8]) -> Result<Option<ValuePointer>, DatabaseError> {
-        Ok(self.record(key)?.and_then(|found| record::value_pointer(key, &found)))
+        Ok(self.record(key)?.and_then(|found| record::parse_value_pointer(key, &found)))
     }
 
     /// Scans for records that are stored in the given log segments, starting after the key `after`,
     /// and returns their keys and locations. The result may exceed `limit`. This is a full table
     /// scan.
-    pub(super) fn records_in_segments(
+    pub(super) fn find_records_in_segments(
         &self,
         segments: &BTreeSet<u64>,
         (after, limit): (&[u8], usize),
@@ -91,7 +91,7 @@ impl ShardView {
             )?;
             next = page.next_start();
             for (key, stored) in page.records {
-                let location = record::value_pointer(&key, &stored);
+                let location = record::parse_value_pointer(&key, &stored);
                 let location = location.filter(|location| segments.contains(&location.segment));
                 located.extend(location.map(|location| (key, location)));
             }
@@ -130,7 +130,7 @@ impl ShardView {
         } {
             let (key, value) = entry?;
             let (key, value) = (key.value(), value.value());
-            bytes += record::full_length(key, value);
+            bytes += record::full_record_length(key, value);
             found.records.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             if found.records.len() >= limit || bytes >= bytes_max {
                 found.through = Some(Bytes::copy_from_slice(key));
@@ -183,7 +183,7 @@ impl ShardView {
                 examined += 1;
                 if filter.matches(key) {
                     skipped = 0;
-                    bytes += record::full_length(key, value.value());
+                    bytes += record::full_record_length(key, value.value());
                     let value = Bytes::copy_from_slice(value.value());
                     found.records.push((Bytes::copy_from_slice(key), value));
                 } else {
@@ -218,10 +218,10 @@ impl ShardView {
         let current_leaf = leaf_index(key);
         let rest = Span { first: current_leaf, leaves: last_leaf + 1 - current_leaf };
         let tree = self.transaction.open_table(tables::TREE)?;
-        let leaf = tables::next_leaf(&tree, keyspace, rest)?;
+        let leaf = tables::find_next_leaf(&tree, keyspace, rest)?;
         Ok(leaf.map(|leaf| match leaf == current_leaf {
             true => [key, &[0]].concat(),
-            false => Span { first: leaf, leaves: 1 }.token().to_bytes().to_vec(),
+            false => Span { first: leaf, leaves: 1 }.first_token().to_bytes().to_vec(),
         }))
     }
 }

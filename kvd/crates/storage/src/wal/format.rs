@@ -85,7 +85,7 @@ impl Entry {
 
     /// Copies the entry's key and value into newly allocated buffers. A replayed entry otherwise
     /// shares the buffer of its whole segment, which would keep that buffer in memory.
-    pub fn detached(self) -> Self {
+    pub fn into_detached(self) -> Self {
         let detached = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
         match self {
             Self::Record { space, key, value } => {
@@ -127,7 +127,7 @@ impl CommitGroup {
     }
 
     /// Returns an empty group that reuses this group's buffer, shrinking the buffer if it is large.
-    pub fn emptied(mut self) -> Self {
+    pub fn into_empty(mut self) -> Self {
         const KEPT_BYTES_MAX: usize = 1024 * 1024;
         self.bytes.truncate(GROUP_HEADER_BYTES);
         self.bytes.shrink_to(KEPT_BYTES_MAX);
@@ -173,13 +173,13 @@ impl CommitGroup {
         header.put_u64(segment);
         header.put_u32(index);
         header.put_u32(length);
-        header.put_u32(group_checksum(salt, segment, index, body));
+        header.put_u32(compute_group_checksum(salt, segment, index, body));
         self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
         &self.bytes
     }
 }
 
-pub(super) fn group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -> u32 {
+pub(super) fn compute_group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&salt.to_be_bytes());
     hasher.update(&segment.to_be_bytes());
@@ -192,32 +192,32 @@ pub(super) fn group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -
 /// Returns the log position after `groups` commit groups in segment `number`. The position
 /// increases with every group. It also increases across restarts, because segment numbers are never
 /// reused.
-pub(super) fn position(number: u64, groups: u32) -> u64 {
+pub(super) fn encode_position(number: u64, groups: u32) -> u64 {
     let groups = u64::from(groups).min((1 << POSITION_GROUP_BITS) - 1);
     (number << POSITION_GROUP_BITS) | groups
 }
 
 /// Returns the number of bytes that an entry occupies in a segment.
-pub fn entry_bytes(key_bytes: usize, value_bytes: u32) -> u64 {
+pub fn encoded_entry_size(key_bytes: usize, value_bytes: u32) -> u64 {
     (ENTRY_HEADER_BYTES + key_bytes) as u64 + u64::from(value_bytes)
 }
 
 /// Returns the number of the segment that contains a log position.
-pub fn segment_at(position: u64) -> u64 {
+pub fn segment_of_position(position: u64) -> u64 {
     position >> POSITION_GROUP_BITS
 }
 
 /// Returns whether `name` is the name of a log segment file.
-pub fn is_segment(name: &str) -> bool {
+pub fn is_segment_file(name: &str) -> bool {
     name.starts_with("log-")
 }
 
-pub(crate) fn segment_name(number: u64) -> String {
+pub(crate) fn segment_file_name(number: u64) -> String {
     format!("log-{number:020}")
 }
 
 /// Encodes the header block of a segment.
-pub(super) fn segment_header(number: u64, groups_before: u32, salt: u64) -> Vec<u8> {
+pub(super) fn encode_segment_header(number: u64, groups_before: u32, salt: u64) -> Vec<u8> {
     let mut header = Vec::with_capacity(BLOCK);
     header.put_slice(SEGMENT_MAGIC);
     header.put_u8(FORMAT);
@@ -247,7 +247,7 @@ pub(super) fn parse_segment_header(segment: &[u8], number: u64) -> Option<(u32, 
 
 /// Returns whether a block begins with the header of a commit group of segment `number`. The
 /// checksum is not verified.
-pub(super) fn starts_like_group(block: &[u8], number: u64) -> bool {
+pub(super) fn has_group_header(block: &[u8], number: u64) -> bool {
     block.strip_prefix(GROUP_MAGIC).is_some_and(|rest| rest.starts_with(&number.to_be_bytes()))
 }
 
@@ -264,7 +264,7 @@ pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32,
     let (index, length, checksum) = (header.get_u32(), header.get_u32() as usize, header.get_u32());
     let end = GROUP_HEADER_BYTES.checked_add(length).filter(|end| *end <= bytes.len())?;
     let mut body = bytes.slice(GROUP_HEADER_BYTES..end);
-    if group_checksum(salt, number, index, &body) != checksum {
+    if compute_group_checksum(salt, number, index, &body) != checksum {
         return None;
     }
     let mut entries = Vec::new();

@@ -5,8 +5,8 @@
 //! the next segment's header counts more groups, acknowledged data is corrupt and replay reports it.
 
 use super::format::{
-    BLOCK, Entry, GROUP_HEADER_BYTES, parse_group, parse_segment_header, segment_name,
-    starts_like_group,
+    BLOCK, Entry, GROUP_HEADER_BYTES, has_group_header, parse_group, parse_segment_header,
+    segment_file_name,
 };
 use crate::disk::{Disk, DiskFile};
 use bytes::Bytes;
@@ -35,7 +35,7 @@ pub struct ReplayReport {
 /// Replays the segments listed in `live`, which follow segment `applied`. Returns the replay
 /// report, together with the number and group count of the last segment. See [`super::Log::open`]
 /// for the other arguments.
-pub(super) fn replay(
+pub(super) fn replay_segments(
     disk: &dyn Disk,
     segment_bytes: u64,
     (applied, log_exists): (u64, bool),
@@ -48,7 +48,9 @@ pub(super) fn replay(
     let expected = (log_exists, segment_bytes);
     for &number in live {
         if log_exists && number != next {
-            replayed.corruptions.push(Corruption { segment: segment_name(next), offset: None });
+            replayed
+                .corruptions
+                .push(Corruption { segment: segment_file_name(next), offset: None });
         }
         next = number + 1;
         let segment = Segment::read(disk, number)?;
@@ -56,13 +58,13 @@ pub(super) fn replay(
             && previous + 1 == number
             && segment.header().is_some_and(|(before, _)| before > groups)
         {
-            let segment = segment_name(previous);
+            let segment = segment_file_name(previous);
             replayed.corruptions.push(Corruption { segment, offset: None });
         }
         before = Some((number, segment.replay(expected, &mut replayed, &mut apply)));
     }
     if log_exists && live.is_empty() {
-        replayed.corruptions.push(Corruption { segment: segment_name(next), offset: None });
+        replayed.corruptions.push(Corruption { segment: segment_file_name(next), offset: None });
     }
     Ok((replayed, before))
 }
@@ -74,7 +76,7 @@ pub fn read_entries(
     number: u64,
     mut take: impl FnMut((u64, u64), Entry),
 ) -> io::Result<()> {
-    let segment = Segment::load(number, &*disk.open(&segment_name(number))?)?;
+    let segment = Segment::load(number, &*disk.open(&segment_file_name(number))?)?;
     segment.replay((true, 0), &mut ReplayReport::default(), &mut take);
     Ok(())
 }
@@ -87,7 +89,7 @@ pub(super) struct Segment {
 
 impl Segment {
     fn read(disk: &dyn Disk, number: u64) -> io::Result<Self> {
-        let file = disk.open(&segment_name(number))?;
+        let file = disk.open(&segment_file_name(number))?;
         // Every replayed group must be durable. The next segment's header records this segment's
         // group count, so a group that was only in the page cache could later be reported as lost.
         file.sync()?;
@@ -105,8 +107,8 @@ impl Segment {
         parse_segment_header(&self.bytes, self.number)
     }
 
-    fn looks_used(&self) -> bool {
-        self.bytes.chunks(BLOCK).any(|block| starts_like_group(block, self.number))
+    fn has_group_headers(&self) -> bool {
+        self.bytes.chunks(BLOCK).any(|block| has_group_header(block, self.number))
     }
 
     /// Applies the segment's commit groups. Returns the number of groups that the segment is known
@@ -124,15 +126,15 @@ impl Segment {
         let (mut at, mut expected, mut first_unreadable) = (BLOCK, 0, None);
         let Some((_, salt)) = self.header() else {
             // Without the header's salt, no group can be verified.
-            if log_exists || self.looks_used() {
-                let segment = segment_name(self.number);
+            if log_exists || self.has_group_headers() {
+                let segment = segment_file_name(self.number);
                 replayed.corruptions.push(Corruption { segment, offset: Some(0) });
             }
             return 0;
         };
         if (self.bytes.len() as u64) < min_length {
             // The segment was zero-filled to its full length before use, so it has been truncated.
-            let segment = segment_name(self.number);
+            let segment = segment_file_name(self.number);
             replayed.corruptions.push(Corruption { segment, offset: None });
         }
         while at + GROUP_HEADER_BYTES <= self.bytes.len() {
@@ -140,7 +142,7 @@ impl Segment {
                 Some((index, entries, length)) if index >= expected => {
                     // A readable group after an unreadable one means corruption, not a torn tail.
                     if let Some(offset) = first_unreadable.take() {
-                        let segment = segment_name(self.number);
+                        let segment = segment_file_name(self.number);
                         replayed.corruptions.push(Corruption { segment, offset: Some(offset) });
                     }
                     for (offset, entry) in entries {

@@ -1,7 +1,7 @@
 //! The pool of spare segment files, which keeps the writer from waiting while a new file is zero-filled.
 
-use super::format::segment_name;
-use crate::disk::{Disk, DiskFile, is_full};
+use super::format::segment_file_name;
+use crate::disk::{Disk, DiskFile, is_disk_full_error};
 use crate::locks::lock;
 use kvd_runtime::clock;
 use std::io;
@@ -17,7 +17,7 @@ const SPARES_MAX: usize = 10;
 /// The minimum number of spare segments once the log has filled a segment. Before that, the minimum
 /// is one. Two are needed under load, because a checkpoint may start a new segment immediately
 /// after a commit group did, and all writes would stall while a new file is zero-filled.
-pub(super) const READY_IF_BUSY: usize = 2;
+pub(super) const BUSY_SPARES_MIN: usize = 2;
 
 /// The pool of segment files that are ready for reuse.
 #[derive(Debug)]
@@ -51,9 +51,9 @@ impl SparePool {
     /// Returns a segment to the pool for reuse. The segment must have no live records. If
     /// `is_low_on_space` is set, the segment is deleted instead, unless the pool is empty.
     pub fn recycle(&self, number: u64, is_low_on_space: bool) -> io::Result<()> {
-        let (name, spare) = (segment_name(number), format!("spare-{number:020}"));
+        let (name, spare) = (segment_file_name(number), format!("spare-{number:020}"));
         let keep = {
-            let names = self.names();
+            let names = self.lock_names();
             let max = if is_low_on_space { 1 } else { SPARES_MAX };
             names.len() < max && self.disk.len(&name)? == self.segment_bytes
         };
@@ -61,19 +61,19 @@ impl SparePool {
             return self.disk.remove(&name);
         }
         self.disk.rename(&name, &spare)?;
-        self.names().push(spare);
+        self.lock_names().push(spare);
         Ok(())
     }
 
     /// Returns whether the pool has its minimum number of segments.
-    pub fn has_enough(&self) -> bool {
-        self.names().len() >= self.ready.load(Ordering::Relaxed)
+    pub fn has_enough_spares(&self) -> bool {
+        self.lock_names().len() >= self.ready.load(Ordering::Relaxed)
     }
 
     /// Deletes surplus spare segments, keeping at most [`BUSY_SPARES_MIN`].
     pub fn trim(&self) -> io::Result<()> {
-        let mut names = self.names();
-        let kept = names.len().min(READY_IF_BUSY);
+        let mut names = self.lock_names();
+        let kept = names.len().min(BUSY_SPARES_MIN);
         let surplus = names.split_off(kept);
         drop(names); // removal is slow, and the writer may need a segment
         surplus.iter().try_for_each(|name| self.disk.remove(name))
@@ -82,24 +82,24 @@ impl SparePool {
     /// Creates one spare segment if the pool is below its minimum, so that the writer does not have
     /// to wait for one. If the disk is full, no spare is created. The writer then creates the
     /// segment itself, because it can release the reserve.
-    pub fn prepare(&self) -> io::Result<()> {
-        if self.has_enough() {
+    pub fn create_spare_if_needed(&self) -> io::Result<()> {
+        if self.has_enough_spares() {
             return Ok(());
         }
         let spare = new_spare_name();
         match self.disk.open(&spare)?.zero_fill(self.segment_bytes) {
-            Err(error) if is_full(&error) => return self.disk.remove(&spare),
+            Err(error) if is_disk_full_error(&error) => return self.disk.remove(&spare),
             outcome => outcome?,
         }
         self.disk.sync_directory()?;
-        self.names().push(spare);
+        self.lock_names().push(spare);
         Ok(())
     }
 
     /// Takes a file of `length` bytes from the pool, or creates a new one if none is available.
     /// Returns the file's name and handle.
     pub(super) fn take(&self, length: u64) -> io::Result<(String, Box<dyn DiskFile>)> {
-        let pooled = if length == self.segment_bytes { self.names().pop() } else { None };
+        let pooled = if length == self.segment_bytes { self.lock_names().pop() } else { None };
         let is_new = pooled.is_none();
         let name = pooled.unwrap_or_else(new_spare_name);
         let file = self.disk.open(&name)?;
@@ -112,18 +112,18 @@ impl SparePool {
     /// Raises the minimum number of spare segments. Called when the log has filled a segment, which
     /// indicates sustained write load.
     pub(super) fn mark_busy(&self) {
-        self.ready.store(READY_IF_BUSY, Ordering::Relaxed);
+        self.ready.store(BUSY_SPARES_MIN, Ordering::Relaxed);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.names().is_empty()
+        self.lock_names().is_empty()
     }
 
     pub(super) fn segment_bytes(&self) -> u64 {
         self.segment_bytes
     }
 
-    fn names(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
+    fn lock_names(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
         lock(&self.names)
     }
 }

@@ -1,22 +1,22 @@
 //! Tests of the write-ahead log on a real directory.
 
 use super::format::{
-    BLOCK, GROUP_HEADER_BYTES, UNKNOWN_GROUP_COUNT, group_checksum, segment_header,
+    BLOCK, GROUP_HEADER_BYTES, UNKNOWN_GROUP_COUNT, compute_group_checksum, encode_segment_header,
 };
 use super::replay::Segment;
-use super::spares::READY_IF_BUSY;
+use super::spares::BUSY_SPARES_MIN;
 use super::*;
 use crate::disk::{Disk, RealDisk};
-use crate::mutation::fuzz;
+use crate::mutation::fuzz_decoder;
 use bytes::{Buf, Bytes};
 use std::sync::Arc;
 
-fn record(key: &str, value: &[u8]) -> Entry {
+fn make_record_entry(key: &str, value: &[u8]) -> Entry {
     let key = Bytes::copy_from_slice(key.as_bytes());
     Entry::Record { space: Namespace::Records, key, value: Bytes::copy_from_slice(value) }
 }
 
-fn open(dir: &std::path::Path, applied: u64) -> (Log, ReplayReport, Vec<Entry>) {
+fn open_log(dir: &std::path::Path, applied: u64) -> (Log, ReplayReport, Vec<Entry>) {
     let mut entries = Vec::new();
     let disk = Arc::new(RealDisk::new(dir).unwrap());
     let (log, replayed) =
@@ -25,7 +25,7 @@ fn open(dir: &std::path::Path, applied: u64) -> (Log, ReplayReport, Vec<Entry>) 
     (log, replayed, entries)
 }
 
-fn append(log: &mut Log, entries: &[(&str, &[u8])]) {
+fn append_group(log: &mut Log, entries: &[(&str, &[u8])]) {
     let mut group = CommitGroup::default();
     for (key, value) in entries {
         group.push_record(Namespace::Records, key.as_bytes(), value);
@@ -44,32 +44,32 @@ fn flip_bit(path: &std::path::Path, offset: u64) {
 #[test]
 fn appended_entries_are_replayed_in_order() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
-    append(&mut log, &[("a", b"1"), ("b", b"2")]);
+    let (mut log, _, _) = open_log(dir.path(), 0);
+    append_group(&mut log, &[("a", b"1"), ("b", b"2")]);
     let mut facts = CommitGroup::default();
     facts.push_node_metadata("colour", b"blue");
     log.append(&mut facts).unwrap();
-    append(&mut log, &[("a", &[7; 10_000])]);
+    append_group(&mut log, &[("a", &[7; 10_000])]);
     drop(log);
-    let (_, replayed, entries) = open(dir.path(), 0);
+    let (_, replayed, entries) = open_log(dir.path(), 0);
     assert_eq!(replayed, ReplayReport { groups: 3, corruptions: vec![] });
     let colour = Entry::NodeMetadata { name: "colour".into(), value: "blue".into() };
-    let long = record("a", &[7; 10_000]);
-    assert_eq!(entries, [record("a", b"1"), record("b", b"2"), colour, long]);
+    let long = make_record_entry("a", &[7; 10_000]);
+    assert_eq!(entries, [make_record_entry("a", b"1"), make_record_entry("b", b"2"), colour, long]);
 }
 
 #[test]
 fn append_and_replay_report_the_same_value_location() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
-    append(&mut log, &[("k", b"before")]);
+    let (mut log, _, _) = open_log(dir.path(), 0);
+    append_group(&mut log, &[("k", b"before")]);
     let mut group = CommitGroup::default();
     group.push_record(Namespace::Records, b"other", b"1");
     let within = group.push_record(Namespace::Records, b"key", b"the value");
     let (segment, offset) = log.append(&mut group).unwrap();
     let written = (segment, offset + within);
     drop(log);
-    let file = std::fs::read(dir.path().join(segment_name(segment))).unwrap();
+    let file = std::fs::read(dir.path().join(segment_file_name(segment))).unwrap();
     assert!(file[written.1 as usize..].starts_with(b"the value"));
     let (mut places, disk) = (Vec::new(), Arc::new(RealDisk::new(dir.path()).unwrap()));
     Log::open(disk, SEGMENT_BYTES, (0, true), |place, _| places.push(place)).unwrap();
@@ -79,7 +79,7 @@ fn append_and_replay_report_the_same_value_location() {
 #[test]
 fn missing_or_truncated_segment_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
+    let (mut log, _, _) = open_log(dir.path(), 0);
     for key in ["a", "b", "c"] {
         let mut group = CommitGroup::default();
         group.push_record(Namespace::Records, key.as_bytes(), b"value");
@@ -93,35 +93,37 @@ fn missing_or_truncated_segment_is_reported() {
     let replay = |files: &[u64]| {
         let copy = tempfile::tempdir().unwrap();
         for number in files {
-            let name = segment_name(*number);
+            let name = segment_file_name(*number);
             std::fs::copy(dir.path().join(&name), copy.path().join(&name)).unwrap();
         }
-        (damaged(open(copy.path(), 0).1), copy)
+        (damaged(open_log(copy.path(), 0).1), copy)
     };
     assert_eq!(replay(&[1, 2, 3, 4]).0, [""; 0]);
-    assert_eq!(replay(&[2, 3, 4]).0, [segment_name(1)]);
-    assert_eq!(replay(&[1, 3, 4]).0, [segment_name(2)]);
-    assert_eq!(replay(&[]).0, [segment_name(1)], "the entire log is missing");
+    assert_eq!(replay(&[2, 3, 4]).0, [segment_file_name(1)]);
+    assert_eq!(replay(&[1, 3, 4]).0, [segment_file_name(2)]);
+    assert_eq!(replay(&[]).0, [segment_file_name(1)], "the entire log is missing");
     for length in [0, 3 * BLOCK as u64] {
         let copy = tempfile::tempdir().unwrap();
-        let name = segment_name(1);
+        let name = segment_file_name(1);
         std::fs::copy(dir.path().join(&name), copy.path().join(&name)).unwrap();
         let file = std::fs::File::options().write(true).open(copy.path().join(&name)).unwrap();
         file.set_len(length).unwrap();
-        assert_eq!(damaged(open(copy.path(), 0).1), [name], "truncated to {length} bytes");
+        assert_eq!(damaged(open_log(copy.path(), 0).1), [name], "truncated to {length} bytes");
     }
 }
 
 /// Checks compatibility against the sample file in `kvd/tests/formats`, which must never change.
 #[test]
-fn a_segment_of_format_1_is_read_and_written() {
+fn format_1_segment_matches_the_sample_file() {
     let sample = include_bytes!("../../../../tests/formats/log-segment-v1.bin");
     let mut group = CommitGroup::default();
     group.push_record(Namespace::Records, b"key", b"value");
     group.push_node_metadata("colour", b"blue");
     let (number, salt) = (3, 0x0123_4567_89ab_cdef);
-    let written =
-        [&segment_header(number, UNKNOWN_GROUP_COUNT, salt)[..], group.seal(salt, number, 0)];
+    let written = [
+        &encode_segment_header(number, UNKNOWN_GROUP_COUNT, salt)[..],
+        group.seal(salt, number, 0),
+    ];
     assert!(
         written.concat() == sample,
         "the encoding changed, which requires a new format version"
@@ -131,43 +133,43 @@ fn a_segment_of_format_1_is_read_and_written() {
     // On disk, a segment is zero-filled to its full length.
     let mut segment = sample.to_vec();
     segment.resize(SEGMENT_BYTES as usize, 0);
-    std::fs::write(dir.path().join(segment_name(number)), segment).unwrap();
-    let (_, replayed, entries) = open(dir.path(), number - 1);
+    std::fs::write(dir.path().join(segment_file_name(number)), segment).unwrap();
+    let (_, replayed, entries) = open_log(dir.path(), number - 1);
     assert_eq!(replayed, ReplayReport { groups: 1, corruptions: vec![] });
     let colour = Entry::NodeMetadata { name: "colour".into(), value: "blue".into() };
-    assert_eq!(entries, [record("key", b"value"), colour]);
+    assert_eq!(entries, [make_record_entry("key", b"value"), colour]);
 }
 
 #[test]
 fn torn_tail_is_ignored_and_earlier_corruption_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
+    let (mut log, _, _) = open_log(dir.path(), 0);
     for value in [b"1", b"2", b"3"] {
-        append(&mut log, &[("k", value)]);
+        append_group(&mut log, &[("k", value)]);
     }
     let number = log.active_segment();
     drop(log);
-    let path = dir.path().join(segment_name(number));
+    let path = dir.path().join(segment_file_name(number));
     flip_bit(&path, 3 * BLOCK as u64 + 30);
-    let (_, replayed, entries) = open(dir.path(), 0);
+    let (_, replayed, entries) = open_log(dir.path(), 0);
     assert_eq!((replayed.groups, replayed.corruptions.len(), entries.len()), (2, 0, 2));
 
     flip_bit(&path, BLOCK as u64 + 30);
-    let (_, replayed, entries) = open(dir.path(), 0);
-    let at = Corruption { segment: segment_name(number), offset: Some(BLOCK as u64) };
+    let (_, replayed, entries) = open_log(dir.path(), 0);
+    let at = Corruption { segment: segment_file_name(number), offset: Some(BLOCK as u64) };
     assert_eq!((replayed.groups, replayed.corruptions), (1, vec![at]));
-    assert_eq!(entries, [record("k", b"2")]);
+    assert_eq!(entries, [make_record_entry("k", b"2")]);
 }
 
 #[test]
 fn corrupt_segment_header_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
-    append(&mut log, &[("k", b"1")]);
-    let segment = segment_name(log.active_segment());
+    let (mut log, _, _) = open_log(dir.path(), 0);
+    append_group(&mut log, &[("k", b"1")]);
+    let segment = segment_file_name(log.active_segment());
     drop(log);
     flip_bit(&dir.path().join(&segment), 9);
-    let (_, replayed, entries) = open(dir.path(), 0);
+    let (_, replayed, entries) = open_log(dir.path(), 0);
     assert_eq!(
         (entries.len(), replayed.corruptions),
         (0, vec![Corruption { segment, offset: Some(0) }])
@@ -177,44 +179,47 @@ fn corrupt_segment_header_is_reported() {
 #[test]
 fn missing_groups_at_the_end_of_a_closed_segment_are_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
-    append(&mut log, &[("k", b"1")]);
-    append(&mut log, &[("k", b"2")]);
+    let (mut log, _, _) = open_log(dir.path(), 0);
+    append_group(&mut log, &[("k", b"1")]);
+    append_group(&mut log, &[("k", b"2")]);
     let ended = log.rotate().unwrap()[0];
-    append(&mut log, &[("k", b"3")]);
+    append_group(&mut log, &[("k", b"3")]);
     drop(log);
-    flip_bit(&dir.path().join(segment_name(ended)), 2 * BLOCK as u64 + 30);
-    let (_, replayed, _) = open(dir.path(), 0);
-    assert_eq!(replayed.corruptions, [Corruption { segment: segment_name(ended), offset: None }]);
+    flip_bit(&dir.path().join(segment_file_name(ended)), 2 * BLOCK as u64 + 30);
+    let (_, replayed, _) = open_log(dir.path(), 0);
+    assert_eq!(
+        replayed.corruptions,
+        [Corruption { segment: segment_file_name(ended), offset: None }]
+    );
 }
 
 #[test]
 fn recycled_segment_does_not_replay_old_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
+    let (mut log, _, _) = open_log(dir.path(), 0);
     for _ in 0..5 {
-        append(&mut log, &[("old", b"x")]);
+        append_group(&mut log, &[("old", b"x")]);
     }
     let ended = log.rotate().unwrap()[0];
     log.spares().recycle(ended, false).unwrap();
     log.rotate().unwrap(); // takes the spare
-    append(&mut log, &[("new", b"y")]);
+    append_group(&mut log, &[("new", b"y")]);
     drop(log);
-    assert!(!dir.path().join(segment_name(ended)).exists());
-    let (_, replayed, entries) = open(dir.path(), ended);
-    assert_eq!((entries, replayed.corruptions), (vec![record("new", b"y")], vec![]));
+    assert!(!dir.path().join(segment_file_name(ended)).exists());
+    let (_, replayed, entries) = open_log(dir.path(), ended);
+    assert_eq!((entries, replayed.corruptions), (vec![make_record_entry("new", b"y")], vec![]));
 }
 
 #[test]
 fn spare_segment_is_ready_for_a_checkpoint_after_a_rotation() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
+    let (mut log, _, _) = open_log(dir.path(), 0);
     let most = vec![9; SEGMENT_BYTES as usize * 2 / 3];
     for _ in 0..3 {
-        while !log.spares().has_enough() {
-            log.spares().prepare().unwrap();
+        while !log.spares().has_enough_spares() {
+            log.spares().create_spare_if_needed().unwrap();
         }
-        append(&mut log, &[("k", &most)]);
+        append_group(&mut log, &[("k", &most)]);
     }
     assert_eq!(log.space_for_rotation(), 0, "the writer would have to zero-fill a segment");
 }
@@ -222,37 +227,37 @@ fn spare_segment_is_ready_for_a_checkpoint_after_a_rotation() {
 #[test]
 fn spare_segments_that_are_not_needed_are_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
+    let (mut log, _, _) = open_log(dir.path(), 0);
     let ended: Vec<u64> = (0..4).flat_map(|_| log.rotate().unwrap()).collect();
     ended.into_iter().for_each(|it| log.spares().recycle(it, false).unwrap());
     log.spares().trim().unwrap();
-    (0..READY_IF_BUSY).for_each(|_| _ = log.rotate().unwrap());
+    (0..BUSY_SPARES_MIN).for_each(|_| _ = log.rotate().unwrap());
     let names = RealDisk::new(dir.path()).unwrap().list().unwrap();
-    assert!(names.len() == 3 && names.iter().all(|it| is_segment(it)), "{names:?}");
+    assert!(names.len() == 3 && names.iter().all(|it| is_segment_file(it)), "{names:?}");
 }
 
 #[test]
 fn oversized_group_gets_its_own_segment() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
+    let (mut log, _, _) = open_log(dir.path(), 0);
     let large = vec![9; SEGMENT_BYTES as usize + 5];
-    append(&mut log, &[("large", &large)]);
-    append(&mut log, &[("small", b"s")]);
+    append_group(&mut log, &[("large", &large)]);
+    append_group(&mut log, &[("small", b"s")]);
     drop(log);
-    let (_, _, entries) = open(dir.path(), 0);
-    assert_eq!(entries, [record("large", &large), record("small", b"s")]);
+    let (_, _, entries) = open_log(dir.path(), 0);
+    assert_eq!(entries, [make_record_entry("large", &large), make_record_entry("small", b"s")]);
 }
 
 #[test]
 fn applied_segments_are_not_replayed() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _, _) = open(dir.path(), 0);
-    append(&mut log, &[("k", b"1")]);
+    let (mut log, _, _) = open_log(dir.path(), 0);
+    append_group(&mut log, &[("k", b"1")]);
     let ended = log.rotate().unwrap()[0];
-    append(&mut log, &[("k", b"2")]);
+    append_group(&mut log, &[("k", b"2")]);
     drop(log);
-    let (_, _, entries) = open(dir.path(), ended);
-    assert_eq!(entries, [record("k", b"2")]);
+    let (_, _, entries) = open_log(dir.path(), ended);
+    assert_eq!(entries, [make_record_entry("k", b"2")]);
 }
 
 #[test]
@@ -263,15 +268,16 @@ fn a_mutated_group_with_a_valid_checksum_is_skipped_or_replayed() {
     group.push_record(Namespace::Hints, b"hint", &[8; 30]);
     group.push_node_metadata("colour", b"blue");
     let length = group.bytes();
-    fuzz(&group.seal(salt, number, 0)[..length], |mut group| {
+    fuzz_decoder(&group.seal(salt, number, 0)[..length], |mut group| {
         group.resize(BLOCK, 0);
         let (head, rest) = group.split_at_mut(GROUP_HEADER_BYTES);
         let (index, length) = ((&head[12..]).get_u32(), (&head[16..]).get_u32());
         if let Some(body) = rest.get(..length as usize) {
-            head[20..].copy_from_slice(&group_checksum(salt, number, index, body).to_be_bytes());
+            head[20..]
+                .copy_from_slice(&compute_group_checksum(salt, number, index, body).to_be_bytes());
         }
         let bytes =
-            Bytes::from([segment_header(number, UNKNOWN_GROUP_COUNT, salt), group].concat());
+            Bytes::from([encode_segment_header(number, UNKNOWN_GROUP_COUNT, salt), group].concat());
         let mut replayed = ReplayReport::default();
         let segment = Segment { number, bytes: bytes.clone() };
         segment.replay((true, 0), &mut replayed, &mut |(_, offset), entry| {

@@ -1,9 +1,10 @@
 //! Appends commit groups to the write-ahead log and rotates its segments.
 
 use super::format::{
-    BLOCK, CommitGroup, Entry, UNKNOWN_GROUP_COUNT, position, segment_header, segment_name,
+    BLOCK, CommitGroup, Entry, UNKNOWN_GROUP_COUNT, encode_position, encode_segment_header,
+    segment_file_name,
 };
-use super::replay::{ReplayReport, replay};
+use super::replay::{ReplayReport, replay_segments};
 use super::spares::SparePool;
 use crate::disk::{Disk, DiskFile};
 use kvd_runtime::clock;
@@ -51,10 +52,10 @@ impl Log {
         let last = numbers.last().copied().unwrap_or(0).max(applied);
         let (old, live): (Vec<u64>, Vec<u64>) = numbers.into_iter().partition(|n| *n <= applied);
         let (replayed, before) =
-            replay(&*disk, segment_bytes, (applied, log_exists), &live, apply)?;
+            replay_segments(&*disk, segment_bytes, (applied, log_exists), &live, apply)?;
         // Everything up to and including segment `applied` is in the database.
-        let recovered = before.map_or(0, |(number, groups)| position(number, groups));
-        let recovered = recovered.max(position(applied, u32::MAX));
+        let recovered = before.map_or(0, |(number, groups)| encode_position(number, groups));
+        let recovered = recovered.max(encode_position(applied, u32::MAX));
         let number = last + 1;
         let groups_before =
             before.filter(|(n, _)| *n == last).map_or(UNKNOWN_GROUP_COUNT, |(_, groups)| groups);
@@ -104,7 +105,7 @@ impl Log {
 
     /// Returns the position up to which the log is durable. The position never decreases.
     pub fn position(&self) -> u64 {
-        self.recovered.max(position(self.number, self.index))
+        self.recovered.max(encode_position(self.number, self.index))
     }
 
     /// Returns the additional disk space needed to append `group`, in bytes. It is nonzero only if
@@ -158,7 +159,7 @@ impl Log {
 
     /// Takes the numbers of the segments that had already been fully applied to the database when
     /// the log was opened.
-    pub fn take_applied(&mut self) -> Vec<u64> {
+    pub fn take_applied_segments(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.applied)
     }
 
@@ -207,10 +208,10 @@ fn begin_segment(
 ) -> io::Result<(Box<dyn DiskFile>, u64, u64)> {
     let (spare, file) = spares.take(length)?;
     let salt = clock::random_u64();
-    file.write_at(0, &segment_header(number, groups_before, salt))?;
+    file.write_at(0, &encode_segment_header(number, groups_before, salt))?;
     file.sync()?;
     // Rename the file only now, because a segment without a header counts as corrupt.
-    let name = segment_name(number);
+    let name = segment_file_name(number);
     disk.rename(&spare, &name)?;
     disk.sync_directory()?;
     Ok((disk.open(&name)?, salt, length))

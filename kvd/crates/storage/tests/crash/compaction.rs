@@ -1,7 +1,7 @@
 //! Tests of compaction with crashes, I/O errors and a full disk.
 
-use crate::completions::{check_rejects_all_operations, wait, wait_for_compaction};
-use crate::node::{Node, key};
+use crate::completions::{check_rejects_all_operations, wait_for_compaction, wait_for_result};
+use crate::node::{Node, make_key};
 use crate::simdisk::{EDQUOT, EIO, ENOSPC, Rng, SimDisk};
 use kvd_storage::disk::Disk;
 use kvd_storage::identity::DataDirectory;
@@ -11,22 +11,22 @@ use std::thread;
 
 /// Starts a node whose shards contain many free pages. Returns the node, its data directory and its
 /// store.
-fn node_to_compact() -> (Node, DataDirectory, Store) {
+fn start_node_with_free_pages() -> (Node, DataDirectory, Store) {
     let mut node = Node::new();
     let (directory, store) = node.open().unwrap();
     for entry in [vec![1; 1 << 20], Vec::new()] {
         let puts = (0..60).map(|name| node.put(&store, name, 100)).collect();
         assert!(node.wait_for_puts(puts));
         // Use a node metadata entry to grow the shard, because large records stay in the log.
-        wait(store.put_node_metadata("large", entry)).unwrap().unwrap();
-        wait(store.checkpoint()).unwrap().unwrap();
+        wait_for_result(store.put_node_metadata("large", entry)).unwrap().unwrap();
+        wait_for_result(store.checkpoint()).unwrap().unwrap();
     }
     (node, directory, store)
 }
 
 #[test]
 fn compaction_reclaims_free_pages_during_concurrent_writes() {
-    let (mut node, mut directory, store) = node_to_compact();
+    let (mut node, mut directory, store) = start_node_with_free_pages();
     store.compact();
     for round in 0..40 {
         let puts = (0..20).map(|i| node.put(&store, round + i, 100)).collect();
@@ -40,9 +40,13 @@ fn compaction_reclaims_free_pages_during_concurrent_writes() {
     let incarnation = directory.incarnation();
     directory.record_clean_shutdown(store.close().unwrap()).unwrap();
     drop((store, directory));
-    node.disk = node.disk.power_loss(&mut Rng::new(4));
+    node.disk = node.disk.simulate_power_loss(&mut Rng::new(4));
     let (directory, store) = node.open().unwrap();
-    assert_eq!(directory.incarnation(), incarnation, "the stop mark must be written to the compacted shard files");
+    assert_eq!(
+        directory.incarnation(),
+        incarnation,
+        "the stop mark must be written to the compacted shard files"
+    );
     node.assert_has_acked_writes(&store);
 }
 
@@ -51,7 +55,7 @@ fn reads_continue_while_shard_files_are_replaced() {
     let mut node = Node::new();
     let (_directory, store) = node.open().unwrap();
     node.put_keys(&store, 20);
-    wait(store.checkpoint()).unwrap().unwrap();
+    wait_for_result(store.checkpoint()).unwrap().unwrap();
     let is_done = AtomicBool::new(false);
     let keep_reading = || {
         while !is_done.load(Ordering::Relaxed) {
@@ -72,7 +76,7 @@ fn reads_continue_while_shard_files_are_replaced() {
 #[test]
 fn power_loss_at_any_point_of_a_compaction_loses_no_data() {
     for (moment, killed) in (0..).step_by(3).zip([false, true].into_iter().cycle()) {
-        let (mut node, directory, store) = node_to_compact();
+        let (mut node, directory, store) = start_node_with_free_pages();
         node.disk.crash_after(moment);
         store.compact();
         let ended =
@@ -80,14 +84,17 @@ fn power_loss_at_any_point_of_a_compaction_loses_no_data() {
         drop((store, directory));
         node.disk = match killed {
             true => node.disk.restart(),
-            false => node.disk.power_loss(&mut Rng::new(moment)),
+            false => node.disk.simulate_power_loss(&mut Rng::new(moment)),
         };
         let (_directory, store) = node.open().unwrap();
         node.assert_has_acked_writes(&store);
         let names = node.disk.list().unwrap();
         assert!(!names.iter().any(|name| name.ends_with(".new")), "{names:?}");
         if ended {
-            assert!(moment > 100, "the compaction finished after fewer disk operations than expected");
+            assert!(
+                moment > 100,
+                "the compaction finished after fewer disk operations than expected"
+            );
             return;
         }
     }
@@ -96,14 +103,14 @@ fn power_loss_at_any_point_of_a_compaction_loses_no_data() {
 #[test]
 fn rename_of_a_compacted_file_is_durable_before_the_file_is_used() {
     for seed in 0..12 {
-        let (mut node, mut directory, store) = node_to_compact();
+        let (mut node, mut directory, store) = start_node_with_free_pages();
         store.compact();
         assert_eq!(wait_for_compaction(&store).unwrap().error, "");
         // The only further write is the stop mark of a clean shutdown, which goes to the new files.
         let incarnation = directory.incarnation();
         directory.record_clean_shutdown(store.close().unwrap()).unwrap();
         drop((store, directory));
-        node.disk = node.disk.power_loss(&mut Rng::new(seed));
+        node.disk = node.disk.simulate_power_loss(&mut Rng::new(seed));
         let (directory, store) = node.open().unwrap();
         assert_eq!(directory.incarnation(), incarnation);
         node.assert_has_acked_writes(&store);
@@ -112,7 +119,7 @@ fn rename_of_a_compacted_file_is_durable_before_the_file_is_used() {
 
 #[test]
 fn compaction_on_a_full_disk_aborts_without_stopping_the_store() {
-    let (mut node, _directory, store) = node_to_compact();
+    let (mut node, _directory, store) = start_node_with_free_pages();
     let before = node.disk.used_bytes();
     node.disk.set_capacity(before + 8192);
     store.compact();
@@ -149,16 +156,16 @@ fn io_error_during_compaction_stops_the_store_without_data_loss() {
     for (inject, skip) in
         faults.into_iter().flat_map(|inject| (0..6).map(move |skip| (inject, skip)))
     {
-        let (mut node, directory, store) = node_to_compact();
+        let (mut node, directory, store) = start_node_with_free_pages();
         inject(&node.disk, skip);
         store.compact();
         // The store stops regardless of which thread hits the error first.
         let ended = wait_for_compaction(&store).map(|compaction| compaction.error);
         assert!(ended.is_none_or(|error| error == "the node was stopped"));
-        check_rejects_all_operations(&store, &key(0)).unwrap();
+        check_rejects_all_operations(&store, &make_key(0)).unwrap();
         drop((store, directory));
         node.disk.clear_faults();
-        node.disk = node.disk.power_loss(&mut Rng::new(skip));
+        node.disk = node.disk.simulate_power_loss(&mut Rng::new(skip));
         let (_directory, store) = node.open().unwrap();
         node.assert_has_acked_writes(&store);
     }

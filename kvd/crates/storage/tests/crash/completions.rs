@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 /// The maximum time to wait for a result before the store is considered stuck.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Unpark(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -29,7 +29,7 @@ impl Wake for Unpark {
 /// Runs a future to completion on this thread. Returns `None` on timeout.
 fn block_on<T>(work: impl Future<Output = T>) -> Option<T> {
     let (mut work, started) = (pin!(work), Instant::now());
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
     loop {
         match work.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(done) => return Some(done),
@@ -41,7 +41,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> Option<T> {
 
 /// Waits for the result of a store operation. Fails if the store drops the request or never
 /// responds.
-pub(crate) fn wait<T>(result: Completion<T>) -> Result<Result<T, StoreError>, Failure> {
+pub(crate) fn wait_for_result<T>(result: Completion<T>) -> Result<Result<T, StoreError>, Failure> {
     match block_on(result) {
         Some(Ok(result)) => Ok(result),
         Some(Err(_)) => fail("the store dropped a request without responding"),
@@ -52,7 +52,8 @@ pub(crate) fn wait<T>(result: Completion<T>) -> Result<Result<T, StoreError>, Fa
 /// Waits for a compaction to end and returns its final progress, or `None` if the store stopped
 /// first.
 pub(crate) fn wait_for_compaction(store: &Store) -> Option<CompactionProgress> {
-    let (mut compaction, mut stopped) = (store.compaction(), store.stopped());
+    let (mut compaction, mut stopped) =
+        (store.subscribe_to_compaction(), store.subscribe_to_stop());
     let over = async {
         let (mut ended, mut broken) = (
             pin!(compaction.wait_for(|compaction| !compaction.running)),
@@ -73,13 +74,13 @@ pub(crate) const METADATA_NAMES: [&str; 3] = ["cluster", "layout", "colour"];
 
 /// Checks that a stopped store reports a reason and rejects all operations.
 pub(crate) fn check_rejects_all_operations(store: &Store, key: &Key) -> Result<(), Failure> {
-    let why = store.stopped().borrow().clone();
-    if why.is_none_or(|why| why.is_empty()) {
+    let reason = store.subscribe_to_stop().borrow().clone();
+    if reason.is_none_or(|reason| reason.is_empty()) {
         return fail("the stopped store did not report a reason");
     }
     let is_rejected = |error: Option<StoreError>| matches!(error, Some(StoreError::Stopped(_)));
-    let written = wait(store.merge(key.clone(), Object::default()))?;
-    let fact = wait(store.put_node_metadata(METADATA_NAMES[0], vec![1]))?;
+    let written = wait_for_result(store.merge(key.clone(), Object::default()))?;
+    let fact = wait_for_result(store.put_node_metadata(METADATA_NAMES[0], vec![1]))?;
     let all = [
         store.read(key).err(),
         store.node_metadata(METADATA_NAMES[0]).err(),

@@ -1,6 +1,6 @@
 //! Tests of I/O errors during log writes, checkpoints and reads.
 
-use crate::completions::{check_rejects_all_operations, wait};
+use crate::completions::{check_rejects_all_operations, wait_for_result};
 use crate::node::Node;
 use crate::simdisk::{EIO, Rng, SimDisk};
 use kvd_storage::StoreError;
@@ -50,9 +50,9 @@ fn read_error_stops_the_store() {
     let mut node = Node::new();
     let (directory, store) = node.open().unwrap();
     node.put_keys(&store, 500); // more than the pages that an open table holds in memory
-    wait(store.checkpoint()).unwrap().unwrap();
+    wait_for_result(store.checkpoint()).unwrap().unwrap();
     drop((store, directory));
-    node.disk = node.disk.power_loss(&mut Rng::new(3));
+    node.disk = node.disk.simulate_power_loss(&mut Rng::new(3));
     let (directory, store) = node.open().unwrap();
     node.disk.fail_reads("shard-");
     let errors: Vec<StoreError> =

@@ -18,7 +18,7 @@ mod run;
 mod simdisk;
 
 /// Returns the seed to replay from `KVD_SEED`, if it is set.
-fn seed() -> Option<u64> {
+fn read_seed_from_env() -> Option<u64> {
     let seed = std::env::var("KVD_SEED").ok()?;
     Some(seed.parse().expect("KVD_SEED must be an unsigned integer"))
 }

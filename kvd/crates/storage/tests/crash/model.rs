@@ -22,14 +22,14 @@ pub(crate) enum Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost(what) => write!(f, "data loss: {what}"),
-            Self::Incorrect(what) => write!(f, "incorrect behavior: {what}"),
+            Self::Lost(message) => write!(f, "data loss: {message}"),
+            Self::Incorrect(message) => write!(f, "incorrect behavior: {message}"),
         }
     }
 }
 
-pub(crate) fn fail<T>(what: impl Into<String>) -> Result<T, Failure> {
-    Err(Failure::Incorrect(what.into()))
+pub(crate) fn fail<T>(message: impl Into<String>) -> Result<T, Failure> {
+    Err(Failure::Incorrect(message.into()))
 }
 
 /// A write that was submitted for a key.
@@ -80,8 +80,8 @@ pub(crate) fn apply_write(
         (ModelWrite::DropHint, _) => Ok(None),
         (ModelWrite::CollectTombstone(key, digest), _) => {
             let is_collectable = |copy: &&Object| {
-                copy.live(0).is_empty()
-                    && Digest::from_object(&record::stored_key(key), copy) == *digest
+                copy.live_values(0).is_empty()
+                    && Digest::from_object(&record::build_stored_key(key), copy) == *digest
             };
             Ok(local.filter(|copy| !is_collectable(copy)).cloned())
         }
@@ -90,9 +90,9 @@ pub(crate) fn apply_write(
             let mine = Some(LocalActor { incarnation, actor: dot.actor });
             let local = local.cloned().map(|copy| copy.with_local_actor(mine));
             let mut clock = HybridClock::resume(Counter(dot.counter.0 - 1));
-            let minter =
+            let dot_source =
                 DotSource { incarnation, clock: &mut clock, now_ms: 0, fresh_actor: dot.actor };
-            match Object::coordinate(local, intent, minter) {
+            match Object::coordinate(local, intent, dot_source) {
                 Ok(done) => Ok(Some(done.object.with_local_actor(None))),
                 Err(refused) => {
                     fail(format!("the store accepted a write that the model rejects: {refused}"))
@@ -103,9 +103,9 @@ pub(crate) fn apply_write(
     }
 }
 
-pub(crate) fn touch_intent(ends_ms: u64) -> WriteIntent {
-    let (request, ends_ms) = (RequestId(0), Some(ends_ms));
-    let record = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: ends_ms };
+pub(crate) fn make_touch_intent(expiry_ms: u64) -> WriteIntent {
+    let (request, expiry_ms) = (RequestId(0), Some(expiry_ms));
+    let record = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: expiry_ms };
     WriteIntent {
         action: WriteAction::Touch,
         uses_metadata: true,
@@ -115,10 +115,15 @@ pub(crate) fn touch_intent(ends_ms: u64) -> WriteIntent {
 
 /// Applies a touch to `copy` and returns the result. Returns `None` unless the copy has exactly one
 /// value.
-pub(crate) fn apply_touch(copy: &Object, (now_ms, ends_ms): (u64, u64)) -> Option<Object> {
+pub(crate) fn apply_touch(copy: &Object, (now_ms, expiry_ms): (u64, u64)) -> Option<Object> {
     let clock = &mut HybridClock::resume(Counter(0));
-    let minter = DotSource { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(0) };
-    Some(Object::coordinate(Some(copy.clone()), &touch_intent(ends_ms), minter).ok()?.object)
+    let dot_source =
+        DotSource { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(0) };
+    Some(
+        Object::coordinate(Some(copy.clone()), &make_touch_intent(expiry_ms), dot_source)
+            .ok()?
+            .object,
+    )
 }
 
 impl KeyModel {
@@ -141,7 +146,7 @@ impl KeyModel {
 
     /// Checks that the object found after a restart is one of the states that the model allows, and
     /// makes it the new acknowledged state.
-    pub(crate) fn resolve(&mut self, found: Option<Object>) -> Result<(), Failure> {
+    pub(crate) fn verify_recovered_state(&mut self, found: Option<Object>) -> Result<(), Failure> {
         let found = found.map(|object| object.with_local_actor(None));
         let mut state = self.acknowledged.clone();
         let mut possible = vec![state.clone()];
@@ -159,9 +164,13 @@ impl KeyModel {
             self.acknowledged = found;
             return Ok(());
         }
-        let possible: Vec<String> = possible.iter().map(|copy| describe(copy.as_ref())).collect();
-        let what =
-            format!("found {}, expected one of {}", describe(found.as_ref()), possible.join(" | "));
+        let possible: Vec<String> =
+            possible.iter().map(|copy| format_object(copy.as_ref())).collect();
+        let message = format!(
+            "found {}, expected one of {}",
+            format_object(found.as_ref()),
+            possible.join(" | ")
+        );
         let covered = |copy: &Object| {
             let upto = copy.clock().upto().iter();
             let dots = upto.map(|(&actor, &counter)| Dot { actor, counter });
@@ -170,14 +179,14 @@ impl KeyModel {
             seen.is_some_and(|seen| dots.all(|dot| seen.covers(dot)))
         };
         match self.acknowledged.as_ref().is_none_or(covered) {
-            true => fail(what),
-            false => Err(Failure::Lost(what)),
+            true => fail(message),
+            false => Err(Failure::Lost(message)),
         }
     }
 }
 
 impl MetadataModel {
-    pub(crate) fn resolve(&mut self, found: Option<Vec<u8>>) -> Result<(), Failure> {
+    pub(crate) fn verify_recovered_state(&mut self, found: Option<Vec<u8>>) -> Result<(), Failure> {
         let in_doubt = std::mem::take(&mut self.in_doubt);
         if found == self.acknowledged
             || found.as_ref().is_some_and(|found| in_doubt.contains(found))
@@ -199,7 +208,7 @@ fn find_dot(object: &Object, write: &ModelWrite) -> Option<Dot> {
 }
 
 /// Formats an object for failure messages, showing its clock and the length of each sibling.
-pub(crate) fn describe(object: Option<&Object>) -> String {
+pub(crate) fn format_object(object: Option<&Object>) -> String {
     let Some(object) = object else { return "nothing".to_owned() };
     let sibling = |(dot, record): (&Dot, &Record)| {
         format!("{dot:?}={:?}", record.value.as_ref().map(Value::length))
@@ -211,8 +220,8 @@ pub(crate) fn describe(object: Option<&Object>) -> String {
 /// Checks that every value in an object matches its end-to-end checksum.
 pub(crate) fn check_values(key: &Key, object: &Object) -> Result<(), Failure> {
     for record in object.siblings().values() {
-        let value = record.value.as_ref().map(|value| &value.stored()[..]);
-        if record.checksum != record::value_checksum(key.bytes(), value) {
+        let value = record.value.as_ref().map(|value| &value.stored_bytes()[..]);
+        if record.checksum != record::compute_value_checksum(key.bytes(), value) {
             return fail(format!("{key:?} has a value that was never written"));
         }
     }

@@ -1,6 +1,6 @@
 //! A test node on a simulated disk that tracks its acknowledged writes.
 
-use crate::completions::{check_rejects_all_operations, wait};
+use crate::completions::{check_rejects_all_operations, wait_for_result};
 use crate::model::check_values;
 use crate::simdisk::{Rng, SimDisk};
 use bytes::Bytes;
@@ -29,7 +29,7 @@ type PendingPut = (Key, Bytes, Completion<()>);
 impl Node {
     pub(crate) fn new() -> Self {
         Self {
-            identity_dir: temp_identity_dir(),
+            identity_dir: create_temp_identity_dir(),
             disk: SimDisk::new(7),
             acked: BTreeMap::new(),
             requests: 0,
@@ -47,16 +47,19 @@ impl Node {
         let mut directory = DataDirectory::open(self.identity_dir.path())?;
         let store = Store::open(&mut directory, Arc::new(self.disk.clone()), &options)?;
         // Resume the incarnation as if every other member had confirmed that it saw no later start.
-        directory.resume().into_iter().for_each(|incarnation| store.set_incarnation(incarnation));
+        directory
+            .resume_incarnation()
+            .into_iter()
+            .for_each(|incarnation| store.set_incarnation(incarnation));
         Ok((directory, store))
     }
 
     pub(crate) fn put(&mut self, store: &Store, name: u32, length: usize) -> PendingPut {
         self.requests += 1;
-        let key = key(name);
+        let key = make_key(name);
         let text = format!("<{name}:{}>", self.requests);
         let value: Bytes = text.bytes().cycle().take(length).collect();
-        let checksum = record::value_checksum(key.bytes(), Some(&value));
+        let checksum = record::compute_value_checksum(key.bytes(), Some(&value));
         let request = RequestId(self.requests);
         let record = Record {
             value: Some(Value::Plain(value.clone())),
@@ -76,7 +79,7 @@ impl Node {
     pub(crate) fn wait_for_puts(&mut self, puts: Vec<PendingPut>) -> bool {
         let mut all_succeeded = true;
         for (key, value, synced) in puts {
-            match wait(synced).unwrap() {
+            match wait_for_result(synced).unwrap() {
                 Ok(()) => {
                     assert!(
                         all_succeeded,
@@ -120,7 +123,7 @@ impl Node {
                 std::str::from_utf8(digits).unwrap().parse::<u128>().unwrap()
             };
             assert!(
-                number(newest.value.as_ref().unwrap().stored()) >= number(value),
+                number(newest.value.as_ref().unwrap().stored_bytes()) >= number(value),
                 "{key:?} has a stale value"
             );
         }
@@ -140,12 +143,12 @@ impl Node {
             inject_fault(&node.disk);
             node.put_until_stopped(&store, length);
             check_rejects_all_operations(&store, node.acked.keys().next().unwrap()).unwrap();
-            let why = store.stopped().borrow().clone().unwrap();
-            assert!(why.contains(reason), "{why:?} does not contain {reason:?}");
+            let stop_reason = store.subscribe_to_stop().borrow().clone().unwrap();
+            assert!(stop_reason.contains(reason), "{stop_reason:?} does not contain {reason:?}");
             drop((store, directory));
             node.disk.clear_faults();
             node.disk = match power_fails {
-                true => node.disk.power_loss(&mut Rng::new(5)),
+                true => node.disk.simulate_power_loss(&mut Rng::new(5)),
                 false => node.disk.restart(),
             };
             let (directory, store) = node.open().unwrap();
@@ -155,7 +158,7 @@ impl Node {
             node.acked = node.read_values(&store);
             node.put_keys(&store, 5);
             drop((store, directory));
-            node.disk = node.disk.power_loss(&mut Rng::new(6));
+            node.disk = node.disk.simulate_power_loss(&mut Rng::new(6));
             let (_directory, store) = node.open().unwrap();
             node.assert_has_acked_writes(&store);
         }
@@ -166,19 +169,19 @@ impl Node {
         let newest = |key: &Key| {
             let object = store.read(key).unwrap()?;
             let newest = object.siblings().values().next_back()?.value.clone()?;
-            Some((key.clone(), newest.stored().clone()))
+            Some((key.clone(), newest.stored_bytes().clone()))
         };
-        (0..64).map(key).filter_map(|key| newest(&key)).collect()
+        (0..64).map(make_key).filter_map(|key| newest(&key)).collect()
     }
 }
 
-pub(crate) fn key(name: u32) -> Key {
+pub(crate) fn make_key(name: u32) -> Key {
     Key::new(KeyspaceId::from_name("default"), format!("key-{name}").into()).unwrap()
 }
 
 /// Creates a temporary directory for the identity file. Uses a RAM-backed file system if one is
 /// available, because the behavior of the real disk is not under test.
-pub(crate) fn temp_identity_dir() -> tempfile::TempDir {
+pub(crate) fn create_temp_identity_dir() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
         tempfile::tempdir_in(memory).unwrap()

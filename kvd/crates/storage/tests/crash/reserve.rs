@@ -1,6 +1,6 @@
 //! Tests of the disk reserve when another process fills the disk.
 
-use crate::completions::wait;
+use crate::completions::wait_for_result;
 use crate::node::Node;
 use crate::simdisk::{Operation, Rng, SimDisk};
 use kvd_runtime::clock;
@@ -14,13 +14,13 @@ const SMALL_DISK: u64 = 400 << 20;
 const RESERVE: u64 = 32 << 20;
 
 #[test]
-fn reserve_lets_a_store_on_a_full_disk_continue_and_stop_cleanly() {
-    check_store_continues_with_the_reserve(SimDisk::set_capacity);
+fn reserve_allows_writes_and_a_clean_shutdown_on_a_full_disk() {
+    assert_store_keeps_running_on_a_full_disk(SimDisk::set_capacity);
     // A quota is not reflected in the reported free space.
-    check_store_continues_with_the_reserve(SimDisk::set_quota);
+    assert_store_keeps_running_on_a_full_disk(SimDisk::set_quota);
 }
 
-fn check_store_continues_with_the_reserve(limit: fn(&SimDisk, u64)) {
+fn assert_store_keeps_running_on_a_full_disk(limit: fn(&SimDisk, u64)) {
     let mut node = Node::new();
     node.disk.set_capacity(SMALL_DISK);
     let (mut directory, store) = node.open().unwrap();
@@ -32,14 +32,14 @@ fn check_store_continues_with_the_reserve(limit: fn(&SimDisk, u64)) {
     assert!(store.restore_reserve().unwrap(), "the reserve is not needed yet");
     for round in 0..20 {
         let puts = (0..20).map(|i| node.put(&store, round + i, 3_000)).collect();
-        assert!(node.wait_for_puts(puts), "{:?}", store.stopped().borrow());
+        assert!(node.wait_for_puts(puts), "{:?}", store.subscribe_to_stop().borrow());
     }
     assert!(!store.restore_reserve().unwrap(), "the released reserve must not be recreated yet");
     node.assert_has_acked_writes(&store);
     let incarnation = directory.incarnation();
     directory.record_clean_shutdown(store.close().expect("the shutdown should be clean")).unwrap();
     drop((store, directory));
-    node.disk = node.disk.power_loss(&mut Rng::new(9));
+    node.disk = node.disk.simulate_power_loss(&mut Rng::new(9));
 
     let (directory, store) = node.open().unwrap();
     assert_eq!(directory.incarnation(), incarnation);
@@ -61,7 +61,7 @@ fn dead_bytes_are_reclaimed_on_a_full_disk() {
     let mut write = |names: Range<u32>| {
         for name in names {
             let put = node.put(&store, if name % 8 == 0 { 100 + name } else { name % 8 }, 100_000);
-            assert!(node.wait_for_puts(vec![put]), "{:?}", store.stopped().borrow());
+            assert!(node.wait_for_puts(vec![put]), "{:?}", store.subscribe_to_stop().borrow());
         }
     };
     write(0..80);
@@ -74,9 +74,13 @@ fn dead_bytes_are_reclaimed_on_a_full_disk() {
     };
     let until = clock::now() + Duration::from_secs(60);
     while logs() > 6 << 20 {
-        assert!(clock::now() < until, "timed out waiting for garbage collection: the log still uses {} bytes for 3 MB of \
-             values", logs());
-        assert_eq!(*store.stopped().borrow(), None);
+        assert!(
+            clock::now() < until,
+            "timed out waiting for garbage collection: the log still uses {} bytes for 3 MB of \
+             values",
+            logs()
+        );
+        assert_eq!(*store.subscribe_to_stop().borrow(), None);
         thread::yield_now();
     }
     node.assert_has_acked_writes(&store);
@@ -103,7 +107,7 @@ fn idle_store_stops_cleanly_with_an_exhausted_quota() {
     let (_directory, store) = node.open().unwrap();
     assert!(store.restore_reserve().unwrap());
     node.disk.set_quota(node.disk.used_bytes());
-    assert!(store.close().is_some(), "{:?}", store.stopped().borrow());
+    assert!(store.close().is_some(), "{:?}", store.subscribe_to_stop().borrow());
 }
 
 #[test]
@@ -129,7 +133,7 @@ fn quota_reached_during_a_log_write_is_detected_before_the_checkpoint() {
     node.disk.set_quota(node.disk.used_bytes()); // another process uses all the space
     checkpoint.resume();
     log.resume();
-    assert_eq!(wait(done).unwrap(), Ok(()));
+    assert_eq!(wait_for_result(done).unwrap(), Ok(()));
     assert!(node.wait_for_puts(vec![put]));
     node.assert_has_acked_writes(&store);
 }
@@ -143,7 +147,7 @@ fn reserve_is_recreated_during_concurrent_writes() {
         assert!(store.restore_reserve().unwrap());
         node.put_keys(&store, 20);
         node.disk.set_quota(node.disk.used_bytes());
-        wait(store.checkpoint()).unwrap().unwrap();
+        wait_for_result(store.checkpoint()).unwrap().unwrap();
         assert!(
             !store.restore_reserve().unwrap(),
             "the checkpoint should have released the reserve"
@@ -165,7 +169,7 @@ fn reserve_is_recreated_during_concurrent_writes() {
             writing.resume();
             assert_eq!(tended.join().unwrap(), Ok(true), "while {writer} was writing");
         });
-        assert_eq!(wait(done).unwrap(), Ok(()));
+        assert_eq!(wait_for_result(done).unwrap(), Ok(()));
         assert!(node.wait_for_puts(vec![put]));
         node.assert_has_acked_writes(&store);
     }

@@ -2,10 +2,10 @@
 
 mod writes;
 
-use crate::completions::{METADATA_NAMES, scan_all, wait};
+use crate::completions::{METADATA_NAMES, scan_all, wait_for_result};
 use crate::model::{Failure, KeyModel, MetadataModel, check_values, fail};
-use crate::node::temp_identity_dir;
-use crate::seed;
+use crate::node::create_temp_identity_dir;
+use crate::read_seed_from_env;
 use crate::simdisk::{EIO, Rng, SimDisk};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, Uid};
@@ -84,7 +84,7 @@ const HINT_TARGET: Uid = Uid(77);
 impl CrashRun {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
-        let disk = SimDisk::new(rng.bits());
+        let disk = SimDisk::new(rng.next_u64());
         let key = |i: u64| {
             // Some keys exist in both keyspaces, with the same token.
             let keyspace = if i < 16 { "default" } else { "other" };
@@ -96,7 +96,7 @@ impl CrashRun {
         let segment_bytes = *rng.pick(&[32 << 10, 128 << 10, 16 << 20]);
         Self {
             disk,
-            identity_dir: temp_identity_dir(),
+            identity_dir: create_temp_identity_dir(),
             node: None,
             options: StoreOptions {
                 cache_bytes: 1 << 20,
@@ -130,7 +130,7 @@ impl CrashRun {
         while self.crashes < CRASHES_PER_RUN {
             self.schedule_fault();
             for _ in 0..self.rng.below(25) + 1 {
-                if !self.random_step()? {
+                if !self.run_random_step()? {
                     break;
                 }
             }
@@ -162,7 +162,7 @@ impl CrashRun {
         let killed = self.rng.one_in(4);
         self.disk = match killed {
             true => self.disk.restart(),
-            false => self.disk.power_loss(&mut self.rng),
+            false => self.disk.simulate_power_loss(&mut self.rng),
         };
         if let Some((_, store)) = &self.node {
             self.announced_position = self.announced_position.max(store.log_position());
@@ -216,7 +216,10 @@ impl CrashRun {
             return Err(Failure::Lost("a crash was misreported as data loss".into()));
         }
         // Resume the incarnation as if every other member had confirmed that it saw no later start.
-        directory.resume().into_iter().for_each(|incarnation| store.set_incarnation(incarnation));
+        directory
+            .resume_incarnation()
+            .into_iter()
+            .for_each(|incarnation| store.set_incarnation(incarnation));
         let life = Some(directory.incarnation());
         let recovered = directory.start().recovered;
         if recovered < self.announced_position {
@@ -253,19 +256,21 @@ impl CrashRun {
                 present.insert(key.clone(), object.clone());
             }
             let copies = self.copies.entry(key.clone()).or_default();
-            copies.resolve(found).map_err(|failure| match failure {
-                Failure::Lost(what) => Failure::Lost(format!("{key:?}: {what}")),
-                Failure::Incorrect(what) => Failure::Incorrect(format!("{key:?}: {what}")),
+            copies.verify_recovered_state(found).map_err(|failure| match failure {
+                Failure::Lost(message) => Failure::Lost(format!("{key:?}: {message}")),
+                Failure::Incorrect(message) => Failure::Incorrect(format!("{key:?}: {message}")),
             })?;
         }
         let mut kept = 0;
         for (key, hints) in &mut self.hints {
             let found =
-                store.hint(HINT_TARGET, key).map_err(|e| Failure::Incorrect(e.to_string()))?;
+                store.read_hint(HINT_TARGET, key).map_err(|e| Failure::Incorrect(e.to_string()))?;
             kept += u64::from(found.is_some());
-            hints.resolve(found).map_err(|failure| match failure {
-                Failure::Lost(what) => Failure::Lost(format!("hint for {key:?}: {what}")),
-                Failure::Incorrect(what) => Failure::Incorrect(format!("hint for {key:?}: {what}")),
+            hints.verify_recovered_state(found).map_err(|failure| match failure {
+                Failure::Lost(message) => Failure::Lost(format!("hint for {key:?}: {message}")),
+                Failure::Incorrect(message) => {
+                    Failure::Incorrect(format!("hint for {key:?}: {message}"))
+                }
             })?;
         }
         let counted = store.hint_totals().get(&HINT_TARGET).map_or(0, |totals| totals.keys);
@@ -275,7 +280,7 @@ impl CrashRun {
         for name in METADATA_NAMES {
             let found =
                 store.node_metadata(name).map_err(|error| Failure::Incorrect(error.to_string()))?;
-            self.node_metadata.entry(name).or_default().resolve(found)?;
+            self.node_metadata.entry(name).or_default().verify_recovered_state(found)?;
         }
         if let Some(left) = self.disk.list().unwrap().iter().find(|name| name.ends_with(".new")) {
             return fail(format!("a compaction left the file {left} behind"));
@@ -290,8 +295,9 @@ impl CrashRun {
         if self.rng.one_in(2) {
             return Ok(()); // leave the replayed memtable unflushed for the next crash
         }
-        wait(store.checkpoint())?.map_err(|error| Failure::Incorrect(error.to_string()))?;
-        check_derived(store, &present)?;
+        wait_for_result(store.checkpoint())?
+            .map_err(|error| Failure::Incorrect(error.to_string()))?;
+        check_derived_tables(store, &present)?;
         match store.stats().keys {
             keys if keys == present.len() as u64 => Ok(()),
             keys => fail(format!("the key count is {keys}, but {} keys are stored", present.len())),
@@ -299,7 +305,7 @@ impl CrashRun {
     }
 
     /// Performs one random action. Returns false once the store has stopped.
-    fn random_step(&mut self) -> Result<bool, Failure> {
+    fn run_random_step(&mut self) -> Result<bool, Failure> {
         match self.rng.below(24) {
             0 => return self.close_and_open(),
             3 | 4 => {
@@ -333,9 +339,10 @@ impl CrashRun {
         let Some(mark) = store.close() else {
             return match self.disk.has_failed() {
                 true => Ok(false),
-                false => {
-                    fail(format!("the clean shutdown failed: {:?}", *store.stopped().borrow()))
-                }
+                false => fail(format!(
+                    "the clean shutdown failed: {:?}",
+                    *store.subscribe_to_stop().borrow()
+                )),
             };
         };
         directory.record_clean_shutdown(mark).unwrap();
@@ -345,7 +352,7 @@ impl CrashRun {
         self.disk.clear_faults();
         // After a clean shutdown, a power loss must not lose anything.
         if self.rng.one_in(2) {
-            self.disk = self.disk.power_loss(&mut self.rng);
+            self.disk = self.disk.simulate_power_loss(&mut self.rng);
             self.events.push("lost power");
         }
         self.open(true)?;
@@ -355,23 +362,24 @@ impl CrashRun {
 }
 
 /// Checks that the Merkle tree and the tombstone index match the records.
-fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), Failure> {
+fn check_derived_tables(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), Failure> {
     let failed = |error: StoreError| Failure::Incorrect(error.to_string());
     let whole = [Span { first: 0, leaves: LEAVES }];
     let mut trees: BTreeMap<KeyspaceId, BTreeMap<u32, Leaf>> = BTreeMap::new();
     for (key, object) in present {
         let leaves = trees.entry(key.keyspace()).or_default();
         let leaf = leaves.entry(Span::leaf_of(key.token()).first).or_default();
-        leaf.add(Digest::from_object(&record::stored_key(key), object));
+        leaf.add(Digest::from_object(&record::build_stored_key(key), object));
     }
     for (keyspace, leaves) in trees {
         if store.merkle_hashes(keyspace, &whole).map_err(failed)?
-            != merkle::span_hashes(&whole, leaves)
+            != merkle::compute_span_hashes(&whole, leaves)
         {
             return fail("the Merkle tree does not match the records");
         }
     }
-    let listed: BTreeSet<Key> = store.tombstones(None, 1000).map_err(failed)?.into_iter().collect();
+    let listed: BTreeSet<Key> =
+        store.list_tombstones(None, 1000).map_err(failed)?.into_iter().collect();
     let deleted = |object: &Object| object.siblings().values().all(|it| it.value.is_none());
     let deleted: BTreeSet<Key> =
         present.iter().filter(|(_, object)| deleted(object)).map(|(key, _)| key.clone()).collect();
@@ -383,15 +391,15 @@ fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), F
 
 /// Executes one test run and returns the number of crashes that it simulated. A panic is reported
 /// as a failure.
-fn run(seed: u64, ignore_syncs: bool) -> Result<u64, Failure> {
+fn run_crash_test(seed: u64, ignore_syncs: bool) -> Result<u64, Failure> {
     let run = || {
         let mut run = CrashRun::new(seed);
         let with_events = |failure, run: &CrashRun| match failure {
-            Failure::Lost(what) => {
-                Failure::Lost(format!("{what}\nafter: {}", run.events.join(", ")))
+            Failure::Lost(message) => {
+                Failure::Lost(format!("{message}\nafter: {}", run.events.join(", ")))
             }
-            Failure::Incorrect(what) => {
-                Failure::Incorrect(format!("{what}\nafter: {}", run.events.join(", ")))
+            Failure::Incorrect(message) => {
+                Failure::Incorrect(format!("{message}\nafter: {}", run.events.join(", ")))
             }
         };
         match run.execute(ignore_syncs) {
@@ -404,23 +412,24 @@ fn run(seed: u64, ignore_syncs: bool) -> Result<u64, Failure> {
 
 #[test]
 fn acknowledged_writes_survive_every_crash() {
-    let first = seed().unwrap_or_else(clock::random_u64);
+    let first = read_seed_from_env().unwrap_or_else(clock::random_u64);
     let (next, crashes) = (AtomicU64::new(0), AtomicU64::new(0));
     let work = || {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
-            let enough = match seed() {
+            let enough = match read_seed_from_env() {
                 Some(_) => index >= REPLAYS,
                 None => crashes.load(Ordering::Relaxed) >= CRASHES,
             };
             if enough {
                 return;
             }
-            let seed = if seed().is_some() { first } else { first.wrapping_add(index) };
-            match run(seed, false) {
+            let seed =
+                if read_seed_from_env().is_some() { first } else { first.wrapping_add(index) };
+            match run_crash_test(seed, false) {
                 Ok(more) => crashes.fetch_add(more, Ordering::Relaxed),
-                Err(why) => panic!(
-                    "seed {seed}: {why}\nreplay with: KVD_SEED={seed} cargo test -p kvd-storage \
+                Err(failure) => panic!(
+                    "seed {seed}: {failure}\nreplay with: KVD_SEED={seed} cargo test -p kvd-storage \
                      --test crash acknowledged_writes"
                 ),
             };
@@ -440,10 +449,10 @@ fn acknowledged_writes_survive_every_crash() {
 
 #[test]
 fn model_detects_a_disk_that_ignores_syncs() {
-    let first = seed().unwrap_or_else(clock::random_u64);
+    let first = read_seed_from_env().unwrap_or_else(clock::random_u64);
     let mut outcomes = Vec::new();
     for seed in (0..IGNORED_SYNC_RUNS).map(|index| first.wrapping_add(index)) {
-        match run(seed, true) {
+        match run_crash_test(seed, true) {
             Err(Failure::Lost(_)) => return,
             Err(other) => outcomes.push(other.to_string()),
             Ok(_) => outcomes.push("no failure detected".to_owned()),

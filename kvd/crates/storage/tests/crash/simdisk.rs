@@ -9,7 +9,7 @@
 
 mod tests;
 
-use kvd_storage::disk::{Disk, DiskFile, DiskSpace, fill_by_pages, write_zeros};
+use kvd_storage::disk::{Disk, DiskFile, DiskSpace, write_zeros, zero_fill_by_pages};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
@@ -53,7 +53,7 @@ impl Rng {
     }
 
     /// Returns 64 random bits.
-    pub(crate) fn bits(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -63,7 +63,7 @@ impl Rng {
 
     /// Returns a random number less than `end`, which must not be 0.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
-        self.bits() % end
+        self.next_u64() % end
     }
 
     /// Returns true with probability `1/n`.
@@ -79,16 +79,16 @@ impl Rng {
 
 /// A handle to a simulated disk. All clones refer to the same disk.
 #[derive(Clone)]
-pub(crate) struct SimDisk(Arc<Mutex<State>>);
+pub(crate) struct SimDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Default)]
-struct State {
+struct DiskState {
     files: BTreeMap<usize, File>,
     files_created: usize,
     names: BTreeMap<String, usize>,
     names_durable: BTreeMap<String, usize>,
     /// The directory changes since the last directory sync, in order.
-    names_changed: Vec<NameChange>,
+    names_changed: Vec<DirectoryChange>,
     rng: Option<Rng>,
     dead: bool,
     ignores_syncs: bool,
@@ -105,7 +105,7 @@ struct State {
     quota: Option<u64>,
 }
 
-enum NameChange {
+enum DirectoryChange {
     Created(String, usize),
     Renamed(String, String),
     Removed(String),
@@ -166,8 +166,8 @@ impl BreakpointHandle {
 /// The contents of a file, independent of its name.
 #[derive(Default)]
 struct File {
-    durable: Image,
-    cached: Image,
+    durable: FileImage,
+    cached: FileImage,
     /// The sectors written since the last sync, as one bit mask per page.
     dirty: BTreeMap<usize, u8>,
     /// The lengths that the file has had since the last sync. A crash may leave any of them.
@@ -175,7 +175,7 @@ struct File {
 }
 
 #[derive(Clone, Default)]
-struct Image {
+struct FileImage {
     len: u64,
     /// The pages of the image. `None` is a hole, which reads as zeros and uses no space.
     pages: Vec<Option<Arc<[u8; PAGE]>>>,
@@ -184,14 +184,14 @@ struct Image {
 impl SimDisk {
     /// Creates an empty disk. The seed determines spontaneous write-backs and how writes are torn.
     pub(crate) fn new(seed: u64) -> Self {
-        let state = State { rng: Some(Rng::new(seed)), ..State::default() };
+        let state = DiskState { rng: Some(Rng::new(seed)), ..DiskState::default() };
         Self(Arc::new(Mutex::new(state)))
     }
 
     /// Simulates a power loss, and returns a new disk with the surviving data. All further
     /// operations on this handle fail.
-    pub(crate) fn power_loss(&self, rng: &mut Rng) -> Self {
-        let mut state = self.state();
+    pub(crate) fn simulate_power_loss(&self, rng: &mut Rng) -> Self {
+        let mut state = self.lock_state();
         let default_keep_percent = *rng.pick(&[0, 0, 10, 50, 90, 100, 100]);
         let varies_per_file = rng.one_in(3);
         let changes = std::mem::take(&mut state.names_changed);
@@ -215,7 +215,7 @@ impl SimDisk {
     /// Simulates killing the process. Cached data is kept but not synced. Returns a new handle for
     /// the restarted process, and makes all further operations on this handle fail.
     pub(crate) fn restart(&self) -> Self {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let files = std::mem::take(&mut state.files);
         let names = std::mem::take(&mut state.names);
         let durable = std::mem::take(&mut state.names_durable);
@@ -225,20 +225,20 @@ impl SimDisk {
 
     /// Sets whether syncs report success without making anything durable.
     pub(crate) fn set_ignore_syncs(&self, ignore_syncs: bool) {
-        self.state().ignores_syncs = ignore_syncs;
+        self.lock_state().ignores_syncs = ignore_syncs;
     }
 
     /// Schedules a power loss after `operations` more writes, syncs, truncations or directory
     /// changes have succeeded. An interrupted write is torn at a sector boundary.
     pub(crate) fn crash_after(&self, operations: u64) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.crash_at = Some(state.operations + operations + 1);
     }
 
     /// Cancels [`SimDisk::crash_after`], all injected faults and all space limits. Past failures
     /// are not undone.
     pub(crate) fn clear_faults(&self) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.crash_at = None;
         state.faults.clear();
         (state.capacity, state.quota) = (None, None);
@@ -246,7 +246,7 @@ impl SimDisk {
 
     /// Returns whether the power has failed or an injected fault has been triggered.
     pub(crate) fn has_failed(&self) -> bool {
-        let state = self.state();
+        let state = self.lock_state();
         state.dead || state.fault_triggered
     }
 
@@ -276,7 +276,7 @@ impl SimDisk {
     ) -> BreakpointHandle {
         let (reached, when_reached) = mpsc::channel();
         let (resume_sender, resume) = mpsc::channel();
-        self.state().breakpoints.push(Breakpoint { thread, operation, reached, resume });
+        self.lock_state().breakpoints.push(Breakpoint { thread, operation, reached, resume });
         BreakpointHandle { reached: when_reached, resume: resume_sender }
     }
 
@@ -286,7 +286,7 @@ impl SimDisk {
         let matches = |breakpoint: &Breakpoint| {
             breakpoint.operation == operation && here.name() == Some(breakpoint.thread)
         };
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let breakpoint =
             state.breakpoints.iter().position(matches).map(|at| state.breakpoints.remove(at));
         drop(state);
@@ -299,22 +299,22 @@ impl SimDisk {
 
     /// Sets the capacity of the disk in bytes.
     pub(crate) fn set_capacity(&self, bytes: u64) {
-        self.state().capacity = Some(bytes);
+        self.lock_state().capacity = Some(bytes);
     }
 
     /// Sets a disk quota in bytes. The quota is not reflected in the reported free space.
     pub(crate) fn set_quota(&self, bytes: u64) {
-        self.state().quota = Some(bytes);
+        self.lock_state().quota = Some(bytes);
     }
 
     /// Returns the space used by all files in bytes, excluding holes.
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.state().used_bytes()
+        self.lock_state().used_bytes()
     }
 
     /// Flips one bit in both the durable and the cached image of a file.
     pub(crate) fn flip_bit(&self, name: &str, offset: u64, bit: u8) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let id = state.names[name];
         let file = state.files.get_mut(&id).expect("every name refers to a file");
         for image in [&mut file.durable, &mut file.cached] {
@@ -328,7 +328,7 @@ impl SimDisk {
 
     /// Returns the current contents of a file.
     pub(crate) fn file_contents(&self, name: &str) -> Vec<u8> {
-        let state = self.state();
+        let state = self.lock_state();
         let file = &state.files[&state.names[name]];
         let mut bytes = vec![0; file.cached.len as usize];
         file.cached.read(0, &mut bytes);
@@ -337,10 +337,10 @@ impl SimDisk {
 
     fn inject_fault(&self, operation: Operation, name_part: &str, skip: u64, errno: i32) {
         let name_part = name_part.to_owned();
-        self.state().faults.push(Fault { operation, name_part, skip, errno });
+        self.lock_state().faults.push(Fault { operation, name_part, skip, errno });
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -351,16 +351,16 @@ impl fmt::Debug for SimDisk {
     }
 }
 
-impl State {
+impl DiskState {
     fn into_successor(
         &mut self,
         files: BTreeMap<usize, File>,
         names: BTreeMap<String, usize>,
         names_durable: BTreeMap<String, usize>,
-        names_changed: Vec<NameChange>,
+        names_changed: Vec<DirectoryChange>,
     ) -> SimDisk {
         self.dead = true;
-        SimDisk(Arc::new(Mutex::new(State {
+        SimDisk(Arc::new(Mutex::new(DiskState {
             files,
             files_created: self.files_created,
             names,
@@ -370,7 +370,7 @@ impl State {
             ignores_syncs: self.ignores_syncs,
             capacity: self.capacity,
             quota: self.quota,
-            ..State::default()
+            ..DiskState::default()
         })))
     }
 
@@ -379,7 +379,7 @@ impl State {
     }
 
     /// Counts a mutating operation, and returns whether the power fails during it.
-    fn begin(&mut self) -> io::Result<bool> {
+    fn begin_operation(&mut self) -> io::Result<bool> {
         self.check_alive()?;
         self.operations += 1;
         self.dead = self.crash_at == Some(self.operations);
@@ -388,8 +388,8 @@ impl State {
 
     /// Counts an atomic operation like [`DiskState::begin_operation`], but returns an error if the
     /// power loss occurs during the operation.
-    fn begin_atomic(&mut self) -> io::Result<()> {
-        self.begin()?;
+    fn begin_atomic_operation(&mut self) -> io::Result<()> {
+        self.begin_operation()?;
         self.check_alive()
     }
 
@@ -417,7 +417,7 @@ impl State {
         self.files.get_mut(&id).expect("a file exists as long as its disk")
     }
 
-    fn random(&mut self) -> &mut Rng {
+    fn rng_mut(&mut self) -> &mut Rng {
         self.rng.as_mut().expect("a live disk has an RNG")
     }
 
@@ -444,12 +444,12 @@ impl State {
     }
 
     /// Occasionally writes back some dirty sectors, as a real page cache does.
-    fn write_back_some(&mut self, id: usize) {
-        if !self.random().one_in(WRITE_BACK_ONE_IN) {
+    fn maybe_write_back(&mut self, id: usize) {
+        if !self.rng_mut().one_in(WRITE_BACK_ONE_IN) {
             return;
         }
-        let mask = self.random().bits() as u8;
-        let from = self.random().bits() as usize;
+        let mask = self.rng_mut().next_u64() as u8;
+        let from = self.rng_mut().next_u64() as usize;
         let file = self.file(id);
         let Some(last) = file.dirty.last_key_value().map(|(page, _)| *page) else { return };
         let page = file.dirty.range(from % (last + 1)..).next().map(|(page, _)| *page);
@@ -459,7 +459,7 @@ impl State {
     }
 }
 
-impl NameChange {
+impl DirectoryChange {
     fn apply(self, names: &mut BTreeMap<String, usize>) {
         match self {
             Self::Created(name, id) => {
@@ -553,7 +553,7 @@ impl File {
     }
 }
 
-impl Image {
+impl FileImage {
     fn read(&self, offset: u64, out: &mut [u8]) {
         let mut offset = offset as usize;
         let mut out = out;
@@ -576,10 +576,11 @@ impl Image {
             let (page, at) = (offset / PAGE, offset % PAGE);
             let (now, rest) = data.split_at(data.len().min(PAGE - at));
             let page = self.page(page);
-            if at == 0 && now == zeros().as_slice() {
-                *page = Some(Arc::clone(zeros())); // zero-filled files share one page
+            if at == 0 && now == shared_zero_page().as_slice() {
+                *page = Some(Arc::clone(shared_zero_page())); // zero-filled files share one page
             } else {
-                let bytes = Arc::make_mut(page.get_or_insert_with(|| Arc::clone(zeros())));
+                let bytes =
+                    Arc::make_mut(page.get_or_insert_with(|| Arc::clone(shared_zero_page())));
                 bytes[at..at + now.len()].copy_from_slice(now);
             }
             offset += now.len();
@@ -608,14 +609,14 @@ impl Image {
 }
 
 /// Copies the sectors in `mask` of one page from `from` to `to`. The image lengths do not change.
-fn copy_sectors(from: &Image, to: &mut Image, page: usize, mask: u8) {
+fn copy_sectors(from: &FileImage, to: &mut FileImage, page: usize, mask: u8) {
     let source = from.pages.get(page).and_then(Option::as_ref);
     match mask {
         0 => {}
         u8::MAX => *to.page(page) = source.cloned(),
         _ => {
-            let source = source.unwrap_or(zeros());
-            let target = to.page(page).get_or_insert_with(|| Arc::clone(zeros()));
+            let source = source.unwrap_or(shared_zero_page());
+            let target = to.page(page).get_or_insert_with(|| Arc::clone(shared_zero_page()));
             let target = Arc::make_mut(target);
             for sector in (0..SECTORS_PER_PAGE).filter(|sector| mask >> sector & 1 == 1) {
                 let bytes = sector * SECTOR..(sector + 1) * SECTOR;
@@ -625,30 +626,30 @@ fn copy_sectors(from: &Image, to: &mut Image, page: usize, mask: u8) {
     }
 }
 
-fn zeros() -> &'static Arc<[u8; PAGE]> {
+fn shared_zero_page() -> &'static Arc<[u8; PAGE]> {
     static ZEROS: std::sync::OnceLock<Arc<[u8; PAGE]>> = std::sync::OnceLock::new();
     ZEROS.get_or_init(|| Arc::new([0; PAGE]))
 }
 
 impl Disk for SimDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        let state = self.state();
+        let state = self.lock_state();
         state.check_alive()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.check_alive()?;
         let id = match state.names.get(name) {
             Some(id) => *id,
             None => {
-                state.begin_atomic()?;
+                state.begin_atomic_operation()?;
                 state.files_created += 1;
                 let id = state.files_created;
                 state.files.insert(id, File::default());
                 state.names.insert(name.to_owned(), id);
-                state.names_changed.push(NameChange::Created(name.to_owned(), id));
+                state.names_changed.push(DirectoryChange::Created(name.to_owned(), id));
                 id
             }
         };
@@ -656,25 +657,25 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.begin_atomic()?;
+        let mut state = self.lock_state();
+        state.begin_atomic_operation()?;
         let id = state.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         state.names.insert(to.to_owned(), id);
-        state.names_changed.push(NameChange::Renamed(from.to_owned(), to.to_owned()));
+        state.names_changed.push(DirectoryChange::Renamed(from.to_owned(), to.to_owned()));
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.begin_atomic()?;
+        let mut state = self.lock_state();
+        state.begin_atomic_operation()?;
         state.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
-        state.names_changed.push(NameChange::Removed(name.to_owned()));
+        state.names_changed.push(DirectoryChange::Removed(name.to_owned()));
         Ok(())
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        let mut state = self.state();
-        state.begin_atomic()?;
+        let mut state = self.lock_state();
+        state.begin_atomic_operation()?;
         state.check_fault(Operation::Sync, None)?;
         if !state.ignores_syncs {
             state.names_durable = state.names.clone();
@@ -684,14 +685,14 @@ impl Disk for SimDisk {
     }
 
     fn len(&self, name: &str) -> io::Result<u64> {
-        let state = self.state();
+        let state = self.lock_state();
         state.check_alive()?;
         let id = state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(state.files[id].cached.len)
     }
 
     fn disk_space(&self) -> DiskSpace {
-        let state = self.state();
+        let state = self.lock_state();
         let known = |total_bytes: u64| DiskSpace {
             total_bytes,
             free_bytes: total_bytes.saturating_sub(state.used_bytes()),
@@ -716,13 +717,13 @@ struct SimFile {
 
 impl DiskFile for SimFile {
     fn len(&self) -> io::Result<u64> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.lock_state();
         state.check_alive()?;
         Ok(state.file(self.id).cached.len)
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.lock_state();
         state.check_alive()?;
         state.check_fault(Operation::Read, Some(self.id))?;
         let file = state.file(self.id);
@@ -734,14 +735,14 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut state = self.disk.state();
-        let torn = state.begin()?;
+        let mut state = self.disk.lock_state();
+        let torn = state.begin_operation()?;
         let failed = state.check_fault(Operation::Write, Some(self.id));
         let space = state.writable_bytes(self.id, offset, data.len());
         let mut written = space;
         if torn || failed.is_err() {
             // A torn write keeps a prefix of whole sectors.
-            let sectors = state.random().below((data.len() / SECTOR) as u64 + 1) as usize;
+            let sectors = state.rng_mut().below((data.len() / SECTOR) as u64 + 1) as usize;
             let to_sector = SECTOR - offset as usize % SECTOR;
             let prefix = if sectors == 0 { 0 } else { to_sector + (sectors - 1) * SECTOR };
             written = written.min(prefix);
@@ -754,21 +755,21 @@ impl DiskFile for SimFile {
             let errno = if state.quota.is_some() { EDQUOT } else { ENOSPC };
             return Err(io::Error::from_raw_os_error(errno));
         }
-        state.write_back_some(self.id);
+        state.maybe_write_back(self.id);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut state = self.disk.state();
-        state.begin_atomic()?;
+        let mut state = self.disk.lock_state();
+        state.begin_atomic_operation()?;
         state.file(self.id).set_len(len);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
         self.disk.check_breakpoint(Operation::Sync);
-        let mut state = self.disk.state();
-        state.begin_atomic()?;
+        let mut state = self.disk.lock_state();
+        state.begin_atomic_operation()?;
         let failed = state.check_fault(Operation::Sync, Some(self.id));
         let ignore_syncs = state.ignores_syncs;
         let file = state.file(self.id);
@@ -781,14 +782,14 @@ impl DiskFile for SimFile {
     }
 
     fn evict_cached(&self) -> io::Result<()> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.lock_state();
         state.check_alive()?;
         state.file(self.id).evict_cached();
         Ok(())
     }
 
     fn zero_fill(&self, len: u64) -> io::Result<()> {
-        fill_by_pages(self, len)
+        zero_fill_by_pages(self, len)
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -796,7 +797,7 @@ impl DiskFile for SimFile {
     }
 
     fn can_grow(&self, more: u64) -> io::Result<bool> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.lock_state();
         state.check_alive()?;
         let len = state.file(self.id).cached.len;
         Ok(state.writable_bytes(self.id, len, more as usize) == more as usize)

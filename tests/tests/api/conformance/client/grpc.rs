@@ -1,6 +1,6 @@
 //! Sends conformance requests over gRPC.
 
-use super::{TIMEOUT_MS, error_response};
+use super::{TIMEOUT_MS, build_error_response};
 use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
 use crate::api::conformance::step::Op;
 use bytes::Bytes;
@@ -11,18 +11,20 @@ use tonic::{Code, Status};
 pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
     let (mut kv, timeout_ms) = (client.kv(), TIMEOUT_MS);
     let (keyspace, key) = (request.keyspace.clone(), Bytes::from(request.key(0)));
-    let put = put_request(request, 0);
+    let put = build_put_request(request, 0);
     let response = match (request.op, &request.items[0].action) {
         (Op::Batch, _) => return send_batch(client, request).await,
-        (Op::List, _) => return list(client, request).await,
+        (Op::List, _) => return list_keys(client, request).await,
         (_, Action::Read) => {
             let (r, without_values) = (request.r, request.op == Op::Head);
             let get =
                 v1::GetRequest { keyspace, key, r, timeout_ms, without_values, explain: false };
             let reply = kv.get(get).await.map(tonic::Response::into_inner);
-            reply.map(|reply| read_response(reply.siblings, reply.context, !without_values))
+            reply.map(|reply| build_read_response(reply.siblings, reply.context, !without_values))
         }
-        (_, Action::Put(_)) => kv.put(put).await.map(|reply| write_response(reply.into_inner())),
+        (_, Action::Put(_)) => {
+            kv.put(put).await.map(|reply| build_write_response(reply.into_inner()))
+        }
         (_, Action::Delete) => {
             let v1::PutRequest { context, w, strict, request_id, replace, only_if, retry, .. } =
                 put;
@@ -39,11 +41,11 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
                 only_if,
                 retry,
             };
-            kv.delete(delete).await.map(|reply| write_response(reply.into_inner()))
+            kv.delete(delete).await.map(|reply| build_write_response(reply.into_inner()))
         }
         (_, Action::Touch) => {
             let touch = v1::TouchRequest { keyspace, key, ttl_ms: request.ttl_ms, timeout_ms };
-            kv.touch(touch).await.map(|reply| write_response(reply.into_inner()))
+            kv.touch(touch).await.map(|reply| build_write_response(reply.into_inner()))
         }
         (_, &Action::Add(by)) => {
             let (request_id, retry) = (put.request_id, put.retry);
@@ -68,7 +70,7 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
     Ok(vec![response.or_else(response_from_status)?])
 }
 
-fn put_request(request: &Request, index: usize) -> v1::PutRequest {
+fn build_put_request(request: &Request, index: usize) -> v1::PutRequest {
     let context = request.context.as_ref().map(|context| context.bytes.clone());
     let (only_if, context) = match &request.condition {
         _ if index > 0 => (OnlyIf::Unspecified, None),
@@ -105,13 +107,14 @@ fn put_request(request: &Request, index: usize) -> v1::PutRequest {
 
 /// Sends a `PutMany` request with two puts, followed by a `GetMany` request with one key.
 async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
-    let (puts, timeout_ms) = (vec![put_request(request, 0), put_request(request, 1)], TIMEOUT_MS);
+    let (puts, timeout_ms) =
+        (vec![build_put_request(request, 0), build_put_request(request, 1)], TIMEOUT_MS);
     let reply = client.kv().put_many(v1::PutManyRequest { puts, timeout_ms }).await;
     let mut responses = Vec::new();
     for put in reply.map_err(|status| status.to_string())?.into_inner().outcomes {
         responses.push(match put.outcome.ok_or("the batch reply has no outcome for a put")? {
-            put_outcome::Outcome::Stored(reply) => write_response(reply),
-            put_outcome::Outcome::Failed(detail) => response_from_detail(&detail, None)?,
+            put_outcome::Outcome::Stored(reply) => build_write_response(reply),
+            put_outcome::Outcome::Failed(detail) => response_from_error_detail(&detail, None)?,
         });
     }
     let (keyspace, keys) = (request.keyspace.clone(), vec![request.key(2).into()]);
@@ -123,15 +126,15 @@ async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>,
     for get in outcomes {
         responses.push(match get.outcome.ok_or("the batch reply has no outcome for a get")? {
             get_outcome::Outcome::Found(reply) => {
-                read_response(reply.siblings, reply.context, true)
+                build_read_response(reply.siblings, reply.context, true)
             }
-            get_outcome::Outcome::Failed(detail) => response_from_detail(&detail, None)?,
+            get_outcome::Outcome::Failed(detail) => response_from_error_detail(&detail, None)?,
         });
     }
     Ok(responses)
 }
 
-async fn list(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
+async fn list_keys(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
     let mut scan = v1::ScanRequest {
         keyspace: request.keyspace.clone(),
         prefix: format!("{}/", request.group).into(),
@@ -147,20 +150,20 @@ async fn list(client: &Client, request: &Request) -> Result<Vec<Response>, Strin
         if !page.complete || is_stalled || page.items.len() > request.page_size as usize {
             return Err(format!("scan returned an incomplete, empty or oversized page: {page:?}"));
         }
-        let key = |item: &v1::ScanItem| tests::process::text(&item.key);
+        let key = |item: &v1::ScanItem| tests::process::to_string_lossy(&item.key);
         listed.extend(
             page.items
                 .into_iter()
-                .map(|it| (key(&it), read_response(it.siblings, it.context, true))),
+                .map(|it| (key(&it), build_read_response(it.siblings, it.context, true))),
         );
         if page.next.is_empty() {
-            return request.by_key(listed);
+            return request.split_listing_by_key(listed);
         }
         scan.cursor = page.next;
     }
 }
 
-pub(super) fn read_response(
+pub(super) fn build_read_response(
     siblings: Vec<v1::Sibling>,
     context: Bytes,
     has_values: bool,
@@ -177,7 +180,7 @@ pub(super) fn read_response(
     Response { values, context: Some(context), ..Response::default() }
 }
 
-fn write_response(reply: v1::WriteReply) -> Response {
+fn build_write_response(reply: v1::WriteReply) -> Response {
     Response {
         revision: Some(reply.revision),
         siblings: Some(reply.siblings.into()),
@@ -188,10 +191,10 @@ fn write_response(reply: v1::WriteReply) -> Response {
 
 fn response_from_status(status: Status) -> Result<Response, String> {
     let detail = proto::error::detail(&status).ok_or_else(|| status.to_string())?;
-    response_from_detail(&detail, Some(status.code()))
+    response_from_error_detail(&detail, Some(status.code()))
 }
 
-fn response_from_detail(
+fn response_from_error_detail(
     detail: &v1::ErrorDetail,
     actual: Option<Code>,
 ) -> Result<Response, String> {
@@ -203,5 +206,5 @@ fn response_from_detail(
     };
     let code = detail.code().as_str_name().trim_start_matches("ERROR_CODE_");
     let has_status = |(_, expected, _)| actual.is_none_or(|actual| actual == expected);
-    error_response((code, outcome), format!("{detail:?}"), has_status)
+    build_error_response((code, outcome), format!("{detail:?}"), has_status)
 }

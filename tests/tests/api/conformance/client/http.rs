@@ -1,8 +1,8 @@
 //! Sends conformance requests over HTTP.
 
 use super::{
-    ERRORS, TIMEOUT_MS, base64, error_response, json_bytes, json_context, json_key, json_lines,
-    json_number, ttl_text,
+    ERRORS, TIMEOUT_MS, build_error_response, encode_base64, format_ttl, parse_json_bytes,
+    parse_json_context, parse_json_key, parse_json_lines, parse_json_number,
 };
 use crate::api::conformance::request::{
     Action, Condition, Context, Request, Response, Status, Value,
@@ -11,7 +11,7 @@ use crate::api::conformance::step::{ForeignHeader, Op};
 use proto::context::{from_text, to_text};
 use serde_json::{Value as Json, json};
 use tests::http::{Connection, HttpResponse};
-use tests::process::text;
+use tests::process::to_string_lossy;
 
 pub(super) async fn send(
     connection: &mut Connection,
@@ -19,8 +19,8 @@ pub(super) async fn send(
 ) -> Result<Vec<Response>, String> {
     let key = format!("/{}?", request.key(0));
     let (method, target, body) = match (request.op, &request.items[0].action) {
-        (Op::Batch, _) => ("POST", "?".into(), batch_body(request)),
-        (Op::List, _) => return list(connection, request).await,
+        (Op::Batch, _) => ("POST", "?".into(), build_batch_body(request)),
+        (Op::List, _) => return list_keys(connection, request).await,
         (Op::Head, _) => ("HEAD", key, Vec::new()),
         (_, Action::Read) => ("GET", key, Vec::new()),
         (_, Action::Put(value)) => ("PUT", key, value.to_vec()),
@@ -34,10 +34,10 @@ pub(super) async fn send(
     let number = |name| answer.header(name).parse().unwrap_or(0);
     let is_read = matches!(request.op, Op::Get | Op::Head);
     let response = match answer.status {
-        200 if request.op == Op::Batch => return batch_responses(&answer),
+        200 if request.op == Op::Batch => return parse_batch_responses(&answer),
         200 if request.op == Op::Add => Response {
             revision: Some(number("kvd-revision")),
-            sum: text(&answer.body).parse().ok(),
+            sum: to_string_lossy(&answer.body).parse().ok(),
             ..Response::default()
         },
         200 if is_read => {
@@ -57,8 +57,8 @@ pub(super) async fn send(
         },
         304 if is_read => Response { status: Status::NotModified, ..Response::default() },
         404 if is_read => Response::default(),
-        409 if request.op == Op::Head => Response::at_least(2),
-        409 if is_read => read_response(&answer.json()),
+        409 if request.op == Op::Head => Response::with_min_value_count(2),
+        409 if is_read => parse_read_response(&answer.json()),
         _ => return Ok(vec![response_from_error(&answer)?; request.items.len()]),
     };
     let etag = context.as_ref().map(|context| format!("\"{}\"", to_text(context)));
@@ -78,12 +78,12 @@ async fn send_request(
     path.extend(request.r.map(|r| format!("&r={r}")));
     path.extend(request.w.map(|w| format!("&w={w}")));
     path.extend(request.strict.map(|strict| format!("&strict={strict}")));
-    let headers = headers(request);
+    let headers = build_headers(request);
     let headers: Vec<(&str, &str)> = headers.iter().map(|(name, it)| (*name, &it[..])).collect();
     connection.send((method, &path), &headers, body).await.map_err(|error| error.to_string())
 }
 
-fn headers(request: &Request) -> Vec<(&'static str, String)> {
+fn build_headers(request: &Request) -> Vec<(&'static str, String)> {
     let tag = |context: &Context| format!("\"{}\"", to_text(&context.bytes));
     let condition = request.condition.as_ref().map(|condition| match condition {
         Condition::Absent => ("if-none-match", "*".into()),
@@ -103,7 +103,7 @@ fn headers(request: &Request) -> Vec<(&'static str, String)> {
     let headers = [
         condition,
         context.map(|context| ("kvd-context", to_text(&context.bytes))),
-        request.ttl_ms.map(|ttl_ms| ("kvd-ttl", ttl_text(ttl_ms))),
+        request.ttl_ms.map(|ttl_ms| ("kvd-ttl", format_ttl(ttl_ms))),
         request.id.map(|id| ("kvd-request-id", format!("{id:032x}"))),
         request.is_retry.then(|| ("kvd-retry", "true".into())),
         foreign,
@@ -111,12 +111,12 @@ fn headers(request: &Request) -> Vec<(&'static str, String)> {
     headers.into_iter().flatten().collect()
 }
 
-fn batch_body(request: &Request) -> Vec<u8> {
+fn build_batch_body(request: &Request) -> Vec<u8> {
     let mut body = Vec::new();
     for (index, item) in request.items.iter().enumerate() {
         let mut document = json!({ "key": request.key(index) });
         if let Action::Put(value) = &item.action {
-            document["value_b64"] = json!(base64(value));
+            document["value_b64"] = json!(encode_base64(value));
         }
         if let (0, Some(context)) = (index, &request.context) {
             document["context"] = json!(to_text(&context.bytes));
@@ -126,26 +126,31 @@ fn batch_body(request: &Request) -> Vec<u8> {
     body
 }
 
-fn batch_responses(answer: &HttpResponse) -> Result<Vec<Response>, String> {
-    let lines = json_lines(&answer.body)?;
+fn parse_batch_responses(answer: &HttpResponse) -> Result<Vec<Response>, String> {
+    let lines = parse_json_lines(&answer.body)?;
     let failures = lines.iter().filter(|line| line["error"].is_object()).count();
     if answer.header("kvd-failed").parse().unwrap_or(0) != failures {
-        return Err(format!("the Kvd-Failed header does not match the number of failed items: {answer:?}"));
+        return Err(format!(
+            "the Kvd-Failed header does not match the number of failed items: {answer:?}"
+        ));
     }
     let response = |line: &Json| match line {
-        _ if line["error"].is_object() => response_from_json(&line["error"], None),
-        _ if line["values"].is_array() => Ok(read_response(line)),
+        _ if line["error"].is_object() => response_from_json_error(&line["error"], None),
+        _ if line["values"].is_array() => Ok(parse_read_response(line)),
         _ => Ok(Response {
-            revision: Some(json_number(&line["revision"]).unwrap_or(0)),
-            siblings: Some(json_number(&line["siblings"]).unwrap_or(1)),
-            context: json_context(line),
+            revision: Some(parse_json_number(&line["revision"]).unwrap_or(0)),
+            siblings: Some(parse_json_number(&line["siblings"]).unwrap_or(1)),
+            context: parse_json_context(line),
             ..Response::default()
         }),
     };
     lines.iter().map(response).collect()
 }
 
-async fn list(connection: &mut Connection, request: &Request) -> Result<Vec<Response>, String> {
+async fn list_keys(
+    connection: &mut Connection,
+    request: &Request,
+) -> Result<Vec<Response>, String> {
     let (mut listed, mut after) = (Vec::new(), String::new());
     loop {
         let (group, limit) = (&request.group, request.page_size);
@@ -154,32 +159,32 @@ async fn list(connection: &mut Connection, request: &Request) -> Result<Vec<Resp
         if answer.status != 200 {
             return Ok(vec![response_from_error(&answer)?; request.items.len()]);
         }
-        let lines = json_lines(&answer.body)?;
+        let lines = parse_json_lines(&answer.body)?;
         after = answer.header("kvd-next").to_owned();
         if lines.len() > limit as usize || (lines.is_empty() && !after.is_empty()) {
             return Err(format!("listing returned an empty or oversized page: {answer:?}"));
         }
-        listed.extend(lines.iter().map(|line| (json_key(line), read_response(line))));
+        listed.extend(lines.iter().map(|line| (parse_json_key(line), parse_read_response(line))));
         if after.is_empty() {
-            return request.by_key(listed);
+            return request.split_listing_by_key(listed);
         }
     }
 }
 
-fn read_response(document: &Json) -> Response {
+fn parse_read_response(document: &Json) -> Response {
     let value = |value: &Json| Value {
-        bytes: json_bytes(value, "value"),
-        expires_at_ms: Some(json_number(&value["expires_at_ms"]).unwrap_or(0)),
-        revision: Some(json_number(&value["revision"]).unwrap_or(0)),
+        bytes: parse_json_bytes(value, "value"),
+        expires_at_ms: Some(parse_json_number(&value["expires_at_ms"]).unwrap_or(0)),
+        revision: Some(parse_json_number(&value["revision"]).unwrap_or(0)),
         ..Value::default()
     };
     let values = document["values"].as_array().into_iter().flatten().map(value).collect();
-    Response { values, context: json_context(document), ..Response::default() }
+    Response { values, context: parse_json_context(document), ..Response::default() }
 }
 
 fn response_from_error(answer: &HttpResponse) -> Result<Response, String> {
-    if let [error] = &json_lines(&answer.body)?[..] {
-        return response_from_json(error, Some(answer.status));
+    if let [error] = &parse_json_lines(&answer.body)?[..] {
+        return response_from_json_error(error, Some(answer.status));
     }
     // The response to HEAD has only a status.
     let codes = ERRORS.iter().filter(|error| error.1 == answer.status).map(|error| error.0);
@@ -187,8 +192,12 @@ fn response_from_error(answer: &HttpResponse) -> Result<Response, String> {
     Ok(Response { status, message, ..Response::default() })
 }
 
-fn response_from_json(error: &Json, actual: Option<u16>) -> Result<Response, String> {
+fn response_from_json_error(error: &Json, actual: Option<u16>) -> Result<Response, String> {
     let field = |name: &str| error[name].as_str().unwrap_or_default();
     let has_status = |(expected, _, _)| actual.is_none_or(|actual| actual == expected);
-    error_response((field("code"), field("outcome")), format!("{actual:?} {error}"), has_status)
+    build_error_response(
+        (field("code"), field("outcome")),
+        format!("{actual:?} {error}"),
+        has_status,
+    )
 }

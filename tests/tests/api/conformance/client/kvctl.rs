@@ -1,7 +1,8 @@
 //! Sends conformance requests through kvctl.
 
 use super::{
-    base64, error_response, json_bytes, json_context, json_key, json_lines, json_number, ttl_text,
+    build_error_response, encode_base64, format_ttl, parse_json_bytes, parse_json_context,
+    parse_json_key, parse_json_lines, parse_json_number,
 };
 use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
 use crate::api::conformance::step::Op;
@@ -10,7 +11,7 @@ use proto::context::{from_text, to_text};
 use serde_json::{Value as Json, json};
 use std::path::Path;
 use std::process::Output;
-use tests::process::{Kvctl, run, text};
+use tests::process::{Kvctl, run, to_string_lossy};
 
 /// The exit code of a bulk command that failed for some keys but not all.
 const PARTIAL_FAILURE: i32 = 12;
@@ -22,27 +23,27 @@ pub(super) fn send(
     request: &Request,
 ) -> Result<(Vec<Response>, Bytes), String> {
     let common = ["-k", &request.keyspace, "-o", "json", "--timeout", "60s", "--yes"];
-    let command = Kvctl::new(dir, address, &common).with_args(&arguments(dir, request));
-    let output = run(command.with_args(&flags(request)).stdin(&input(request)));
+    let command = Kvctl::new(dir, address, &common).with_args(&build_arguments(dir, request));
+    let output = run(command.with_args(&build_flags(request)).stdin(&build_stdin(request)));
     let responses = match output.status.code() {
         Some(3) if matches!(request.op, Op::Get | Op::Head) => {
             let saved = std::fs::read_to_string(dir.join("context")).unwrap_or_default();
             let context = from_text(&saved).filter(|_| request.op == Op::Get);
             vec![Response { context, ..Response::default() }]
         }
-        Some(0) => parse_success(request, &output)?,
+        Some(0) => parse_success_output(request, &output)?,
         _ => vec![response_from_error(&output)?; request.items.len()],
     };
     Ok((responses, output.stdout.into()))
 }
 
-fn arguments(dir: &Path, request: &Request) -> Vec<String> {
+fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
     let (key, group) = (request.key(0), &request.group);
     let (member, prefix) = (&key[group.len() + 1..], format!("{group}/"));
     let (context, backups) = (dir.join("context"), dir.join(group));
     let (context, backups) = (context.to_str().unwrap(), backups.to_str().unwrap());
     let argument = match &request.items[0].action {
-        Action::Put(value) => format!("--value-b64={}", base64(value)),
+        Action::Put(value) => format!("--value-b64={}", encode_base64(value)),
         Action::Add(by) => format!("--by={by}"),
         _ => format!("--page={}", request.page_size),
     };
@@ -66,7 +67,7 @@ fn arguments(dir: &Path, request: &Request) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn flags(request: &Request) -> Vec<String> {
+fn build_flags(request: &Request) -> Vec<String> {
     let is_write = matches!(request.op, Op::Put | Op::Delete);
     let context = match &request.context {
         Some(context) if context.bytes.is_empty() => Some("--blind".into()),
@@ -81,7 +82,7 @@ fn flags(request: &Request) -> Vec<String> {
     let flags = [
         context,
         condition,
-        ttl_ms.map(|ttl_ms| format!("--ttl={}", ttl_text(ttl_ms))),
+        ttl_ms.map(|ttl_ms| format!("--ttl={}", format_ttl(ttl_ms))),
         request.id.map(|id| format!("--request-id={id:032x}")),
         request.r.map(|r| format!("--r={r}")),
         request.w.map(|w| format!("--w={w}")),
@@ -90,50 +91,54 @@ fn flags(request: &Request) -> Vec<String> {
     flags.into_iter().flatten().collect()
 }
 
-fn input(request: &Request) -> Vec<u8> {
+fn build_stdin(request: &Request) -> Vec<u8> {
     let Action::Load(value) = &request.items[0].action else {
         return request.dump.clone().unwrap_or_default().into();
     };
-    let mut row = json!({ "key": request.key(0), "value_b64": base64(value) });
+    let mut row = json!({ "key": request.key(0), "value_b64": encode_base64(value) });
     if let Some(ttl_ms) = request.ttl_ms {
-        row["ttl"] = json!(ttl_text(ttl_ms));
+        row["ttl"] = json!(format_ttl(ttl_ms));
     }
     format!("{row}\n").into_bytes()
 }
 
-fn parse_success(request: &Request, output: &Output) -> Result<Vec<Response>, String> {
-    let documents = json_lines(&output.stdout)?;
+fn parse_success_output(request: &Request, output: &Output) -> Result<Vec<Response>, String> {
+    let documents = parse_json_lines(&output.stdout)?;
     let first = documents.first().cloned().unwrap_or_default();
     let rows = first["data"].as_array().into_iter().flatten();
     let response = match request.op {
-        Op::Get => read_response(&first, "siblings"),
+        Op::Get => parse_read_response(&first, "siblings"),
         Op::Head => {
-            let count = json_number(&first["siblings"]).unwrap_or(0) as usize;
+            let count = parse_json_number(&first["siblings"]).unwrap_or(0) as usize;
             Response { values: vec![Value::default(); count], ..Response::default() }
         }
         Op::List => {
-            return request
-                .by_key(rows.map(|row| (json_key(row), read_response(row, "values"))).collect());
+            return request.split_listing_by_key(
+                rows.map(|row| (parse_json_key(row), parse_read_response(row, "values"))).collect(),
+            );
         }
         Op::Smembers => {
             let key = |row: &Json| format!("{}/{}", request.group, row["member"].as_str().unwrap());
-            return request.by_key(rows.map(|row| (key(row), Response::at_least(1))).collect());
+            return request.split_listing_by_key(
+                rows.map(|row| (key(row), Response::with_min_value_count(1))).collect(),
+            );
         }
         Op::Dump => {
-            let keys = documents.chunk_by(|a, b| json_key(a) == json_key(b));
-            return request
-                .by_key(keys.map(|lines| (json_key(&lines[0]), dump_response(lines))).collect());
+            let keys = documents.chunk_by(|a, b| parse_json_key(a) == parse_json_key(b));
+            return request.split_listing_by_key(
+                keys.map(|lines| (parse_json_key(&lines[0]), parse_dump_response(lines))).collect(),
+            );
         }
         Op::Put | Op::Delete | Op::Touch => Response {
-            revision: Some(json_number(&first["revision"]).unwrap_or(0)),
-            siblings: json_number(&first["siblings"]),
-            context: json_context(&first),
+            revision: Some(parse_json_number(&first["revision"]).unwrap_or(0)),
+            siblings: parse_json_number(&first["siblings"]),
+            context: parse_json_context(&first),
             ..Response::default()
         },
         Op::Add => Response {
-            revision: Some(json_number(&first["revision"]).unwrap_or(0)),
+            revision: Some(parse_json_number(&first["revision"]).unwrap_or(0)),
             sum: first["number"].as_str().and_then(|number| number.parse().ok()),
-            context: json_context(&first),
+            context: parse_json_context(&first),
             ..Response::default()
         },
         _ => Response::default(),
@@ -141,28 +146,28 @@ fn parse_success(request: &Request, output: &Output) -> Result<Vec<Response>, St
     Ok(vec![response; request.items.len()])
 }
 
-fn read_response(document: &Json, field: &str) -> Response {
+fn parse_read_response(document: &Json, field: &str) -> Response {
     let value = |value: &Json| Value {
-        bytes: json_bytes(value, "value"),
-        size: json_number(&value["size"]),
-        expires_at_ms: Some(value["expires_at"].as_str().map_or(0, unix_ms)),
+        bytes: parse_json_bytes(value, "value"),
+        size: parse_json_number(&value["size"]),
+        expires_at_ms: Some(value["expires_at"].as_str().map_or(0, rfc3339_to_unix_ms)),
         ..Value::default()
     };
     let values = document[field].as_array().into_iter().flatten().map(value).collect();
-    Response { values, context: json_context(document), ..Response::default() }
+    Response { values, context: parse_json_context(document), ..Response::default() }
 }
 
-fn dump_response(lines: &[Json]) -> Response {
+fn parse_dump_response(lines: &[Json]) -> Response {
     let value = |line: &Json| Value {
-        bytes: json_bytes(line, "value"),
-        expires_at_ms: Some(json_number(&line["expires_at_ms"]).unwrap_or(0)),
+        bytes: parse_json_bytes(line, "value"),
+        expires_at_ms: Some(parse_json_number(&line["expires_at_ms"]).unwrap_or(0)),
         ..Value::default()
     };
     let values = lines.iter().map(value).collect();
-    Response { values, context: json_context(&lines[0]), ..Response::default() }
+    Response { values, context: parse_json_context(&lines[0]), ..Response::default() }
 }
 
-fn unix_ms(rfc3339: &str) -> u64 {
+fn rfc3339_to_unix_ms(rfc3339: &str) -> u64 {
     use time::format_description::well_known::Rfc3339;
     let time = time::OffsetDateTime::parse(rfc3339, &Rfc3339).unwrap();
     (time.unix_timestamp_nanos() / 1_000_000) as u64
@@ -171,11 +176,13 @@ fn unix_ms(rfc3339: &str) -> u64 {
 /// Parses the error from a failed command. Bulk commands report failed keys on standard output, and
 /// other commands report errors on standard error.
 fn response_from_error(output: &Output) -> Result<Response, String> {
-    let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
-    let documents = [text(&output.stdout), text(&output.stderr)].map(|stream| {
-        let start = stream.find('{')?;
-        serde_json::Deserializer::from_str(&stream[start..]).into_iter::<Json>().next()?.ok()
-    });
+    let printed =
+        format!("{}\n{}", to_string_lossy(&output.stdout), to_string_lossy(&output.stderr));
+    let documents =
+        [to_string_lossy(&output.stdout), to_string_lossy(&output.stderr)].map(|stream| {
+            let start = stream.find('{')?;
+            serde_json::Deserializer::from_str(&stream[start..]).into_iter::<Json>().next()?.ok()
+        });
     let error = documents.iter().flatten().find_map(|document| match &document["error"] {
         Json::String(code) => Some((code.as_str(), document)),
         error => Some((error["code"].as_str()?, error)),
@@ -184,5 +191,5 @@ fn response_from_error(output: &Output) -> Result<Response, String> {
     let outcome = error["outcome"].as_str().unwrap_or_default();
     let has_status =
         |(_, _, exit)| [Some(exit), Some(PARTIAL_FAILURE)].contains(&output.status.code());
-    error_response((code, outcome), format!("{}: {printed}", output.status), has_status)
+    build_error_response((code, outcome), format!("{}: {printed}", output.status), has_status)
 }

@@ -5,8 +5,8 @@ mod grpc;
 mod http;
 mod kvctl;
 
-use super::request::{Request, Response, Status, key_name};
-use super::step::{KEYS, Keyspace, Kind, Transport, TtlPolicy};
+use super::request::{Request, Response, Status, format_key_name};
+use super::step::{KEYS, Keyspace, KeyspaceKind, Transport, TtlPolicy};
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::replica_answer::Verdict;
@@ -97,7 +97,11 @@ impl Clients {
     }
 
     /// Reads a key from all of its replicas, and retries until the replicas agree.
-    pub(crate) fn read_all(&self, keyspace: &Keyspace, key: &str) -> Result<Response, String> {
+    pub(crate) fn read_from_all_replicas(
+        &self,
+        keyspace: &Keyspace,
+        key: &str,
+    ) -> Result<Response, String> {
         let get = GetRequest {
             keyspace: keyspace.name.clone(),
             key: key.to_owned().into(),
@@ -112,14 +116,16 @@ impl Clients {
             let reply =
                 reply.map_err(|status| format!("failed to read {key}: {status}"))?.into_inner();
             let all_are = |verdict| reply.replicas.iter().all(|it| it.verdict() == verdict);
-            if keyspace.kind == Kind::Linearizable
+            if keyspace.kind == KeyspaceKind::Linearizable
                 || all_are(Verdict::Match)
                 || all_are(Verdict::Absent)
             {
-                return Ok(grpc::read_response(reply.siblings, reply.context, true));
+                return Ok(grpc::build_read_response(reply.siblings, reply.context, true));
             }
             if Instant::now() > until {
-                return Err(format!("timed out waiting for the replicas of {key} to converge: {reply:?}"));
+                return Err(format!(
+                    "timed out waiting for the replicas of {key} to converge: {reply:?}"
+                ));
             }
         }
     }
@@ -132,7 +138,12 @@ impl Clients {
         reply.into_inner().preference.iter().map(|located| position(&located.node)).collect()
     }
 
-    pub(crate) fn await_collection(&self, keyspace: &Keyspace, key: &str, replicas: &[usize]) {
+    pub(crate) fn wait_for_tombstone_collection(
+        &self,
+        keyspace: &Keyspace,
+        key: &str,
+        replicas: &[usize],
+    ) {
         // Otherwise the collector sees the tombstone only after the next periodic checkpoint.
         run(Kvctl::new(self.dir.path(), &self.addresses[0], &["gc", "run"]));
         // Under --ttl-max an expired value stays until the maximum TTL has passed as well.
@@ -153,7 +164,7 @@ impl Clients {
         for key in 0..KEYS {
             let delete = DeleteRequest {
                 keyspace: keyspace.into(),
-                key: key_name(group, key).into(),
+                key: format_key_name(group, key).into(),
                 replace: true,
                 w: Some(3),
                 timeout_ms: TIMEOUT_MS,
@@ -167,7 +178,7 @@ impl Clients {
 
 /// Converts an error code and outcome into a `Response`. `has_status` checks the transport-level
 /// status against the expected one in [`ERRORS`].
-fn error_response(
+fn build_error_response(
     (code, outcome): (&str, &str),
     message: String,
     has_status: impl Fn((u16, Code, i32)) -> bool,
@@ -186,7 +197,7 @@ fn error_response(
 
 /// Decodes the JSON field `field`, which is stored either as plain text or as base64 under the name
 /// `<field>_b64`.
-fn json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
+fn parse_json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
     use base64::Engine;
     match document[format!("{field}_b64")].as_str() {
         Some(encoded) => {
@@ -196,29 +207,29 @@ fn json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
     }
 }
 
-fn json_key(document: &serde_json::Value) -> String {
-    tests::process::text(&json_bytes(document, "key").unwrap_or_default())
+fn parse_json_key(document: &serde_json::Value) -> String {
+    tests::process::to_string_lossy(&parse_json_bytes(document, "key").unwrap_or_default())
 }
 
-fn json_context(document: &serde_json::Value) -> Option<Bytes> {
+fn parse_json_context(document: &serde_json::Value) -> Option<Bytes> {
     document["context"].as_str().and_then(proto::context::from_text)
 }
 
 /// Parses a JSON number that may be encoded as a string.
-fn json_number(field: &serde_json::Value) -> Option<u64> {
+fn parse_json_number(field: &serde_json::Value) -> Option<u64> {
     field.as_u64().or_else(|| field.as_str()?.parse().ok())
 }
 
-fn json_lines(text: &[u8]) -> Result<Vec<serde_json::Value>, String> {
+fn parse_json_lines(text: &[u8]) -> Result<Vec<serde_json::Value>, String> {
     let documents = serde_json::Deserializer::from_slice(text).into_iter();
-    let invalid = |error| format!("{error} in {}", tests::process::text(text));
+    let invalid = |error| format!("{error} in {}", tests::process::to_string_lossy(text));
     documents.collect::<Result<_, _>>().map_err(invalid)
 }
 
-fn base64(bytes: &[u8]) -> String {
+fn encode_base64(bytes: &[u8]) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
 }
 
-fn ttl_text(ttl_ms: u64) -> String {
+fn format_ttl(ttl_ms: u64) -> String {
     if ttl_ms == 0 { "0".into() } else { format!("{ttl_ms}ms") }
 }

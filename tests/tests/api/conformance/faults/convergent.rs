@@ -1,13 +1,13 @@
 //! Counter and session workloads for siblings and LWW keyspaces. The results are checked after the
 //! cluster has recovered from all faults.
 
-use super::{Client, Exchange, number, status};
+use super::{Client, RequestRecord, parse_counter_value, response_status};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::Scope;
 use std::time::Duration;
 use tests::http::HttpResponse;
-use tests::process::text;
+use tests::process::to_string_lossy;
 
 /// The keyspaces under test: a siblings keyspace with sloppy quorums, a siblings keyspace with
 /// strict quorums, and an LWW keyspace.
@@ -44,18 +44,18 @@ fn session_path(number: usize) -> String {
 }
 
 /// Sends a request after `THINK_TIME`. Returns `None` without sending it if the run has ended.
-fn send(
+fn send_unless_stopped(
     client: &mut Client,
     (method, path): (&str, &str),
     header: Option<(&str, &str)>,
     body: &str,
-) -> Option<Exchange> {
+) -> Option<RequestRecord> {
     std::thread::sleep(THINK_TIME);
-    let is_over = client.shared.is_over.load(Ordering::Relaxed);
-    (!is_over).then(|| client.request(method, path, header, body))
+    let is_over = client.shared.is_stopped.load(Ordering::Relaxed);
+    (!is_over).then(|| client.send_with_retries(method, path, header, body))
 }
 
-fn checked_context(answer: &HttpResponse) -> &str {
+fn extract_and_check_context(answer: &HttpResponse) -> &str {
     let context = answer.header("kvd-context");
     assert!(context.len() < CONTEXT_CHARS_MAX, "the context is too long: {answer:?}");
     context
@@ -69,25 +69,31 @@ impl Workload {
     ) {
         for index in [0, 0, 1, 1] {
             let client = client();
-            scope.spawn(move || self.increment(client, index));
+            scope.spawn(move || self.run_increment_loop(client, index));
         }
         let (writer, touchers) = (client(), [client(), client()]);
         scope.spawn(move || self.write_sessions(writer));
-        touchers.into_iter().for_each(|client| _ = scope.spawn(move || self.touch(client)));
+        touchers
+            .into_iter()
+            .for_each(|client| _ = scope.spawn(move || self.run_touch_loop(client)));
     }
 
-    fn increment(&self, mut client: Client, index: usize) {
+    fn run_increment_loop(&self, mut client: Client, index: usize) {
         let (counter, path) = (&self.counters[index], format!("{}/total?add=1&", KEYSPACES[index]));
-        while let Some(add) = send(&mut client, ("POST", &path), None, "") {
-            assert!(matches!(status(&add), None | Some(200)), "{path}: {:?}", add.answer);
-            counter.acknowledged.fetch_add(add.answer.iter().len(), Ordering::Relaxed);
+        while let Some(add) = send_unless_stopped(&mut client, ("POST", &path), None, "") {
+            assert!(
+                matches!(response_status(&add), None | Some(200)),
+                "{path}: {:?}",
+                add.response
+            );
+            counter.acknowledged.fetch_add(add.response.iter().len(), Ordering::Relaxed);
             counter.unknown.fetch_add(add.unknown_attempts, Ordering::Relaxed);
         }
     }
 
     /// Repeatedly refreshes the TTL of the current session, the previous session or a counter,
     /// until the run ends.
-    fn touch(&self, mut client: Client) {
+    fn run_touch_loop(&self, mut client: Client) {
         loop {
             let current = self.current_session.load(Ordering::Relaxed);
             let path = match client.rng.below(8) {
@@ -96,14 +102,16 @@ impl Workload {
                 _ => session_path(current),
             };
             let ttl = Some(("kvd-ttl", "1h"));
-            let Some(touch) = send(&mut client, ("PATCH", &path), ttl, "") else { return };
+            let Some(touch) = send_unless_stopped(&mut client, ("PATCH", &path), ttl, "") else {
+                return;
+            };
             // A put that was retried can leave two values.
             let may_conflict = path.contains("session") && !path.starts_with("newest");
-            match status(&touch) {
+            match response_status(&touch) {
                 Some(204) => _ = self.touches.fetch_add(1, Ordering::Relaxed),
                 Some(409) if may_conflict => {}
                 None | Some(404) => {}
-                Some(_) => panic!("{path}: {:?}", touch.answer),
+                Some(_) => panic!("{path}: {:?}", touch.response),
             }
         }
     }
@@ -113,23 +121,25 @@ impl Workload {
     fn write_sessions(&self, mut client: Client) {
         'sessions: loop {
             let path = session_path(self.current_session.fetch_add(1, Ordering::Relaxed) + 1);
-            let puts = if client.rng.percent(10) { 40 } else { 1 + client.rng.below(4) };
+            let puts = if client.rng.percent_chance(10) { 40 } else { 1 + client.rng.below(4) };
             let values = (0..puts).map(|put| Some(put.to_string()));
-            let writes = values.chain(client.rng.percent(50).then_some(None));
+            let writes = values.chain(client.rng.percent_chance(50).then_some(None));
             let (mut context, mut last) = ("kvc1.".to_owned(), None);
             for value in writes {
                 let method = if value.is_some() { "PUT" } else { "DELETE" };
                 let (header, body) =
                     (("kvd-context", &context[..]), value.as_deref().unwrap_or(""));
-                let Some(write) = send(&mut client, (method, &path), Some(header), body) else {
+                let Some(write) =
+                    send_unless_stopped(&mut client, (method, &path), Some(header), body)
+                else {
                     return;
                 };
-                if write.may_be_applied() {
+                if write.may_have_been_applied() {
                     continue 'sessions;
                 }
-                if let Some(answer) = &write.answer {
-                    assert_eq!(answer.status, 204, "{path}: {}", text(&answer.body));
-                    (context, last) = (checked_context(answer).to_owned(), value);
+                if let Some(answer) = &write.response {
+                    assert_eq!(answer.status, 204, "{path}: {}", to_string_lossy(&answer.body));
+                    (context, last) = (extract_and_check_context(answer).to_owned(), value);
                 }
             }
             self.sessions.lock().unwrap().push((path, last));
@@ -142,10 +152,10 @@ impl Workload {
         for (counter, keyspace) in self.counters.iter().zip(KEYSPACES) {
             let acknowledged = counter.acknowledged.load(Ordering::Relaxed);
             let permitted = acknowledged..=acknowledged + counter.unknown.load(Ordering::Relaxed);
-            let get = observer.get(&format!("{keyspace}/total?r=3&"));
-            assert_eq!(status(&get), Some(200), "{:?}", get.answer);
-            checked_context(get.answer.as_ref().unwrap());
-            let total = number(&get).unwrap();
+            let get = observer.get_with_retries(&format!("{keyspace}/total?r=3&"));
+            assert_eq!(response_status(&get), Some(200), "{:?}", get.response);
+            extract_and_check_context(get.response.as_ref().unwrap());
+            let total = parse_counter_value(&get).unwrap();
             eprintln!("the counter in {keyspace} is {total}; permitted: {permitted:?}");
             assert!(permitted.contains(&total), "{keyspace}: {total} is not in {permitted:?}");
             assert!(acknowledged >= 20, "too few increments succeeded in {keyspace}");
@@ -155,10 +165,10 @@ impl Workload {
         eprintln!("{} sessions, {touches} acknowledged touches", sessions.len());
         assert!(sessions.len() >= 5 && touches >= 20, "too few sessions or touches");
         for (path, last) in sessions.iter() {
-            let answer = observer.get(&format!("{path}r=3&")).answer.unwrap();
-            let found = (answer.status != 404).then(|| text(&answer.body));
+            let answer = observer.get_with_retries(&format!("{path}r=3&")).response.unwrap();
+            let found = (answer.status != 404).then(|| to_string_lossy(&answer.body));
             assert_eq!(&found, last, "{path}");
-            checked_context(&answer);
+            extract_and_check_context(&answer);
         }
     }
 }

@@ -16,9 +16,9 @@ use tests::check::linearizability::{Observation, Step, check_linearizable};
 use tests::http::{Connection, HttpResponse};
 use tests::load::{Load, LoadOptions};
 use tests::net::Net;
-use tests::process::{Cluster, Node, run_ok, text};
-use tests::rng::{Rng, test_seed};
-use tests::topology::{wait_until_healed, wait_until_level_active};
+use tests::process::{Cluster, Node, run_ok, to_string_lossy};
+use tests::rng::{Rng, choose_test_seed};
+use tests::topology::{wait_until_healed, wait_until_protocol_level_active};
 use tests::{check, eventually};
 
 const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
@@ -52,7 +52,7 @@ struct SharedState {
     addresses: Vec<String>,
     began: Instant,
     requests: AtomicUsize,
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
 /// A guard that stops the clients when it is dropped, so that their scoped threads finish even if
@@ -61,22 +61,22 @@ struct StopOnDrop<'a>(&'a SharedState);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.is_over.store(true, Ordering::Relaxed);
+        self.0.is_stopped.store(true, Ordering::Relaxed);
     }
 }
 
 /// The timing and outcome of one request, including its retries.
-struct Exchange {
-    sent: Duration,
-    answered: Duration,
+struct RequestRecord {
+    sent_at: Duration,
+    completed_at: Duration,
     /// The final response, or `None` if no attempt received a definitive one.
-    answer: Option<HttpResponse>,
+    response: Option<HttpResponse>,
     /// The number of attempts with an unknown outcome.
     unknown_attempts: usize,
 }
 
-impl Exchange {
-    fn may_be_applied(&self) -> bool {
+impl RequestRecord {
+    fn may_have_been_applied(&self) -> bool {
         self.unknown_attempts > 0
     }
 }
@@ -94,27 +94,27 @@ impl<'a> Client<'a> {
     fn new(shared: &'a SharedState, seed: u64) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let mut rng = Rng::new(seed);
-        Self { shared, id: rng.bits(), rng, runtime, sequence: 0 }
+        Self { shared, id: rng.next_u64(), rng, runtime, sequence: 0 }
     }
 
     /// Returns the index of the key for the next request, or `None` when the run is over.
     fn next_key(&self) -> Option<usize> {
         let requests = self.shared.requests.fetch_add(1, Ordering::Relaxed);
-        (!self.shared.is_over.load(Ordering::Relaxed)).then_some(requests / REQUESTS_PER_KEY)
+        (!self.shared.is_stopped.load(Ordering::Relaxed)).then_some(requests / REQUESTS_PER_KEY)
     }
 
-    fn request(
+    fn send_with_retries(
         &mut self,
         method: &str,
         path: &str,
         header: Option<(&str, &str)>,
         body: &str,
-    ) -> Exchange {
+    ) -> RequestRecord {
         self.sequence += 1;
-        let id = match self.rng.percent(50) {
+        let id = match self.rng.percent_chance(50) {
             true => format!("{:016x}{:016x}", self.id, self.sequence),
             // Generate a UUIDv7 whose timestamp is the same for all clients.
-            false => format!("0190a5c31f007abcb{:015x}", self.rng.bits() >> 4),
+            false => format!("0190a5c31f007abcb{:015x}", self.rng.next_u64() >> 4),
         };
         let path = format!("/v1/kv/{path}timeout=500ms");
         let (sent, mut unknown_attempts) = (self.shared.began.elapsed(), 0);
@@ -128,8 +128,8 @@ impl<'a> Client<'a> {
                 let open =
                     tokio::time::timeout(Duration::from_millis(700), Connection::open(address));
                 let mut connection = open.await.ok()?.ok()?;
-                let ask = connection.send((method, &path), &headers, body.as_bytes());
-                Some(tokio::time::timeout(Duration::from_millis(700), ask).await)
+                let send = connection.send((method, &path), &headers, body.as_bytes());
+                Some(tokio::time::timeout(Duration::from_millis(700), send).await)
             });
             if let Some(Ok(Ok(answer))) = &attempt {
                 let bytes: usize =
@@ -141,12 +141,22 @@ impl<'a> Client<'a> {
                 Some(Ok(Ok(answer))) if matches!(answer.status, 429 | 503) => {}
                 Some(Ok(Ok(answer))) if answer.status != 504 => {
                     let (answered, answer) = (self.shared.began.elapsed(), Some(answer));
-                    return Exchange { sent, answered, answer, unknown_attempts };
+                    return RequestRecord {
+                        sent_at: sent,
+                        completed_at: answered,
+                        response: answer,
+                        unknown_attempts,
+                    };
                 }
                 Some(_) => unknown_attempts += 1,
             }
         }
-        Exchange { sent, answered: self.shared.began.elapsed(), answer: None, unknown_attempts }
+        RequestRecord {
+            sent_at: sent,
+            completed_at: self.shared.began.elapsed(),
+            response: None,
+            unknown_attempts,
+        }
     }
 
     /// Sends a random mix of gets, deletes, unconditional puts and conditional puts. Each put
@@ -154,7 +164,7 @@ impl<'a> Client<'a> {
     fn run_register_workload(mut self) -> Vec<(usize, Step)> {
         let (mut steps, mut last_read) = (Vec::new(), None::<(usize, u64, String)>);
         while let Some(key) = self.next_key() {
-            let (path, value) = (format!("registers/{key}?"), self.rng.bits());
+            let (path, value) = (format!("registers/{key}?"), self.rng.next_u64());
             let tag = last_read.clone().filter(|(of, ..)| *of == key);
             let (method, header, expected) = match (self.rng.below(6), &tag) {
                 (0 | 1, _) => ("GET", None, None),
@@ -166,79 +176,94 @@ impl<'a> Client<'a> {
                 _ => ("PUT", None, None),
             };
             let body = if method == "PUT" { value.to_string() } else { String::new() };
-            let exchange = self.request(method, &path, header, &body);
+            let exchange = self.send_with_retries(method, &path, header, &body);
             let (if_applied, left) =
                 (expected.map_or(Observation::Any, Observation::Exactly), body.parse().ok());
-            let (found, left) = match &exchange.answer {
-                None if exchange.may_be_applied() && method != "GET" => (if_applied, Some(left)),
+            let (found, left) = match &exchange.response {
+                None if exchange.may_have_been_applied() && method != "GET" => {
+                    (if_applied, Some(left))
+                }
                 None => continue,
                 Some(answer) => match answer.status {
                     200 => {
-                        let read = text(&answer.body).parse().unwrap();
+                        let read = to_string_lossy(&answer.body).parse().unwrap();
                         last_read = Some((key, read, answer.header("etag").to_owned()));
                         (Observation::Exactly(Some(read)), None)
                     }
                     404 => (Observation::Exactly(None), None),
                     204 => (if_applied, Some(left)),
                     412 => (Observation::Not(expected.unwrap()), None),
-                    _ => panic!("unexpected response: {}", text(&answer.body)),
+                    _ => panic!("unexpected response: {}", to_string_lossy(&answer.body)),
                 },
             };
-            let asked = exchange.sent.as_nanos() as u64;
-            let answered = exchange.answer.map(|_| exchange.answered.as_nanos() as u64);
+            let invoked_ns = exchange.sent_at.as_nanos() as u64;
+            let answered = exchange.response.map(|_| exchange.completed_at.as_nanos() as u64);
             steps.push((
                 key,
-                Step { invoked_at: asked, completed_at: answered, observed: found, written: left },
+                Step {
+                    invoked_at: invoked_ns,
+                    completed_at: answered,
+                    observed: found,
+                    written: left,
+                },
             ));
         }
         steps
     }
 
-    fn increment_counters(mut self) -> Vec<(usize, Exchange)> {
+    fn increment_counters(mut self) -> Vec<(usize, RequestRecord)> {
         let mut adds = Vec::new();
         while let Some(key) = self.next_key() {
-            adds.push((key, self.request("POST", &format!("registers/sum{key}?add=1&"), None, "")));
+            adds.push((
+                key,
+                self.send_with_retries("POST", &format!("registers/sum{key}?add=1&"), None, ""),
+            ));
         }
         adds
     }
 
     /// Repeatedly tries to acquire a lock, and returns the successful attempts. The lock is
     /// released only by expiry.
-    fn acquire_locks(mut self) -> Vec<Exchange> {
+    fn acquire_locks(mut self) -> Vec<RequestRecord> {
         let mut acquired = Vec::new();
         while self.next_key().is_some() {
-            let exchange = self.request("PUT", "locks/lock?", Some(("if-none-match", "*")), "held");
-            acquired.extend(Some(exchange).filter(|it| status(it) == Some(204)));
+            let exchange =
+                self.send_with_retries("PUT", "locks/lock?", Some(("if-none-match", "*")), "held");
+            acquired.extend(Some(exchange).filter(|it| response_status(it) == Some(204)));
         }
         acquired
     }
 
-    fn get(&mut self, path: &str) -> Exchange {
-        let attempt = || Some(self.request("GET", path, None, "")).filter(|it| it.answer.is_some());
+    fn get_with_retries(&mut self, path: &str) -> RequestRecord {
+        let attempt = || {
+            Some(self.send_with_retries("GET", path, None, "")).filter(|it| it.response.is_some())
+        };
         eventually("a majority to respond", attempt)
     }
 }
 
-fn status(exchange: &Exchange) -> Option<u16> {
-    exchange.answer.as_ref().map(|answer| answer.status)
+fn response_status(exchange: &RequestRecord) -> Option<u16> {
+    exchange.response.as_ref().map(|answer| answer.status)
 }
 
-fn number(exchange: &Exchange) -> Option<usize> {
-    let answer = exchange.answer.as_ref()?;
-    Some(if answer.status == 404 { 0 } else { text(&answer.body).parse().unwrap() })
+fn parse_counter_value(exchange: &RequestRecord) -> Option<usize> {
+    let answer = exchange.response.as_ref()?;
+    Some(if answer.status == 404 { 0 } else { to_string_lossy(&answer.body).parse().unwrap() })
 }
 
 #[test(long, needs(NETWORK))]
-fn histories_under_faults_keep_the_documented_guarantees() {
+fn documented_guarantees_hold_under_faults() {
     tests::net::with_private_network(|net| {
-        let seed = test_seed();
-        let mut cluster = net.cluster_with(5, |it| it.env.push(("KVD_GC_AFTER", "30s".into())));
+        let seed = choose_test_seed();
+        let mut cluster =
+            net.start_cluster_with(5, |it| it.env.push(("KVD_GC_AFTER", "30s".into())));
         let loads = start_loads(&cluster, seed);
         let addresses = cluster.nodes.iter().map(|node| node.address.clone()).collect();
         let (requests, is_over) = Default::default();
-        let shared = SharedState { addresses, began: Instant::now(), requests, is_over };
+        let shared =
+            SharedState { addresses, began: Instant::now(), requests, is_stopped: is_over };
         let mut rng = Rng::new(seed);
-        let mut client = || Client::new(&shared, rng.bits());
+        let mut client = || Client::new(&shared, rng.next_u64());
         let (mut observer, mut schedule) = (client(), client().rng);
         let workload = convergent::Workload::default();
         let (steps, adds, locks) = std::thread::scope(|scope| {
@@ -250,8 +275,8 @@ fn histories_under_faults_keep_the_documented_guarantees() {
             let stop = StopOnDrop(&shared);
             use Fault::*;
             let faults = [Pause, CutLink, Crash, Pause, Partition, FullRestart].into_iter().cycle();
-            for fault in faults.take(super::run_size("KVD_CONFORMANCE_FAULTS", 6)) {
-                inject(fault, (net, &mut cluster), &mut schedule, &shared);
+            for fault in faults.take(super::run_size_from_env("KVD_CONFORMANCE_FAULTS", 6)) {
+                inject_fault(fault, (net, &mut cluster), &mut schedule, &shared);
             }
             drop(stop);
             (join_all(registers), join_all(adds), join_all(locks))
@@ -285,7 +310,7 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
         run_ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
     }
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
-    wait_until_level_active(cluster);
+    wait_until_protocol_level_active(cluster);
     let load = |(offset, keyspace): (u64, &str)| {
         let options = LoadOptions {
             seed: seed + offset,
@@ -304,7 +329,12 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
     (0..).zip(["default", "strict", "newest"]).map(load).collect()
 }
 
-fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, shared: &SharedState) {
+fn inject_fault(
+    fault: Fault,
+    (net, cluster): (&Net, &mut Cluster),
+    rng: &mut Rng,
+    shared: &SharedState,
+) {
     let let_clients_run = |phases: usize| {
         let enough = shared.requests.load(Ordering::Relaxed) + phases * REQUESTS_PER_PHASE;
         eventually("clients to run", || {
@@ -323,7 +353,7 @@ fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, sha
         Fault::FullRestart => cluster.nodes.iter_mut().for_each(Node::kill),
     }
     // Some faults end before the failure detector notices them, and some outlast it.
-    let_clients_run(if rng.percent(50) { 1 } else { 6 });
+    let_clients_run(if rng.percent_chance(50) { 1 } else { 6 });
     match fault {
         Fault::Pause => cluster.nodes[one].signal(Signal::CONT),
         Fault::CutLink | Fault::Partition => net.heal(),
@@ -350,23 +380,30 @@ fn check_registers(steps: &[(usize, Step)]) {
 
 /// Checks that every acknowledged increment returned a distinct sum, that the sums are consistent
 /// with real-time order, and that no increment was applied more than once.
-fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
+fn check_counters(adds: &[(usize, RequestRecord)], observer: &mut Client) {
     assert!(
-        adds.iter().filter(|(_, add)| add.answer.is_some()).count() >= 20,
+        adds.iter().filter(|(_, add)| add.response.is_some()).count() >= 20,
         "too few increments succeeded"
     );
     for key in adds.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
         let of_key = || adds.iter().filter(|it| it.0 == key).map(|(_, add)| add);
-        let mut acknowledged: Vec<_> = of_key().filter_map(|it| Some((number(it)?, it))).collect();
+        let mut acknowledged: Vec<_> =
+            of_key().filter_map(|it| Some((parse_counter_value(it)?, it))).collect();
         acknowledged.sort_by_key(|(sum, _)| *sum);
         for (at, (sum, add)) in acknowledged.iter().enumerate() {
             for (higher, later) in &acknowledged[at + 1..] {
                 assert!(higher > sum, "counter {key} returned {sum} twice");
-                assert!(later.answered > add.sent, "counter {key} returned {sum} after {higher}");
+                assert!(
+                    later.completed_at > add.sent_at,
+                    "counter {key} returned {sum} after {higher}"
+                );
             }
         }
-        let unknown = of_key().filter(|add| add.answer.is_none() && add.may_be_applied()).count();
-        let total = number(&observer.get(&format!("registers/sum{key}?"))).unwrap();
+        let unknown =
+            of_key().filter(|add| add.response.is_none() && add.may_have_been_applied()).count();
+        let total =
+            parse_counter_value(&observer.get_with_retries(&format!("registers/sum{key}?")))
+                .unwrap();
         let least = acknowledged.last().map_or(0, |(sum, _)| *sum);
         let permitted = least..=acknowledged.len() + unknown;
         assert!(permitted.contains(&total), "counter {key} is {total}, not within {permitted:?}");
@@ -375,19 +412,21 @@ fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
 
 /// Checks that lock acquisitions are at least one TTL apart, and that their revisions increase in
 /// acquisition order.
-fn check_locks(acquired: Vec<Exchange>) {
+fn check_locks(acquired: Vec<RequestRecord>) {
     assert!(acquired.len() >= 3, "the lock was acquired only {} times", acquired.len());
-    let revision = |it: &Exchange| it.answer.as_ref()?.header("kvd-revision").parse::<u64>().ok();
+    let revision =
+        |it: &RequestRecord| it.response.as_ref()?.header("kvd-revision").parse::<u64>().ok();
     for (at, one) in acquired.iter().enumerate() {
         for other in &acquired[at + 1..] {
-            let may_precede = |first: &Exchange, second: &Exchange| {
+            let may_precede = |first: &RequestRecord, second: &RequestRecord| {
                 let revisions = revision(first).zip(revision(second));
-                first.sent + LOCK_TTL <= second.answered && revisions.is_none_or(|(a, b)| a < b)
+                first.sent_at + LOCK_TTL <= second.completed_at
+                    && revisions.is_none_or(|(a, b)| a < b)
             };
             assert!(
                 may_precede(one, other) || may_precede(other, one),
                 "two lock holders: {:?}",
-                [one, other].map(|it| (it.sent, it.answered, revision(it)))
+                [one, other].map(|it| (it.sent_at, it.completed_at, revision(it)))
             );
         }
     }
@@ -397,21 +436,22 @@ fn check_locks(acquired: Vec<Exchange>) {
 fn check_expiry_after_restart(cluster: &mut Cluster, observer: &mut Client) {
     const TTL: Duration = Duration::from_secs(3);
     let put = eventually("the lock to be acquired", || {
-        let put = observer.request("PUT", "locks/last?w=3&", Some(("kvd-ttl", "3s")), "held");
-        Some(put).filter(|put| status(put) == Some(204))
+        let put =
+            observer.send_with_retries("PUT", "locks/last?w=3&", Some(("kvd-ttl", "3s")), "held");
+        Some(put).filter(|put| response_status(put) == Some(204))
     });
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes.iter_mut().for_each(Node::start);
     (0..NODES.len()).for_each(|node| cluster.wait_until_up(node, &NODES));
     let (restarted, mut last_held) = (observer.shared.began.elapsed(), Duration::ZERO);
     let released = eventually("the lock to expire", || {
-        let get = observer.get("locks/last?");
-        if status(&get) == Some(200) {
-            last_held = get.sent;
+        let get = observer.get_with_retries("locks/last?");
+        if response_status(&get) == Some(200) {
+            last_held = get.sent_at;
         }
-        (status(&get) == Some(404)).then_some(get.answered)
+        (response_status(&get) == Some(404)).then_some(get.completed_at)
     });
-    assert!(released >= put.sent + TTL, "the lock expired after {:?}", released - put.sent);
+    assert!(released >= put.sent_at + TTL, "the lock expired after {:?}", released - put.sent_at);
     let held_for = last_held.saturating_sub(restarted);
     assert!(held_for <= TTL + EXPIRY_DELAY_MAX, "still held {held_for:?} after the restart");
 }

@@ -1,6 +1,6 @@
 //! A client that sends requests through nginx and classifies their outcomes.
 
-use crate::api::data_types::fixture::{Reply, now_ms};
+use crate::api::data_types::fixture::{CheckedResponse, now_ms};
 use crate::api::data_types::nginx::ATTEMPTS_HEADER;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,19 +20,19 @@ pub(super) struct Client {
 }
 
 #[derive(Debug)]
-pub(super) struct Exchange {
+pub(super) struct RequestRecord {
     pub(super) sent_ms: u64,
-    pub(super) answered_ms: u64,
+    pub(super) completed_ms: u64,
     /// The response, or `None` if the cluster was unavailable.
-    pub(super) reply: Option<Reply>,
+    pub(super) reply: Option<CheckedResponse>,
     /// Whether an attempt may have reached a node without receiving a definitive response. This
     /// includes the first attempt of a put or delete that nginx retried.
     pub(super) is_in_doubt: bool,
 }
 
-impl Exchange {
+impl RequestRecord {
     pub(super) fn status(&self) -> Option<u16> {
-        self.reply.as_ref().map(Reply::status)
+        self.reply.as_ref().map(CheckedResponse::status)
     }
 }
 
@@ -41,7 +41,7 @@ impl Client {
         Self { address: address.into(), until_ms: until_ms.into(), statuses: Mutex::default() }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_stopped(&self) -> bool {
         now_ms() >= self.until_ms.load(Ordering::Relaxed)
     }
 
@@ -49,7 +49,7 @@ impl Client {
         self.until_ms.store(0, Ordering::Relaxed);
     }
 
-    pub(super) fn statuses(&self) -> BTreeMap<u16, usize> {
+    pub(super) fn status_counts(&self) -> BTreeMap<u16, usize> {
         self.statuses.lock().unwrap().clone()
     }
 
@@ -59,7 +59,7 @@ impl Client {
         (method, path): (&str, &str),
         headers: &[(&str, &str)],
         body: &str,
-    ) -> Exchange {
+    ) -> RequestRecord {
         std::thread::sleep(THINK_TIME);
         let id = proto::format::hex(&random_bytes(16));
         let headers = [headers, &[("kvd-request-id", &id)]].concat();
@@ -75,7 +75,7 @@ impl Client {
         }
         let is_in_doubt = answer.status == 504 || failed.iter().any(|bytes| *bytes > 0);
         let is_definite = !matches!(answer.status, 429 | 502 | 503 | 504);
-        let reply = Some(Reply(answer).expect_small_headers()).filter(|_| is_definite);
-        Exchange { sent_ms, answered_ms, reply, is_in_doubt }
+        let reply = Some(CheckedResponse(answer).expect_small_headers()).filter(|_| is_definite);
+        RequestRecord { sent_ms, completed_ms: answered_ms, reply, is_in_doubt }
     }
 }

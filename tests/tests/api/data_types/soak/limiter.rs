@@ -1,8 +1,8 @@
 //! A fixed-window rate limiter workload in which all clients increment one key. The history is
 //! checked after the run.
 
-use super::client::{Client, Exchange};
-use crate::api::data_types::fixture::ttl;
+use super::client::{Client, RequestRecord};
+use crate::api::data_types::fixture::ttl_header;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
@@ -21,14 +21,15 @@ const EXPIRY_DELAY_MS: u64 = 3 * (5000 + WINDOW_MS);
 /// One call to the rate limiter: an increment, followed by a get that reads the window's expiry
 /// time.
 pub(super) struct LimiterCall {
-    add: Exchange,
-    get: Exchange,
+    add: RequestRecord,
+    get: RequestRecord,
 }
 
-pub(super) fn run(client: &Client, keyspace: &str) -> Vec<LimiterCall> {
+pub(super) fn run_workload(client: &Client, keyspace: &str) -> Vec<LimiterCall> {
     let mut calls = Vec::new();
-    while !client.is_over() {
-        let add = client.send(("POST", &format!("{keyspace}/user?add=1")), &[ttl(WINDOW)], "");
+    while !client.is_stopped() {
+        let add =
+            client.send(("POST", &format!("{keyspace}/user?add=1")), &[ttl_header(WINDOW)], "");
         calls.push(LimiterCall {
             add,
             get: client.send(("GET", &format!("{keyspace}/user")), &[], ""),
@@ -53,9 +54,9 @@ struct IncrementLog {
 impl IncrementLog {
     fn from_calls(clients: &[Vec<LimiterCall>]) -> Self {
         let adds = clients.iter().flatten().map(|call| &call.add);
-        let add = |add: &Exchange| Increment {
+        let add = |add: &RequestRecord| Increment {
             from_ms: add.sent_ms,
-            to_ms: add.answered_ms + if add.is_in_doubt { INDETERMINATE_WINDOW_MS } else { 0 },
+            to_ms: add.completed_ms + if add.is_in_doubt { INDETERMINATE_WINDOW_MS } else { 0 },
             is_acknowledged: add.reply.is_some(),
         };
         let mut sorted: Vec<Increment> =
@@ -65,7 +66,7 @@ impl IncrementLog {
         Self { sorted, longest_ms }
     }
 
-    fn overlapping(&self, times_ms: RangeInclusive<u64>) -> impl Iterator<Item = &Increment> {
+    fn find_overlapping(&self, times_ms: RangeInclusive<u64>) -> impl Iterator<Item = &Increment> {
         let (from_ms, to_ms) = times_ms.into_inner();
         let first = self.sorted.partition_point(|add| add.from_ms + self.longest_ms < from_ms);
         let sent = self.sorted[first..].iter().take_while(move |add| add.from_ms <= to_ms);
@@ -78,24 +79,24 @@ impl IncrementLog {
     /// The bound includes increments that were concurrent with the window's first increment. They
     /// may have started a separate window that was later merged with this one.
     fn max_sum(&self, start_ms: u64, now_ms: u64) -> i64 {
-        let creators = self.overlapping(start_ms..=start_ms);
+        let creators = self.find_overlapping(start_ms..=start_ms);
         let first_ms = creators.map(|add| add.from_ms).min().unwrap_or(start_ms);
-        self.overlapping(first_ms..=now_ms).count() as i64
+        self.find_overlapping(first_ms..=now_ms).count() as i64
     }
 
     /// Returns a lower bound on the sum at `now_ms`, for the window that started at `start_ms`.
     /// Returns `None` if no increment could have started a window at that time.
     fn min_sum(&self, start_ms: u64, now_ms: u64) -> Option<i64> {
-        let created_ms = self.overlapping(start_ms..=start_ms).map(|add| add.to_ms).max()?;
+        let created_ms = self.find_overlapping(start_ms..=start_ms).map(|add| add.to_ms).max()?;
         let is_inside = |add: &&Increment| add.from_ms > created_ms && add.to_ms < now_ms;
-        let inside = self.overlapping(created_ms..=now_ms).filter(is_inside);
+        let inside = self.find_overlapping(created_ms..=now_ms).filter(is_inside);
         Some(1 + inside.filter(|add| add.is_acknowledged).count() as i64)
     }
 }
 
 /// Checks that every observed sum and expiry time is within its bounds, and returns a summary of
 /// the history.
-pub(super) fn check(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> String {
+pub(super) fn check_history(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> String {
     let adds = IncrementLog::from_calls(clients);
     let delay_ms = if is_linearizable { EXPIRY_DELAY_MS } else { 0 };
     let (mut ends, mut exact, mut reads) = (BTreeSet::new(), 0, 0);
@@ -104,8 +105,8 @@ pub(super) fn check(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> Stri
         let (mut end_ms, mut seen) = (0, 0);
         for LimiterCall { add, get } in calls {
             if let Some(reply) = &add.reply {
-                let least = if add.answered_ms < end_ms { seen + 1 } else { 1 };
-                let most = adds.max_sum(add.sent_ms - WINDOW_MS - delay_ms, add.answered_ms);
+                let least = if add.completed_ms < end_ms { seen + 1 } else { 1 };
+                let most = adds.max_sum(add.sent_ms - WINDOW_MS - delay_ms, add.completed_ms);
                 seen = reply.sum();
                 assert!(
                     (least..=most).contains(&seen),
@@ -114,16 +115,17 @@ pub(super) fn check(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> Stri
             }
             let Some(reply) = &get.reply else { continue };
             if reply.status() == 404 {
-                assert!(get.answered_ms >= end_ms, "the window ended before {end_ms}: {get:?}");
+                assert!(get.completed_ms >= end_ms, "the window ended before {end_ms}: {get:?}");
                 continue;
             }
-            let floor = if get.answered_ms < end_ms { seen } else { 1 };
+            let floor = if get.completed_ms < end_ms { seen } else { 1 };
             (end_ms, seen) = (reply.expiry_ms().unwrap(), reply.sum());
             assert!(end_ms + delay_ms >= get.sent_ms, "the window should have ended: {get:?}");
             let least = adds.min_sum(end_ms - WINDOW_MS, get.sent_ms);
-            let least = least.unwrap_or_else(|| panic!("no increment could have started this window: {get:?}"));
+            let least = least
+                .unwrap_or_else(|| panic!("no increment could have started this window: {get:?}"));
             let (least, most) =
-                (least.max(floor), adds.max_sum(end_ms - WINDOW_MS, get.answered_ms));
+                (least.max(floor), adds.max_sum(end_ms - WINDOW_MS, get.completed_ms));
             assert!((least..=most).contains(&seen), "{seen} is not in {least}..={most}: {get:?}");
             ends.insert(end_ms);
             reads += 1;

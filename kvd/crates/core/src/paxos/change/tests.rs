@@ -29,7 +29,7 @@ impl TestRegister {
         applied.outcome
     }
 
-    fn sum(&mut self, change: &Change) -> Result<i64, Outcome> {
+    fn apply_increment(&mut self, change: &Change) -> Result<i64, Outcome> {
         match self.apply(change) {
             Outcome::Added(_, sum) => Ok(sum),
             other => Err(other),
@@ -37,62 +37,70 @@ impl TestRegister {
     }
 }
 
-fn id(client: u64, sequence: u64) -> RequestId {
+fn make_request_id(client: u64, sequence: u64) -> RequestId {
     RequestId(u128::from(client) << 64 | u128::from(sequence))
 }
 
-fn add(request: RequestId) -> Change {
+fn make_increment(request: RequestId) -> Change {
     let operation = Operation::Increment { delta: 1, ends_ms: None };
     Change { request, attempt: Attempt::First, condition: Condition::None, operation }
 }
 
-fn write(request: RequestId, value: Option<&'static str>, condition: Condition) -> Change {
+fn make_write(request: RequestId, value: Option<&'static str>, condition: Condition) -> Change {
     let checksum = crc32fast::hash(value.unwrap_or_default().as_bytes());
     let value = value.map(|text| Value::Plain(text.into()));
     let record = Record { value, request, checksum, rank: None, expires_at_ms: None };
     Change { request, attempt: Attempt::First, condition, operation: Operation::Write(record) }
 }
 
-fn retry(change: &Change) -> Change {
+fn make_retry(change: &Change) -> Change {
     Change { attempt: Attempt::Retry, ..change.clone() }
 }
 
 #[test]
-fn one_busy_client_does_not_evict_the_others() {
+fn busy_client_does_not_evict_requests_of_other_clients() {
     for keeps_history in [false, true] {
         let mut key = TestRegister::new(keeps_history);
-        let first = write(id(1, 1), Some("0"), Condition::None);
+        let first = make_write(make_request_id(1, 1), Some("0"), Condition::None);
         key.apply(&first);
-        (1..=1000).for_each(|sequence| _ = key.apply(&add(id(2 + sequence % 7, sequence))));
-        assert_eq!(key.apply(&retry(&first)), Outcome::Written(SUPERSEDED));
-        assert_eq!(key.apply(&add(id(2, 7))), Outcome::Fenced);
-        assert_eq!(key.sum(&retry(&add(id(2, 1001)))), Ok(1001));
+        (1..=1000).for_each(|sequence| {
+            _ = key.apply(&make_increment(make_request_id(2 + sequence % 7, sequence)))
+        });
+        assert_eq!(key.apply(&make_retry(&first)), Outcome::Written(SUPERSEDED));
+        assert_eq!(key.apply(&make_increment(make_request_id(2, 7))), Outcome::Fenced);
+        assert_eq!(
+            key.apply_increment(&make_retry(&make_increment(make_request_id(2, 1001)))),
+            Ok(1001)
+        );
     }
 }
 
 #[test]
-fn the_most_recent_random_ids_are_recorded() {
+fn history_keeps_most_recent_random_request_ids() {
     let random = |n: u128| RequestId(n.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645));
     let mut key = TestRegister::new(true);
-    (1..=1000).for_each(|n| _ = key.apply(&add(random(n))));
+    (1..=1000).for_each(|n| _ = key.apply(&make_increment(random(n))));
     for n in 1..=1000 {
         let is_recorded = n > 1000 - WRITES_MAX as u128;
         let expected = if is_recorded { Ok(n as i64) } else { Err(Outcome::Evicted) };
-        assert_eq!(key.sum(&retry(&add(random(n)))), expected);
+        assert_eq!(key.apply_increment(&make_retry(&make_increment(random(n)))), expected);
     }
 }
 
 #[test]
-fn the_context_of_a_superseded_retry_matches_nothing() {
+fn superseded_retry_returns_context_that_fails_preconditions() {
     for keeps_history in [false, true] {
         let mut key = TestRegister::new(keeps_history);
-        let first = write(id(0, 1), Some("a"), Condition::None);
+        let first = make_write(make_request_id(0, 1), Some("a"), Condition::None);
         let outcome = key.apply(&first);
-        assert_eq!(key.apply(&retry(&first)), outcome);
-        key.apply(&write(id(2, 1), Some("b"), Condition::None));
-        assert_eq!(key.apply(&retry(&first)), Outcome::Written(SUPERSEDED));
-        let stale =
-            write(id(3, 1), Some("c"), Condition::Unchanged(Clock::from_dots([SUPERSEDED])));
+        assert_eq!(key.apply(&make_retry(&first)), outcome);
+        key.apply(&make_write(make_request_id(2, 1), Some("b"), Condition::None));
+        assert_eq!(key.apply(&make_retry(&first)), Outcome::Written(SUPERSEDED));
+        let stale = make_write(
+            make_request_id(3, 1),
+            Some("c"),
+            Condition::Unchanged(Clock::from_dots([SUPERSEDED])),
+        );
         assert_eq!(key.apply(&stale), Outcome::ConditionFailed);
         assert_eq!(TestRegister::new(keeps_history).apply(&stale), Outcome::ConditionFailed);
     }
@@ -100,28 +108,40 @@ fn the_context_of_a_superseded_retry_matches_nothing() {
 
 #[test]
 fn uuid_v7_ids_from_one_millisecond_are_distinct_requests() {
-    let uuid = |random: u64| id(0x0190_0000_0000_7abc, 1 << 63 | random);
+    let uuid = |random: u64| make_request_id(0x0190_0000_0000_7abc, 1 << 63 | random);
     let mut key = TestRegister::new(true);
-    assert_eq!((key.sum(&add(uuid(9))), key.sum(&add(uuid(3)))), (Ok(1), Ok(2)));
+    assert_eq!(
+        (
+            key.apply_increment(&make_increment(uuid(9))),
+            key.apply_increment(&make_increment(uuid(3)))
+        ),
+        (Ok(1), Ok(2))
+    );
     let mut key = TestRegister::new(false);
-    assert_eq!((key.sum(&add(uuid(9))), key.sum(&add(uuid(3)))), (Ok(1), Err(Outcome::Fenced)));
+    assert_eq!(
+        (
+            key.apply_increment(&make_increment(uuid(9))),
+            key.apply_increment(&make_increment(uuid(3)))
+        ),
+        (Ok(1), Err(Outcome::Fenced))
+    );
 }
 
 #[test]
-fn a_refusal_decided_by_a_retry_outlasts_other_traffic() {
+fn rejection_of_retry_is_not_evicted_by_other_requests() {
     let mut key = TestRegister::new(true);
-    let holder = write(id(1, 1), Some("holder"), Condition::Absent);
-    let contender = write(id(2, 1), Some("contender"), Condition::Absent);
+    let holder = make_write(make_request_id(1, 1), Some("holder"), Condition::Absent);
+    let contender = make_write(make_request_id(2, 1), Some("contender"), Condition::Absent);
     let held = key.apply(&holder);
-    assert_eq!(key.apply(&retry(&contender)), Outcome::ConditionFailed);
+    assert_eq!(key.apply(&make_retry(&contender)), Outcome::ConditionFailed);
     for client in 10..10 + 4 * REFUSALS_MAX as u64 {
         assert_eq!(
-            key.apply(&write(id(client, 1), Some("x"), Condition::Absent)),
+            key.apply(&make_write(make_request_id(client, 1), Some("x"), Condition::Absent)),
             Outcome::ConditionFailed
         );
     }
-    assert_eq!(key.apply(&retry(&holder)), held, "refusals do not evict writes");
-    key.apply(&write(id(1, 2), None, Condition::None));
+    assert_eq!(key.apply(&make_retry(&holder)), held, "refusals do not evict writes");
+    key.apply(&make_write(make_request_id(1, 2), None, Condition::None));
     assert_eq!(
         key.apply(&contender),
         Outcome::ConditionFailed,
@@ -134,90 +154,109 @@ fn a_refusal_decided_by_a_retry_outlasts_other_traffic() {
 fn a_recorded_no_op_does_not_change_the_version() {
     let mut key = TestRegister::new(true);
     let unwritten = Condition::Unchanged(key.register.context());
-    let delete = write(id(1, 1), None, Condition::None);
+    let delete = make_write(make_request_id(1, 1), None, Condition::None);
     assert_eq!(key.apply(&delete), Outcome::Read);
-    assert!(matches!(key.apply(&write(id(2, 1), Some("v"), unwritten)), Outcome::Written(_)));
+    assert!(matches!(
+        key.apply(&make_write(make_request_id(2, 1), Some("v"), unwritten)),
+        Outcome::Written(_)
+    ));
     assert_eq!(key.apply(&delete), Outcome::Written(SUPERSEDED));
     assert!(key.register.value().is_some());
 }
 
 #[test]
-fn a_retry_is_unknown_if_its_history_may_have_been_collected() {
+fn retry_has_unknown_outcome_if_history_may_have_been_collected() {
     let mut key = TestRegister::new(true);
     (key.proposer.now_ms, key.proposer.collected) = (RETRY_WINDOW_MS, Counter::at_ms(5).0);
-    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Outcome::Evicted));
-    assert_eq!(key.sum(&add(id(2, 1))), Ok(1));
+    assert_eq!(
+        key.apply_increment(&make_retry(&make_increment(make_request_id(1, 1)))),
+        Err(Outcome::Evicted)
+    );
+    assert_eq!(key.apply_increment(&make_increment(make_request_id(2, 1))), Ok(1));
     key.proposer.now_ms += 5;
-    assert_eq!(key.sum(&retry(&add(id(3, 1)))), Ok(2));
+    assert_eq!(key.apply_increment(&make_retry(&make_increment(make_request_id(3, 1)))), Ok(2));
 }
 
 #[test]
-fn a_retry_across_the_upgrade_is_not_applied_again() {
+fn retry_after_protocol_upgrade_is_not_applied_twice() {
     let mut key = TestRegister::new(false);
-    assert_eq!((key.sum(&add(id(1, 1))), key.sum(&add(id(2, 1)))), (Ok(1), Ok(2)));
-    key.proposer.keeps_history = true;
-    assert_eq!(key.sum(&retry(&add(id(2, 1)))), Ok(2));
-    assert_eq!(key.sum(&add(id(3, 1))), Ok(3));
     assert_eq!(
-        key.sum(&retry(&add(id(1, 1)))),
+        (
+            key.apply_increment(&make_increment(make_request_id(1, 1))),
+            key.apply_increment(&make_increment(make_request_id(2, 1)))
+        ),
+        (Ok(1), Ok(2))
+    );
+    key.proposer.keeps_history = true;
+    assert_eq!(key.apply_increment(&make_retry(&make_increment(make_request_id(2, 1)))), Ok(2));
+    assert_eq!(key.apply_increment(&make_increment(make_request_id(3, 1))), Ok(3));
+    assert_eq!(
+        key.apply_increment(&make_retry(&make_increment(make_request_id(1, 1)))),
         Err(Outcome::Evicted),
         "the client table should not record the sum"
     );
     key.proposer.keeps_history = false; // a node that has not yet learned of the activation
-    assert_eq!((key.sum(&add(id(4, 1))), key.sum(&add(id(3, 1)))), (Ok(4), Ok(3)));
+    assert_eq!(
+        (
+            key.apply_increment(&make_increment(make_request_id(4, 1))),
+            key.apply_increment(&make_increment(make_request_id(3, 1)))
+        ),
+        (Ok(4), Ok(3))
+    );
 }
 
 #[test]
-fn second_round_is_unknown_only_if_first_may_have_been_evicted() {
+fn reproposal_has_unknown_outcome_only_if_first_proposal_may_be_evicted() {
     for keeps_history in [false, true] {
         let mut before = TestRegister::new(keeps_history);
-        (1..100).for_each(|client| _ = before.apply(&add(id(client, 0))));
+        (1..100).for_each(|client| _ = before.apply(&make_increment(make_request_id(client, 0))));
         // Cover both cases: the first round was decided, and it was not.
         for first in [100, 101] {
             for others in 0..2 * WRITES_MAX as u64 {
                 let mut key = before.clone();
-                (first..101 + others).for_each(|client| _ = key.apply(&add(id(client, 0))));
+                (first..101 + others)
+                    .for_each(|client| _ = key.apply(&make_increment(make_request_id(client, 0))));
                 key.proposer.sent = Some(PriorProposal { after: before.register.last_request() });
-                match key.apply(&add(id(100, 0))) {
+                match key.apply(&make_increment(make_request_id(100, 0))) {
                     Outcome::Evicted if first == 100 && !keeps_history => assert!(others > 0),
                     Outcome::Evicted => assert!(others >= WRITES_MAX as u64),
-                    _ => assert_eq!(integer_value(&key.register), Some(100 + others as i64)),
+                    _ => assert_eq!(read_integer_value(&key.register), Some(100 + others as i64)),
                 }
             }
         }
     }
 }
 
-fn add_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
+fn make_increment_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
     Change {
         operation: Operation::Increment { delta: 1, ends_ms: Some(encode_ttl(ttl_ms)) },
-        ..add(request)
+        ..make_increment(request)
     }
 }
 
-fn put_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
-    let mut put = write(request, Some("100"), Condition::None);
+fn make_put_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
+    let mut put = make_write(request, Some("100"), Condition::None);
     if let Operation::Write(record) = &mut put.operation {
         record.expires_at_ms = Some(encode_ttl(ttl_ms));
     }
     put
 }
 
-fn expire(request: RequestId, origin: Dot) -> Change {
+fn make_expiry(request: RequestId, origin: Dot) -> Change {
     let tombstone = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: None };
     Change {
         operation: Operation::Expire(tombstone),
         condition: Condition::Leased(origin),
-        ..add(request)
+        ..make_increment(request)
     }
 }
 
 #[test]
-fn an_add_restarts_the_ttl_only_below_level_4() {
+fn increment_restarts_ttl_only_below_protocol_level_4() {
     let mut key = TestRegister::new(true);
     let expiry_after_add = |key: &mut TestRegister, now_ms| {
         key.proposer.now_ms = now_ms;
-        key.apply(&add_with_ttl(id(1, now_ms), 1000));
+        key.apply(&make_increment_with_ttl(make_request_id(1, now_ms), 1000));
         key.register.lease().unwrap().expires_at_ms()
     };
     assert_eq!([10, 20].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1010, 1020]);
@@ -230,7 +269,7 @@ fn an_add_restarts_the_ttl_only_below_level_4() {
 /// its index. To simulate delays, expiry proposals and proposers' deadlines may refer to any
 /// current or past lease. The wall clock jumps both forward and backward.
 #[test]
-fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
+fn lease_survives_increments_and_stale_expiry_is_ignored() {
     let step = (0..8_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);
     proptest!(|(steps in prop::collection::vec(step, 1..60))| {
         let mut key = TestRegister::new(true);
@@ -239,7 +278,7 @@ fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
         // The model holds the counter's value and the index of its lease.
         let mut model: Option<(i64, Option<usize>)> = None;
         for (client, (operation, age, ttl_ms, now_ms)) in (1..).zip(steps) {
-            let (request, named) = (id(client, 1), leases.len().checked_sub(1 + age));
+            let (request, named) = (make_request_id(client, 1), leases.len().checked_sub(1 + age));
             let is_named = named.is_some() && model.is_some_and(|(_, lease)| lease == named);
             let origin = named.map(|at| leases[at].origin);
             (key.proposer.now_ms, key.proposer.expired) = (now_ms, None);
@@ -250,28 +289,28 @@ fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
                         model = model.filter(|_| !is_named);
                     }
                     let has_ttl = operation != 1;
-                    let change = if has_ttl { add_with_ttl(request, ttl_ms) } else { add(request) };
+                    let change = if has_ttl { make_increment_with_ttl(request, ttl_ms) } else { make_increment(request) };
                     let (sum, _) = model.get_or_insert((0, has_ttl.then_some(leases.len())));
                     *sum += 1;
-                    prop_assert_eq!(key.sum(&change), Ok(*sum));
+                    prop_assert_eq!(key.apply_increment(&change), Ok(*sum));
                     adds.push((change, *sum));
                 }
                 4 => {
-                    key.apply(&put_with_ttl(request, ttl_ms));
+                    key.apply(&make_put_with_ttl(request, ttl_ms));
                     model = Some((100, Some(leases.len())));
                 }
                 5 => {
-                    key.apply(&expire(request, origin.unwrap_or(UNWRITTEN)));
+                    key.apply(&make_expiry(request, origin.unwrap_or(UNWRITTEN)));
                     model = model.filter(|_| !is_named);
                 }
                 6 => {
-                    key.apply(&write(request, None, Condition::None));
+                    key.apply(&make_write(request, None, Condition::None));
                     model = None;
                 }
                 _ => {
                     key.proposer.expired = origin;
                     if let Some((change, sum)) = adds.iter().rev().nth(age) {
-                        prop_assert_eq!(key.sum(&retry(change)), Ok(*sum));
+                        prop_assert_eq!(key.apply_increment(&make_retry(change)), Ok(*sum));
                     }
                 }
             }

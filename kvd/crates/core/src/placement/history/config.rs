@@ -101,7 +101,7 @@ pub type KeyspacePartition = (KeyspaceId, u32);
 /// The result of comparing a coordinator's view of a partition's replica configs with this node's
 /// view.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Coverage {
+pub enum ConfigCoverage {
     /// The coordinator's view includes every active config.
     Known,
     /// The coordinator is missing an active config, or uses one that is no longer active.
@@ -180,7 +180,7 @@ impl History {
             config.lost = config.members.iter().copied().filter(|it| self.is_lost(*it)).collect();
             return (vec![config], vec![Some(0); self.layouts.len()]);
         }
-        let (configs, of_layout) = self.lineage(keyspace, token);
+        let (configs, of_layout) = self.compute_config_lineage(keyspace, token);
         let configs = self.apply_marks(configs, &of_layout, keyspace, token);
         (configs, of_layout)
     }
@@ -196,7 +196,8 @@ impl History {
             let same = |it: &Keyspace| (it.n, it.r, it.w) == (policy.n, policy.r, policy.w);
             below & 1 == 1 && theirs.is_some_and(same) && {
                 let theirs = layout.row(policy.n, layout.partition_of(token));
-                uids(first, slots).all(|uid| uids(layout, theirs).any(|it| it == uid))
+                slots_to_uids(first, slots)
+                    .all(|uid| slots_to_uids(layout, theirs).any(|it| it == uid))
             }
         };
         let all_keep_it = others.iter().zip(&self.predecessors[1..]).all(is_kept);
@@ -205,7 +206,7 @@ impl History {
 
     /// Computes the replica configs for a token and the index of the config that each layout uses.
     /// The nodes' transition marks are not applied.
-    fn lineage(
+    fn compute_config_lineage(
         &self,
         keyspace: KeyspaceId,
         token: Token,
@@ -228,7 +229,7 @@ impl History {
             let kept = only.filter(|only| configs[*only].matches_layout(layout, policy, slots));
             of_layout.push(Some(kept.unwrap_or(configs.len())));
             if kept.is_none() {
-                let below = transitive_predecessors(&configs, all);
+                let below = compute_transitive_predecessors(&configs, all);
                 configs.push(ReplicaConfig::new(layout, policy, slots, below));
             }
         }
@@ -296,7 +297,7 @@ impl History {
         if let Some(config) = self.single_config(keyspace, token) {
             return Some(config.origin);
         }
-        let (configs, of_layout) = self.lineage(keyspace, token);
+        let (configs, of_layout) = self.compute_config_lineage(keyspace, token);
         Some(configs[of_layout[at]?].origin)
     }
 
@@ -314,12 +315,16 @@ impl History {
         (theirs, sets): (LayoutId, &[LayoutId]),
         keyspace: KeyspaceId,
         token: Token,
-    ) -> Coverage {
+    ) -> ConfigCoverage {
         if self.is_settled() && theirs == self.head().id() {
-            return Coverage::Known;
+            return ConfigCoverage::Known;
         }
         let Some(at) = self.position(theirs) else {
-            return if self.is_past(theirs) { Coverage::Stale } else { Coverage::Ahead };
+            return if self.is_past(theirs) {
+                ConfigCoverage::Stale
+            } else {
+                ConfigCoverage::Ahead
+            };
         };
         let ancestry = self.ancestry(at);
         let known = |config: &ReplicaConfig| {
@@ -330,7 +335,7 @@ impl History {
         };
         let active = self.configs(keyspace, token);
         let mut active = active.iter().filter(|config| !config.is_retired);
-        if active.all(known) { Coverage::Known } else { Coverage::Stale }
+        if active.all(known) { ConfigCoverage::Known } else { ConfigCoverage::Stale }
     }
 
     /// Returns the layout at index `at` and its ancestors, as a bit set.
@@ -358,17 +363,19 @@ impl History {
         under: LayoutId,
         keyspace: KeyspaceId,
         token: Token,
-    ) -> Coverage {
+    ) -> ConfigCoverage {
         if self.layouts.len() == 1 && under == self.head().id() {
-            return Coverage::Known;
+            return ConfigCoverage::Known;
         }
         if self.position(under).is_none() {
-            return if self.is_past(under) { Coverage::Stale } else { Coverage::Ahead };
+            return if self.is_past(under) { ConfigCoverage::Stale } else { ConfigCoverage::Ahead };
         }
         match self.config_at(under, keyspace, token) {
-            Some(config) if config.is_retired || config.closed.contains(&me) => Coverage::Stale,
-            Some(_) => Coverage::Known,
-            None => Coverage::Stale,
+            Some(config) if config.is_retired || config.closed.contains(&me) => {
+                ConfigCoverage::Stale
+            }
+            Some(_) => ConfigCoverage::Known,
+            None => ConfigCoverage::Stale,
         }
     }
 
@@ -382,10 +389,10 @@ impl History {
         (origin, under): (LayoutId, LayoutId),
         keyspace: KeyspaceId,
         token: Token,
-    ) -> Coverage {
-        match self.knows_layout(origin) {
+    ) -> ConfigCoverage {
+        match self.contains_layout(origin) {
             true => self.check_read(me, under, keyspace, token),
-            false => Coverage::Ahead,
+            false => ConfigCoverage::Ahead,
         }
     }
 
@@ -415,7 +422,7 @@ impl History {
                     continue;
                 }
                 let place = (keyspace, partition, self.partition_bits());
-                tasks.extend(sync_task(me, place, configs, at));
+                tasks.extend(build_sync_task(me, place, configs, at));
             }
         });
         tasks
@@ -518,7 +525,7 @@ impl History {
     /// but `me` is not a replica in any active config. Such a node may be about to drop any data
     /// that it receives for the key, unless the data arrives in a write that lists its replica
     /// sets.
-    pub fn is_foreign(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
+    pub fn is_foreign_key(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
         let configs = self.configs(keyspace, token);
         let has_part = |config: &ReplicaConfig| !config.is_retired && config.members.contains(&me);
         !configs.is_empty() && !configs.iter().any(has_part)
@@ -564,7 +571,7 @@ impl History {
             let is_open = |part: &KeyspacePartition| {
                 let token = Token::range(part.1, self.partition_bits()).0;
                 self.single_config(part.0, token).is_none()
-                    && self.lineage(part.0, token).0.len() > 1
+                    && self.compute_config_lineage(part.0, token).0.len() > 1
             };
             self.all_partitions().filter(is_open).collect()
         })
@@ -624,7 +631,7 @@ impl History {
                 let mark =
                     TransitionMark { synced: PartitionSet::default(), closed: mark.closed.clone() };
                 if !mark.closed.is_empty() {
-                    out.put((*layout, *keyspace, *uid), &mark);
+                    out.merge_mark((*layout, *keyspace, *uid), &mark);
                 }
                 continue;
             }
@@ -656,7 +663,7 @@ impl History {
         for ((layout, keyspace, uid), mark) in self.marks.iter() {
             let at = self.position(*layout);
             if at.is_none_or(|at| gone >> at & 1 == 0) {
-                out.put((*layout, *keyspace, *uid), mark);
+                out.merge_mark((*layout, *keyspace, *uid), mark);
                 continue;
             }
             // Keep a mark only for partitions in which its config survives.
@@ -683,7 +690,7 @@ impl History {
 }
 
 /// Returns the IDs of the members in the given slots of a layout.
-fn uids(layout: &Layout, slots: &[u16]) -> impl Iterator<Item = Uid> {
+fn slots_to_uids(layout: &Layout, slots: &[u16]) -> impl Iterator<Item = Uid> {
     slots.iter().map(|slot| layout.members()[usize::from(*slot)].uid)
 }
 
@@ -704,7 +711,7 @@ fn insert_marks(
 /// Builds the sync task of node `me` for the config at index `at`. The source is the newest
 /// readable config that has enough remaining replicas, chosen from the target config and its
 /// predecessors.
-fn sync_task(
+fn build_sync_task(
     me: Uid,
     (keyspace, partition, bits): (KeyspaceId, u32, u32),
     configs: &[ReplicaConfig],
@@ -747,7 +754,7 @@ fn sync_task(
     })
 }
 
-fn transitive_predecessors(configs: &[ReplicaConfig], all: BitSet) -> BitSet {
+fn compute_transitive_predecessors(configs: &[ReplicaConfig], all: BitSet) -> BitSet {
     let under = (0..configs.len()).filter(|one| all >> one & 1 == 1);
     under.fold(all, |below, one| below | configs[one].predecessors)
 }
@@ -756,7 +763,7 @@ impl ReplicaConfig {
     fn new(layout: &Arc<Layout>, policy: &Keyspace, slots: &[u16], below: BitSet) -> Self {
         Self {
             origin: layout.id(),
-            members: uids(layout, slots).collect(),
+            members: slots_to_uids(layout, slots).collect(),
             r: policy.r,
             w: policy.w,
             synced: Vec::new(),
@@ -774,6 +781,6 @@ impl ReplicaConfig {
     fn matches_layout(&self, layout: &Layout, policy: &Keyspace, slots: &[u16]) -> bool {
         (self.r, self.w) == (policy.r, policy.w)
             && self.members.len() == slots.len()
-            && uids(layout, slots).all(|uid| self.members.contains(&uid))
+            && slots_to_uids(layout, slots).all(|uid| self.members.contains(&uid))
     }
 }

@@ -136,7 +136,7 @@ impl TransitionMarks {
     }
 
     /// Merges a mark into the one stored for `key`.
-    pub fn put(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &TransitionMark) {
+    pub fn merge_mark(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &TransitionMark) {
         let ours = self.all.entry(key).or_default();
         ours.synced.merge(&mark.synced);
         ours.closed.merge(&mark.closed);
@@ -148,11 +148,11 @@ impl TransitionMarks {
         &self,
         (layout, keyspace): (LayoutId, KeyspaceId),
         (bits, partition): (u32, u32),
-        which: impl Fn(&TransitionMark) -> &PartitionSet,
+        select: impl Fn(&TransitionMark) -> &PartitionSet,
     ) -> Vec<Uid> {
         let range = (layout, keyspace, Uid(0))..=(layout, keyspace, Uid(u128::MAX));
         let marked =
-            self.all.range(range).filter(|(_, mark)| which(mark).contains(bits, partition));
+            self.all.range(range).filter(|(_, mark)| select(mark).contains(bits, partition));
         marked.map(|((.., uid), _)| *uid).collect()
     }
 
@@ -175,6 +175,6 @@ impl TransitionMarks {
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
-        other.all.iter().for_each(|(key, mark)| self.put(*key, mark));
+        other.all.iter().for_each(|(key, mark)| self.merge_mark(*key, mark));
     }
 }

@@ -100,7 +100,10 @@ impl TransitionProgress {
 impl History {
     /// Returns the transition progress of each active layout, in layout order. `fetched` returns
     /// the number of partition copies that a node has reported as fetched for a layout.
-    pub fn progress(&self, fetched: impl Fn(LayoutId, Uid) -> f64) -> Vec<TransitionProgress> {
+    pub fn compute_progress(
+        &self,
+        fetched: impl Fn(LayoutId, Uid) -> f64,
+    ) -> Vec<TransitionProgress> {
         let mut all = vec![TransitionProgress::default(); self.layouts.len()];
         self.for_each_in_transition(|_, _, configs| {
             for config in configs.iter().filter(|config| !config.is_initial()) {

@@ -3,35 +3,36 @@
 use super::*;
 use crate::id::KeyspaceId;
 use crate::placement::layout::Change;
-use crate::placement::layout::samples::{keyspace, layout, members};
+use crate::placement::layout::samples::{sample_keyspace, sample_layout, sample_members};
 use proptest::prelude::*;
 use proto_base::token::Token;
 
-fn default_id() -> KeyspaceId {
+fn default_keyspace_id() -> KeyspaceId {
     KeyspaceId::from_name("default")
 }
 
 /// Returns a three-node cluster and a fourth node that has not joined yet.
-fn cluster_and_new_member() -> (History, Member) {
-    let first = layout(&[1, 1, 1], 1);
-    let mut fourth = members(&[1; 4], 1, 0);
+fn make_cluster_and_new_member() -> (History, Member) {
+    let first = sample_layout(&[1, 1, 1], 1);
+    let mut fourth = sample_members(&[1; 4], 1, 0);
     fourth.retain(|member| first.member(member.uid).is_none());
     (History::new(first), fourth.remove(0))
 }
 
-fn child(history: &History, change: Change) -> Layout {
+fn make_child_layout(history: &History, change: Change) -> Layout {
     history.head().with_changes(&[change], Vec::new(), None).unwrap()
 }
 
 /// Performs every transition step available to `me`, assuming that all synchronization succeeds.
-fn run_steps(history: &History, me: Uid) -> History {
+fn run_transition_steps(history: &History, me: Uid) -> History {
     let tasks = history.sync_tasks(me);
     let mut next = history.with_synced(me, &tasks);
     if let Some(closed) = next.with_closed(me) {
         next = closed;
     }
     if next.head().member(me).is_none() && next.acknowledged().get(&me) != Some(&next.head().id()) {
-        let open = (0..1 << next.partition_bits()).any(|p| next.is_replica_of(me, default_id(), p));
+        let open = (0..1 << next.partition_bits())
+            .any(|p| next.is_replica_of(me, default_keyspace_id(), p));
         if !open {
             next = next.with_handoff_complete(me);
         }
@@ -44,7 +45,7 @@ fn run_to_completion(mut history: History) -> History {
     for _ in 0..8 {
         let everybody: Vec<Uid> = history.members().iter().map(|member| member.uid).collect();
         for me in everybody {
-            history = run_steps(&history, me);
+            history = run_transition_steps(&history, me);
         }
     }
     history
@@ -52,41 +53,50 @@ fn run_to_completion(mut history: History) -> History {
 
 #[test]
 fn adding_a_node_goes_through_learn_sync_flip_and_close() {
-    let (first, fourth) = cluster_and_new_member();
-    let next = first.with_child(child(&first, Change::Add(fourth.clone()))).unwrap();
+    let (first, fourth) = make_cluster_and_new_member();
+    let next = first.with_child(make_child_layout(&first, Change::Add(fourth.clone()))).unwrap();
     assert_eq!(next.layouts().len(), 2);
     let token = (0..256).map(|p| Token::range(p, 8).0);
-    let moved = token.clone().find(|token| next.configs(default_id(), *token).len() == 2);
+    let moved = token.clone().find(|token| next.configs(default_keyspace_id(), *token).len() == 2);
     let moved = moved.expect("the fourth node should receive a partition");
-    let kept = token.clone().find(|token| next.configs(default_id(), *token).len() == 1);
+    let kept = token.clone().find(|token| next.configs(default_keyspace_id(), *token).len() == 1);
     let kept = kept.expect("some partition should keep its replicas");
 
     // Learn: a coordinator that does not know the new layout cannot write to the partitions that
     // move.
     let old = first.head().id();
-    assert_eq!(next.check_write((old, &[]), default_id(), moved), Coverage::Stale);
-    assert_eq!(next.check_write((old, &[]), default_id(), kept), Coverage::Known);
-    assert_eq!(first.check_write((next.head().id(), &[]), default_id(), kept), Coverage::Ahead);
+    assert_eq!(next.check_write((old, &[]), default_keyspace_id(), moved), ConfigCoverage::Stale);
+    assert_eq!(next.check_write((old, &[]), default_keyspace_id(), kept), ConfigCoverage::Known);
+    assert_eq!(
+        first.check_write((next.head().id(), &[]), default_keyspace_id(), kept),
+        ConfigCoverage::Ahead
+    );
 
     // Sync: the fourth node must synchronize with two of the three old replicas.
     let tasks = next.sync_tasks(fourth.uid);
     let task = tasks.iter().find(|task| Token::range(task.partition, 8).0 == moved).unwrap();
     assert_eq!((task.needed, task.candidates.len(), task.is_new), (2, 3, true));
     assert_eq!((task.origin, task.source_layout), (next.head().id(), old));
-    let new = |history: &History| history.configs(default_id(), moved)[1].clone();
+    let new = |history: &History| history.configs(default_keyspace_id(), moved)[1].clone();
     let once = next.with_synced(fourth.uid, &tasks);
     assert!(!new(&once).is_readable, "one synced replica should not satisfy W=2");
 
     // Flip.
     let kept_by = new(&once).members.iter().copied().find(|uid| *uid != fourth.uid).unwrap();
     let twice = once.with_synced(kept_by, &once.sync_tasks(kept_by));
-    assert!(new(&twice).is_readable && !twice.configs(default_id(), moved)[0].is_retired);
+    assert!(new(&twice).is_readable && !twice.configs(default_keyspace_id(), moved)[0].is_retired);
 
     // Close: the replicas of the old set close it.
     let closed = twice.with_closed(kept_by).unwrap();
-    assert_eq!(closed.check_read(kept_by, old, default_id(), moved), Coverage::Stale);
+    assert_eq!(
+        closed.check_read(kept_by, old, default_keyspace_id(), moved),
+        ConfigCoverage::Stale
+    );
     let new_id = next.head().id();
-    assert_eq!(closed.check_read(kept_by, new_id, default_id(), moved), Coverage::Known);
+    assert_eq!(
+        closed.check_read(kept_by, new_id, default_keyspace_id(), moved),
+        ConfigCoverage::Known
+    );
     let acknowledged = closed.with_closed(fourth.uid).unwrap();
     assert_eq!(
         acknowledged.marks(),
@@ -98,7 +108,7 @@ fn adding_a_node_goes_through_learn_sync_flip_and_close() {
     let leaver = leaver.find(|uid| !new(&twice).members.contains(uid)).unwrap();
     let closed = closed.with_closed(leaver).unwrap();
     assert!(
-        closed.configs(default_id(), moved)[0].is_retired,
+        closed.configs(default_keyspace_id(), moved)[0].is_retired,
         "two closed replicas should retire a config with W=2"
     );
 
@@ -107,17 +117,17 @@ fn adding_a_node_goes_through_learn_sync_flip_and_close() {
     assert!(end.is_settled());
     assert_eq!(end.head().id(), new_id);
     assert_eq!(end.settled()[&new_id].past[0].id, old);
-    assert!(end.marks().is_empty() && end.knows_layout(old));
-    assert_eq!(end.check_write((old, &[]), default_id(), kept), Coverage::Stale);
+    assert!(end.marks().is_empty() && end.contains_layout(old));
+    assert_eq!(end.check_write((old, &[]), default_keyspace_id(), kept), ConfigCoverage::Stale);
 }
 
 #[test]
 fn quorum_change_uses_the_same_transition_as_a_replica_change() {
-    let first = History::new(layout(&[1, 1, 1], 1));
+    let first = History::new(sample_layout(&[1, 1, 1], 1));
     let mut tuned = first.head().keyspace("default").unwrap().clone();
     (tuned.r, tuned.w) = (1, 3);
-    let next = first.with_child(child(&first, Change::SetKeyspace(tuned))).unwrap();
-    let configs = next.configs(default_id(), Token(0));
+    let next = first.with_child(make_child_layout(&first, Change::SetKeyspace(tuned))).unwrap();
+    let configs = next.configs(default_keyspace_id(), Token(0));
     assert_eq!(configs.len(), 2);
     assert_eq!((configs[0].r, configs[0].w, configs[1].r, configs[1].w), (2, 2, 1, 3));
     assert!(configs[0].is_readable && !configs[1].is_readable);
@@ -130,10 +140,11 @@ fn quorum_change_uses_the_same_transition_as_a_replica_change() {
 
 #[test]
 fn transition_waits_for_leaving_nodes_but_not_lost_ones() {
-    let first = History::new(layout(&[1, 1, 1, 1], 1));
+    let first = History::new(sample_layout(&[1, 1, 1, 1], 1));
     let removed_uid = first.head().members()[1].uid;
-    let next =
-        first.with_child(child(&first, Change::Remove { uid: removed_uid, lost: false })).unwrap();
+    let next = first
+        .with_child(make_child_layout(&first, Change::Remove { uid: removed_uid, lost: false }))
+        .unwrap();
     assert_eq!(
         next.members().len(),
         4,
@@ -142,35 +153,37 @@ fn transition_waits_for_leaving_nodes_but_not_lost_ones() {
     let mut others = next.clone();
     for _ in 0..4 {
         for member in others.members().iter().filter(|member| member.uid != removed_uid) {
-            others = run_steps(&others, member.uid);
+            others = run_transition_steps(&others, member.uid);
         }
     }
     assert!(!others.is_settled());
     let end = run_to_completion(others);
     assert!(end.is_settled() && end.members().len() == 3);
 
-    let lost =
-        first.with_child(child(&first, Change::Remove { uid: removed_uid, lost: true })).unwrap();
+    let lost = first
+        .with_child(make_child_layout(&first, Change::Remove { uid: removed_uid, lost: true }))
+        .unwrap();
     assert_eq!(lost.members().len(), 3);
     assert!(run_to_completion(lost).is_settled());
 
     // The node dies while it is leaving gracefully.
-    let died =
-        next.with_child(child(&next, Change::Remove { uid: removed_uid, lost: true })).unwrap();
+    let died = next
+        .with_child(make_child_layout(&next, Change::Remove { uid: removed_uid, lost: true }))
+        .unwrap();
     let mut others = died;
     for _ in 0..4 {
         for member in others.members() {
-            others = run_steps(&others, member.uid);
+            others = run_transition_steps(&others, member.uid);
         }
     }
     assert!(others.is_settled());
 }
 
 #[test]
-fn histories_from_both_sides_of_a_split_merge() {
-    let (first, fourth) = cluster_and_new_member();
-    let left = first.with_child(child(&first, Change::Add(fourth))).unwrap();
-    let right = child(&first, Change::CreateKeyspace(keyspace("k", 2)));
+fn histories_merge_after_network_partition() {
+    let (first, fourth) = make_cluster_and_new_member();
+    let left = first.with_child(make_child_layout(&first, Change::Add(fourth))).unwrap();
+    let right = make_child_layout(&first, Change::CreateKeyspace(sample_keyspace("k", 2)));
     let right = first.with_child(right).unwrap();
     let both = left.merge(&right).unwrap();
     assert_eq!(both, right.merge(&left).unwrap());
@@ -189,38 +202,38 @@ fn histories_from_both_sides_of_a_split_merge() {
 
 #[test]
 fn merge_does_not_reactivate_configs_retired_by_one_side() {
-    let (first, fourth) = cluster_and_new_member();
-    let settled = first.with_child(child(&first, Change::Add(fourth.clone()))).unwrap();
+    let (first, fourth) = make_cluster_and_new_member();
+    let settled = first.with_child(make_child_layout(&first, Change::Add(fourth.clone()))).unwrap();
     let settled = run_to_completion(settled);
     assert!(settled.is_settled());
-    let other = child(&first, Change::CreateKeyspace(keyspace("k", 2)));
+    let other = make_child_layout(&first, Change::CreateKeyspace(sample_keyspace("k", 2)));
     let other = first.with_child(other).unwrap();
     let both = settled.merge(&other).unwrap();
     assert_eq!(both, other.merge(&settled).unwrap());
     // In partitions that moved to the fourth node, the first config is retired although the other
     // side never saw that change.
-    let moved = (0..256)
-        .map(|p| Token::range(p, 8).0)
-        .find(|token| settled.configs(default_id(), *token)[0].members.contains(&fourth.uid));
-    let configs = both.configs(default_id(), moved.unwrap());
+    let moved = (0..256).map(|p| Token::range(p, 8).0).find(|token| {
+        settled.configs(default_keyspace_id(), *token)[0].members.contains(&fourth.uid)
+    });
+    let configs = both.configs(default_keyspace_id(), moved.unwrap());
     assert!(configs[0].is_retired && !configs[0].members.contains(&fourth.uid));
     assert!(configs[1].is_readable && !configs[1].is_retired);
     assert!(run_to_completion(both).is_settled());
 }
 
 #[test]
-fn a_layout_settles_only_once_every_member_knows_it() {
-    let (first, fourth) = cluster_and_new_member();
-    let change = || Change::CreateKeyspace(keyspace("k", 2));
-    let one = first.with_child(child(&first, change())).unwrap();
+fn layout_settles_only_after_every_member_acknowledges_it() {
+    let (first, fourth) = make_cluster_and_new_member();
+    let change = || Change::CreateKeyspace(sample_keyspace("k", 2));
+    let one = first.with_child(make_child_layout(&first, change())).unwrap();
     let me = one.head().members()[0].uid;
-    let acknowledged = run_steps(&one, me);
+    let acknowledged = run_transition_steps(&one, me);
     assert!(!acknowledged.is_settled(), "another node may be making a concurrent change");
     // The other nodes do make one, and they close configs that the first change keeps.
-    let mut other = first.with_child(child(&first, Change::Add(fourth))).unwrap();
+    let mut other = first.with_child(make_child_layout(&first, Change::Add(fourth))).unwrap();
     for _ in 0..8 {
         for member in other.members().iter().filter(|member| member.uid != me) {
-            other = run_steps(&other, member.uid);
+            other = run_transition_steps(&other, member.uid);
         }
     }
     assert!(!other.is_settled());
@@ -238,10 +251,10 @@ fn a_layout_settles_only_once_every_member_knows_it() {
 fn later_layout_acknowledgement_wins() {
     // The same changes are merged in different orders, so the later layout need not have the
     // greater ID.
-    let first = History::new(layout(&[1, 1, 1, 1], 1));
+    let first = History::new(sample_layout(&[1, 1, 1, 1], 1));
     let side = |name: &str| {
-        let change = Change::CreateKeyspace(keyspace(name, 2));
-        first.with_child(child(&first, change)).unwrap()
+        let change = Change::CreateKeyspace(sample_keyspace(name, 2));
+        first.with_child(make_child_layout(&first, change)).unwrap()
     };
     let me = first.head().members()[0].uid;
     for names in ["abc", "def", "ghi", "jkl", "mno", "pqr"] {
@@ -255,11 +268,13 @@ fn later_layout_acknowledgement_wins() {
 
 /// Returns three histories: a base, a merge of two concurrent changes, and a merge of three
 /// concurrent changes. The three-way merge is created without seeing the two-way merge.
-fn overlapping_merges() -> (History, History, History) {
-    let first = History::new(layout(&[1; 5], 1));
-    let mut more = members(&[1; 8], 1, 0);
+fn make_overlapping_merges() -> (History, History, History) {
+    let first = History::new(sample_layout(&[1; 5], 1));
+    let mut more = sample_members(&[1; 8], 1, 0);
     more.retain(|member| first.head().member(member.uid).is_none());
-    let side = |at: usize| first.with_child(child(&first, Change::Add(more[at].clone()))).unwrap();
+    let side = |at: usize| {
+        first.with_child(make_child_layout(&first, Change::Add(more[at].clone()))).unwrap()
+    };
     let (one, two, three) = (side(0), side(1), side(2));
     let less = one.merge(&two).unwrap();
     let all = three.merge(&two).unwrap().merge(&one).unwrap();
@@ -267,35 +282,42 @@ fn overlapping_merges() -> (History, History, History) {
 }
 
 #[test]
-fn knowing_a_larger_merge_does_not_imply_knowing_a_smaller_one() {
-    let (first, less, all) = overlapping_merges();
-    assert!(!all.knows_layout(less.head().id()));
+fn coordinator_missing_an_intermediate_merge_is_stale() {
+    let (first, less, all) = make_overlapping_merges();
+    assert!(!all.contains_layout(less.head().id()));
     let replica = less.merge(&all).unwrap();
     assert_eq!(replica.head().id(), all.head().id());
     let me = first.head().members()[0].uid;
     let mut missed = 0;
     for token in (0..256).map(|p| Token::range(p, 8).0) {
-        let received = all.configs(default_id(), token);
-        let open = replica.configs(default_id(), token);
+        let received = all.configs(default_keyspace_id(), token);
+        let open = replica.configs(default_keyspace_id(), token);
         let is_received =
             |config: &ReplicaConfig| received.iter().any(|it| it.origin == config.origin);
         if open.iter().any(|config| !config.is_retired && !is_received(config)) {
             missed += 1;
-            let covers = replica.check_write((all.head().id(), &[]), default_id(), token);
-            assert_eq!(covers, Coverage::Stale);
+            let covers = replica.check_write((all.head().id(), &[]), default_keyspace_id(), token);
+            assert_eq!(covers, ConfigCoverage::Stale);
             // A node also cannot be a sync source for a config that it does not know.
             let origin = open.iter().find(|config| !is_received(config)).unwrap().origin;
             let may = |history: &History, under: &ReplicaConfig| {
-                history.check_sync_source(me, (origin, under.origin), default_id(), token)
+                history.check_sync_source(me, (origin, under.origin), default_keyspace_id(), token)
             };
-            assert_eq!(may(&all, &received[0]), Coverage::Ahead);
-            assert_eq!(may(&replica, &open[0]), Coverage::Known);
+            assert_eq!(may(&all, &received[0]), ConfigCoverage::Ahead);
+            assert_eq!(may(&replica, &open[0]), ConfigCoverage::Known);
             // A coordinator that knows the configs lists them in its write, because its newest
             // layout alone does not prove that.
-            let parties =
-                crate::placement::preference::replica_sets(&replica, default_id(), token, None);
+            let parties = crate::placement::preference::compute_replica_sets(
+                &replica,
+                default_keyspace_id(),
+                token,
+                None,
+            );
             let known = (replica.head().id(), &parties.unwrap().origins[..]);
-            assert_eq!(replica.check_write(known, default_id(), token), Coverage::Known);
+            assert_eq!(
+                replica.check_write(known, default_keyspace_id(), token),
+                ConfigCoverage::Known
+            );
         }
     }
     assert!(missed > 0, "the smaller merge should have its own config for some partition");
@@ -303,7 +325,7 @@ fn knowing_a_larger_merge_does_not_imply_knowing_a_smaller_one() {
 
 #[test]
 fn sync_is_recorded_under_the_current_config_origin() {
-    let (_, less, all) = overlapping_merges();
+    let (_, less, all) = make_overlapping_merges();
     let mut renamed = 0;
     for member in all.head().members() {
         // The node starts synchronizing before it learns of the smaller merge and finishes
@@ -324,25 +346,26 @@ fn sync_is_recorded_under_the_current_config_origin() {
 }
 
 #[test]
-fn a_copy_of_a_lost_replica_does_not_make_a_config_readable() {
-    let mut tuned = keyspace("default", 3);
+fn losing_a_synced_replica_does_not_make_config_readable() {
+    let mut tuned = sample_keyspace("default", 3);
     (tuned.r, tuned.w) = (1, 3);
     let default = crate::placement::layout::Keyspace { name: "default".into(), ..tuned };
-    let first = Layout::genesis("test", members(&[1; 5], 1, 0), default).unwrap();
-    let mut more = members(&[1; 6], 1, 0);
+    let first = Layout::genesis("test", sample_members(&[1; 5], 1, 0), default).unwrap();
+    let mut more = sample_members(&[1; 6], 1, 0);
     more.retain(|member| first.member(member.uid).is_none());
     let first = History::new(first);
-    let next = first.with_child(child(&first, Change::Add(more.remove(0)))).unwrap();
+    let next = first.with_child(make_child_layout(&first, Change::Add(more.remove(0)))).unwrap();
     let token = (0..256).map(|p| Token::range(p, 8).0);
-    let mut open = token.filter(|token| next.configs(default_id(), *token).len() == 2);
+    let mut open = token.filter(|token| next.configs(default_keyspace_id(), *token).len() == 2);
     let moved = open.next().expect("the sixth node should receive a partition");
-    let of = |history: &History| history.configs(default_id(), moved)[1].clone();
+    let of = |history: &History| history.configs(default_keyspace_id(), moved)[1].clone();
     let [lost_node, synced, empty] = of(&next).members[..] else { panic!("expected 3 replicas") };
     let next = next.with_synced(lost_node, &next.sync_tasks(lost_node));
     let next = next.with_synced(synced, &next.sync_tasks(synced));
     assert!(!of(&next).is_readable);
-    let next =
-        next.with_child(child(&next, Change::Remove { uid: lost_node, lost: true })).unwrap();
+    let next = next
+        .with_child(make_child_layout(&next, Change::Remove { uid: lost_node, lost: true }))
+        .unwrap();
     assert_eq!(of(&next).write_quorum(3), 2);
     assert!(!of(&next).is_readable, "a read with R=1 could reach the empty replica");
     let next = next.with_synced(empty, &next.sync_tasks(empty));
@@ -351,36 +374,38 @@ fn a_copy_of_a_lost_replica_does_not_make_a_config_readable() {
 
 #[test]
 fn active_layout_limit_rejects_changes_except_removals() {
-    let mut history = History::new(layout(&[1, 1, 1, 1], 1));
+    let mut history = History::new(sample_layout(&[1, 1, 1, 1], 1));
     for i in 1..ACTIVE_LAYOUTS_MAX {
-        let keyspace = keyspace(&format!("k{i}"), 3);
-        history = history.with_child(child(&history, Change::CreateKeyspace(keyspace))).unwrap();
+        let keyspace = sample_keyspace(&format!("k{i}"), 3);
+        history = history
+            .with_child(make_child_layout(&history, Change::CreateKeyspace(keyspace)))
+            .unwrap();
     }
-    let more = child(&history, Change::CreateKeyspace(keyspace("more", 3)));
+    let more = make_child_layout(&history, Change::CreateKeyspace(sample_keyspace("more", 3)));
     assert!(matches!(history.with_child(more), Err(HistoryError::TooMany { found: 17, .. })));
     let uid = history.head().members()[0].uid;
-    let removal = child(&history, Change::Remove { uid, lost: true });
+    let removal = make_child_layout(&history, Change::Remove { uid, lost: true });
     assert!(history.with_child(removal).is_ok());
     // A node that returns at a new address must still be reachable, so address changes have a
     // higher limit.
     let mut elsewhere = history.head().members()[0].clone();
     for i in 0..=ACTIVE_LAYOUTS_FOR_ADDRESS_MAX - ACTIVE_LAYOUTS_MAX {
         elsewhere.address = format!("10.9.9.{i}:7400");
-        let next = history.with_child(child(&history, Change::Set(elsewhere.clone())));
+        let next = history.with_child(make_child_layout(&history, Change::Set(elsewhere.clone())));
         assert_eq!(next.is_ok(), i < ACTIVE_LAYOUTS_FOR_ADDRESS_MAX - ACTIVE_LAYOUTS_MAX);
         history = next.unwrap_or(history);
     }
     let heavier = Member { weight: 2, ..elsewhere };
-    let heavier = child(&history, Change::Set(heavier));
+    let heavier = make_child_layout(&history, Change::Set(heavier));
     assert!(matches!(history.with_child(heavier), Err(HistoryError::TooMany { .. })));
 }
 
 #[test]
 fn splitting_partitions_preserves_configs() {
-    let first = History::new(layout(&[1; 12], 3));
-    let mut more = members(&[1; 13], 3, 0);
+    let first = History::new(sample_layout(&[1; 12], 3));
+    let mut more = sample_members(&[1; 13], 3, 0);
     more.retain(|member| first.head().member(member.uid).is_none());
-    let next = first.with_child(child(&first, Change::Add(more.remove(0)))).unwrap();
+    let next = first.with_child(make_child_layout(&first, Change::Add(more.remove(0)))).unwrap();
     assert_eq!((next.head().partition_bits(), next.partition_bits()), (9, 9));
     let mut open = 0;
     next.for_each_in_transition(|_, _, _| open += 1);
@@ -390,20 +415,20 @@ fn splitting_partitions_preserves_configs() {
 
 #[test]
 fn sync_marks_keep_their_range_when_partitions_split() {
-    let first = History::new(layout(&[1; 12], 3));
-    let mut more = members(&[1; 13], 3, 0);
+    let first = History::new(sample_layout(&[1; 12], 3));
+    let mut more = sample_members(&[1; 13], 3, 0);
     more.retain(|member| first.head().member(member.uid).is_none());
     let mut tuned = first.head().keyspace("default").unwrap().clone();
     (tuned.r, tuned.w) = (1, 3);
-    let next = first.with_child(child(&first, Change::SetKeyspace(tuned))).unwrap();
+    let next = first.with_child(make_child_layout(&first, Change::SetKeyspace(tuned))).unwrap();
     let me = next.head().members()[0].uid;
     let task = next.sync_tasks(me).into_iter().find(|task| task.partition > 1).unwrap();
     // The node learns of a new member while it is synchronizing.
-    let finer = next.with_child(child(&next, Change::Add(more.remove(0)))).unwrap();
+    let finer = next.with_child(make_child_layout(&next, Change::Add(more.remove(0)))).unwrap();
     assert_eq!((next.partition_bits(), finer.partition_bits()), (8, 9));
     let done = finer.with_synced(me, std::slice::from_ref(&task));
     for partition in 0..512 {
-        let configs = done.partition_configs(default_id(), partition);
+        let configs = done.partition_configs(default_keyspace_id(), partition);
         let config = configs.iter().find(|config| config.origin == task.origin).unwrap();
         let is_there = config.synced.contains(&me);
         assert_eq!(is_there, partition / 2 == task.partition, "{partition} of {task:?}");
@@ -412,20 +437,22 @@ fn sync_marks_keep_their_range_when_partitions_split() {
 
 #[test]
 fn config_with_only_lost_replicas_does_not_block_settling() {
-    let default = crate::placement::layout::Keyspace { n: 1, r: 1, w: 1, ..keyspace("default", 3) };
-    let first = Layout::genesis("test", members(&[1; 4], 1, 0), default.clone()).unwrap();
+    let default =
+        crate::placement::layout::Keyspace { n: 1, r: 1, w: 1, ..sample_keyspace("default", 3) };
+    let first = Layout::genesis("test", sample_members(&[1; 4], 1, 0), default.clone()).unwrap();
     let first = History::new(first);
     let lost_node = first.head().members()[1].uid;
-    let lost =
-        first.with_child(child(&first, Change::Remove { uid: lost_node, lost: true })).unwrap();
+    let lost = first
+        .with_child(make_child_layout(&first, Change::Remove { uid: lost_node, lost: true }))
+        .unwrap();
     assert!(run_to_completion(lost.clone()).is_settled());
     // Both replicas of a partition are lost.
     let two = crate::placement::layout::Keyspace { n: 2, r: 1, w: 2, ..default };
-    let first = Layout::genesis("test", members(&[1; 4], 1, 0), two).unwrap();
+    let first = Layout::genesis("test", sample_members(&[1; 4], 1, 0), two).unwrap();
     let mut history = History::new(first);
     for at in [1, 0] {
         let uid = history.head().members()[at].uid;
-        let lost_node = child(&history, Change::Remove { uid, lost: true });
+        let lost_node = make_child_layout(&history, Change::Remove { uid, lost: true });
         history = history.with_child(lost_node).unwrap();
     }
     assert!(run_to_completion(history).is_settled());
@@ -433,23 +460,24 @@ fn config_with_only_lost_replicas_does_not_block_settling() {
 
 #[test]
 fn sync_prefers_an_intact_config_over_a_newer_degraded_one() {
-    let default = crate::placement::layout::Keyspace { n: 1, r: 1, w: 1, ..keyspace("default", 3) };
-    let first = Layout::genesis("test", members(&[1; 3], 1, 0), default).unwrap();
-    let mut more = members(&[1; 4], 1, 0);
+    let default =
+        crate::placement::layout::Keyspace { n: 1, r: 1, w: 1, ..sample_keyspace("default", 3) };
+    let first = Layout::genesis("test", sample_members(&[1; 3], 1, 0), default).unwrap();
+    let mut more = sample_members(&[1; 4], 1, 0);
     more.retain(|member| first.member(member.uid).is_none());
     let first = History::new(first);
     let fourth = more.remove(0);
-    let next = first.with_child(child(&first, Change::Add(fourth.clone()))).unwrap();
+    let next = first.with_child(make_child_layout(&first, Change::Add(fourth.clone()))).unwrap();
     // The new node dies after its copies have become readable but before the old configs are
     // closed.
     let flipped = next.with_synced(fourth.uid, &next.sync_tasks(fourth.uid));
     let lost_node = Change::Remove { uid: fourth.uid, lost: true };
-    let dead = flipped.with_child(child(&flipped, lost_node)).unwrap();
+    let dead = flipped.with_child(make_child_layout(&flipped, lost_node)).unwrap();
     let mut again = 0;
     for member in dead.head().members() {
         for task in dead.sync_tasks(member.uid) {
             let token = Token::range(task.partition, task.bits).0;
-            let old = &dead.configs(default_id(), token)[0];
+            let old = &dead.configs(default_keyspace_id(), token)[0];
             assert_eq!((task.source_layout, task.needed), (old.origin, 1), "{task:?}");
             again += 1;
         }
@@ -460,8 +488,8 @@ fn sync_prefers_an_intact_config_over_a_newer_degraded_one() {
 
 #[test]
 fn rebalance_settings_merge_commutatively_and_reset_on_settling() {
-    let (first, fourth) = cluster_and_new_member();
-    let open = first.with_child(child(&first, Change::Add(fourth))).unwrap();
+    let (first, fourth) = make_cluster_and_new_member();
+    let open = first.with_child(make_child_layout(&first, Change::Add(fourth))).unwrap();
     let (paused, slow) = (open.with_control(Some(true), None), open.with_control(None, Some(7)));
     let both = paused.merge(&slow).unwrap();
     assert_eq!(both, slow.merge(&paused).unwrap());
@@ -483,9 +511,9 @@ fn rebalance_settings_merge_commutatively_and_reset_on_settling() {
 /// Tests the race in which one node settles a transition while an operator pauses it on another
 /// node.
 #[test]
-fn pause_of_a_settled_transition_does_not_affect_the_next() {
-    let (first, fourth) = cluster_and_new_member();
-    let open = first.with_child(child(&first, Change::Add(fourth))).unwrap();
+fn late_pause_does_not_affect_next_transition() {
+    let (first, fourth) = make_cluster_and_new_member();
+    let open = first.with_child(make_child_layout(&first, Change::Add(fourth))).unwrap();
     let paused = open.with_control(Some(true), Some(7));
     let end = run_to_completion(open);
     assert!(end.is_settled());
@@ -499,7 +527,7 @@ fn pause_of_a_settled_transition_does_not_affect_the_next() {
 /// partition and the old node hands off all its data.
 #[test]
 fn progress_is_monotonic_and_continues_after_the_transfer() {
-    let (first, fourth) = cluster_and_new_member();
+    let (first, fourth) = make_cluster_and_new_member();
     let removed_uid = first.head().members()[0].uid;
     let changes = [Change::Add(fourth.clone()), Change::Remove { uid: removed_uid, lost: false }];
     let child = first.head().with_changes(&changes, Vec::new(), None).unwrap();
@@ -512,7 +540,7 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
             return true;
         }
         let at = history.layouts().iter().position(|layout| layout.id() == op).unwrap();
-        let progress = &history.progress(|_, _| 0.0)[at];
+        let progress = &history.compute_progress(|_, _| 0.0)[at];
         let (ratio, last) = (progress.ratio(), *seen.last().unwrap());
         assert!(ratio >= last && ratio < 1.0, "{ratio} after {last}: {progress:?}");
         assert_eq!((progress.copies, progress.leaving_nodes.0), (256, 1));
@@ -528,13 +556,14 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
                 now = now.with_synced(me, tasks);
                 observe(&now);
             }
-            now = run_steps(&now, me);
+            now = run_transition_steps(&now, me);
             observe(&now);
         }
     }
     assert!(observe(&now));
     // Copies that are fetched but not yet synced count too, and are never counted twice.
-    let ratio = |history: &History, fetched: f64| history.progress(|_, _| fetched)[1].ratio();
+    let ratio =
+        |history: &History, fetched: f64| history.compute_progress(|_, _| fetched)[1].ratio();
     assert!(ratio(&open, 12.5) > ratio(&open, 0.0) && ratio(&open, 999.0) < 0.8);
     let all = open.with_synced(fourth.uid, &open.sync_tasks(fourth.uid));
     assert_eq!(ratio(&all, 256.0), ratio(&all, 0.0));
@@ -544,7 +573,7 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
 
 #[test]
 fn removal_needs_confirmation_from_a_majority_of_remaining_nodes() {
-    let first = History::new(layout(&[1; 5], 1));
+    let first = History::new(sample_layout(&[1; 5], 1));
     let uids: Vec<Uid> = first.head().members().iter().map(|member| member.uid).collect();
     let leave = uids[2..].iter().map(|uid| Change::Remove { uid: *uid, lost: false });
     let leave: Vec<Change> = leave.collect();
@@ -574,11 +603,11 @@ fn removal_needs_confirmation_from_a_majority_of_remaining_nodes() {
 }
 
 #[test]
-fn keyspace_created_on_both_sides_syncs_from_both() {
-    let first = History::new(layout(&[1; 4], 1));
+fn concurrently_created_keyspace_syncs_from_both_replica_sets() {
+    let first = History::new(sample_layout(&[1; 4], 1));
     let side = |r: u8, w: u8| {
-        let made = crate::placement::layout::Keyspace { r, w, ..keyspace("k", 3) };
-        first.with_child(child(&first, Change::CreateKeyspace(made))).unwrap()
+        let made = crate::placement::layout::Keyspace { r, w, ..sample_keyspace("k", 3) };
+        first.with_child(make_child_layout(&first, Change::CreateKeyspace(made))).unwrap()
     };
     let (left, right) = (side(2, 2), side(1, 3));
     let both = left.merge(&right).unwrap();
@@ -605,10 +634,10 @@ fn keyspace_created_on_both_sides_syncs_from_both() {
 fn concurrent_changes_on_many_nodes_converge() {
     // Each node receives the other nodes' changes one at a time, in a different order, and merges
     // them as they arrive.
-    let first = History::new(layout(&[1; 3], 1));
+    let first = History::new(sample_layout(&[1; 3], 1));
     let side = |at: usize| {
-        let change = Change::CreateKeyspace(keyspace(&format!("k{at}"), 3));
-        first.with_child(child(&first, change)).unwrap()
+        let change = Change::CreateKeyspace(sample_keyspace(&format!("k{at}"), 3));
+        first.with_child(make_child_layout(&first, change)).unwrap()
     };
     let nodes = 11;
     let sides: Vec<History> = (0..nodes).map(side).collect();
@@ -627,29 +656,30 @@ fn concurrent_changes_on_many_nodes_converge() {
 }
 
 #[test]
-fn old_replica_becomes_foreign_after_the_transition() {
-    let (first, fourth) = cluster_and_new_member();
-    let next = first.with_child(child(&first, Change::Add(fourth.clone()))).unwrap();
+fn old_replica_no_longer_owns_key_after_transition() {
+    let (first, fourth) = make_cluster_and_new_member();
+    let next = first.with_child(make_child_layout(&first, Change::Add(fourth.clone()))).unwrap();
     let token = |part: &KeyspacePartition| Token::range(part.1, 8).0;
     let moved = next.partitions_in_transition().iter().map(token).next().unwrap();
-    let old = next.configs(default_id(), moved)[0].members.clone();
-    let new = next.configs(default_id(), moved)[1].members.clone();
+    let old = next.configs(default_keyspace_id(), moved)[0].members.clone();
+    let new = next.configs(default_keyspace_id(), moved)[1].members.clone();
     let leaver = *old.iter().find(|uid| !new.contains(uid)).unwrap();
-    let foreign = |history: &History, uid| history.is_foreign(uid, default_id(), moved);
+    let foreign =
+        |history: &History, uid| history.is_foreign_key(uid, default_keyspace_id(), moved);
     assert!(!foreign(&next, leaver), "the old replica should still serve reads");
     assert!(foreign(&first, fourth.uid) && !foreign(&next, fourth.uid));
     let end = run_to_completion(next);
     assert!(foreign(&end, leaver) && new.iter().all(|uid| !foreign(&end, *uid)));
     // A node cannot tell whether it is a replica in a keyspace that it does not know.
-    assert!(!end.is_foreign(leaver, KeyspaceId(7), moved));
+    assert!(!end.is_foreign_key(leaver, KeyspaceId(7), moved));
 }
 
 #[test]
 fn any_number_of_concurrent_changes_is_merged() {
-    let first = History::new(layout(&[1; 3], 1));
+    let first = History::new(sample_layout(&[1; 3], 1));
     let side = |at: usize| {
-        let change = Change::CreateKeyspace(keyspace(&format!("k{at}"), 3));
-        first.with_child(child(&first, change)).unwrap()
+        let change = Change::CreateKeyspace(sample_keyspace(&format!("k{at}"), 3));
+        first.with_child(make_child_layout(&first, change)).unwrap()
     };
     let sides: Vec<History> = (0..PARENTS_MAX + 4).map(side).collect();
     let all = |order: &mut dyn Iterator<Item = &History>| {
@@ -696,7 +726,7 @@ enum Event {
     Exchange { from: usize, to: usize },
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn arbitrary_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         (0usize..5, 0u8..4).prop_map(|(node, number)| Event::Create { node, number }),
         (0usize..5, 0usize..5).prop_map(|(node, which)| Event::Remove { node, which }),
@@ -713,15 +743,15 @@ proptest! {
 
     #[test]
     fn random_changes_converge_to_one_layout(
-        events in prop::collection::vec(event(), 0..14)
+        events in prop::collection::vec(arbitrary_event(), 0..14)
     ) {
-        let first = History::new(layout(&[1; 5], 2));
+        let first = History::new(sample_layout(&[1; 5], 2));
         let uids: Vec<Uid> = first.head().members().iter().map(|member| member.uid).collect();
         let mut nodes = vec![first; 5];
         for event in events {
             match event {
                 Event::Create { node, number } => {
-                    let change = Change::CreateKeyspace(keyspace(&format!("k{number}"), 1 + number));
+                    let change = Change::CreateKeyspace(sample_keyspace(&format!("k{number}"), 1 + number));
                     if let Ok(child) = nodes[node].head().with_changes(&[change], vec![node as u8], None) {
                         nodes[node] = nodes[node].with_child(child).unwrap();
                     }
@@ -735,7 +765,7 @@ proptest! {
                 Event::SetControl { node, paused, rate } => {
                     nodes[node] = nodes[node].with_control(Some(paused), rate);
                 }
-                Event::RunSteps { node } => nodes[node] = run_steps(&nodes[node], uids[node]),
+                Event::RunSteps { node } => nodes[node] = run_transition_steps(&nodes[node], uids[node]),
                 Event::Exchange { from, to } => {
                     let joined = nodes[to].merge(&nodes[from]).unwrap();
                     prop_assert_eq!(&joined, &nodes[from].merge(&nodes[to]).unwrap());
@@ -755,7 +785,7 @@ proptest! {
                 return Ok(());
             }
             for node in 0..5 {
-                nodes[node] = run_steps(&nodes[node], uids[node]);
+                nodes[node] = run_transition_steps(&nodes[node], uids[node]);
             }
             prop_assert!(round < 29, "history did not settle: {} active layouts", nodes[0].layouts().len());
         }

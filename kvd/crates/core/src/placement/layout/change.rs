@@ -76,8 +76,8 @@ impl Layout {
         child.members.sort_by_key(|member| member.uid);
         child.trim_removal_records();
         let (from, base) = base.unwrap_or((&self.members, &self.tables));
-        child.plan_from(from, base, &replacements, replans)?;
-        child.seal()
+        child.plan_tables_from(from, base, &replacements, replans)?;
+        child.finalize()
     }
 
     /// Applies one change and returns whether the tables must be replanned.
@@ -87,18 +87,18 @@ impl Layout {
         replacements: &mut BTreeMap<Uid, Uid>,
     ) -> Result<bool, LayoutError> {
         match change {
-            Change::Add(member) => self.put_member(member.clone()),
+            Change::Add(member) => self.upsert_member(member.clone()),
             Change::Remove { uid, lost } => self.remove_member(*uid, *lost)?,
             Change::Replace { uid, with, lost } => {
                 self.remove_member(*uid, *lost)?;
-                self.put_member(with.clone());
+                self.upsert_member(with.clone());
                 replacements.insert(*uid, with.uid);
             }
             Change::Set(member) => {
                 let before = self.members.iter().find(|it| it.uid == member.uid);
                 let before = before.ok_or(LayoutError::NoSuchMember { uid: member.uid })?;
                 let replans = (before.weight, &before.zone) != (member.weight, &member.zone);
-                self.put_member(member.clone());
+                self.upsert_member(member.clone());
                 return Ok(replans);
             }
             Change::CreateKeyspace(keyspace) => {
@@ -125,7 +125,7 @@ impl Layout {
         Ok(true)
     }
 
-    fn put_member(&mut self, member: Member) {
+    fn upsert_member(&mut self, member: Member) {
         let uid = member.uid;
         self.members.retain(|it| it.uid != uid);
         self.members.push(member);
@@ -187,7 +187,7 @@ impl Layout {
     /// `base`. The slots in `base` are indexes into `from`. `replacements` maps each replaced node
     /// to its successor. If `replans` is `false`, only tables that are missing from `base` are
     /// planned.
-    pub(super) fn plan_from(
+    pub(super) fn plan_tables_from(
         &mut self,
         from: &[Member],
         base: &BTreeMap<u8, Table>,
@@ -215,7 +215,7 @@ impl Layout {
             });
             let table = match previous {
                 Some(table) if kept => table,
-                previous => planner::plan(
+                previous => planner::plan_table(
                     previous.as_ref(),
                     &self.members,
                     n,
@@ -268,8 +268,8 @@ impl Layout {
         child.merge_members(heads);
         child.merge_keyspaces(heads);
         child.trim_removal_records();
-        child.plan_from(&base.members, &base.tables, &BTreeMap::new(), true)?;
-        child.seal()
+        child.plan_tables_from(&base.members, &base.tables, &BTreeMap::new(), true)?;
+        child.finalize()
     }
 
     fn merge_members(&mut self, heads: &[&Self]) {

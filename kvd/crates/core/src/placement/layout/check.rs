@@ -50,7 +50,7 @@ impl Layout {
         check_keyspace_count(self.keyspaces.len())?;
         let mut names = BTreeSet::new();
         for keyspace in self.keyspaces.values() {
-            keyspace.check()?;
+            keyspace.validate()?;
             let (name, n) = (keyspace.name.clone(), keyspace.n);
             let (members, depth, stamp) = (self.members.len(), self.depth, keyspace.stamp);
             if usize::from(n) > members {

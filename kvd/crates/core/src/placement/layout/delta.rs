@@ -27,7 +27,7 @@ impl Layout {
     /// Encodes this layout as a delta from `base`.
     pub fn encode_delta(&self, base: &Self) -> Vec<u8> {
         let metadata = compress(&self.encode_metadata(), &base.encode_metadata());
-        let tables = compress(&self.encode_tables(), &base.table_dictionary(self));
+        let tables = compress(&self.encode_tables(), &base.build_table_dictionary(self));
         let mut out = (metadata.len() as u32).to_be_bytes().to_vec();
         out.extend(metadata);
         out.extend(tables);
@@ -45,13 +45,13 @@ impl Layout {
         let (metadata, tables) = rest.split_at_checked(length).ok_or(LayoutError::Delta)?;
         let mut bytes = decompress(metadata, &base.encode_metadata())?;
         let (bare, _) = Self::read_metadata(&mut Reader::new(&bytes))?;
-        bytes.extend(decompress(tables, &base.table_dictionary(&bare))?);
+        bytes.extend(decompress(tables, &base.build_table_dictionary(&bare))?);
         Self::decode(&bytes)
     }
 
     /// Builds the compression dictionary for the tables of layout `next`. The dictionary is this
     /// layout's tables, re-encoded with the member slots and partition count of `next`.
-    fn table_dictionary(&self, next: &Self) -> Vec<u8> {
+    fn build_table_dictionary(&self, next: &Self) -> Vec<u8> {
         let mut out = vec![self.tables.len() as u8];
         for table in self.tables.values() {
             let moved = table.relabelled(&self.members, &next.members);

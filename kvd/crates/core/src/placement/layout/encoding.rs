@@ -53,19 +53,19 @@ pub(super) const MAGIC: &[u8; 4] = b"KVDL";
 impl Member {
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.uid.to_bytes());
-        put_text(out, &self.name);
-        put_text(out, &self.address);
-        put_text(out, &self.zone);
+        write_text(out, &self.name);
+        write_text(out, &self.address);
+        write_text(out, &self.zone);
         out.extend(self.weight.to_be_bytes());
     }
 
     fn decode(bytes: &mut Reader<'_>) -> Result<Self, LayoutError> {
         Ok(Self {
-            uid: Uid::from_bytes(bytes.array()?),
-            name: bytes.text()?,
-            address: bytes.text()?,
-            zone: bytes.text()?,
-            weight: bytes.u32()?,
+            uid: Uid::from_bytes(bytes.read_array()?),
+            name: bytes.read_text()?,
+            address: bytes.read_text()?,
+            zone: bytes.read_text()?,
+            weight: bytes.read_u32()?,
         })
     }
 
@@ -80,15 +80,15 @@ impl Member {
 impl RemovedNode {
     fn encode(&self, uid: Uid, out: &mut Vec<u8>) {
         out.extend(uid.to_bytes());
-        put_text(out, &self.name);
+        write_text(out, &self.name);
         out.extend(self.stamp.to_be_bytes());
         out.push(self.lost.into());
     }
 
     fn decode(bytes: &mut Reader<'_>) -> Result<(Uid, Self), LayoutError> {
-        let uid = Uid::from_bytes(bytes.array()?);
-        let (name, stamp) = (bytes.text()?, bytes.u64()?);
-        match bytes.u8()? {
+        let uid = Uid::from_bytes(bytes.read_array()?);
+        let (name, stamp) = (bytes.read_text()?, bytes.read_u64()?);
+        match bytes.read_u8()? {
             lost @ 0..=1 => Ok((uid, Self { name, stamp, lost: lost == 1 })),
             _ => Err(LayoutError::Order { what: "removed nodes" }),
         }
@@ -97,7 +97,7 @@ impl RemovedNode {
 
 impl Keyspace {
     fn encode(&self, out: &mut Vec<u8>, version: u8) {
-        put_text(out, &self.name);
+        write_text(out, &self.name);
         let mode = match self.mode {
             Mode::Sloppy => 0,
             Mode::Strict => 1,
@@ -122,13 +122,13 @@ impl Keyspace {
         if version >= VERSION {
             out.extend(self.ttl_max_ms.to_be_bytes());
             out.push(self.group_by.unwrap_or(0));
-            put_text(out, self.original_name.as_deref().unwrap_or_default());
+            write_text(out, self.original_name.as_deref().unwrap_or_default());
         }
     }
 
     fn decode(bytes: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
-        let name = bytes.text()?;
-        let [n, r, w, mode] = bytes.array()?;
+        let name = bytes.read_text()?;
+        let [n, r, w, mode] = bytes.read_array()?;
         let mode = match mode {
             0 => Mode::Sloppy,
             1 => Mode::Strict,
@@ -138,21 +138,21 @@ impl Keyspace {
         };
         let compression = match version {
             VERSION_PLAIN => Ok(None),
-            _ => Codec::from_byte(bytes.u8()?),
+            _ => Codec::from_byte(bytes.read_u8()?),
         };
         let unknown = |found| LayoutError::Compression { keyspace: name.clone(), found };
         let compression = compression.map_err(unknown)?;
-        let (value_bytes_max, stamp) = (bytes.u32()?, bytes.u64()?);
-        let generation = if version >= VERSION_GENERATIONS { bytes.u32()? } else { 0 };
-        let conflicts = match if version >= VERSION_LWW_TTL { bytes.u8()? } else { 0 } {
+        let (value_bytes_max, stamp) = (bytes.read_u32()?, bytes.read_u64()?);
+        let generation = if version >= VERSION_GENERATIONS { bytes.read_u32()? } else { 0 };
+        let conflicts = match if version >= VERSION_LWW_TTL { bytes.read_u8()? } else { 0 } {
             0 => ConflictPolicy::Siblings,
             1 => ConflictPolicy::LastWriteWins,
             2 if version >= VERSION => ConflictPolicy::Linearizable,
             found => return Err(LayoutError::Conflicts { keyspace: name, found }),
         };
-        let ttl_ms = if version >= VERSION_LWW_TTL { bytes.u64()? } else { 0 };
+        let ttl_ms = if version >= VERSION_LWW_TTL { bytes.read_u64()? } else { 0 };
         let (ttl_max_ms, group_by, made_as) = match version {
-            VERSION.. => (bytes.u64()?, read_separator(bytes)?, bytes.text()?),
+            VERSION.. => (bytes.read_u64()?, read_separator(bytes)?, bytes.read_text()?),
             _ => (0, None, String::new()),
         };
         Ok(Self {
@@ -183,7 +183,7 @@ impl Keyspace {
 
 impl DroppedKeyspace {
     fn encode(&self, out: &mut Vec<u8>, version: u8) {
-        put_text(out, &self.name);
+        write_text(out, &self.name);
         out.extend(self.stamp.to_be_bytes());
         if version >= VERSION_GENERATIONS {
             out.extend(self.generation.to_be_bytes());
@@ -194,10 +194,10 @@ impl DroppedKeyspace {
     }
 
     fn decode(bytes: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
-        let (name, stamp) = (bytes.text()?, bytes.u64()?);
-        let generation = if version >= VERSION_GENERATIONS { bytes.u32()? } else { 0 };
+        let (name, stamp) = (bytes.read_text()?, bytes.read_u64()?);
+        let generation = if version >= VERSION_GENERATIONS { bytes.read_u32()? } else { 0 };
         let (group_by, was_linearizable) = match version {
-            VERSION.. => (read_separator(bytes)?, bytes.u8()? == 1),
+            VERSION.. => (read_separator(bytes)?, bytes.read_u8()? == 1),
             _ => (None, false),
         };
         Ok(Self { name, generation, group_by, was_linearizable, stamp })
@@ -211,7 +211,7 @@ impl Table {
     }
 
     fn decode(bytes: &mut Reader<'_>, bits: u32) -> Result<Self, LayoutError> {
-        let n = bytes.u8()?;
+        let n = bytes.read_u8()?;
         if !(1..=N_MAX).contains(&n) {
             return Err(LayoutError::N { keyspace: "(table)".into(), n });
         }
@@ -238,14 +238,14 @@ impl Layout {
 
     /// Encodes the layout's metadata, which is every field except the partition tables.
     pub(super) fn encode_metadata(&self) -> Vec<u8> {
-        let version = self.version();
+        let version = self.min_encoding_version();
         let mut out = Vec::new();
         out.extend(MAGIC);
         out.push(version);
         out.push(self.parents.len() as u8);
         out.extend(self.parents.iter().flat_map(|parent| parent.to_bytes()));
         out.extend(self.depth.to_be_bytes());
-        put_text(&mut out, &self.cluster_name);
+        write_text(&mut out, &self.cluster_name);
         out.push(self.partition_bits as u8);
         let has_stamps = version >= VERSION_STAMPED;
         if has_stamps {
@@ -277,7 +277,7 @@ impl Layout {
     }
 
     /// Returns the oldest encoding version that can represent this layout.
-    fn version(&self) -> u8 {
+    fn min_encoding_version(&self) -> u8 {
         let has_recreated = self.keyspaces.values().any(|keyspace| keyspace.generation > 0)
             || self.dropped.values().any(|dropped| dropped.generation > 0);
         let has_stamps = self.spread != LEGACY_SPREAD
@@ -319,10 +319,10 @@ impl Layout {
     pub fn decode(bytes: &[u8]) -> Result<Self, LayoutError> {
         let mut reader = Reader::new(bytes);
         let (mut layout, version) = Self::read_metadata(&mut reader)?;
-        if layout.version() != version {
+        if layout.min_encoding_version() != version {
             return Err(LayoutError::NonCanonicalVersion { found: version });
         }
-        for _ in 0..reader.u8()? {
+        for _ in 0..reader.read_u8()? {
             let table = Table::decode(&mut reader, layout.partition_bits)?;
             if layout.tables.last_key_value().is_some_and(|(&last, _)| last >= table.n()) {
                 return Err(LayoutError::Order { what: "tables" });
@@ -347,7 +347,7 @@ impl Layout {
         if reader.take(MAGIC.len())? != MAGIC {
             return Err(LayoutError::Magic);
         }
-        let version = match reader.u8()? {
+        let version = match reader.read_u8()? {
             version @ VERSION_PLAIN..=VERSION => version,
             found => return Err(LayoutError::Version { found }),
         };
@@ -360,26 +360,26 @@ impl Layout {
     fn decode_metadata(reader: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
         let has_stamps = version >= VERSION_STAMPED;
         let mut parents = Vec::new();
-        for _ in 0..reader.u8()? {
-            parents.push(LayoutId::from_bytes(reader.array()?));
+        for _ in 0..reader.read_u8()? {
+            parents.push(LayoutId::from_bytes(reader.read_array()?));
         }
         check_ascending("parents", parents.iter())?;
-        let depth = reader.u64()?;
-        let cluster_name = reader.text()?;
-        let partition_bits = u32::from(reader.u8()?);
+        let depth = reader.read_u64()?;
+        let cluster_name = reader.read_text()?;
+        let partition_bits = u32::from(reader.read_u8()?);
         let (mut spread, mut note) = (LEGACY_SPREAD, Vec::new());
         if has_stamps {
-            spread = (reader.u8()?, reader.u64()?);
-            let length = reader.u32()? as usize;
+            spread = (reader.read_u8()?, reader.read_u64()?);
+            let length = reader.read_u32()? as usize;
             note = reader.take(length)?.to_vec();
         }
         let (members, stamps) = Self::decode_members(reader, has_stamps)?;
         let mut removed = BTreeMap::new();
-        for _ in 0..if has_stamps { reader.u16()? } else { 0 } {
+        for _ in 0..if has_stamps { reader.read_u16()? } else { 0 } {
             let (uid, it) = RemovedNode::decode(reader)?;
             insert_ascending(&mut removed, uid, it, "removed nodes")?;
         }
-        let count = usize::from(reader.u16()?);
+        let count = usize::from(reader.read_u16()?);
         check_keyspace_count(count)?;
         let mut keyspaces = BTreeMap::new();
         for _ in 0..count {
@@ -387,7 +387,7 @@ impl Layout {
             insert_ascending(&mut keyspaces, keyspace.id(), keyspace, "keyspaces")?;
         }
         let mut dropped = BTreeMap::new();
-        for _ in 0..if has_stamps { reader.u16()? } else { 0 } {
+        for _ in 0..if has_stamps { reader.read_u16()? } else { 0 } {
             let it = DroppedKeyspace::decode(reader, version)?;
             insert_ascending(&mut dropped, it.id(), it, "dropped keyspaces")?;
         }
@@ -413,12 +413,12 @@ impl Layout {
         reader: &mut Reader<'_>,
         has_stamps: bool,
     ) -> Result<(Vec<Member>, BTreeMap<Uid, u64>), LayoutError> {
-        let count = usize::from(reader.u16()?);
+        let count = usize::from(reader.read_u16()?);
         check_member_count(count)?;
         let (mut members, mut stamps) = (Vec::with_capacity(count), BTreeMap::new());
         for _ in 0..count {
             let member = Member::decode(reader)?;
-            let stamp = if has_stamps { reader.u64()? } else { STAMP_FIRST };
+            let stamp = if has_stamps { reader.read_u64()? } else { STAMP_FIRST };
             if stamp != STAMP_FIRST {
                 stamps.insert(member.uid, stamp);
             }
@@ -429,7 +429,7 @@ impl Layout {
 }
 
 fn read_separator(bytes: &mut Reader<'_>) -> Result<Option<u8>, LayoutError> {
-    Ok(Some(bytes.u8()?).filter(|byte| *byte > 0))
+    Ok(Some(bytes.read_u8()?).filter(|byte| *byte > 0))
 }
 
 fn insert_ascending<K: Ord, V>(
@@ -447,7 +447,7 @@ fn insert_ascending<K: Ord, V>(
 
 /// Writes a length-prefixed string. Names and addresses have already been validated to be at most
 /// 255 bytes.
-fn put_text(out: &mut Vec<u8>, text: &str) {
+fn write_text(out: &mut Vec<u8>, text: &str) {
     out.push(u8::try_from(text.len()).expect("validated text should be at most 255 bytes"));
     out.extend(text.as_bytes());
 }
@@ -469,31 +469,31 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    fn array<const LEN: usize>(&mut self) -> Result<[u8; LEN], LayoutError> {
+    fn read_array<const LEN: usize>(&mut self) -> Result<[u8; LEN], LayoutError> {
         let taken = self.take(LEN)?;
         Ok(*taken.first_chunk().expect("the slice should have the requested length"))
     }
 
-    fn u8(&mut self) -> Result<u8, LayoutError> {
-        let [byte] = self.array()?;
+    fn read_u8(&mut self) -> Result<u8, LayoutError> {
+        let [byte] = self.read_array()?;
         Ok(byte)
     }
 
-    fn u16(&mut self) -> Result<u16, LayoutError> {
-        Ok(u16::from_be_bytes(self.array()?))
+    fn read_u16(&mut self) -> Result<u16, LayoutError> {
+        Ok(u16::from_be_bytes(self.read_array()?))
     }
 
-    fn u32(&mut self) -> Result<u32, LayoutError> {
-        Ok(u32::from_be_bytes(self.array()?))
+    fn read_u32(&mut self) -> Result<u32, LayoutError> {
+        Ok(u32::from_be_bytes(self.read_array()?))
     }
 
-    fn u64(&mut self) -> Result<u64, LayoutError> {
-        Ok(u64::from_be_bytes(self.array()?))
+    fn read_u64(&mut self) -> Result<u64, LayoutError> {
+        Ok(u64::from_be_bytes(self.read_array()?))
     }
 
     /// Reads a length-prefixed string. Invalid UTF-8 becomes U+FFFD, which validation then rejects.
-    fn text(&mut self) -> Result<String, LayoutError> {
-        let len = self.u8()?;
+    fn read_text(&mut self) -> Result<String, LayoutError> {
+        let len = self.read_u8()?;
         Ok(String::from_utf8_lossy(self.take(usize::from(len))?).into_owned())
     }
 }

@@ -173,8 +173,10 @@ pub enum LayoutError {
     #[error("cannot change keyspace `{name}`: it does not exist")]
     NoSuchKeyspace { name: String },
     /// Two keyspaces have the same name, or one is listed as both live and dropped.
-    #[error("invalid layout: keyspace `{name}` is listed twice, or is listed as both existing and \
-         dropped")]
+    #[error(
+        "invalid layout: keyspace `{name}` is listed twice, or is listed as both existing and \
+         dropped"
+    )]
     DuplicateKeyspace { name: String },
     /// The node to change or remove is not a member.
     #[error("node {uid} is not a cluster member")]

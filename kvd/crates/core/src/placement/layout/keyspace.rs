@@ -102,7 +102,7 @@ impl Keyspace {
     /// # Errors
     ///
     /// Returns the first violation found.
-    pub fn check(&self) -> Result<(), LayoutError> {
+    pub fn validate(&self) -> Result<(), LayoutError> {
         check_name("keyspace", &self.name)?;
         let (keyspace, n, r, w) = (self.name.clone(), self.n, self.r, self.w);
         match () {
@@ -120,7 +120,7 @@ impl Keyspace {
             () if self.ttl_max_ms > 0 && self.ttl_ms > self.ttl_max_ms => {
                 Err(LayoutError::TtlAboveMax { keyspace })
             }
-            () if self.group_by.is_some_and(|it| !is_separator(it)) => {
+            () if self.group_by.is_some_and(|it| !is_valid_separator(it)) => {
                 Err(LayoutError::GroupBy { keyspace })
             }
             () if self.is_linearizable()
@@ -156,7 +156,7 @@ fn compute_keyspace_id(
 
 /// Returns whether a byte can be a key group separator. It must be ASCII punctuation, so that it is
 /// visible and easy to type.
-fn is_separator(byte: u8) -> bool {
+fn is_valid_separator(byte: u8) -> bool {
     byte.is_ascii_punctuation()
 }
 

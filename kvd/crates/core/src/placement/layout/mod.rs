@@ -118,12 +118,12 @@ impl Layout {
             dropped: BTreeMap::new(),
             tables: BTreeMap::new(),
         };
-        layout.plan_from(&[], &BTreeMap::new(), &BTreeMap::new(), true)?;
-        layout.seal()
+        layout.plan_tables_from(&[], &BTreeMap::new(), &BTreeMap::new(), true)?;
+        layout.finalize()
     }
 
     /// Validates the layout and computes its ID.
-    fn seal(mut self) -> Result<Self, LayoutError> {
+    fn finalize(mut self) -> Result<Self, LayoutError> {
         self.check_metadata()?;
         self.check_tables()?;
         self.id = hash_layout(&self.encode());
@@ -269,7 +269,7 @@ impl Layout {
 
     /// Returns the number of partitions assigned to each member slot for replication factor `n`.
     /// Panics if no keyspace has that replication factor.
-    pub fn copies(&self, n: u8) -> Vec<u32> {
+    pub fn copies_by_slot(&self, n: u8) -> Vec<u32> {
         let mut copies = vec![0; self.members.len()];
         for &slot in self.table(n).slots() {
             copies[usize::from(slot)] += 1;
@@ -281,7 +281,7 @@ impl Layout {
     /// and the zone constraints. Panics if no keyspace has replication factor `n`.
     pub fn fair_shares(&self, n: u8) -> Vec<Share> {
         let (n, bits) = (self.table(n).n(), self.partition_bits);
-        let shares = planner::fair_shares(&self.members, n, bits, self.spread.0);
+        let shares = planner::compute_fair_shares(&self.members, n, bits, self.spread.0);
         shares.expect("a layout should have enough members for each of its tables")
     }
 

@@ -7,7 +7,7 @@ use super::{
 use crate::id::Uid;
 
 /// Returns one member per weight, assigned round-robin to `zones` zones. `seed` varies the UIDs.
-pub fn members(weights: &[u32], zones: usize, seed: u64) -> Vec<Member> {
+pub fn sample_members(weights: &[u32], zones: usize, seed: u64) -> Vec<Member> {
     let member = |(i, &weight): (usize, &u32)| Member {
         // Fibonacci hashing scatters the UIDs, so that their order differs from the order of the
         // weights.
@@ -22,7 +22,7 @@ pub fn members(weights: &[u32], zones: usize, seed: u64) -> Vec<Member> {
     members
 }
 
-pub fn keyspace(name: &str, n: u8) -> Keyspace {
+pub fn sample_keyspace(name: &str, n: u8) -> Keyspace {
     let (r, w) = (n / 2 + 1, n / 2 + 1);
     let (name, mode) = (name.to_owned(), Mode::Sloppy);
     let value_bytes_max = VALUE_BYTES_MAX;
@@ -47,9 +47,9 @@ pub fn keyspace(name: &str, n: u8) -> Keyspace {
 }
 
 /// Returns an initial layout whose default keyspace has N=3.
-pub fn layout(weights: &[u32], zones: usize) -> Layout {
-    let default = keyspace(DEFAULT_KEYSPACE, 3);
-    Layout::genesis("test", members(weights, zones, 0), default)
+pub fn sample_layout(weights: &[u32], zones: usize) -> Layout {
+    let default = sample_keyspace(DEFAULT_KEYSPACE, 3);
+    Layout::genesis("test", sample_members(weights, zones, 0), default)
         .expect("the sample layout should be valid")
 }
 

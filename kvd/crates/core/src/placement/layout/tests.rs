@@ -3,48 +3,48 @@
 use super::encoding::MAGIC;
 use super::limits::{VERSION, VERSION_PLAIN};
 use super::name::is_valid_address;
-use super::samples::{keyspace, layout, members};
+use super::samples::{sample_keyspace, sample_layout, sample_members};
 use super::*;
 use crate::placement::table::EMPTY;
 use crate::value::Codec;
 use proptest::prelude::*;
 
-fn three_node_layout() -> Layout {
-    layout(&[1, 2, 3], 3)
+fn make_three_node_layout() -> Layout {
+    sample_layout(&[1, 2, 3], 3)
 }
 
-fn genesis(members: Vec<Member>) -> Result<Layout, LayoutError> {
-    Layout::genesis("test", members, keyspace(DEFAULT_KEYSPACE, 3))
+fn make_initial_layout(members: Vec<Member>) -> Result<Layout, LayoutError> {
+    Layout::genesis("test", members, sample_keyspace(DEFAULT_KEYSPACE, 3))
 }
 
-fn error_with_default_keyspace(change: impl FnOnce(&mut Keyspace)) -> String {
-    let mut default = keyspace(DEFAULT_KEYSPACE, 3);
+fn validation_error_for_keyspace_change(change: impl FnOnce(&mut Keyspace)) -> String {
+    let mut default = sample_keyspace(DEFAULT_KEYSPACE, 3);
     change(&mut default);
-    let refused = Layout::genesis("test", members(&[1; 3], 1, 0), default);
+    let refused = Layout::genesis("test", sample_members(&[1; 3], 1, 0), default);
     refused.unwrap_err().to_string()
 }
 
-fn error_with_first_member(change: impl FnOnce(&mut Member)) -> String {
-    let mut members = members(&[1; 3], 1, 0);
+fn validation_error_for_member_change(change: impl FnOnce(&mut Member)) -> String {
+    let mut members = sample_members(&[1; 3], 1, 0);
     change(&mut members[0]);
-    genesis(members).unwrap_err().to_string()
+    make_initial_layout(members).unwrap_err().to_string()
 }
 
 /// Returns the layout with the zone spread that is assumed for older encodings.
 fn with_legacy_spread(layout: Layout) -> Layout {
-    Layout { spread: LEGACY_SPREAD, ..layout }.seal().unwrap()
+    Layout { spread: LEGACY_SPREAD, ..layout }.finalize().unwrap()
 }
 
-fn merged(a: &Layout, b: &Layout) -> Layout {
+fn merge_layouts(a: &Layout, b: &Layout) -> Layout {
     Layout::merge(&[a, b]).unwrap()
 }
 
 #[test]
 fn initial_layout_is_complete() {
-    let layout = three_node_layout();
+    let layout = make_three_node_layout();
     assert_eq!((layout.depth(), layout.parents()), (1, &[][..]));
     assert_eq!(layout.keyspace("default").unwrap().stamp, 1);
-    assert_eq!(layout.copies(3), [256; 3]);
+    assert_eq!(layout.copies_by_slot(3), [256; 3]);
     assert!(layout.fair_shares(3).iter().all(|fair| fair.load_ppm(256) == 1_000_000));
     for (slot, member) in layout.members().iter().enumerate() {
         assert_eq!(layout.member(member.uid), Some(member));
@@ -56,63 +56,70 @@ fn initial_layout_is_complete() {
 }
 
 #[test]
-fn the_order_in_which_members_are_given_does_not_matter() {
-    let mut members = members(&[1, 2, 3, 4], 2, 0);
-    let layout = genesis(members.clone()).unwrap();
+fn member_order_does_not_affect_layout_id() {
+    let mut members = sample_members(&[1, 2, 3, 4], 2, 0);
+    let layout = make_initial_layout(members.clone()).unwrap();
     members.reverse();
-    assert_eq!(genesis(members).unwrap().id(), layout.id());
+    assert_eq!(make_initial_layout(members).unwrap().id(), layout.id());
 }
 
 #[test]
 fn validation_errors_state_the_allowed_range() {
-    assert_eq!(error_with_default_keyspace(|k| k.w = 4), "W=4 exceeds N=3 in keyspace default");
-    assert_eq!(error_with_default_keyspace(|k| k.r = 4), "R=4 exceeds N=3 in keyspace default");
     assert_eq!(
-        error_with_default_keyspace(|k| k.r = 0),
+        validation_error_for_keyspace_change(|k| k.w = 4),
+        "W=4 exceeds N=3 in keyspace default"
+    );
+    assert_eq!(
+        validation_error_for_keyspace_change(|k| k.r = 4),
+        "R=4 exceeds N=3 in keyspace default"
+    );
+    assert_eq!(
+        validation_error_for_keyspace_change(|k| k.r = 0),
         "invalid R=0 for keyspace default: must be between 1 and N=3"
     );
     assert_eq!(
-        error_with_default_keyspace(|k| k.w = 0),
+        validation_error_for_keyspace_change(|k| k.w = 0),
         "invalid W=0 for keyspace default: must be between 1 and N=3"
     );
     assert_eq!(
-        error_with_default_keyspace(|k| k.n = 8),
+        validation_error_for_keyspace_change(|k| k.n = 8),
         "invalid N=8 for keyspace default: must be between 1 and 7"
     );
     let needs = "keyspace default with N=4 needs 4 nodes, but the cluster has 3";
-    assert_eq!(error_with_default_keyspace(|k| k.n = 4), needs);
+    assert_eq!(validation_error_for_keyspace_change(|k| k.n = 4), needs);
     let limit =
         "invalid value size limit of 0 bytes for keyspace default: must be between 1 and 8388608";
-    assert_eq!(error_with_default_keyspace(|k| k.value_bytes_max = 0), limit);
+    assert_eq!(validation_error_for_keyspace_change(|k| k.value_bytes_max = 0), limit);
     assert_eq!(
-        error_with_default_keyspace(|k| k.name = "x".into()),
+        validation_error_for_keyspace_change(|k| k.name = "x".into()),
         "invalid layout: the required keyspace `default` is missing"
     );
     let name = "invalid keyspace name `a b`: must be 1 to 64 characters from A-Z a-z 0-9 . _ -";
-    assert_eq!(error_with_default_keyspace(|k| k.name = "a b".into()), name);
-    assert_eq!(error_with_first_member(|m| m.weight = 0), {
-        let name = &members(&[1; 3], 1, 0)[0].name;
+    assert_eq!(validation_error_for_keyspace_change(|k| k.name = "a b".into()), name);
+    assert_eq!(validation_error_for_member_change(|m| m.weight = 0), {
+        let name = &sample_members(&[1; 3], 1, 0)[0].name;
         format!("invalid weight 0 for node {name}: must be between 1 and 1000000")
     });
-    assert_eq!(genesis(Vec::new()).unwrap_err(), LayoutError::NoMembers);
-    let many = genesis(members(&vec![1; MEMBERS_MAX + 1], 1, 0)).unwrap_err();
+    assert_eq!(make_initial_layout(Vec::new()).unwrap_err(), LayoutError::NoMembers);
+    let many = make_initial_layout(sample_members(&vec![1; MEMBERS_MAX + 1], 1, 0)).unwrap_err();
     assert_eq!(many.to_string(), "too many members: 4097 exceeds the limit of 4096");
 }
 
 #[test]
 fn members_must_have_unique_uid_name_and_address() {
-    let all = members(&[1; 3], 1, 0);
+    let all = sample_members(&[1; 3], 1, 0);
     let last = all[2].clone();
-    let same_uid = error_with_first_member(|member| member.uid = last.uid);
+    let same_uid = validation_error_for_member_change(|member| member.uid = last.uid);
     assert_eq!(same_uid, format!("two members have the same uid: {}", last.uid));
-    let same_name = error_with_first_member(|member| member.name = last.name.clone());
+    let same_name = validation_error_for_member_change(|member| member.name = last.name.clone());
     assert_eq!(same_name, format!("two members have the same name: {}", last.name));
-    let same_address = error_with_first_member(|member| member.address = last.address.clone());
+    let same_address =
+        validation_error_for_member_change(|member| member.address = last.address.clone());
     assert_eq!(same_address, format!("two members have the same address: {}", last.address));
 }
 
 #[test]
-fn an_address_is_a_host_and_a_port() {
+fn address_must_have_host_and_port() {
     for address in ["a:1", "node-1.example:7400", "10.0.0.1:65535", "[::1]:7400"] {
         assert!(is_valid_address(address), "{address}");
     }
@@ -125,37 +132,37 @@ fn an_address_is_a_host_and_a_port() {
 
 #[test]
 fn adding_a_keyspace_creates_a_child_layout() {
-    let first = three_node_layout();
-    let child = first.with_keyspace(keyspace("logs", 2)).unwrap();
+    let first = make_three_node_layout();
+    let child = first.with_keyspace(sample_keyspace("logs", 2)).unwrap();
     assert_eq!((child.depth(), child.parents()), (2, &[first.id()][..]));
     assert_eq!(child.keyspace("logs").unwrap().stamp, 2);
     assert_eq!(child.tables().keys().collect::<Vec<_>>(), [&2, &3]);
     assert_eq!(child.row(3, 7), first.row(3, 7));
     assert_ne!(child.id(), first.id());
-    let again = child.with_keyspace(keyspace("logs", 1)).unwrap_err();
+    let again = child.with_keyspace(sample_keyspace("logs", 1)).unwrap_err();
     assert_eq!(again, LayoutError::KeyspaceExists { name: "logs".into() });
 }
 
 #[test]
 fn keyspace_limit_applies_to_creation_but_not_to_merges() {
     let fill = |side: &str| {
-        let mut layout = three_node_layout();
+        let mut layout = make_three_node_layout();
         for i in 1..KEYSPACES_MAX {
-            layout = layout.with_keyspace(keyspace(&format!("{side}{i}"), 3)).unwrap();
+            layout = layout.with_keyspace(sample_keyspace(&format!("{side}{i}"), 3)).unwrap();
         }
         layout
     };
     let (left, right) = (fill("left"), fill("right"));
-    let full = left.with_keyspace(keyspace("more", 3)).unwrap_err();
+    let full = left.with_keyspace(sample_keyspace("more", 3)).unwrap_err();
     assert_eq!(full.to_string(), "too many keyspaces: 257 exceeds the limit of 256");
-    let both = merged(&left, &right);
+    let both = merge_layouts(&left, &right);
     assert_eq!(both.keyspaces().len(), 2 * KEYSPACES_MAX - 1);
     assert_eq!(Layout::decode(&both.encode()).unwrap(), both);
 }
 
 #[test]
 fn corrupt_encoding_is_rejected_with_a_specific_error() {
-    let bytes = with_legacy_spread(three_node_layout()).encode();
+    let bytes = with_legacy_spread(make_three_node_layout()).encode();
     let error = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = bytes.clone();
         change(&mut bytes);
@@ -190,12 +197,14 @@ fn with_compression(keyspace: Keyspace, number: usize) -> Keyspace {
 
 #[test]
 fn layout_uses_the_oldest_sufficient_version() {
-    let newest = three_node_layout().with_keyspace(keyspace("k", 1)).unwrap();
+    let newest = make_three_node_layout().with_keyspace(sample_keyspace("k", 1)).unwrap();
     assert_eq!(newest.encode()[4], 3, "the zone spread should require version 3");
     let plain = with_legacy_spread(newest);
     assert_eq!(plain.encode()[4], 1);
     assert_eq!(Layout::decode(&plain.encode()).unwrap(), plain);
-    let lz4 = three_node_layout().with_keyspace(with_compression(keyspace("k", 1), 1)).unwrap();
+    let lz4 = make_three_node_layout()
+        .with_keyspace(with_compression(sample_keyspace("k", 1), 1))
+        .unwrap();
     let lz4 = with_legacy_spread(lz4);
     let mut bytes = lz4.encode();
     assert_eq!(bytes[4], 2);
@@ -210,8 +219,8 @@ fn layout_uses_the_oldest_sufficient_version() {
 
 #[test]
 fn every_bit_flip_is_rejected_or_changes_the_id() {
-    let layout = three_node_layout().with_keyspace(keyspace("k", 1)).unwrap();
-    let layout = layout.with_keyspace(with_compression(keyspace("z", 1), 2)).unwrap();
+    let layout = make_three_node_layout().with_keyspace(sample_keyspace("k", 1)).unwrap();
+    let layout = layout.with_keyspace(with_compression(sample_keyspace("z", 1), 2)).unwrap();
     let mut bytes = layout.encode();
     for bit in 0..bytes.len() * 8 {
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -230,9 +239,9 @@ proptest! {
         zones in 1usize..6,
         copies in prop::collection::vec(1u8..=5, 0..4),
     ) {
-        let mut layout = layout(&weights, zones);
+        let mut layout = sample_layout(&weights, zones);
         for (i, &n) in copies.iter().enumerate() {
-            let mut keyspace = with_compression(keyspace(&format!("k{i}"), n), i + usize::from(n));
+            let mut keyspace = with_compression(sample_keyspace(&format!("k{i}"), n), i + usize::from(n));
             if i % 2 == 0 {
                 keyspace.mode = Mode::Strict;
                 keyspace.ttl_ms = u64::from(n) / 3;
@@ -261,7 +270,7 @@ proptest! {
         spots in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         cut in any::<prop::sample::Index>(),
     ) {
-        let whole = three_node_layout().with_keyspace(with_compression(keyspace("k", 1), 1)).unwrap().encode();
+        let whole = make_three_node_layout().with_keyspace(with_compression(sample_keyspace("k", 1), 1)).unwrap().encode();
         let mut bytes = whole.clone();
         for (spot, byte) in spots {
             *spot.get_mut(&mut bytes) = byte;
@@ -283,7 +292,7 @@ proptest! {
         at in 0..40_usize,
         is_back in any::<bool>(),
     ) {
-        let base = layout(&vec![1; nodes], 3);
+        let base = sample_layout(&vec![1; nodes], 3);
         let of_it = base.members()[at % nodes].clone();
         let child = match change {
             0 => Change::Add(Member { uid: Uid(at as u128), name: "new".into(), address: "new:1".into(), ..of_it }),
@@ -303,8 +312,8 @@ proptest! {
 
 #[test]
 fn delta_for_an_added_node_is_small() {
-    let base = layout(&vec![1; 200], 5);
-    let new = members(&vec![1; 201], 5, 0).pop().unwrap();
+    let base = sample_layout(&vec![1; 200], 5);
+    let new = sample_members(&vec![1; 201], 5, 0).pop().unwrap();
     let new = Member { uid: Uid(7), name: "new".into(), address: "new:1".into(), ..new };
     let child = base.with_changes(&[Change::Add(new)], Vec::new(), None).unwrap();
     let (whole, delta) = (child.encode().len(), child.encode_delta(&base).len());
@@ -313,12 +322,12 @@ fn delta_for_an_added_node_is_small() {
 
 #[test]
 fn recreated_keyspace_gets_a_new_id() {
-    let with = |layout: &Layout| layout.with_keyspace(keyspace("logs", 2)).unwrap();
+    let with = |layout: &Layout| layout.with_keyspace(sample_keyspace("logs", 2)).unwrap();
     let without = |layout: &Layout| {
         let id = layout.keyspace("logs").unwrap().id();
         layout.with_changes(&[Change::DropKeyspace(id)], Vec::new(), None).unwrap()
     };
-    let first = with(&three_node_layout());
+    let first = with(&make_three_node_layout());
     let second = with(&without(&first));
     let third = with(&without(&second));
     let id = |layout: &Layout| layout.keyspace("logs").unwrap().id();
@@ -332,15 +341,15 @@ fn recreated_keyspace_gets_a_new_id() {
         let tuned = Change::SetKeyspace(Keyspace { r, ..tuned.clone() });
         beside = beside.with_changes(&[tuned], Vec::new(), None).unwrap();
     }
-    let one = merged(&beside, &second);
+    let one = merge_layouts(&beside, &second);
     assert_eq!(id(&one), id(&second));
     assert_eq!((one.keyspaces().len(), one.dropped().collect::<Vec<_>>()), (2, vec![id(&first)]));
-    assert_eq!(one, merged(&second, &beside));
+    assert_eq!(one, merge_layouts(&second, &beside));
 }
 
 #[test]
 fn relabelling_preserves_empty_entries() {
-    let layout = three_node_layout();
+    let layout = make_three_node_layout();
     let two = &layout.members()[..2];
     let without = layout.tables()[&3].relabelled(layout.members(), two);
     assert!(without.row(0).contains(&EMPTY));
@@ -349,7 +358,7 @@ fn relabelling_preserves_empty_entries() {
 
 #[test]
 fn dropped_keyspace_cannot_be_changed() {
-    let layout = three_node_layout().with_keyspace(keyspace("logs", 2)).unwrap();
+    let layout = make_three_node_layout().with_keyspace(sample_keyspace("logs", 2)).unwrap();
     let logs = layout.keyspace("logs").unwrap().clone();
     let changes = [Change::DropKeyspace(logs.id()), Change::SetKeyspace(logs)];
     let refused = layout.with_changes(&changes, Vec::new(), None).unwrap_err();
@@ -359,12 +368,12 @@ fn dropped_keyspace_cannot_be_changed() {
 #[test]
 fn merge_keeps_both_keyspaces_created_with_the_same_name() {
     let with = |group_by| {
-        let events = Keyspace { group_by, ..keyspace("events", 2) };
-        three_node_layout().with_keyspace(events).unwrap()
+        let events = Keyspace { group_by, ..sample_keyspace("events", 2) };
+        make_three_node_layout().with_keyspace(events).unwrap()
     };
     let (plain, grouped) = (with(None), with(Some(b'/')));
-    let one = merged(&plain, &grouped);
-    assert_eq!(one, merged(&grouped, &plain));
+    let one = merge_layouts(&plain, &grouped);
+    assert_eq!(one, merge_layouts(&grouped, &plain));
     assert_eq!(Layout::decode(&one.encode()).unwrap(), one);
     let ids = |layout: &Layout| layout.keyspaces().keys().copied().collect::<BTreeSet<_>>();
     assert_eq!(ids(&one), &ids(&plain) | &ids(&grouped), "both keyspaces should survive the merge");

@@ -53,7 +53,7 @@ impl Distance {
 /// Applies augmenting paths until every node has reached its target, or until all remaining paths
 /// cost more than `moves_max` moves.
 pub(super) fn augment(plan: &mut Plan<'_>, moves_max: u32) {
-    if !plan.lacking().any(|_| true) {
+    if !plan.underloaded_slots().any(|_| true) {
         return;
     }
     let mut network = Network::new(plan);
@@ -65,12 +65,12 @@ pub(super) fn augment(plan: &mut Plan<'_>, moves_max: u32) {
             assert!(found, "an exhaustive labelling must yield an augmenting path");
         }
     }
-    let left = network.plan.lacking().count();
+    let left = network.plan.underloaded_slots().count();
     assert!(left == 0 || moves_max < u32::MAX, "targets within the caps must always be feasible");
 }
 
 impl Plan<'_> {
-    fn lacking(&self) -> impl Iterator<Item = usize> {
+    fn underloaded_slots(&self) -> impl Iterator<Item = usize> {
         (0..self.members.len()).filter(|&slot| self.deficit(slot) > 0)
     }
 }
@@ -129,19 +129,19 @@ impl<'p, 'a> Network<'p, 'a> {
     }
 
     fn record_assignment(&mut self, partition: usize, slot: usize) {
-        let before = self.plan.held_before(partition, slot);
+        let before = self.plan.was_replica(partition, slot);
         let list = if before { &mut self.kept } else { &mut self.gained };
         list[slot].push(partition as u32);
     }
 
     /// Returns whether `zone` is at its cap in the partition's row.
     fn is_zone_full(&self, partition: usize, zone: usize) -> bool {
-        self.plan.copies_in(partition, zone) >= self.plan.zones.cap
+        self.plan.count_replicas_in_zone(partition, zone) >= self.plan.zones.cap
     }
 
     /// Returns the index of the row part that `zone` belongs to: 0 if the zone is below its cap,
     /// and the zone's own part otherwise.
-    fn part(&self, partition: usize, zone: usize) -> u8 {
+    fn part_of_zone(&self, partition: usize, zone: usize) -> u8 {
         if !self.is_zone_full(partition, zone) {
             return 0;
         }
@@ -180,7 +180,7 @@ impl<'p, 'a> Network<'p, 'a> {
             labels.lower_node(slot, Distance::SINK);
         }
         let mut nearest = u32::MAX;
-        while let Some((distance, vertex)) = labels.next()
+        while let Some((distance, vertex)) = labels.pop_nearest()
             && distance.moves <= moves_max.min(nearest)
         {
             // Once a path is known, only equally short paths are useful, and those are mostly
@@ -214,7 +214,11 @@ impl<'p, 'a> Network<'p, 'a> {
         let mut lower = |partitions: &[u32], label: fn(Distance) -> Distance| {
             for partition in partitions.iter().map(|&partition| partition as usize) {
                 if self.plan.holds(partition, slot) {
-                    labels.lower_part(partition, self.part(partition, zone), label(distance));
+                    labels.lower_part(
+                        partition,
+                        self.part_of_zone(partition, zone),
+                        label(distance),
+                    );
                 }
             }
         };
@@ -251,12 +255,12 @@ impl<'p, 'a> Network<'p, 'a> {
     /// Applies row-disjoint shortest paths until none remain. Returns whether any path was found.
     fn apply_blocking_flow(&mut self, labels: &Labels, moves: u32) -> bool {
         let mut walk = PathSearch::new(self.plan, labels);
-        let sources: Vec<usize> = self.plan.lacking().collect();
+        let sources: Vec<usize> = self.plan.underloaded_slots().collect();
         for slot in sources.into_iter().filter(|&slot| labels.node[slot].moves == moves) {
             while self.plan.deficit(slot) > 0
                 && let Some(path) = walk.find_path(self, slot)
             {
-                self.apply(&path);
+                self.apply_path(&path);
                 walk.mark_used(&path);
             }
         }
@@ -265,7 +269,7 @@ impl<'p, 'a> Network<'p, 'a> {
 
     /// Applies an augmenting path to the table. Each node on the path replaces the next node in the
     /// partition that connects them. The last node may fill an empty entry instead.
-    fn apply(&mut self, path: &[Vertex]) {
+    fn apply_path(&mut self, path: &[Vertex]) {
         let (mut taker, mut at) = (None, 0);
         for &vertex in path {
             match vertex {
@@ -290,7 +294,7 @@ impl<'p, 'a> Network<'p, 'a> {
         let pushed = usize::from(self.plan.row(partition)[position]);
         self.plan.set(partition, position, Some(slot));
         self.record_assignment(partition, slot);
-        if self.is_lost(partition, pushed) && self.plan.held_before(partition, pushed) {
+        if self.is_lost(partition, pushed) && self.plan.was_replica(partition, pushed) {
             self.lost[pushed].push(partition as u32);
         }
     }
@@ -307,7 +311,7 @@ struct Labels {
     buckets: BTreeMap<Distance, Vec<Vertex>>,
     /// The smallest label of any underloaded node.
     nearest: Distance,
-    lacking: Vec<bool>,
+    is_underloaded: Vec<bool>,
     /// The number of zones in the cluster.
     zones: usize,
     of_slot: Vec<u16>,
@@ -336,7 +340,7 @@ impl Labels {
             width: plan.n + 1,
             buckets: BTreeMap::new(),
             nearest: Distance::INFINITE,
-            lacking: (0..nodes).map(|slot| plan.deficit(slot) > 0).collect(),
+            is_underloaded: (0..nodes).map(|slot| plan.deficit(slot) > 0).collect(),
             zones: plan.zones.sizes.len(),
             of_slot: plan.zones.of_slot.clone(),
             farther: BTreeMap::new(),
@@ -351,7 +355,7 @@ impl Labels {
     fn lower_node(&mut self, slot: usize, label: Distance) {
         if label < self.node[slot] {
             self.node[slot] = label;
-            if self.lacking[slot] {
+            if self.is_underloaded[slot] {
                 self.nearest = self.nearest.min(label);
             }
             self.buckets.entry(label).or_default().push(Vertex::Node(slot as u32));
@@ -367,7 +371,7 @@ impl Labels {
     }
 
     /// Pops the nearest vertex that has not been expanded with its current label.
-    fn next(&mut self) -> Option<(Distance, Vertex)> {
+    fn pop_nearest(&mut self) -> Option<(Distance, Vertex)> {
         loop {
             let mut bucket = self.buckets.first_entry()?;
             let distance = *bucket.key();
@@ -403,7 +407,8 @@ impl Labels {
         enters: impl Fn(usize) -> bool,
         fits: impl Fn(usize) -> bool,
     ) {
-        let mut farther = self.farther.remove(&label).unwrap_or_else(|| self.farther(label));
+        let mut farther =
+            self.farther.remove(&label).unwrap_or_else(|| self.collect_nodes_farther_than(label));
         let mut lower = |nodes: &mut Vec<u32>| {
             nodes.retain(|&slot| {
                 let fits = fits(slot as usize);
@@ -426,7 +431,7 @@ impl Labels {
     }
 
     /// Returns all nodes whose labels exceed `label`.
-    fn farther(&self, label: Distance) -> UnlabelledNodes {
+    fn collect_nodes_farther_than(&self, label: Distance) -> UnlabelledNodes {
         let mut by_zone = vec![Vec::new(); self.zones];
         for (slot, &zone) in self.of_slot.iter().enumerate() {
             if self.node[slot] > label {
@@ -497,9 +502,9 @@ impl<'l> PathSearch<'l> {
         self.node_seen[slot] = true;
         while let Some(frame) = stack.last_mut() {
             let next = match frame.vertex {
-                Vertex::Node(slot) => self.next_entered_part(network, slot as usize, frame),
+                Vertex::Node(slot) => self.next_part_to_enter(network, slot as usize, frame),
                 Vertex::Part(p, part) => {
-                    self.next_displaced(network, p as usize, part, &mut frame.next)
+                    self.next_vertex_to_displace(network, p as usize, part, &mut frame.next)
                 }
             };
             let Some(vertex) = next else {
@@ -541,7 +546,7 @@ impl<'l> PathSearch<'l> {
     }
 
     /// Returns the next row part that node `slot` can enter on a shortest path to a sink.
-    fn next_entered_part(
+    fn next_part_to_enter(
         &mut self,
         network: &Network<'_, '_>,
         slot: usize,
@@ -553,7 +558,7 @@ impl<'l> PathSearch<'l> {
             let lost = network.lost[slot].iter().skip(frame.next);
             for &partition in lost {
                 frame.next += 1;
-                let part = network.part(partition as usize, zone);
+                let part = network.part_of_zone(partition as usize, zone);
                 if self.is_usable(partition as usize, part, back)
                     && !network.plan.holds(partition as usize, slot)
                 {
@@ -566,7 +571,8 @@ impl<'l> PathSearch<'l> {
             Distance { moves: label.moves.checked_sub(1)?, arcs: label.arcs.checked_sub(1)? };
         while frame.step < 3 {
             let list = if frame.step == 1 { 0 } else { 1 + zone };
-            if let Some(vertex) = self.next_listed_part(network, slot, next, list, &mut frame.next)
+            if let Some(vertex) =
+                self.next_part_from_list(network, slot, next, list, &mut frame.next)
             {
                 return Some(vertex);
             }
@@ -577,7 +583,7 @@ impl<'l> PathSearch<'l> {
 
     /// Returns the next row part in the given list that node `slot` can enter. `tried` is the
     /// number of previously skipped entries that the node has already examined.
-    fn next_listed_part(
+    fn next_part_from_list(
         &mut self,
         network: &Network<'_, '_>,
         slot: usize,
@@ -593,8 +599,8 @@ impl<'l> PathSearch<'l> {
             let at = if new { cursor.next } else { cursor.passed[*tried] };
             let Some(&(row, part)) = parts.get(at) else { break None };
             let partition = row as usize;
-            let usable =
-                self.is_usable(partition, part, distance) && network.part(partition, zone) == part;
+            let usable = self.is_usable(partition, part, distance)
+                && network.part_of_zone(partition, zone) == part;
             let held = network.plan.holds(partition, slot);
             if new {
                 cursor.next += 1;
@@ -617,7 +623,7 @@ impl<'l> PathSearch<'l> {
     }
 
     /// Returns the next vertex that can be displaced from a part on a shortest path to a sink.
-    fn next_displaced(
+    fn next_vertex_to_displace(
         &self,
         network: &Network<'_, '_>,
         partition: usize,
@@ -631,7 +637,7 @@ impl<'l> PathSearch<'l> {
                 continue;
             }
             let slot = usize::from(slot);
-            let own = network.part(partition, network.plan.zones.zone_of(slot));
+            let own = network.part_of_zone(partition, network.plan.zones.zone_of(slot));
             if own != part {
                 let next = Distance { arcs: label.arcs.checked_sub(1)?, ..label };
                 if part == 0 && self.is_usable(partition, own, next) {
@@ -639,7 +645,7 @@ impl<'l> PathSearch<'l> {
                 }
                 continue;
             }
-            let back = u32::from(!network.plan.held_before(partition, slot));
+            let back = u32::from(!network.plan.was_replica(partition, slot));
             let next = Distance { moves: label.moves + back, arcs: label.arcs.checked_sub(1)? };
             if !self.node_seen[slot] && self.labels.node[slot] == next {
                 return Some(Vertex::Node(slot as u32));

@@ -22,7 +22,12 @@ impl Share {
 
     /// Returns the ratio of this share to the node's purely weight-based share, in parts per
     /// million. The weight-based share is `replicas * weight / weights`.
-    pub(super) fn over_weight_ppm(self, weight: u32, weights: u64, replicas: u64) -> u64 {
+    pub(super) fn ratio_to_weighted_share_ppm(
+        self,
+        weight: u32,
+        weights: u64,
+        replicas: u64,
+    ) -> u64 {
         let held = 1_000_000 * u128::from(self.num) * u128::from(weights);
         // No overflow: the numerator is at most 2^63 · 2^36 · 2^20, and the denominator at most
         // 2^36 · 2^20 · 2^23.
@@ -42,7 +47,7 @@ impl Share {
 
     /// Compares the utilization of two nodes: load `mine` divided by this share, and load `theirs`
     /// divided by share `other`.
-    pub(super) fn compare(self, mine: u64, other: Self, theirs: u64) -> Ordering {
+    pub(super) fn compare_utilization(self, mine: u64, other: Self, theirs: u64) -> Ordering {
         let left = u128::from(mine) * u128::from(self.den) * u128::from(other.num);
         let right = u128::from(theirs) * u128::from(other.den) * u128::from(self.num);
         left.cmp(&right)
@@ -158,7 +163,7 @@ pub(super) fn compute_shares(zones: &Zones, members: &[Member], n: u8, bits: u32
         let before = rest;
         for (zone, closed) in levels.iter_mut().enumerate().filter(|(_, level)| level.is_none()) {
             let capacity = zones.capacity(zone, q);
-            if overflows(level, &weights[zone], capacity, q) {
+            if exceeds_capacity(level, &weights[zone], capacity, q) {
                 *closed = Some(WaterLevel::fill(capacity, weights[zone].clone(), q));
                 rest -= capacity;
             }
@@ -174,7 +179,7 @@ pub(super) fn compute_shares(zones: &Zones, members: &[Member], n: u8, bits: u32
 
 /// Returns whether nodes with these weights would store more than `capacity` replicas in total at
 /// this level.
-fn overflows(level: WaterLevel, weights: &[u32], capacity: usize, q: usize) -> bool {
+fn exceeds_capacity(level: WaterLevel, weights: &[u32], capacity: usize, q: usize) -> bool {
     let full = q as u128 * level.den;
     let held: u128 = weights.iter().map(|&w| (u128::from(w) * level.num).min(full)).sum();
     held > capacity as u128 * level.den

@@ -3,7 +3,7 @@
 //! The target t of a node with share s always satisfies ⌊s⌋ - ⌊s⌋/100 <= t <= ⌈s⌉ + ⌊s⌋/100, using
 //! integer division. It follows that t <= max(⌈s⌉, 1.025·s), and that t >= 0.92·s for s >= 12.5.
 
-use super::hashing::mix;
+use super::hashing::hash_uid;
 use super::share::{Share, Zones};
 use crate::id::Uid;
 use std::cmp::{Ordering, Reverse};
@@ -42,12 +42,12 @@ pub(super) fn compute_targets(inputs: &TargetInputs<'_>) -> Vec<usize> {
     for zone in 0..targets.in_zone.len() {
         let over = targets.in_zone[zone].saturating_sub(inputs.zones.capacity(zone, inputs.q));
         if over > 0 {
-            targets.lower_fullest(over, |slot| inputs.zones.zone_of(slot) == zone);
+            targets.lower_most_loaded(over, |slot| inputs.zones.zone_of(slot) == zone);
         }
     }
     let sum: usize = targets.in_zone.iter().sum();
-    targets.lower_fullest(sum.saturating_sub(inputs.replicas), |_| true);
-    targets.raise_emptiest(inputs.replicas.saturating_sub(sum));
+    targets.lower_most_loaded(sum.saturating_sub(inputs.replicas), |_| true);
+    targets.raise_least_loaded(inputs.replicas.saturating_sub(sum));
     assert_eq!(
         targets.by_slot.iter().sum::<usize>(),
         inputs.replicas,
@@ -68,10 +68,11 @@ struct Targets<'a> {
 
 impl<'a> Targets<'a> {
     fn new(inputs: &'a TargetInputs<'a>) -> Self {
-        let bands: Vec<_> = inputs.fair.iter().map(|&share| band(share, inputs.q)).collect();
+        let bands: Vec<_> =
+            inputs.fair.iter().map(|&share| compute_tolerance_band(share, inputs.q)).collect();
         let aimed = inputs.load.iter().zip(inputs.fair).zip(&bands);
         let of: Vec<usize> =
-            aimed.map(|((&load, &fair), &band)| initial_target(load, fair, band)).collect();
+            aimed.map(|((&load, &fair), &band)| compute_initial_target(load, fair, band)).collect();
         let mut in_zone = vec![0; inputs.zones.sizes.len()];
         for (slot, target) in of.iter().enumerate() {
             in_zone[inputs.zones.zone_of(slot)] += target;
@@ -81,7 +82,7 @@ impl<'a> Targets<'a> {
 
     /// Lowers the targets by `over` replicas in total, taking from the most loaded nodes that
     /// satisfy the predicate `among`.
-    fn lower_fullest(&mut self, over: usize, among: impl Fn(usize) -> bool) {
+    fn lower_most_loaded(&mut self, over: usize, among: impl Fn(usize) -> bool) {
         if over == 0 {
             return;
         }
@@ -102,7 +103,7 @@ impl<'a> Targets<'a> {
 
     /// Adds `missing` replicas to the targets of the least loaded nodes, skipping zones at their
     /// cap.
-    fn raise_emptiest(&mut self, missing: usize) {
+    fn raise_least_loaded(&mut self, missing: usize) {
         if missing == 0 {
             return;
         }
@@ -129,13 +130,13 @@ impl<'a> Targets<'a> {
 
     fn utilization(&self, slot: usize, more: usize) -> Utilization {
         let held = (self.by_slot[slot] + more) as u64;
-        let hash = mix(self.inputs.uids[slot], held);
+        let hash = hash_uid(self.inputs.uids[slot], held);
         Utilization { held, fair: self.inputs.fair[slot], hash, slot }
     }
 }
 
 /// Returns the tolerance band for a node with the given share, as `(minimum load, maximum load)`.
-pub(super) fn band(share: Share, q: usize) -> (usize, usize) {
+pub(super) fn compute_tolerance_band(share: Share, q: usize) -> (usize, usize) {
     let (floor, ceil) = (share.floor(), share.ceil());
     let slack = floor / BAND_DIVISOR;
     ((floor - slack) as usize, ((ceil + slack) as usize).min(q))
@@ -143,7 +144,7 @@ pub(super) fn band(share: Share, q: usize) -> (usize, usize) {
 
 /// Returns a node's initial target load, before the targets are adjusted to sum to the total number
 /// of replicas.
-fn initial_target(load: usize, fair: Share, (low, high): (usize, usize)) -> usize {
+fn compute_initial_target(load: usize, fair: Share, (low, high): (usize, usize)) -> usize {
     let kept = load.min(high);
     // For a node with a small share, even one extra replica is a large relative excess.
     let is_excessive = fair.load_ppm(kept as u32) > KEPT_PPM_MAX;
@@ -161,7 +162,7 @@ pub(super) struct Utilization {
 
 impl Ord for Utilization {
     fn cmp(&self, other: &Self) -> Ordering {
-        let fullness = self.fair.compare(self.held, other.fair, other.held);
+        let fullness = self.fair.compare_utilization(self.held, other.fair, other.held);
         fullness.then(self.hash.cmp(&other.hash)).then(self.slot.cmp(&other.slot))
     }
 }

@@ -23,7 +23,7 @@ const SEEDS: u64 = 5_000;
 /// A safety condition of the protocol that a simulation run deliberately omits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(clippy::enum_variant_names, reason = "each variant names the condition that is left out")]
-enum Flaw {
+enum OmittedCondition {
     /// A replica decides to remove a record without consulting the other replicas.
     NoMajorityOfReports,
     /// A replica with reports from only a majority skips the additional waiting period.
@@ -44,7 +44,7 @@ enum Flaw {
 
 struct Cluster {
     rng: SmallRng,
-    flaw: Option<Flaw>,
+    flaw: Option<OmittedCondition>,
     now_ms: u64,
     clock: HybridClock,
     copies: [Object; REPLICAS],
@@ -61,7 +61,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(seed: u64, flaw: Option<Flaw>) -> Self {
+    fn new(seed: u64, flaw: Option<OmittedCondition>) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         Self {
             flaw,
@@ -103,7 +103,7 @@ impl Cluster {
             }
             if touches {
                 let at = if has_one_toucher { 2 } else { at };
-                let (read, ttl_ms) = (self.responders(at), self.random_ttl_ms(0.1));
+                let (read, ttl_ms) = (self.pick_responders(at), self.random_ttl_ms(0.1));
                 self.start_touch(at, read, ttl_ms);
             }
             if self.rng.random_bool(0.7) {
@@ -119,7 +119,7 @@ impl Cluster {
                 self.wipe_or_recover(at);
             }
             for at in 0..REPLICAS {
-                let responders = self.responders(at);
+                let responders = self.pick_responders(at);
                 self.try_remove(at, &responders);
             }
             if self.has_resurrection() {
@@ -131,7 +131,8 @@ impl Cluster {
     }
 
     fn has_resurrection(&self) -> bool {
-        let mut live = self.copies.iter().chain(&self.hints).flat_map(|it| it.live(self.now_ms));
+        let mut live =
+            self.copies.iter().chain(&self.hints).flat_map(|it| it.live_values(self.now_ms));
         live.any(|(dot, _)| self.removed.covers(dot))
     }
 
@@ -139,7 +140,7 @@ impl Cluster {
         if self.rng.random_bool(short_share) { TICK_MS } else { TTL_MAX_MS }
     }
 
-    fn intent(&mut self, action: WriteAction, ttl_ms: u64, merged: Object) -> WriteIntent {
+    fn make_intent(&mut self, action: WriteAction, ttl_ms: u64, merged: Object) -> WriteIntent {
         let record = Record {
             value: Some(Value::Plain("v".into())),
             request: RequestId(self.rng.random()),
@@ -156,14 +157,14 @@ impl Cluster {
         }
     }
 
-    fn minter(&mut self) -> DotSource<'_> {
+    fn make_dot_source(&mut self) -> DotSource<'_> {
         let (now_ms, fresh_actor) = (self.now_ms, Actor(self.rng.random()));
         DotSource { incarnation: Incarnation(1), clock: &mut self.clock, now_ms, fresh_actor }
     }
 
     fn coordinate(&mut self, at: usize, intent: &WriteIntent) {
         let local = Some(self.copies[at].clone());
-        let Ok(done) = Object::coordinate(local, intent, self.minter()) else { return };
+        let Ok(done) = Object::coordinate(local, intent, self.make_dot_source()) else { return };
         self.copies[at] = done.object;
         for to in 0..REPLICAS {
             if self.rng.random_bool(self.delivery) {
@@ -193,7 +194,7 @@ impl Cluster {
 
     fn put(&mut self, at: usize, ttl_ms: u64, replaces: Option<ContextScope>) {
         let context = replaces.map(|scope| self.copies[at].context(scope)).unwrap_or_default();
-        let intent = self.intent(WriteAction::Write, ttl_ms, Object::default());
+        let intent = self.make_intent(WriteAction::Write, ttl_ms, Object::default());
         self.coordinate(at, &WriteIntent { context: Some(context), ..intent });
     }
 
@@ -205,29 +206,29 @@ impl Cluster {
     /// Deletes the visible values and leaves the expired ones.
     fn delete(&mut self, at: usize) {
         let context = Some(self.copies[at].context(ContextScope::VisibleAt(self.now_ms)));
-        let intent = self.intent(WriteAction::Write, 0, Object::default());
+        let intent = self.make_intent(WriteAction::Write, 0, Object::default());
         let record = Record { value: None, expires_at_ms: None, ..intent.record.clone() };
         self.coordinate(at, &WriteIntent { context, record, ..intent });
     }
 
     /// Returns a random subset of the replicas, representing those that respond to coordinator
     /// `at`. The coordinator itself may be missing, which models a slow local read.
-    fn responders(&mut self, at: usize) -> Vec<usize> {
+    fn pick_responders(&mut self, at: usize) -> Vec<usize> {
         (0..REPLICAS).filter(|it| self.can_reach(at, *it) && self.rng.random_bool(0.8)).collect()
     }
 
     fn start_touch(&mut self, at: usize, mut read: Vec<usize>, ttl_ms: u64) {
         read.retain(|it| self.eligible[*it]);
-        if 2 * read.len() <= REPLICAS && self.flaw != Some(Flaw::NoMajorityForTouch) {
+        if 2 * read.len() <= REPLICAS && self.flaw != Some(OmittedCondition::NoMajorityForTouch) {
             return;
         }
         let mut merged = Object::default();
         read.iter().for_each(|it| _ = merged.merge(&self.copies[*it]));
-        if self.flaw != Some(Flaw::NoDurableRead) {
+        if self.flaw != Some(OmittedCondition::NoDurableRead) {
             read.iter().for_each(|it| _ = self.copies[*it].merge(&merged));
         }
-        if merged.has_value(self.now_ms) || self.flaw == Some(Flaw::NoValueInRead) {
-            self.pending_touch = Some((at, self.intent(WriteAction::Touch, ttl_ms, merged)));
+        if merged.has_value(self.now_ms) || self.flaw == Some(OmittedCondition::NoValueInRead) {
+            self.pending_touch = Some((at, self.make_intent(WriteAction::Touch, ttl_ms, merged)));
         }
     }
 
@@ -258,18 +259,20 @@ impl Cluster {
         }
     }
 
-    fn report(&self, from: usize) -> ExpiryReport {
+    fn make_expiry_report(&self, from: usize) -> ExpiryReport {
         let outline = Outline::from_object(&self.copies[from]);
         let expires_at_ms = outline.expires_at_ms().unwrap_or(u64::MAX);
         let horizon_ms = match self.flaw {
             _ if outline.clock().is_empty() => 0,
-            Some(Flaw::NoTouchedUntil) if !outline.has_tombstone() => expires_at_ms,
-            Some(Flaw::NoTombstones) => expires_at_ms.max(outline.metadata().touched_until_ms()),
+            Some(OmittedCondition::NoTouchedUntil) if !outline.has_tombstone() => expires_at_ms,
+            Some(OmittedCondition::NoTombstones) => {
+                expires_at_ms.max(outline.metadata().touched_until_ms())
+            }
             _ => outline.horizon_ms(),
         };
         ExpiryReport {
             horizon_ms,
-            is_eligible: self.eligible[from] || self.flaw == Some(Flaw::NoVotes),
+            is_eligible: self.eligible[from] || self.flaw == Some(OmittedCondition::NoVotes),
         }
     }
 
@@ -279,10 +282,11 @@ impl Cluster {
         }
         let others = responders.iter().copied().filter(|from| *from != at);
         let mut reports: Vec<ExpiryReport> =
-            others.chain([at]).map(|from| self.report(from)).collect();
+            others.chain([at]).map(|from| self.make_expiry_report(from)).collect();
         let nothing = ExpiryReport { horizon_ms: 0, is_eligible: true };
         match (self.flaw, reports.len()) {
-            (Some(Flaw::NoMajorityOfReports), 1) | (Some(Flaw::NoLongerWait), 2) => {
+            (Some(OmittedCondition::NoMajorityOfReports), 1)
+            | (Some(OmittedCondition::NoLongerWait), 2) => {
                 reports.push(nothing);
             }
             _ => {}
@@ -294,7 +298,7 @@ impl Cluster {
 }
 
 #[test]
-fn no_version_outlives_a_removed_record_that_covered_it() {
+fn removing_expired_record_never_resurrects_older_version() {
     let mut runs_with_removals = 0;
     for seed in 0..SEEDS {
         let mut cluster = Cluster::new(seed, None);
@@ -307,8 +311,8 @@ fn no_version_outlives_a_removed_record_that_covered_it() {
 /// Runs one tick of a scripted history that tries to exploit `flaw`. All replicas start with a
 /// value that expires at tick 8. Replica 2 extends the value's TTL, and replica 0 removes its
 /// record as early as the protocol allows.
-fn exploit(flaw: Flaw, cluster: &mut Cluster, tick: u64) {
-    use Flaw::*;
+fn run_exploit_tick(flaw: OmittedCondition, cluster: &mut Cluster, tick: u64) {
+    use OmittedCondition::*;
     let touch_reads: &[usize] = match (flaw, tick) {
         (NoMajorityOfReports | NoDurableRead, _) => &[1, 2],
         (NoLongerWait, 7) | (NoTouchedUntil | NoVotes, ..20) => &[1, 2],
@@ -336,20 +340,20 @@ fn exploit(flaw: Flaw, cluster: &mut Cluster, tick: u64) {
 #[test]
 fn omitting_any_condition_resurrects_a_value() {
     for flaw in [
-        Flaw::NoMajorityOfReports,
-        Flaw::NoLongerWait,
-        Flaw::NoTouchedUntil,
-        Flaw::NoTombstones,
-        Flaw::NoVotes,
-        Flaw::NoMajorityForTouch,
-        Flaw::NoDurableRead,
-        Flaw::NoValueInRead,
+        OmittedCondition::NoMajorityOfReports,
+        OmittedCondition::NoLongerWait,
+        OmittedCondition::NoTouchedUntil,
+        OmittedCondition::NoTombstones,
+        OmittedCondition::NoVotes,
+        OmittedCondition::NoMajorityForTouch,
+        OmittedCondition::NoDurableRead,
+        OmittedCondition::NoValueInRead,
     ] {
         let resurrects = |omitted| {
             let mut cluster = Cluster { delivery: 0.0, cut: [0, 0], ..Cluster::new(0, omitted) };
             cluster.put_everywhere();
             (0..40).any(|tick| {
-                exploit(flaw, &mut cluster, tick);
+                run_exploit_tick(flaw, &mut cluster, tick);
                 cluster.now_ms += TICK_MS;
                 cluster.has_resurrection()
             })
@@ -359,17 +363,21 @@ fn omitting_any_condition_resurrects_a_value() {
 }
 
 #[test]
-fn counter_with_a_reset_is_removed_only_by_agreement() {
+fn counter_with_reset_requires_cluster_confirmation_for_removal() {
     let mut cluster = Cluster::new(0, None);
     let add = |cluster: &mut Cluster| {
-        let intent = cluster.intent(WriteAction::Add(1), TTL_MAX_MS, Object::default());
+        let intent = cluster.make_intent(WriteAction::Add(1), TTL_MAX_MS, Object::default());
         let local = Some(cluster.copies[0].clone());
-        let done =
-            RecentIncrements::default().coordinate(local, (&intent, 1), |_| 0, cluster.minter());
+        let done = RecentIncrements::default().coordinate(
+            local,
+            (&intent, 1),
+            |_| 0,
+            cluster.make_dot_source(),
+        );
         cluster.copies[0] = done.unwrap().object;
         intent.record.expires_at_ms
     };
-    assert_eq!(add(&mut cluster), Some(cluster.report(0).horizon_ms));
+    assert_eq!(add(&mut cluster), Some(cluster.make_expiry_report(0).horizon_ms));
     cluster.put(0, TICK_MS, Some(ContextScope::Everything));
-    assert_eq!(cluster.report(0).horizon_ms, u64::MAX);
+    assert_eq!(cluster.make_expiry_report(0).horizon_ms, u64::MAX);
 }

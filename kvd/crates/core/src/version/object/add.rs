@@ -55,22 +55,22 @@ impl RecentIncrements {
         dot_source: DotSource<'_>,
     ) -> Result<AppliedWrite, WriteRejection> {
         let object = intent.base_object(local);
-        self.record_from(&object); // the node may have restarted since the first attempt
-        if let Some(dot) = self.earlier_attempt((intent.record.request, delta), &object) {
+        self.record_increments_from(&object); // the node may have restarted since the first attempt
+        if let Some(dot) = self.find_earlier_attempt((intent.record.request, delta), &object) {
             return Ok(AppliedWrite { object, dot, ceiling: None });
         }
-        let sum = object.wide_sum(dot_source.now_ms)?.saturating_add(delta.into());
+        let sum = object.sum_as_i128(dot_source.now_ms)?.saturating_add(delta.into());
         i64::try_from(sum).map_err(|_| WriteRejection::NotANumber)?;
         let done = match intent.uses_metadata || object.metadata.has_counter() {
             true => object.add_to_shard(intent, delta, dot_source)?,
             false => object.add_to_sibling((&intent.record, delta), checksum, dot_source)?,
         };
-        self.record_from(&done.object);
+        self.record_increments_from(&done.object);
         Ok(done)
     }
 
     /// Records the increments whose request IDs appear in a copy.
-    pub fn record_from(&mut self, copy: &Object) {
+    pub fn record_increments_from(&mut self, copy: &Object) {
         let siblings = copy.siblings().iter().filter(|(_, record)| {
             let is_short = record.value.as_ref().is_some_and(|it| it.length() <= DIGITS_MAX);
             is_short && record.rank.is_none() && parse_integer(record).is_some()
@@ -94,16 +94,22 @@ impl RecentIncrements {
     }
 
     /// Returns the dot of an earlier attempt of this request, if `copy` already includes one.
-    fn earlier_attempt(&self, (request, delta): (RequestId, i64), copy: &Object) -> Option<Dot> {
+    fn find_earlier_attempt(
+        &self,
+        (request, delta): (RequestId, i64),
+        copy: &Object,
+    ) -> Option<Dot> {
         let made = |holder, request| self.versions.get(&(holder, request)).copied();
         let mut shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
         let in_shard = shards.find_map(|(&actor, shard)| {
-            let counter = made(IncrementSlot::Shard(actor), shard_request_id(request, delta))?;
+            let counter =
+                made(IncrementSlot::Shard(actor), derive_shard_request_id(request, delta))?;
             (counter <= shard.version()).then_some(Dot { actor, counter })
         });
         let in_sibling = |&actor: &Actor| {
             let made = |request| made(IncrementSlot::Sibling(actor), request);
-            let counter = made(request).or_else(|| made(sibling_request_id(actor, request)))?;
+            let counter =
+                made(request).or_else(|| made(derive_sibling_request_id(actor, request)))?;
             Some(Dot { actor, counter }).filter(|dot| copy.clock().covers(*dot))
         };
         in_shard.or_else(|| copy.clock().upto().keys().find_map(in_sibling))
@@ -112,7 +118,7 @@ impl RecentIncrements {
 
 /// Derives the request ID that a shard stores for an increment. The ID depends on `delta`, so a
 /// request that reuses an ID with a different amount is treated as a new request.
-fn shard_request_id(request: RequestId, delta: i64) -> RequestId {
+fn derive_shard_request_id(request: RequestId, delta: i64) -> RequestId {
     // An odd multiplier spreads small increments over all bits, so they cannot cancel a sequence number.
     const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     RequestId(request.0 ^ (delta as u128).wrapping_mul(SPREAD))
@@ -121,7 +127,7 @@ fn shard_request_id(request: RequestId, delta: i64) -> RequestId {
 /// Derives an actor-specific request ID for a sibling that accumulates several increments. Siblings
 /// with equal values and request IDs are treated as duplicates and returned once. Without distinct
 /// IDs, a retry that made two replicas' siblings equal would therefore hide one of them.
-fn sibling_request_id(actor: Actor, request: RequestId) -> RequestId {
+fn derive_sibling_request_id(actor: Actor, request: RequestId) -> RequestId {
     RequestId(request.0 ^ (u128::from(actor.0) << 64))
 }
 
@@ -134,25 +140,27 @@ impl Object {
     ) -> Result<AppliedWrite, WriteRejection> {
         let now_ms = dot_source.now_ms;
         self.remove_tombstones_and_expired(intent, now_ms)?;
-        if self.live_parts(now_ms).is_none() {
+        if self.live_counter_parts(now_ms).is_none() {
             self.metadata.counter_mut().open_window(now_ms);
         }
         self.adopt_siblings(now_ms);
-        let window = self.parts().window();
+        let window = self.counter_parts().window();
         let seen = self.clock.max_counter();
         let (dot, ceiling) = self.next_dot(dot_source, seen);
         let counter = self.metadata.counter_mut();
         let expires_at_ms = counter.clamp_expiry(intent.record.expires_at_ms.unwrap_or(NO_EXPIRY));
         let window = window.unwrap_or(ExpiryWindow { expires_at_ms, opened_ms: counter.opened_ms });
-        counter.add(dot, delta, shard_request_id(intent.record.request, delta), window);
+        counter.add(dot, delta, derive_shard_request_id(intent.record.request, delta), window);
         self.clock.advance(dot);
         Ok(AppliedWrite { object: self, dot, ceiling })
     }
 
     /// Adopts the live siblings into the typed counter. All of the siblings must be numeric.
     fn adopt_siblings(&mut self, now_ms: u64) {
-        let adopted =
-            self.live(now_ms).into_iter().map(|(dot, it)| (dot, self.expires_at_ms(dot, it)));
+        let adopted = self
+            .live_values(now_ms)
+            .into_iter()
+            .map(|(dot, it)| (dot, self.expires_at_ms(dot, it)));
         let adopted: BTreeMap<Dot, u64> = adopted.collect();
         // Other attempts of the same put are not in `live`. They must be neither counted nor
         // returned in addition to the sum.
@@ -179,15 +187,18 @@ impl Object {
         checksum: impl FnOnce(&[u8]) -> u32,
         dot_source: DotSource<'_>,
     ) -> Result<AppliedWrite, WriteRejection> {
-        let (context, number, request) = match self
-            .own_sibling(dot_source.incarnation, dot_source.now_ms)
-        {
-            Some((dot, number)) => {
-                let number = number.checked_add(delta).ok_or(WriteRejection::NotANumber)?;
-                (Clock::from_dots([dot]), number, sibling_request_id(dot.actor, template.request))
-            }
-            None => (Clock::new(), delta, template.request),
-        };
+        let (context, number, request) =
+            match self.find_own_sibling(dot_source.incarnation, dot_source.now_ms) {
+                Some((dot, number)) => {
+                    let number = number.checked_add(delta).ok_or(WriteRejection::NotANumber)?;
+                    (
+                        Clock::from_dots([dot]),
+                        number,
+                        derive_sibling_request_id(dot.actor, template.request),
+                    )
+                }
+                None => (Clock::new(), delta, template.request),
+            };
         let text = Bytes::from(number.to_string());
         let (checksum, value) = (checksum(&text), Some(Value::Plain(text)));
         let record = Record { value, request, checksum, ..template.clone() };
@@ -196,7 +207,7 @@ impl Object {
 
     /// Returns the dot and value of the last numeric sibling that this replica wrote in the given
     /// incarnation.
-    fn own_sibling(&self, incarnation: Incarnation, now_ms: u64) -> Option<(Dot, i64)> {
+    fn find_own_sibling(&self, incarnation: Incarnation, now_ms: u64) -> Option<(Dot, i64)> {
         let LocalActor { actor, .. } =
             self.local_actor().filter(|mine| mine.incarnation == incarnation)?;
         let own = self.live_siblings(now_ms).filter(|(dot, _)| dot.actor == actor);
@@ -207,12 +218,13 @@ impl Object {
     /// Returns the key's numeric value: the sum of its counter and all live siblings, or 0 if there
     /// are none. Fails if a sibling or the sum is not a 64-bit integer.
     pub fn sum(&self, now_ms: u64) -> Result<i64, WriteRejection> {
-        i64::try_from(self.wide_sum(now_ms)?).map_err(|_| WriteRejection::NotANumber)
+        i64::try_from(self.sum_as_i128(now_ms)?).map_err(|_| WriteRejection::NotANumber)
     }
 
-    fn wide_sum(&self, now_ms: u64) -> Result<i128, WriteRejection> {
-        let counted = self.live_parts(now_ms).map_or(0, |parts| parts.sum());
-        let mut numbers = self.live(now_ms).into_iter().map(|(_, record)| parse_integer(record));
+    fn sum_as_i128(&self, now_ms: u64) -> Result<i128, WriteRejection> {
+        let counted = self.live_counter_parts(now_ms).map_or(0, |parts| parts.sum());
+        let mut numbers =
+            self.live_values(now_ms).into_iter().map(|(_, record)| parse_integer(record));
         let sum = numbers.try_fold(counted, |sum, number| sum.checked_add(number?.into()));
         sum.ok_or(WriteRejection::NotANumber)
     }
@@ -260,13 +272,13 @@ mod tests {
         }
 
         fn merge_from(&mut self, theirs: &Object) {
-            self.increments.record_from(theirs);
+            self.increments.record_increments_from(theirs);
             self.copy.merge(theirs);
         }
     }
 
     #[test]
-    fn retry_that_makes_two_siblings_equal_hides_neither() {
+    fn equal_siblings_from_different_replicas_are_both_counted() {
         let [mut one, mut other] = [1, 2].map(Replica::new);
         assert_eq!((one.add(100, 1), other.add(100, 2)), (Ok(100), Ok(100)));
         assert_eq!((one.add(1, 3), other.add(1, 3)), (Ok(101), Ok(101)));

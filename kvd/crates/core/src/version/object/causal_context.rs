@@ -47,13 +47,13 @@ pub struct CounterContext {
     pub positions: Vec<(Actor, ShardPosition)>,
     /// A fingerprint of the counter's older parts, if there are too many parts to list
     /// individually.
-    pub older: Option<OlderParts>,
+    pub older: Option<OlderPartsFingerprint>,
 }
 
 /// A fingerprint of the counter parts that are too old to be listed individually in a causal
 /// context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OlderParts {
+pub struct OlderPartsFingerprint {
     /// The newest version among the older parts.
     pub through: Counter,
     /// A hash of the older parts' dots.
@@ -96,7 +96,7 @@ impl Object {
     pub fn context(&self, scope: ContextScope) -> CausalContext {
         let (hidden, parts) = match scope {
             ContextScope::VisibleAt(now_ms) => {
-                (self.expired_siblings(now_ms), self.live_parts(now_ms).unwrap_or_default())
+                (self.expired_siblings(now_ms), self.live_counter_parts(now_ms).unwrap_or_default())
             }
             ContextScope::Everything => (Vec::new(), self.all_parts()),
         };
@@ -143,7 +143,7 @@ impl Object {
         let needed: BTreeSet<Dot> = values.chain(own).collect();
         let dots = self.clock.dots().iter().chain(earlier.dots()).chain(&needed);
         let dots = dots.copied().filter(|dot| !hidden.contains(dot));
-        abridge(Clock::from_parts(upto.collect(), dots.collect()), &needed)
+        truncate_clock(Clock::from_parts(upto.collect(), dots.collect()), &needed)
     }
 
     /// Returns a causal context that covers exactly the given counter parts.
@@ -160,7 +160,7 @@ impl Object {
             stage: self.retirement_stage(),
             sum: parts.sum() as u64,
             positions,
-            older: through.map(|through| self.older_parts(through)),
+            older: through.map(|through| self.fingerprint_older_parts(through)),
         };
         let siblings = parts.siblings.iter().map(|part| part.dot);
         let clock = Clock::from_dots(siblings.filter(|dot| is_listed(dot.counter)));
@@ -179,7 +179,7 @@ impl Object {
         CounterParts { shards: counter.unreset_shards().collect(), siblings: siblings.collect() }
     }
 
-    fn older_parts(&self, through: Counter) -> OlderParts {
+    fn fingerprint_older_parts(&self, through: Counter) -> OlderPartsFingerprint {
         let mut hasher = SipHasher13::new();
         if let Some(counter) = self.metadata.counter() {
             let shards = counter.shards.iter();
@@ -190,7 +190,7 @@ impl Object {
                 hasher.write(&dot.counter.0.to_be_bytes());
             }
         }
-        OlderParts { through, hash: hasher.finish() }
+        OlderPartsFingerprint { through, hash: hasher.finish() }
     }
 
     /// Removes the siblings and counter increments covered by `seen`, the causal context of a put
@@ -225,12 +225,12 @@ impl Object {
             Some(theirs) => theirs.stage < counter.folded_stage,
             None => !seen.clock.is_empty() && seen.clock.max_counter() <= counter.folded_siblings,
         });
-        if predates_fold && self.live_parts(now_ms).is_some() {
+        if predates_fold && self.live_counter_parts(now_ms).is_some() {
             return Err(WriteRejection::StaleContext);
         }
         let Some(CounterContext { positions, older, .. }) = &seen.counter else { return Ok(()) };
         if let Some(older) = older {
-            if self.older_parts(older.through) != *older {
+            if self.fingerprint_older_parts(older.through) != *older {
                 return Err(WriteRejection::StaleContext);
             }
             self.reset_through(older.through);
@@ -257,7 +257,7 @@ impl Object {
 
 /// Truncates a clock to [`CONTEXT_ENTRIES_MAX`] entries, dropping the oldest first. Entries that
 /// cover a dot in `needed` are always kept.
-fn abridge(clock: Clock, needed: &BTreeSet<Dot>) -> Clock {
+fn truncate_clock(clock: Clock, needed: &BTreeSet<Dot>) -> Clock {
     if clock.len() <= CONTEXT_ENTRIES_MAX {
         return clock;
     }

@@ -79,7 +79,7 @@ impl Object {
             Value::Plain(bytes) => bytes.len(),
             Value::Compressed { bytes, .. } => 4 + bytes.len(),
         };
-        let version = self.version();
+        let version = self.min_encoding_version();
         let optional_fields = |record: &Record| match version {
             VERSION_PLAIN => 0,
             VERSION_COMPRESSED => 1,
@@ -112,7 +112,7 @@ impl Object {
     }
 
     /// Returns the oldest encoding version that can represent this object.
-    fn version(&self) -> u8 {
+    fn min_encoding_version(&self) -> u8 {
         match () {
             () if !self.metadata.is_empty() => VERSION,
             () if !self.history.is_empty() => VERSION_HISTORY,
@@ -132,15 +132,15 @@ impl Object {
 
     /// Appends the object's encoding to `out`. See [`Object::encode`].
     pub fn encode_into(&self, out: &mut Vec<u8>) {
-        let version = self.version();
+        let version = self.min_encoding_version();
         out.put_u8(version);
-        put_clock(out, &self.clock);
+        encode_clock(out, &self.clock);
         out.put_u32(self.siblings.len() as u32);
         for (dot, record) in &self.siblings {
-            put_dot(out, *dot);
+            encode_dot(out, *dot);
             out.put_u128(record.request.0);
             out.put_u32(record.checksum);
-            put_value(out, record, version);
+            encode_value(out, record, version);
         }
         if version == VERSION_HISTORY {
             out.put_u32(self.history.len() as u32);
@@ -156,11 +156,11 @@ impl Object {
             version @ VERSION_PLAIN..=VERSION => version,
             other => return Err(DecodeError::UnknownVersion(other)),
         };
-        let clock = get_clock(&mut bytes)?;
-        let count = get_count(&mut bytes, SIBLING_BYTES)?;
+        let clock = decode_clock(&mut bytes)?;
+        let count = decode_count(&mut bytes, SIBLING_BYTES)?;
         let mut siblings = SmallMap::new();
         for _ in 0..count {
-            let (dot, record) = get_sibling(&mut bytes, version)?;
+            let (dot, record) = decode_sibling(&mut bytes, version)?;
             if siblings.last_key_value().is_some_and(|(last, _)| dot <= *last) {
                 return Err(DecodeError::Malformed("siblings are out of order"));
             }
@@ -182,7 +182,7 @@ impl Object {
                     "an object that is not a register has a request history",
                 ));
             }
-            let length = get_count(&mut bytes, 1)?;
+            let length = decode_count(&mut bytes, 1)?;
             history = bytes.split_to(length);
         }
         let metadata = match version {
@@ -192,7 +192,7 @@ impl Object {
         let object =
             Self { clock, siblings, history, metadata, local_actor: None, is_partial: false };
         match bytes.len() {
-            0 if object.version() != version => Err(DecodeError::Malformed(
+            0 if object.min_encoding_version() != version => Err(DecodeError::Malformed(
                 "the encoding version is newer than the object requires",
             )),
             0 => Ok(object),
@@ -201,34 +201,34 @@ impl Object {
     }
 }
 
-pub(super) fn put_dot(out: &mut Vec<u8>, dot: Dot) {
+pub(super) fn encode_dot(out: &mut Vec<u8>, dot: Dot) {
     out.put_u64(dot.actor.0);
     out.put_u64(dot.counter.0);
 }
 
 /// Appends an encoded clock. Causal contexts use the same encoding.
-pub(crate) fn put_clock(out: &mut Vec<u8>, clock: &Clock) {
+pub(crate) fn encode_clock(out: &mut Vec<u8>, clock: &Clock) {
     out.put_u32(clock.upto().len() as u32);
     for (&actor, &counter) in clock.upto() {
-        put_dot(out, Dot { actor, counter });
+        encode_dot(out, Dot { actor, counter });
     }
     out.put_u32(clock.dots().len() as u32);
-    clock.dots().iter().for_each(|dot| put_dot(out, *dot));
+    clock.dots().iter().for_each(|dot| encode_dot(out, *dot));
 }
 
 /// Decodes a clock written by [`encode_clock`].
-pub(crate) fn get_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
+pub(crate) fn decode_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
     let mut upto = SmallMap::new();
-    for _ in 0..get_count(bytes, DOT_BYTES)? {
-        let Dot { actor, counter } = get_dot(bytes)?;
+    for _ in 0..decode_count(bytes, DOT_BYTES)? {
+        let Dot { actor, counter } = decode_dot(bytes)?;
         if upto.last_key_value().is_some_and(|(last, _)| actor <= *last) {
             return Err(DecodeError::Malformed("clock actors are out of order"));
         }
         upto.insert(actor, counter);
     }
     let mut dots = SmallSet::new();
-    for _ in 0..get_count(bytes, DOT_BYTES)? {
-        let dot = get_dot(bytes)?;
+    for _ in 0..decode_count(bytes, DOT_BYTES)? {
+        let dot = decode_dot(bytes)?;
         if dots.last().is_some_and(|last| dot <= *last) {
             return Err(DecodeError::Malformed("clock dots are out of order"));
         }
@@ -242,25 +242,25 @@ pub(crate) fn get_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
     Ok(clock)
 }
 
-pub(super) fn get_dot(bytes: &mut Bytes) -> Result<Dot, DecodeError> {
+pub(super) fn decode_dot(bytes: &mut Bytes) -> Result<Dot, DecodeError> {
     let actor = Actor(bytes.try_get_u64().map_err(|_| DecodeError::Truncated)?);
     let counter = Counter(bytes.try_get_u64().map_err(|_| DecodeError::Truncated)?);
     Ok(Dot { actor, counter })
 }
 
-fn get_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), DecodeError> {
-    let dot = get_dot(bytes)?;
+fn decode_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), DecodeError> {
+    let dot = decode_dot(bytes)?;
     let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Truncated)?);
     let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
-    let codec = get_codec(bytes, version)?;
+    let codec = decode_codec(bytes, version)?;
     let (rank, expires_at_ms, has_unknown_flag) = match version {
-        VERSION_RANK_EXPIRY.. => get_rank_and_expiry(bytes)?,
+        VERSION_RANK_EXPIRY.. => decode_rank_and_expiry(bytes)?,
         _ => (None, None, false),
     };
     if has_unknown_flag {
         return Err(DecodeError::Malformed("a sibling has unknown flags"));
     }
-    let value = get_value(bytes, codec)?;
+    let value = decode_value(bytes, codec)?;
     Ok((dot, Record { value, request, checksum, rank, expires_at_ms }))
 }
 
@@ -272,7 +272,7 @@ impl Record {
 
 /// Appends a flags byte, followed by the rank and expiry time if present. `flag` is stored in the
 /// lowest bit of the flags.
-pub(super) fn put_rank_and_expiry(
+pub(super) fn encode_rank_and_expiry(
     out: &mut Vec<u8>,
     optional_fields: (Option<Rank>, Option<u64>),
     flag: bool,
@@ -286,7 +286,7 @@ pub(super) fn put_rank_and_expiry(
 }
 
 /// Decodes the fields written by [`encode_rank_and_expiry`].
-pub(super) fn get_rank_and_expiry(
+pub(super) fn decode_rank_and_expiry(
     bytes: &mut Bytes,
 ) -> Result<(Option<Rank>, Option<u64>, bool), DecodeError> {
     let flags = bytes.try_get_u8().map_err(|_| DecodeError::Truncated)?;
@@ -300,23 +300,23 @@ pub(super) fn get_rank_and_expiry(
     Ok((term(IS_RANKED)?.map(Rank), term(HAS_EXPIRY)?, flags & 1 == 1))
 }
 
-fn put_value(out: &mut Vec<u8>, record: &Record, version: u8) {
+fn encode_value(out: &mut Vec<u8>, record: &Record, version: u8) {
     let value = record.value.as_ref();
     if version > VERSION_PLAIN {
         out.put_u8(Codec::to_byte(value.and_then(Value::codec)));
     }
     if version >= VERSION_RANK_EXPIRY {
-        put_rank_and_expiry(out, (record.rank, record.expires_at_ms), false);
+        encode_rank_and_expiry(out, (record.rank, record.expires_at_ms), false);
     }
     let Some(value) = value else { return out.put_u32(TOMBSTONE) };
-    out.put_u32(value.stored().len() as u32);
+    out.put_u32(value.stored_bytes().len() as u32);
     if let Value::Compressed { length, .. } = value {
         out.put_u32(*length);
     }
-    out.put_slice(value.stored());
+    out.put_slice(value.stored_bytes());
 }
 
-fn get_codec(bytes: &mut Bytes, version: u8) -> Result<Option<Codec>, DecodeError> {
+fn decode_codec(bytes: &mut Bytes, version: u8) -> Result<Option<Codec>, DecodeError> {
     if version == VERSION_PLAIN {
         return Ok(None);
     }
@@ -324,7 +324,7 @@ fn get_codec(bytes: &mut Bytes, version: u8) -> Result<Option<Codec>, DecodeErro
     Codec::from_byte(byte).map_err(|_| DecodeError::Malformed("a value has an unknown codec"))
 }
 
-fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, DecodeError> {
+fn decode_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, DecodeError> {
     let stored = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
     if stored == TOMBSTONE {
         let rule = DecodeError::Malformed("a tombstone is marked as compressed");
@@ -356,7 +356,7 @@ fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, D
 /// Decodes the length of a list whose items take at least `item` bytes each. Fails if the remaining
 /// input is too short for that many items, so that a corrupt length cannot cause a large
 /// allocation.
-pub(super) fn get_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeError> {
+pub(super) fn decode_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeError> {
     let count = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)? as usize;
     match count.checked_mul(item) {
         Some(least) if least <= bytes.len() => Ok(count),
@@ -367,12 +367,12 @@ pub(super) fn get_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::version::object::tests::{Replica, related_objects};
+    use crate::version::object::tests::{Replica, arbitrary_related_objects};
     use proptest::prelude::*;
 
     /// Returns the encoding of an object with one compressed sibling, and the offset of its codec
     /// byte. The stored and uncompressed lengths follow that byte.
-    fn compressed() -> (Vec<u8>, usize) {
+    fn encode_compressed_sample() -> (Vec<u8>, usize) {
         let mut n1 = Replica::default();
         n1.put(None, "value", 1);
         let bytes = n1.copy().encode();
@@ -384,10 +384,10 @@ mod tests {
     #[test]
     fn invalid_compressed_value_is_rejected() {
         let refused = |change: &dyn Fn(&mut [u8])| {
-            let (mut bytes, codec) = compressed();
+            let (mut bytes, codec) = encode_compressed_sample();
             change(&mut bytes[codec..]);
             match Object::decode(bytes.into()) {
-                Err(DecodeError::Malformed(why)) => why,
+                Err(DecodeError::Malformed(reason)) => reason,
                 other => panic!("{other:?}"),
             }
         };
@@ -399,7 +399,7 @@ mod tests {
         );
         let bomb = refused(&|value| value[5..9].fill(0xff));
         assert_eq!(bomb, "a compressed value exceeds the maximum uncompressed length");
-        let (mut bytes, codec) = compressed();
+        let (mut bytes, codec) = encode_compressed_sample();
         bytes[codec] = 0;
         bytes.drain(codec + 5..codec + 9);
         let needless =
@@ -409,7 +409,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoding_round_trips((a, _, _) in related_objects()) {
+        fn encoding_round_trips((a, _, _) in arbitrary_related_objects()) {
             let bytes = a.encode();
             prop_assert_eq!(bytes.len(), a.encoded_len());
             prop_assert_eq!(Object::decode(bytes.into()), Ok(a));
@@ -427,7 +427,7 @@ mod tests {
 
         #[test]
         fn bit_flip_is_rejected_or_decodes_to_a_different_object(
-            (a, _, _) in related_objects(), at in any::<prop::sample::Index>(), bit in 0u8..8
+            (a, _, _) in arbitrary_related_objects(), at in any::<prop::sample::Index>(), bit in 0u8..8
         ) {
             let mut bytes = a.encode();
             let at = at.index(bytes.len());

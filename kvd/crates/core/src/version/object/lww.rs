@@ -79,7 +79,7 @@ mod tests {
     const CLOCK_OFFSETS_MS: [[u64; 3]; 2] = [[0, 1, 2], [0, 30, 1_000_000]];
     const W: usize = 2;
 
-    fn record(request: u128, rank: u64) -> Record {
+    fn make_ranked_record(request: u128, rank: u64) -> Record {
         let (value, rank) = (Some(Value::Plain("v".into())), Some(Rank(rank)));
         Record { value, request: RequestId(request), checksum: 0, rank, expires_at_ms: None }
     }
@@ -119,12 +119,12 @@ mod tests {
             Self { copies, clocks, puts, in_flight, step: 0, ahead_ms }
         }
 
-        fn rank(&self, entry_node: usize, above: Option<Rank>) -> Rank {
+        fn next_rank(&self, entry_node: usize, above: Option<Rank>) -> Rank {
             Rank::now(self.step as u64 + self.ahead_ms[entry_node], above)
         }
 
-        fn begin(&mut self, entry_node: usize, coordinator: usize) {
-            let (rank, acked) = (self.rank(entry_node, None), BTreeSet::new());
+        fn start_put(&mut self, entry_node: usize, coordinator: usize) {
+            let (rank, acked) = (self.next_rank(entry_node, None), BTreeSet::new());
             let (outranked_by, acknowledged, began) = (None, None, self.step);
             let put = Put { coordinator, rank, round: 1, acked, outranked_by, began, acknowledged };
             self.puts.push(put);
@@ -133,7 +133,7 @@ mod tests {
 
         fn coordinate(&mut self, put: usize) {
             let Put { coordinator: at, rank, round, .. } = self.puts[put];
-            let intent = WriteIntent::new(None, record(put as u128, rank.0));
+            let intent = WriteIntent::new(None, make_ranked_record(put as u128, rank.0));
             let minter = DotSource {
                 incarnation: Incarnation(1),
                 clock: &mut self.clocks[at],
@@ -171,7 +171,7 @@ mod tests {
             match put.outranked_by {
                 Some(by) if round == 1 => {
                     let entry_node = put.coordinator;
-                    let rank = self.rank(entry_node, Some(by));
+                    let rank = self.next_rank(entry_node, Some(by));
                     let put = &mut self.puts[at];
                     (put.rank, put.round, put.acked) = (rank, 2, BTreeSet::new());
                     self.coordinate(at);
@@ -181,12 +181,12 @@ mod tests {
         }
 
         /// Asserts that the merge of any two replicas is at least as new as every acknowledged put.
-        fn check(&self) {
+        fn assert_no_acknowledged_put_is_hidden(&self) {
             for (a, b) in [(0, 1), (0, 2), (1, 2)] {
-                let mut shown = self.copies[a].clone();
-                shown.merge(&self.copies[b]);
-                let shown = shown.siblings().values().next().map(|record| record.request.0);
-                let ended = shown.map(|put| self.puts[put as usize].acknowledged);
+                let mut visible = self.copies[a].clone();
+                visible.merge(&self.copies[b]);
+                let visible = visible.siblings().values().next().map(|record| record.request.0);
+                let ended = visible.map(|put| self.puts[put as usize].acknowledged);
                 for (number, put) in self.puts.iter().enumerate() {
                     let is_missed = match ended {
                         None => true,
@@ -195,7 +195,7 @@ mod tests {
                     let is_answered = put.acknowledged.is_some();
                     assert!(
                         !(is_answered && is_missed),
-                        "acknowledged put {number} is hidden by older put {shown:?}"
+                        "acknowledged put {number} is hidden by older put {visible:?}"
                     );
                 }
             }
@@ -203,17 +203,17 @@ mod tests {
     }
 
     /// Generates arbitrary single-write objects, most of which have a last-write-wins rank.
-    fn any_object() -> impl Strategy<Value = Object> {
+    fn arbitrary_object() -> impl Strategy<Value = Object> {
         (0..4_u64, 0..3_u64).prop_map(|(actor, counter)| {
             let dot = Dot { actor: Actor(actor), counter: Counter(counter) };
             // A dot identifies one write, which has one rank.
             let rank = Some(Rank(actor / 2 + counter)).filter(|_| actor > 0);
-            let record = Record { rank, ..record(actor.into(), 0) };
+            let record = Record { rank, ..make_ranked_record(actor.into(), 0) };
             Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
         })
     }
 
-    fn merged(a: &Object, b: &Object) -> Object {
+    fn merge_objects(a: &Object, b: &Object) -> Object {
         let mut merged = a.clone();
         merged.merge(b);
         merged
@@ -224,7 +224,7 @@ mod tests {
         let mut cluster = Cluster::new(CLOCK_OFFSETS_MS[1]);
         for step in 0..1000 {
             cluster.step = step;
-            cluster.begin(step % 3, step % 2);
+            cluster.start_put(step % 3, step % 2);
             while !cluster.in_flight.is_empty() {
                 cluster.deliver(0);
             }
@@ -249,19 +249,19 @@ mod tests {
                 cluster.step = number + 1;
                 match cluster.in_flight.len() {
                     waiting if waiting > which => cluster.deliver(which),
-                    _ => cluster.begin(entry_node, coordinator),
+                    _ => cluster.start_put(entry_node, coordinator),
                 }
-                cluster.check();
+                cluster.assert_no_acknowledged_put_is_hidden();
             }
         }
 
         #[test]
         fn the_merge_is_commutative_associative_and_idempotent(
-            a in any_object(), b in any_object(), c in any_object()
+            a in arbitrary_object(), b in arbitrary_object(), c in arbitrary_object()
         ) {
-            prop_assert_eq!(merged(&a, &b), merged(&b, &a));
-            prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
-            prop_assert_eq!(merged(&a, &a), a);
+            prop_assert_eq!(merge_objects(&a, &b), merge_objects(&b, &a));
+            prop_assert_eq!(merge_objects(&merge_objects(&a, &b), &c), merge_objects(&a, &merge_objects(&b, &c)));
+            prop_assert_eq!(merge_objects(&a, &a), a);
         }
     }
 }

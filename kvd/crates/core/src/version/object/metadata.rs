@@ -3,7 +3,7 @@
 
 mod encoding;
 
-pub(crate) use encoding::{get_position, put_position};
+pub(crate) use encoding::{decode_position, encode_position};
 
 use super::counter::PnCounter;
 use crate::version::vector::{Clock, Dot};
@@ -62,7 +62,7 @@ impl Retirement {
             return None;
         }
         let mut bytes = self.generation.to_be_bytes().to_vec();
-        super::encoding::put_clock(&mut bytes, &self.marked);
+        super::encoding::encode_clock(&mut bytes, &self.marked);
         let mut hasher = SipHasher13::new();
         hasher.write(&bytes);
         Some(hasher.finish())

@@ -196,15 +196,15 @@ impl Outline {
         local_actor: Option<LocalActor>,
         other: &Self,
     ) -> Option<(Self, Option<LocalActor>)> {
-        let mut merged = self.with_empty_values().with_local_actor(local_actor);
-        merged.merge(&other.with_empty_values());
+        let mut merged = self.to_object_with_empty_values().with_local_actor(local_actor);
+        merged.merge(&other.to_object_with_empty_values());
         Some((Self::from_object(&merged), merged.local_actor))
             .filter(|(merged, _)| merged.has_same_siblings(self))
     }
 
     /// Returns an object with empty placeholder values. It is suitable only for a merge, which
     /// never reads the bytes of a value.
-    fn with_empty_values(&self) -> Object {
+    fn to_object_with_empty_values(&self) -> Object {
         self.to_object(self.siblings.iter().map(|(dot, it)| {
             let value = it.has_value.then(|| Value::Plain(Bytes::new()));
             (*dot, Record { value, ..it.without_value() })
@@ -220,27 +220,27 @@ impl Outline {
     /// (u128), a checksum (u32), and the same flags, rank and expiry fields as in an object. Flag 1
     /// is set if the sibling has a value.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
-        encoding::put_clock(out, &self.clock);
+        encoding::encode_clock(out, &self.clock);
         out.put_u32(self.siblings.len() as u32);
         for (dot, it) in &self.siblings {
-            encoding::put_dot(out, *dot);
+            encoding::encode_dot(out, *dot);
             out.put_u128(it.request.0);
             out.put_u32(it.checksum);
-            encoding::put_rank_and_expiry(out, (it.rank, it.expires_at_ms), it.has_value);
+            encoding::encode_rank_and_expiry(out, (it.rank, it.expires_at_ms), it.has_value);
         }
         out.put_slice(&self.metadata.encode());
     }
 
     /// Decodes the output of [`Outline::encode_into`].
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let clock = encoding::get_clock(&mut bytes)?;
-        let count = encoding::get_count(&mut bytes, SIBLING_BYTES)?;
+        let clock = encoding::decode_clock(&mut bytes)?;
+        let count = encoding::decode_count(&mut bytes, SIBLING_BYTES)?;
         let mut siblings = SmallMap::new();
         for _ in 0..count {
-            let dot = encoding::get_dot(&mut bytes)?;
+            let dot = encoding::decode_dot(&mut bytes)?;
             let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Truncated)?);
             let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
-            let (rank, expires_at_ms, has_value) = encoding::get_rank_and_expiry(&mut bytes)?;
+            let (rank, expires_at_ms, has_value) = encoding::decode_rank_and_expiry(&mut bytes)?;
             if siblings.last_key_value().is_some_and(|(last, _)| dot <= *last) {
                 return Err(DecodeError::Malformed("siblings are out of order"));
             }
@@ -268,11 +268,11 @@ mod tests {
     use crate::id::Incarnation;
     use crate::version::hlc::{Counter, HybridClock};
     use crate::version::object::DotSource;
-    use crate::version::object::tests::related_objects;
+    use crate::version::object::tests::arbitrary_related_objects;
     use crate::version::vector::Actor;
     use proptest::prelude::*;
 
-    fn coordinate(local: Object, intent: &WriteIntent) -> Result<(Object, Dot), String> {
+    fn apply_write(local: Object, intent: &WriteIntent) -> Result<(Object, Dot), String> {
         let mut clock = HybridClock::resume(Counter::at_ms(1_000_000));
         let incarnation = Incarnation(1);
         let minter =
@@ -301,7 +301,7 @@ mod tests {
             Outline::from_object(&ranked).base_for_merge(&Object::from_parts(clock, [])),
             None
         );
-        let (done, dot) = coordinate(ranked, &intent).unwrap();
+        let (done, dot) = apply_write(ranked, &intent).unwrap();
         assert!(done.ranked_write().is_some_and(|(rank, of)| rank > Rank(5) && of == dot));
     }
 
@@ -323,7 +323,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn outline_encoding_round_trips((a, _, _) in related_objects()) {
+        fn outline_encoding_round_trips((a, _, _) in arbitrary_related_objects()) {
             let mut bytes = Vec::new();
             Outline::from_object(&a).encode_into(&mut bytes);
             prop_assert_eq!(Outline::decode(bytes.into()), Ok(Outline::from_object(&a)));
@@ -341,7 +341,7 @@ mod tests {
         }
 
         #[test]
-        fn outline_with_values_equals_the_object((a, b, _) in related_objects()) {
+        fn outline_with_values_equals_the_object((a, b, _) in arbitrary_related_objects()) {
             prop_assert_eq!(Outline::from_object(&a).with_values_of(&a), Some(a.clone()));
             let mut merged = a.clone();
             merged.merge(&b);
@@ -350,7 +350,7 @@ mod tests {
         }
 
         #[test]
-        fn merge_into_an_outline_matches_merge_into_the_object((a, b, _) in related_objects()) {
+        fn merge_into_an_outline_matches_merge_into_the_object((a, b, _) in arbitrary_related_objects()) {
             if let Some(mut outlined) = Outline::from_object(&a).base_for_merge(&b) {
                 let mut whole = a;
                 prop_assert_eq!(outlined.merge(&b), whole.merge(&b));
@@ -359,7 +359,7 @@ mod tests {
         }
 
         #[test]
-        fn outlines_merge_like_objects_unless_the_siblings_change((a, b, _) in related_objects()) {
+        fn outlines_merge_like_objects_unless_the_siblings_change((a, b, _) in arbitrary_related_objects()) {
             let mut merged = a.clone();
             merged.merge(&b);
             let expected = (merged.siblings() == a.siblings()).then(|| (Outline::from_object(&merged), merged.local_actor()));
@@ -368,7 +368,7 @@ mod tests {
 
         #[test]
         fn write_to_an_outline_matches_write_to_the_object(
-            (a, b, c) in related_objects(), seen in 0..4_usize, deletes in any::<bool>(), retry in any::<bool>()
+            (a, b, c) in arbitrary_related_objects(), seen in 0..4_usize, deletes in any::<bool>(), retry in any::<bool>()
         ) {
             let context = [None, Some(a.clock().clone()), Some(b.clock().clone()), Some(Clock::new())];
             let earlier = c.siblings().values().next().filter(|_| retry).cloned();
@@ -376,7 +376,7 @@ mod tests {
             let new = Record { value, request: RequestId(77), checksum: 7, rank: None, expires_at_ms: None };
             let intent = WriteIntent::new(context[seen].clone(), earlier.unwrap_or(new));
             if let Some(outlined) = Outline::from_object(&a).base_for_write(&intent) {
-                prop_assert_eq!(coordinate(outlined, &intent), coordinate(a, &intent));
+                prop_assert_eq!(apply_write(outlined, &intent), apply_write(a, &intent));
             }
         }
     }

@@ -46,16 +46,18 @@ impl Object {
     pub fn needs_retirement(&self) -> bool {
         let parts = self.metadata.counter().map_or(0, |it| it.shards.len() + it.adopted.len());
         let is_large = self.clock.len().max(parts) > RETIREMENT_THRESHOLD;
-        (is_large || self.marked().is_some()) && self.ranked_write().is_none() && !self.is_partial
+        (is_large || self.marked_entries().is_some())
+            && self.ranked_write().is_none()
+            && !self.is_partial
     }
 
     /// Marks the object's old clock entries and counter parts for retirement. Returns `false` if
     /// there is nothing to mark or a retirement is already in progress.
     pub fn mark_for_retirement(&mut self) -> bool {
-        if !self.needs_retirement() || self.marked().is_some() {
+        if !self.needs_retirement() || self.marked_entries().is_some() {
             return false;
         }
-        let marked = self.retirable();
+        let marked = self.find_retirable_entries();
         if marked.is_empty() {
             return false;
         }
@@ -101,7 +103,7 @@ impl Object {
     /// Returns the clock entries and counter parts that can be retired. An entry that covers an
     /// ordinary sibling is excluded, because the sibling may be superseded on one replica and still
     /// live on another when the retirement completes.
-    fn retirable(&self) -> Clock {
+    fn find_retirable_entries(&self) -> Clock {
         let ordinary = self.siblings.keys().filter(|dot| !self.metadata.is_adopted(**dot));
         let pinned: BTreeSet<Actor> = ordinary.map(|dot| dot.actor).collect();
         let upto = self.clock.upto().iter().map(|(&actor, &counter)| Dot { actor, counter });
@@ -128,7 +130,7 @@ impl Object {
         )
     }
 
-    fn marked(&self) -> Option<&Clock> {
+    fn marked_entries(&self) -> Option<&Clock> {
         self.metadata.retirement().map(|it| &it.marked).filter(|marked| !marked.is_empty())
     }
 
@@ -138,8 +140,8 @@ impl Object {
 
     /// Returns the counter parts in the current window that are marked for retirement.
     pub(super) fn marked_parts(&self) -> CounterParts {
-        let Some(marked) = self.marked() else { return CounterParts::default() };
-        let mut parts = self.parts();
+        let Some(marked) = self.marked_entries() else { return CounterParts::default() };
+        let mut parts = self.counter_parts();
         parts.shards.retain(|part| marked.covers(part.dot()));
         parts.siblings.retain(|part| marked.covers(part.dot));
         parts
@@ -175,7 +177,7 @@ impl Object {
     }
 
     /// Returns whether `other` has already completed the retirement that is pending in this copy.
-    pub(super) fn is_retired_by(&self, other: &Self) -> bool {
+    pub(super) fn is_retirement_completed_in(&self, other: &Self) -> bool {
         let theirs = other.metadata.retirement().map(|retirement| retirement.completed);
         theirs.is_some() && theirs == self.metadata.retirement().and_then(Retirement::mark_id)
     }
@@ -206,7 +208,9 @@ impl Object {
 
     /// Discards this replica's local actor if it is marked for retirement.
     pub(super) fn release_marked_actor(&mut self) {
-        let (Some(marked), Some(local_actor)) = (self.marked(), self.local_actor) else { return };
+        let (Some(marked), Some(local_actor)) = (self.marked_entries(), self.local_actor) else {
+            return;
+        };
         let has_dot = marked.dots().iter().any(|dot| dot.actor == local_actor.actor);
         if has_dot || marked.upto().contains_key(&local_actor.actor) {
             self.local_actor = None;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Builds a write intent. The request ID determines whether and how the value is compressed, and
 /// whether the value expires.
-fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> WriteIntent {
+fn make_intent(context: Option<Clock>, value: Option<&str>, request: u128) -> WriteIntent {
     let value = value.map(|v| {
         let bytes = Bytes::copy_from_slice(v.as_bytes());
         match request % 3 {
@@ -39,18 +39,18 @@ impl Replica {
     fn write(&mut self, intent: &WriteIntent) -> AppliedWrite {
         self.write_count += 1;
         let clock = self.clock.get_or_insert(HybridClock::resume(Counter::default()));
-        let minter = DotSource {
+        let dot_source = DotSource {
             incarnation: Incarnation(self.incarnation),
             clock,
             now_ms: 0,
             fresh_actor: Actor(self.name << 32 | self.write_count),
         };
-        Object::coordinate(self.copy.clone(), intent, minter).unwrap()
+        Object::coordinate(self.copy.clone(), intent, dot_source).unwrap()
     }
 
     pub(super) fn put(&mut self, context: Option<Clock>, value: &str, request: u128) -> Dot {
         let context = Some(context.unwrap_or_default());
-        let done = self.write(&intent(context, Some(value), request));
+        let done = self.write(&make_intent(context, Some(value), request));
         self.copy = Some(done.object);
         done.dot
     }
@@ -66,8 +66,12 @@ impl Replica {
     }
 }
 
-fn values(object: &Object) -> Vec<&[u8]> {
-    object.live(0).iter().map(|(_, r)| &r.value.as_ref().unwrap().stored()[..]).collect()
+fn live_values(object: &Object) -> Vec<&[u8]> {
+    object
+        .live_values(0)
+        .iter()
+        .map(|(_, r)| &r.value.as_ref().unwrap().stored_bytes()[..])
+        .collect()
 }
 
 #[test]
@@ -77,10 +81,10 @@ fn concurrent_puts_become_siblings_and_the_merged_context_supersedes_both() {
     let context = n1.copy().clock().clone();
     n1.put(Some(context.clone()), "b", 2);
     n1.put(Some(context), "c", 3);
-    assert_eq!(values(n1.copy()), [b"b", b"c"]);
+    assert_eq!(live_values(n1.copy()), [b"b", b"c"]);
     let joined = n1.copy().clock().clone();
     n1.put(Some(joined), "d", 4);
-    assert_eq!(values(n1.copy()), [b"d"]);
+    assert_eq!(live_values(n1.copy()), [b"d"]);
 }
 
 #[test]
@@ -89,8 +93,8 @@ fn a_delete_with_the_context_of_one_sibling_leaves_the_other() {
     let a = n1.put(None, "a", 1);
     n1.put(None, "b", 2);
     let only_a = n1.copy().context_of(a);
-    n1.copy = Some(n1.write(&intent(Some(only_a), None, 3)).object);
-    assert_eq!(values(n1.copy()), [b"b"]);
+    n1.copy = Some(n1.write(&make_intent(Some(only_a), None, 3)).object);
+    assert_eq!(live_values(n1.copy()), [b"b"]);
     assert_eq!(n1.copy().siblings().len(), 2, "the tombstone should remain");
 }
 
@@ -102,7 +106,7 @@ fn context_of_a_put_does_not_cover_an_earlier_concurrent_put() {
     let mut n2 = Replica { name: 2, ..Default::default() };
     n2.put(Some(Clock::from_dots([own])), "mine, again", 3);
     n2.merge(&n1.copy().clone());
-    assert_eq!(values(n2.copy()), [b"strangers".as_slice(), b"mine, again"]);
+    assert_eq!(live_values(n2.copy()), [b"strangers".as_slice(), b"mine, again"]);
 }
 
 #[test]
@@ -111,11 +115,11 @@ fn retry_through_another_coordinator_returns_one_value() {
     n1.put(None, "v", 9);
     n2.put(None, "v", 9);
     n1.merge(&n2.copy().clone());
-    assert_eq!(values(n1.copy()), [b"v"]);
-    let shown = n1.copy().live(0)[0].0;
+    assert_eq!(live_values(n1.copy()), [b"v"]);
+    let shown = n1.copy().live_values(0)[0].0;
     n1.put(Some(n1.copy().context_of(shown)), "w", 10);
     assert_eq!(
-        values(n1.copy()),
+        live_values(n1.copy()),
         [b"w"],
         "the context of the returned value should cover its duplicate"
     );
@@ -130,13 +134,13 @@ fn retry_through_the_same_coordinator_reuses_its_dot() {
 }
 
 #[test]
-fn one_request_id_for_two_values_hides_neither() {
+fn different_values_with_same_request_id_are_both_kept() {
     let mut n1 = Replica::default();
     n1.put(None, "a", 9);
-    let mut other = intent(Some(Clock::new()), Some("b"), 9);
+    let mut other = make_intent(Some(Clock::new()), Some("b"), 9);
     other.record.checksum = 8;
     n1.copy = Some(n1.write(&other).object);
-    assert_eq!(values(n1.copy()), [b"a", b"b"]);
+    assert_eq!(live_values(n1.copy()), [b"a", b"b"]);
 }
 
 #[test]
@@ -144,13 +148,13 @@ fn repeated_deletes_with_empty_context_leave_one_tombstone() {
     let mut n1 = Replica::default();
     n1.put(None, "a", 1);
     for request in 2..9 {
-        n1.copy = Some(n1.write(&intent(Some(Clock::new()), None, request)).object);
+        n1.copy = Some(n1.write(&make_intent(Some(Clock::new()), None, request)).object);
     }
-    assert_eq!((values(n1.copy()).len(), n1.copy().siblings().len()), (1, 2));
+    assert_eq!((live_values(n1.copy()).len(), n1.copy().siblings().len()), (1, 2));
 }
 
 #[test]
-fn a_lost_copy_gets_a_new_actor_so_a_blind_put_destroys_nothing() {
+fn blind_put_after_data_loss_does_not_supersede_earlier_writes() {
     // basho/riak_kv#679: after the coordinator loses its copy, its next put must not claim to have
     // seen the writes in that copy.
     let mut n1 = Replica::default();
@@ -159,11 +163,11 @@ fn a_lost_copy_gets_a_new_actor_so_a_blind_put_destroys_nothing() {
     n1.copy = None;
     n1.put(None, "second", 2);
     n1.merge(&kept_elsewhere);
-    assert_eq!(values(n1.copy()), [b"first".as_slice(), b"second"]);
+    assert_eq!(live_values(n1.copy()), [b"first".as_slice(), b"second"]);
 }
 
 #[test]
-fn another_incarnation_never_reuses_an_actor() {
+fn new_incarnation_uses_new_actor() {
     let mut n1 = Replica::default();
     let before = n1.put(None, "a", 1).actor;
     n1.incarnation = 1;
@@ -171,7 +175,7 @@ fn another_incarnation_never_reuses_an_actor() {
 }
 
 #[test]
-fn an_actor_is_never_learned_from_a_peer() {
+fn local_actor_is_not_copied_from_peer() {
     let mut n1 = Replica::default();
     n1.put(None, "a", 1);
     let mut n2 = Replica { name: 2, ..Default::default() };
@@ -184,17 +188,17 @@ fn object_size_limit_applies_to_uncompressed_values() {
     let mut clock = HybridClock::resume(Counter::default());
     let mut copy = None;
     let mut put = |request| {
-        let mut intent = intent(Some(Clock::new()), Some("small"), request);
+        let mut intent = make_intent(Some(Clock::new()), Some("small"), request);
         let (codec, bytes) = (Codec::Zstd, "small".into());
         let length = proto_base::VALUE_BYTES_MAX;
         intent.record.value = Some(Value::Compressed { codec, bytes, length });
-        let minter = DotSource {
+        let dot_source = DotSource {
             incarnation: Incarnation(0),
             clock: &mut clock,
             now_ms: 0,
             fresh_actor: Actor(1),
         };
-        copy = Some(Object::coordinate(copy.clone(), &intent, minter)?.object);
+        copy = Some(Object::coordinate(copy.clone(), &intent, dot_source)?.object);
         Ok(copy.as_ref().map(Object::encoded_len))
     };
     for request in 0..3 {
@@ -211,23 +215,23 @@ fn sibling_limit_rejects_puts_but_allows_resolution_and_deletes() {
         n1.put(None, "v", request);
     }
     let mut clock = HybridClock::resume(Counter(1 << 40));
-    let mut minter = |copy: Option<Object>, intent: &WriteIntent| {
-        let minter = DotSource {
+    let mut dot_source = |copy: Option<Object>, intent: &WriteIntent| {
+        let dot_source = DotSource {
             incarnation: Incarnation(0),
             clock: &mut clock,
             now_ms: 0,
             fresh_actor: Actor(99),
         };
-        Object::coordinate(copy, intent, minter)
+        Object::coordinate(copy, intent, dot_source)
     };
-    let blind = intent(Some(Clock::new()), Some("v"), 9999);
-    let refused = minter(n1.copy.clone(), &blind).unwrap_err();
+    let blind = make_intent(Some(Clock::new()), Some("v"), 9999);
+    let refused = dot_source(n1.copy.clone(), &blind).unwrap_err();
     assert_eq!(refused, WriteRejection::TooManySiblings(SIBLINGS_MAX + 1));
     let all = n1.copy().clock().clone();
-    let resolved = minter(n1.copy.clone(), &intent(Some(all), Some("v"), 10_000)).unwrap();
-    assert_eq!(resolved.object.live(0).len(), 1);
-    let deleted = minter(n1.copy.clone(), &intent(None, None, 10_001)).unwrap();
-    assert_eq!(deleted.object.live(0).len(), 0);
+    let resolved = dot_source(n1.copy.clone(), &make_intent(Some(all), Some("v"), 10_000)).unwrap();
+    assert_eq!(resolved.object.live_values(0).len(), 1);
+    let deleted = dot_source(n1.copy.clone(), &make_intent(None, None, 10_001)).unwrap();
+    assert_eq!(deleted.object.live_values(0).len(), 0);
 }
 
 // === Random histories checked against a model ===
@@ -273,7 +277,7 @@ enum Op {
     Lose { at: usize },
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn arbitrary_op() -> impl Strategy<Value = Op> {
     let (client, node) = (0..3usize, 0..5usize);
     prop_oneof![
         3 => (client.clone(), any::<u8>()).prop_map(|(client, mask)| Op::Get { client, mask }),
@@ -316,7 +320,7 @@ impl History {
         let siblings = self.replicas[at].copy.iter().flat_map(|copy| &copy.siblings);
         let tombstones = siblings.filter(|(_, record)| record.value.is_none());
         let tombstones: Vec<Dot> = tombstones.map(|(dot, _)| *dot).collect();
-        let done = self.replicas[at].write(&intent(Some(clock), value, request));
+        let done = self.replicas[at].write(&make_intent(Some(clock), value, request));
         assert!(!self.writes.contains_key(&done.dot), "a dot was generated twice");
         // A write also covers the tombstones its coordinator holds.
         let dots = dots.into_iter().chain(tombstones).collect();
@@ -376,7 +380,7 @@ impl History {
         }
     }
 
-    fn check(&self) {
+    fn assert_matches_model(&self) {
         for (replica, model) in self.replicas.iter().zip(&self.models) {
             let empty = Object::default();
             let copy = replica.copy.as_ref().unwrap_or(&empty);
@@ -412,20 +416,20 @@ proptest! {
 
     #[test]
     fn random_histories_keep_exactly_the_writes_that_no_context_covers(
-        nodes in 3usize..=5, ops in prop::collection::vec(op(), 1..40)
+        nodes in 3usize..=5, ops in prop::collection::vec(arbitrary_op(), 1..40)
     ) {
         let mut history = History::new(nodes);
         for op in &ops {
             history.apply(op);
-            history.check();
+            history.assert_matches_model();
         }
         history.converge_and_check();
     }
 }
 
 /// Generates three copies of one key, taken from the replicas of the same random history.
-pub(super) fn related_objects() -> impl Strategy<Value = (Object, Object, Object)> {
-    prop::collection::vec(op(), 1..30).prop_map(|ops| {
+pub(super) fn arbitrary_related_objects() -> impl Strategy<Value = (Object, Object, Object)> {
+    prop::collection::vec(arbitrary_op(), 1..30).prop_map(|ops| {
         let mut history = History::new(3);
         ops.iter().for_each(|op| history.apply(op));
         let mut copies =
@@ -434,7 +438,7 @@ pub(super) fn related_objects() -> impl Strategy<Value = (Object, Object, Object
     })
 }
 
-fn merged(a: &Object, b: &Object) -> Object {
+fn merge_objects(a: &Object, b: &Object) -> Object {
     let mut a = a.clone();
     a.merge(b);
     a
@@ -442,9 +446,9 @@ fn merged(a: &Object, b: &Object) -> Object {
 
 proptest! {
     #[test]
-    fn merge_is_commutative_associative_idempotent((a, b, c) in related_objects()) {
-        prop_assert_eq!(merged(&a, &b), merged(&b, &a));
-        prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
-        prop_assert_eq!(merged(&a, &a), a);
+    fn merge_is_commutative_associative_idempotent((a, b, c) in arbitrary_related_objects()) {
+        prop_assert_eq!(merge_objects(&a, &b), merge_objects(&b, &a));
+        prop_assert_eq!(merge_objects(&merge_objects(&a, &b), &c), merge_objects(&a, &merge_objects(&b, &c)));
+        prop_assert_eq!(merge_objects(&a, &a), a);
     }
 }

@@ -14,11 +14,11 @@ impl Object {
         expires_at_ms: Option<u64>,
         now_ms: u64,
     ) -> Result<AppliedWrite, WriteRejection> {
-        let visible = self.visible(now_ms, |_| 0);
+        let visible = self.visible_values(now_ms, |_| 0);
         let [only] = &visible[..] else { return Err(WriteRejection::NotOneValue(visible.len())) };
         let (stamp, mut expires_at_ms) =
             (self.next_stamp(now_ms), expires_at_ms.unwrap_or(NO_EXPIRY));
-        let dots: Vec<Dot> = match self.live_parts(now_ms) {
+        let dots: Vec<Dot> = match self.live_counter_parts(now_ms) {
             None => self.live_siblings(now_ms).map(|(dot, _)| dot).collect(),
             Some(mut parts) => {
                 parts.shards.extend(self.pending_fold());

@@ -63,24 +63,29 @@ impl CounterParts {
 impl Object {
     /// Returns the values that a client sees at `now_ms`. `checksum` computes the checksum of a
     /// counter's sum.
-    pub fn visible(&self, now_ms: u64, checksum: impl FnOnce(&[u8]) -> u32) -> Vec<VisibleValue> {
+    pub fn visible_values(
+        &self,
+        now_ms: u64,
+        checksum: impl FnOnce(&[u8]) -> u32,
+    ) -> Vec<VisibleValue> {
         let plain = self.live_groups(now_ms).into_iter().filter_map(|group| {
             let &(dot, record) = group.first()?;
             let expires_at_ms =
                 group.iter().map(|(dot, record)| self.expires_at_ms(*dot, record)).max()?;
             let mut clock = self.context_of(dot);
             clock.merge(&Clock::from_dots(group.iter().map(|(dot, _)| *dot)));
-            let record = Record { expires_at_ms: expiry(expires_at_ms), ..record.clone() };
+            let record =
+                Record { expires_at_ms: expiry_to_option(expires_at_ms), ..record.clone() };
             Some(VisibleValue { dot, record, is_counter: false, context: clock.into() })
         });
-        let counter = self.live_parts(now_ms).and_then(|parts| {
+        let counter = self.live_counter_parts(now_ms).and_then(|parts| {
             let text = Bytes::from(parts.sum().to_string());
             let record = Record {
                 checksum: checksum(&text),
                 value: Some(Value::Plain(text)),
                 request: RequestId::default(),
                 rank: None,
-                expires_at_ms: expiry(parts.window()?.expires_at_ms),
+                expires_at_ms: expiry_to_option(parts.window()?.expires_at_ms),
             };
             let dot = parts.dots().max_by_key(|dot| dot.counter)?;
             Some(VisibleValue {
@@ -95,19 +100,19 @@ impl Object {
 
     /// Returns the number of [visible](Self::visible_values) values.
     pub fn value_count(&self, now_ms: u64) -> usize {
-        self.live_groups(now_ms).len() + usize::from(self.live_parts(now_ms).is_some())
+        self.live_groups(now_ms).len() + usize::from(self.live_counter_parts(now_ms).is_some())
     }
 
     /// Returns whether a get at `now_ms` finds the key.
     pub fn has_value(&self, now_ms: u64) -> bool {
-        self.live_siblings(now_ms).next().is_some() || self.live_parts(now_ms).is_some()
+        self.live_siblings(now_ms).next().is_some() || self.live_counter_parts(now_ms).is_some()
     }
 
     /// Returns the live siblings that are not part of a counter, without applying touches. A put
     /// that was retried through another coordinator leaves two siblings, but only one is returned.
     /// Both stay in storage, because dropping one would break convergence: a replica that had seen
     /// only the dropped sibling would reintroduce it.
-    pub fn live(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
+    pub fn live_values(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
         let mut requests = BTreeSet::new();
         let is_first = |(_, it): &(Dot, &Record)| requests.insert((it.request, it.checksum));
         self.live_siblings(now_ms).filter(is_first).collect()
@@ -116,10 +121,10 @@ impl Object {
     /// Returns a clock that covers the sibling `dot` and any duplicates created by retries of the
     /// same request.
     pub fn context_of(&self, dot: Dot) -> Clock {
-        let Some(shown) = self.siblings.get(&dot) else {
+        let Some(sibling) = self.siblings.get(&dot) else {
             return Clock::new();
         };
-        let attempts = self.siblings.iter().filter(|(_, record)| record.request == shown.request);
+        let attempts = self.siblings.iter().filter(|(_, record)| record.request == sibling.request);
         Clock::from_dots(attempts.map(|(dot, _)| *dot))
     }
 
@@ -138,7 +143,7 @@ impl Object {
 
     /// Returns the siblings whose values have expired according to this copy.
     pub(super) fn expired_siblings(&self, now_ms: u64) -> Vec<Dot> {
-        let is_counting = self.live_parts(now_ms).is_some();
+        let is_counting = self.live_counter_parts(now_ms).is_some();
         let opened_ms = self.metadata.counter().map_or(0, |counter| counter.opened_ms);
         let expired = self.siblings.iter().filter(|(dot, record)| {
             let expires_at_ms = self.expires_at_ms(**dot, record);
@@ -169,7 +174,7 @@ impl Object {
     }
 
     /// Returns the counter's parts in the current expiry window, even if the window has expired.
-    pub(super) fn parts(&self) -> CounterParts {
+    pub(super) fn counter_parts(&self) -> CounterParts {
         let Some(counter) = self.metadata.counter() else { return CounterParts::default() };
         let opened_ms = counter.opened_ms;
         let siblings = counter.adopted.iter().filter_map(|&dot| {
@@ -182,13 +187,13 @@ impl Object {
     }
 
     /// Returns the counter's parts, or `None` if there is no counter or it has expired at `now_ms`.
-    pub(super) fn live_parts(&self, now_ms: u64) -> Option<CounterParts> {
-        Some(self.parts())
+    pub(super) fn live_counter_parts(&self, now_ms: u64) -> Option<CounterParts> {
+        Some(self.counter_parts())
             .filter(|parts| parts.window().is_some_and(|it| now_ms < it.expires_at_ms))
     }
 }
 
-fn expiry(expires_at_ms: u64) -> Option<u64> {
+fn expiry_to_option(expires_at_ms: u64) -> Option<u64> {
     (expires_at_ms != NO_EXPIRY).then_some(expires_at_ms)
 }
 

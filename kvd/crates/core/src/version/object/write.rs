@@ -90,14 +90,14 @@ impl WriteIntent {
 
     /// Returns whether this write always requires the coordinator to read the replicas first,
     /// regardless of the contents of its local copy.
-    pub fn needs_read(&self) -> bool {
+    pub fn needs_replica_read(&self) -> bool {
         let is_abridged = self.context.as_ref().is_some_and(CausalContext::is_abridged);
         self.action != WriteAction::Write || (is_abridged && self.record.rank.is_none())
     }
 
     /// Returns the approximate memory use of the write, in bytes.
     pub fn size(&self) -> usize {
-        let value = self.record.value.as_ref().map_or(0, |value| value.stored().len());
+        let value = self.record.value.as_ref().map_or(0, |value| value.stored_bytes().len());
         value + self.read.as_ref().map_or(0, |read| read.merged.encoded_len())
     }
 
@@ -156,12 +156,16 @@ impl AppliedWrite {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRejection {
     /// The write would exceed the maximum number of siblings.
-    #[error("too many siblings: the key would have {0} concurrent values, exceeding the limit of \
-         {SIBLINGS_MAX}")]
+    #[error(
+        "too many siblings: the key would have {0} concurrent values, exceeding the limit of \
+         {SIBLINGS_MAX}"
+    )]
     TooManySiblings(usize),
     /// The total size of the siblings would exceed the limit.
-    #[error("object too large: the key's values would total {0} bytes, exceeding the limit of \
-         {OBJECT_BYTES_MAX} bytes")]
+    #[error(
+        "object too large: the key's values would total {0} bytes, exceeding the limit of \
+         {OBJECT_BYTES_MAX} bytes"
+    )]
     TooLarge(usize),
     /// The value cannot be incremented, because it is not an integer or the sum would overflow.
     #[error("cannot increment: the value is not a 64-bit integer, or the sum would overflow")]
@@ -170,8 +174,10 @@ pub enum WriteRejection {
     #[error("a touch requires exactly one value, but the key has {0}")]
     NotOneValue(usize),
     /// The causal context is too old to identify the counter increments that the client saw.
-    #[error("stale causal context: the counter was compacted or changed too much since the context \
-         was issued")]
+    #[error(
+        "stale causal context: the counter was compacted or changed too much since the context \
+         was issued"
+    )]
     StaleContext,
     /// The key has reached the maximum number of expired values.
     #[error(
@@ -180,8 +186,10 @@ pub enum WriteRejection {
     )]
     TooManyExpired,
     /// The write cannot be applied until the coordinator has read the other replicas.
-    #[error("the other replicas must be read before writing, because they may have extended the TTL \
-         of the key's expired values")]
+    #[error(
+        "the other replicas must be read before writing, because they may have extended the TTL \
+         of the key's expired values"
+    )]
     NeedsRead,
 }
 
@@ -208,7 +216,7 @@ impl Object {
             object.prune_metadata();
             return Ok(AppliedWrite { object, dot, ceiling });
         }
-        let before = object.live(now_ms).len();
+        let before = object.live_values(now_ms).len();
         let seen = intent.context.as_ref().map_or(&object.clock, |seen| &seen.clock).max_counter();
         object.supersede(intent.context.as_ref(), now_ms)?;
         object.remove_tombstones_and_expired(intent, now_ms)?;
@@ -292,7 +300,7 @@ impl Object {
         now_ms: u64,
     ) -> Result<(), WriteRejection> {
         let Some(value) = &new.value else { return Ok(()) };
-        let siblings = self.live(now_ms).len() + 1;
+        let siblings = self.live_values(now_ms).len() + 1;
         if siblings > SIBLINGS_MAX && siblings > siblings_before {
             return Err(WriteRejection::TooManySiblings(siblings));
         }

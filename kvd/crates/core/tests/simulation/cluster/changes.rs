@@ -43,7 +43,7 @@ impl Sim {
         // The note gives otherwise identical changes distinct layout IDs.
         let note = vec![at as u8, self.commits_left as u8];
         let Ok(child) = history.head().with_changes(changes, note, base) else { return false };
-        if self.is_at_risk(&child) || self.removes_too_many(&child) {
+        if self.has_dead_write_quorum(&child) || self.leaves_too_few_members(&child) {
             return false;
         }
         let Ok(next) = history.with_child(child) else { return false };
@@ -55,36 +55,38 @@ impl Sim {
     }
 
     /// Returns whether any key has at least W dead replicas in the `child` layout.
-    fn is_at_risk(&self, child: &Layout) -> bool {
+    fn has_dead_write_quorum(&self, child: &Layout) -> bool {
         let keyspace =
             child.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
         self.keys.iter().any(|token| {
             let row = child.replicas(keyspace.n, child.partition_of(*token));
-            let dead = row.filter(|member| self.nodes[node_of(member.uid)].is_dead).count();
+            let dead = row.filter(|member| self.nodes[node_index(member.uid)].is_dead).count();
             dead >= keyspace.w.into()
         })
     }
 
     /// Returns whether fewer than two members would remain if `child` were merged with all
     /// concurrent removals. The check ensures that a merged layout always has at least one member.
-    fn removes_too_many(&self, child: &Layout) -> bool {
+    fn leaves_too_few_members(&self, child: &Layout) -> bool {
         let layouts = || self.nodes.iter().flat_map(|node| node.history.layouts());
         let is_gone = |uid: Uid| layouts().any(|layout| layout.removed().contains_key(&uid));
         child.members().iter().filter(|member| !is_gone(member.uid)).count() < 2
     }
 
     /// Returns a random node that has never been a member.
-    fn unused_node(&mut self) -> Option<Member> {
+    fn pick_unused_node(&mut self) -> Option<Member> {
         let is_new = |at: &usize| {
             let had = |node: &Node| {
                 let mut layouts = node.history.layouts().iter();
-                layouts
-                    .any(|it| it.member(uid(*at)).is_some() || it.removed().contains_key(&uid(*at)))
+                layouts.any(|it| {
+                    it.member(uid_for_node(*at)).is_some()
+                        || it.removed().contains_key(&uid_for_node(*at))
+                })
             };
             !self.nodes.iter().any(had)
         };
         let spare: Vec<usize> = (0..NODES).filter(is_new).collect();
-        self.rng.pick(&spare).map(member)
+        self.rng.pick(&spare).map(make_member)
     }
 
     fn random_member(&mut self, at: usize) -> Option<Uid> {
@@ -94,7 +96,7 @@ impl Sim {
     }
 
     fn add_node(&mut self, at: usize) {
-        if let Some(member) = self.unused_node() {
+        if let Some(member) = self.pick_unused_node() {
             self.commit(at, &[Change::Add(member)], None);
         }
     }
@@ -112,13 +114,14 @@ impl Sim {
     /// remaining replicas never learned about. The new replica would then miss the writes that they
     /// acknowledge later.
     fn kill_and_remove_node(&mut self, at: usize) {
-        let Some(victim) = self.random_member(at).filter(|victim| *victim != uid(at)) else {
+        let Some(victim) = self.random_member(at).filter(|victim| *victim != uid_for_node(at))
+        else {
             return;
         };
-        if self.nodes.iter().any(|node| node.is_dead || !node.registers.is_eligible()) {
+        if self.nodes.iter().any(|node| node.is_dead || !node.registers.counts_toward_quorums()) {
             return;
         }
-        let dying = node_of(victim);
+        let dying = node_index(victim);
         let ours = &self.nodes[at].history;
         if ours.merge(&self.nodes[dying].history).is_ok_and(|both| both != **ours) {
             return;
@@ -126,7 +129,7 @@ impl Sim {
         self.nodes[dying].is_dead = true;
         let change = [Change::Remove { uid: victim, lost: true }];
         // Occasionally accept the resulting data loss.
-        let loses = self.has_too_many_dead();
+        let loses = self.has_too_many_dead_replicas();
         let is_allowed = !loses || (!self.is_linearizable() && self.rng.one_in(4));
         if !is_allowed || !self.commit(at, &change, None) {
             self.nodes[dying].is_dead = false;
@@ -137,7 +140,8 @@ impl Sim {
             // A write is lost if it reached only nodes that are replicas under a change that the
             // others have not learned of.
             let configs = self.nodes[at].history.configs(self.keyspace, self.keys[key]);
-            let is_read = |one: &usize| configs.iter().any(|it| it.members.contains(&uid(*one)));
+            let is_read =
+                |one: &usize| configs.iter().any(|it| it.members.contains(&uid_for_node(*one)));
             let alive = (0..NODES).filter(|one| !self.nodes[*one].is_dead && is_read(one));
             let held = alive.fold(0, |held, one| held | self.nodes[one].copies[key]);
             let gone = self.nodes[dying].copies[key] & !held;
@@ -153,7 +157,7 @@ impl Sim {
     }
 
     fn replace_node(&mut self, at: usize) {
-        if let (Some(uid), Some(with)) = (self.random_member(at), self.unused_node()) {
+        if let (Some(uid), Some(with)) = (self.random_member(at), self.pick_unused_node()) {
             self.commit(at, &[Change::Replace { uid, with, lost: false }], None);
         }
     }
@@ -183,7 +187,7 @@ impl Sim {
         let Some(before) = history.layouts().iter().find(|it| it.id() == parent) else { return };
         let (head, mut undo) = (history.head(), Vec::new());
         for member in before.members().iter().filter(|it| of_op.member(it.uid).is_none()) {
-            if head.member(member.uid).is_none() && !self.nodes[node_of(member.uid)].is_dead {
+            if head.member(member.uid).is_none() && !self.nodes[node_index(member.uid)].is_dead {
                 undo.push(Change::Add(member.clone()));
             }
         }

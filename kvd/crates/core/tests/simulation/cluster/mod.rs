@@ -27,7 +27,7 @@ use kvd_core::placement::layout::{
 };
 use kvd_core::version::vector::Dot;
 use proto_base::token::Token;
-use requests::Op;
+use requests::InFlightRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -134,7 +134,7 @@ pub(crate) enum Failure {
 pub(crate) struct Rng(u64);
 
 impl Rng {
-    fn bits(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -144,7 +144,7 @@ impl Rng {
 
     /// Returns a random number less than `end`, which must not be 0.
     fn below(&mut self, end: usize) -> usize {
-        (self.bits() % end as u64) as usize
+        (self.next_u64() % end as u64) as usize
     }
 
     fn one_in(&mut self, n: usize) -> bool {
@@ -288,7 +288,7 @@ pub(crate) struct Sim {
     /// The network partition of each node. Nodes in the same group can reach each other.
     group: Vec<u8>,
     net: Vec<Envelope>,
-    ops: BTreeMap<u64, Op>,
+    ops: BTreeMap<u64, InFlightRequest>,
     next_id: u64,
     proposals: BTreeMap<u64, registers::Proposal>,
     requests: Vec<registers::ClientRequest>,
@@ -329,8 +329,8 @@ pub(crate) struct Sim {
 }
 
 /// Builds the initial layout for a cluster. Callers build it once and reuse it for all seeds.
-pub(crate) fn first_layout(setting: ClusterSpec) -> Layout {
-    let ClusterSpec { n, w, r, members, is_linearizable: agrees } = setting;
+pub(crate) fn build_initial_layout(spec: ClusterSpec) -> Layout {
+    let ClusterSpec { n, w, r, members, is_linearizable: uses_paxos } = spec;
     let default = Keyspace {
         name: DEFAULT_KEYSPACE.into(),
         n,
@@ -338,7 +338,7 @@ pub(crate) fn first_layout(setting: ClusterSpec) -> Layout {
         w,
         mode: Mode::Strict,
         compression: None,
-        conflicts: if agrees { ConflictPolicy::Linearizable } else { ConflictPolicy::Siblings },
+        conflicts: if uses_paxos { ConflictPolicy::Linearizable } else { ConflictPolicy::Siblings },
         group_by: None,
         ttl_ms: 0,
         ttl_max_ms: 0,
@@ -347,12 +347,12 @@ pub(crate) fn first_layout(setting: ClusterSpec) -> Layout {
         generation: 0,
         original_name: None,
     };
-    Layout::genesis("sim", (0..members).map(member).collect(), default).unwrap()
+    Layout::genesis("sim", (0..members).map(make_member).collect(), default).unwrap()
 }
 
-fn member(at: usize) -> Member {
+fn make_member(at: usize) -> Member {
     Member {
-        uid: uid(at),
+        uid: uid_for_node(at),
         name: format!("n{at}"),
         address: format!("10.0.0.{at}:7400"),
         zone: "z".into(),
@@ -360,16 +360,16 @@ fn member(at: usize) -> Member {
     }
 }
 
-fn uid(at: usize) -> Uid {
+fn uid_for_node(at: usize) -> Uid {
     Uid(at as u128 + 1)
 }
 
-fn node_of(uid: Uid) -> usize {
+fn node_index(uid: Uid) -> usize {
     (uid.0 - 1) as usize
 }
 
 /// Runs the simulation with `seed`. If `traced` is set, also returns a trace of the events.
-pub(crate) fn run(
+pub(crate) fn run_simulation(
     first: &Arc<History>,
     seed: u64,
     bug: Option<Bug>,
@@ -412,7 +412,7 @@ impl Sim {
         };
         // Put the keys in different partitions by using the key's number as the token's first bit.
         let mut token = |key: usize| {
-            let any = u128::from(rng.bits()) << 64 | u128::from(rng.bits());
+            let any = u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64());
             Token((key as u128) << 127 | any >> 1)
         };
         let keys = (0..KEYS).map(&mut token).collect();
@@ -465,7 +465,7 @@ impl Sim {
         // Losing data that only lost nodes held is expected, but the cluster must still make
         // progress.
         let is_of_data = matches!(failure, Failure::Stale(_) | Failure::Lost(_));
-        let is_expected = is_of_data && (self.has_lost_data || self.has_too_many_dead());
+        let is_expected = is_of_data && (self.has_lost_data || self.has_too_many_dead_replicas());
         if self.failure.is_none() && !is_expected {
             self.failure = Some(failure);
         }
@@ -477,7 +477,11 @@ impl Sim {
     }
 
     fn is_member(&self, at: usize) -> bool {
-        self.nodes[at].history.layouts().iter().any(|layout| layout.member(uid(at)).is_some())
+        self.nodes[at]
+            .history
+            .layouts()
+            .iter()
+            .any(|layout| layout.member(uid_for_node(at)).is_some())
     }
 
     fn can_reach(&self, from: usize, to: usize) -> bool {
@@ -495,7 +499,7 @@ impl Sim {
         self.keys.iter().map(|token| (self.keyspace, token.partition(bits))).collect()
     }
 
-    fn key_of(&self, history: &History, partition: u32) -> usize {
+    fn key_in_partition(&self, history: &History, partition: u32) -> usize {
         let bits = history.partition_bits();
         let key = (0..KEYS).find(|key| self.keys[*key].partition(bits) == partition);
         key.expect("the partition should contain a simulated key")
@@ -512,7 +516,7 @@ impl Sim {
             73..90 => self.rebalance_random_node(),
             90..94 => self.commit_random_change(),
             94..95 => self.partition_network(),
-            95..96 if self.is_linearizable() && self.rng.one_in(3) => self.lose_data(),
+            95..96 if self.is_linearizable() && self.rng.one_in(3) => self.wipe_random_node(),
             95..96 => self.crash(),
             96..97 => self.restart(),
             _ => self.time_out_request(),
@@ -566,25 +570,25 @@ impl Sim {
             Message::SyncResponse { compare, copy } => {
                 self.on_sync_response(to, from, &compare, copy)
             }
-            Message::HandoffRequest { handoff: giving, key, copy } => {
+            Message::HandoffRequest { handoff: handoff_id, key, copy } => {
                 self.merge_copy(to, key, &copy);
-                let copy = self.copy_of(to, key);
-                self.send(to, from, Message::HandoffResponse { handoff: giving, copy });
+                let copy = self.read_key_copy(to, key);
+                self.send(to, from, Message::HandoffResponse { handoff: handoff_id, copy });
             }
-            Message::HandoffResponse { handoff: giving, copy } => {
-                self.on_handoff_response(to, from, giving, copy)
+            Message::HandoffResponse { handoff: handoff_id, copy } => {
+                self.on_handoff_response(to, from, handoff_id, copy)
             }
-            Message::Drop { handoff: giving } => self.drop_copies(to, giving),
+            Message::Drop { handoff: handoff_id } => self.drop_copies(to, handoff_id),
             Message::PaxosRequest { op, request: it } => self.on_paxos_request(to, op, it),
-            Message::PaxosResponse { op, is_accept: is_take, response: said } => {
-                self.on_paxos_response(op, uid(from), is_take, said)
+            Message::PaxosResponse { op, is_accept: is_take, response: paxos_response } => {
+                self.on_paxos_response(op, uid_for_node(from), is_take, paxos_response)
             }
             Message::RegisterRead { op, key, under } => {
                 let copy = self.read_accepted((from, to), key, under);
                 self.send(to, from, Message::RegisterReadResponse { op, copy });
             }
             Message::RegisterReadResponse { op, copy } => {
-                self.on_fast_read_response(op, uid(from), copy)
+                self.on_fast_read_response(op, uid_for_node(from), copy)
             }
             Message::Learn { key, register } => self.learn_register(to, key, &register),
             Message::Repair { key, register, under } => {
@@ -601,7 +605,8 @@ impl Sim {
         let Some(from) = self.rng.pick(&active) else { return };
         let history = Arc::clone(&self.nodes[from].history);
         let to = self.rng.below(NODES);
-        let is_of_it = history.layouts().iter().any(|layout| layout.member(uid(to)).is_some());
+        let is_of_it =
+            history.layouts().iter().any(|layout| layout.member(uid_for_node(to)).is_some());
         if to != from && is_of_it {
             self.send(from, to, Message::Gossip(history));
         }
@@ -717,15 +722,15 @@ impl Sim {
             return self.record_failure(Failure::Stuck(state.join("\n")));
         }
         if self.is_linearizable() {
-            return self.read_registers();
+            return self.read_and_check_all_registers();
         }
-        self.check_copies();
+        self.check_acked_writes_are_replicated();
         for key in 0..KEYS {
             for at in self.active_nodes() {
                 self.begin_get_at(at, key);
             }
         }
-        self.drain();
+        self.deliver_all_messages();
     }
 
     fn run_healing_round(&mut self) {
@@ -738,7 +743,7 @@ impl Sim {
         for to in 0..NODES {
             let knows = |from: &usize| {
                 let layouts = self.nodes[*from].history.layouts();
-                layouts.iter().any(|layout| layout.member(uid(to)).is_some())
+                layouts.iter().any(|layout| layout.member(uid_for_node(to)).is_some())
             };
             let informants: Vec<usize> = active.iter().copied().filter(knows).collect();
             if let Some(from) = self.rng.pick(&informants) {
@@ -752,7 +757,7 @@ impl Sim {
         if self.rng.one_in(2) {
             self.begin_get();
         }
-        self.drain();
+        self.deliver_all_messages();
     }
 
     /// Checks that a put and a get succeed once all active nodes have the same layout history, even
@@ -766,8 +771,8 @@ impl Sim {
         }
         // A dead node remains a member if one side changed it after the other removed it. Requests
         // that need that node are expected to fail.
-        let votes = |at: usize| self.nodes[at].registers.is_eligible();
-        let acts = |uid: &Uid| active.contains(&node_of(*uid)) && votes(node_of(*uid));
+        let votes = |at: usize| self.nodes[at].registers.counts_toward_quorums();
+        let acts = |uid: &Uid| active.contains(&node_index(*uid)) && votes(node_index(*uid));
         let is_whole = |key: usize| {
             self.replica_sets(known(first), key, None).is_some_and(|replica_sets| {
                 let written = replica_sets.write.iter().flat_map(|set| &set.members);
@@ -785,16 +790,16 @@ impl Sim {
         self.begin_put();
         let gets = usize::from(!self.active_nodes().is_empty()) as u64;
         let puts = (self.requested_w.len() - before.2) as u64;
-        self.drain();
+        self.deliver_all_messages();
         let served = (self.stats.read - before.0, self.stats.acked - before.1);
         if self.failure.is_none() && served != (gets, puts) {
             let at = self.active_nodes()[0];
-            let why = format!("{served:?}: {}", self.format_history(&self.nodes[at].history));
-            self.record_failure(Failure::Refused(why));
+            let reason = format!("{served:?}: {}", self.format_history(&self.nodes[at].history));
+            self.record_failure(Failure::Refused(reason));
         }
     }
 
-    fn drain(&mut self) {
+    fn deliver_all_messages(&mut self) {
         while !self.net.is_empty() && self.failure.is_none() {
             let at = self.rng.below(self.net.len());
             let envelope = self.net.swap_remove(at);
@@ -812,8 +817,8 @@ impl Sim {
         let newest = newest.expect("at least one node should be up");
         // A concurrent change may have reverted the removal of a dead node.
         let is_converged = |member: &Member| {
-            let node = &self.nodes[node_of(member.uid)];
-            let votes = node.registers.is_eligible();
+            let node = &self.nodes[node_index(member.uid)];
+            let votes = node.registers.counts_toward_quorums();
             let is_current = node.history.is_settled() && *node.history == **newest;
             node.is_dead || node.is_up && is_current && votes
         };
@@ -821,10 +826,14 @@ impl Sim {
     }
 
     /// Checks that every read quorum includes every acknowledged write.
-    fn check_copies(&mut self) {
+    fn check_acked_writes_are_replicated(&mut self) {
         let Some(at) = self.active_nodes().into_iter().max_by_key(|at| {
             let head = self.nodes[*at].history.head();
-            (self.nodes[*at].history.is_settled(), head.depth(), head.member(uid(*at)).is_some())
+            (
+                self.nodes[*at].history.is_settled(),
+                head.depth(),
+                head.member(uid_for_node(*at)).is_some(),
+            )
         }) else {
             return;
         };
@@ -836,8 +845,8 @@ impl Sim {
             // Any R replicas must include one that has the write.
             let acked = self.acked[key] & !self.lost_writes[key];
             for write in (0..WRITES_MAX).filter(|write| acked >> write & 1 == 1) {
-                let copy = |uid: &Uid| self.nodes[node_of(*uid)].copies[key];
-                let is_dead = |uid: &Uid| self.nodes[node_of(*uid)].is_dead;
+                let copy = |uid: &Uid| self.nodes[node_index(*uid)].copies[key];
+                let is_dead = |uid: &Uid| self.nodes[node_index(*uid)].is_dead;
                 let lacks = |uid: &&Uid| !is_dead(uid) && copy(uid) >> write & 1 == 0;
                 let lacking = config.members.iter().filter(lacks).count();
                 let r = match self.requested_w[write] {
@@ -845,8 +854,8 @@ impl Sim {
                     None => config.r,
                 };
                 if lacking >= r.into() {
-                    let what = format!("write {write} of k{key}: {lacking} replicas lack it");
-                    self.record_failure(Failure::Lost(what));
+                    let message = format!("write {write} of k{key}: {lacking} replicas lack it");
+                    self.record_failure(Failure::Lost(message));
                 }
             }
         }
@@ -854,8 +863,8 @@ impl Sim {
 
     /// Returns whether any replica configuration has at least W dead replicas, in which case
     /// acknowledged writes may be lost.
-    fn has_too_many_dead(&self) -> bool {
-        let dead = |uid: &&Uid| self.nodes[node_of(**uid)].is_dead;
+    fn has_too_many_dead_replicas(&self) -> bool {
+        let dead = |uid: &&Uid| self.nodes[node_index(**uid)].is_dead;
         let mut seen: BTreeSet<*const History> = BTreeSet::new();
         self.nodes.iter().any(|node| {
             seen.insert(Arc::as_ptr(&node.history))
@@ -873,7 +882,7 @@ impl Sim {
     fn format_history(&self, history: &History) -> String {
         let name = |id: LayoutId| format!("{id}")[..4].to_string();
         let nodes =
-            |all: &[Uid]| all.iter().map(|uid| node_of(*uid).to_string()).collect::<String>();
+            |all: &[Uid]| all.iter().map(|uid| node_index(*uid).to_string()).collect::<String>();
         let mut out: Vec<String> = Vec::new();
         for layout in history.layouts() {
             let parents: Vec<String> = layout.parents().iter().map(|id| name(*id)).collect();

@@ -76,7 +76,7 @@ impl Sim {
     }
 
     /// Returns a node's copy of a key.
-    pub(super) fn copy_of(&self, at: usize, key: usize) -> KeyCopy {
+    pub(super) fn read_key_copy(&self, at: usize, key: usize) -> KeyCopy {
         let node = &self.nodes[at];
         let (register, through) =
             (node.registers.keys[key].clone(), node.registers.promised_through());
@@ -86,15 +86,15 @@ impl Sim {
     /// Merges another node's copy into this node's.
     pub(super) fn merge_copy(&mut self, at: usize, key: usize, copy: &KeyCopy) {
         self.nodes[at].copies[key] |= copy.writes;
-        self.nodes[at].registers.keys[key].learn(&copy.register);
+        self.nodes[at].registers.keys[key].adopt_if_newer(&copy.register);
     }
 
     /// Performs one round of a node's rebalancing work.
     pub(super) fn run_rebalance_step(&mut self, at: usize) {
-        let me = uid(at);
+        let me = uid_for_node(at);
         self.recover_from_data_loss(at);
         let parts = self.key_partitions(&self.nodes[at].history);
-        if !self.skips_closing(at)
+        if !self.should_skip_closing(at)
             && let Some(next) = self.nodes[at].history.with_closed_among(me, parts.clone())
         {
             self.set_history(at, next);
@@ -117,7 +117,7 @@ impl Sim {
     }
 
     fn begin_sync(&mut self, at: usize) {
-        let (me, history) = (uid(at), Arc::clone(&self.nodes[at].history));
+        let (me, history) = (uid_for_node(at), Arc::clone(&self.nodes[at].history));
         self.nodes[at].sync = None;
         let tasks = history.sync_tasks_among(me, self.key_partitions(&history));
         if tasks.is_empty() {
@@ -126,8 +126,8 @@ impl Sim {
         let id = self.allocate_id();
         let mut in_progress = SyncState { id, tasks: Vec::new() };
         for task in tasks {
-            let key = self.key_of(&history, task.partition);
-            let has_vote = self.nodes[at].registers.is_eligible();
+            let key = self.key_in_partition(&history, task.partition);
+            let has_vote = self.nodes[at].registers.counts_toward_quorums();
             let counts = usize::from(task.candidates.contains(&me) && has_vote);
             let others = task.candidates.iter().copied().filter(|uid| *uid != me);
             let others: Vec<Uid> = others.collect();
@@ -137,17 +137,19 @@ impl Sim {
                 continue;
             };
             for to in &others {
-                let compare = SyncMessage {
+                let request = SyncMessage {
                     sync: id,
                     task: in_progress.tasks.len(),
                     key,
                     origin: task.origin,
                     under: task.source_layout,
-                    copy: self.copy_of(at, key),
+                    copy: self.read_key_copy(at, key),
                     stage: SyncStage::Copies,
-                    partner_lost_data: !self.nodes[node_of(*to)].registers.is_eligible(),
+                    partner_lost_data: !self.nodes[node_index(*to)]
+                        .registers
+                        .counts_toward_quorums(),
                 };
-                self.send(at, node_of(*to), Message::SyncRequest(compare));
+                self.send(at, node_index(*to), Message::SyncRequest(request));
             }
             in_progress.tasks.push((task, others.into_iter().collect()));
         }
@@ -163,7 +165,7 @@ impl Sim {
         needed: usize,
     ) -> Option<Vec<Uid>> {
         let mut candidates: Vec<(Uid, PartnerState)> =
-            candidates.iter().map(|uid| (*uid, self.partner_state(at, node_of(*uid)))).collect();
+            candidates.iter().map(|uid| (*uid, self.partner_state(at, node_index(*uid)))).collect();
         self.rng.shuffle(&mut candidates);
         let mut chosen = select_partners(&candidates, needed).ok()?;
         if self.bug == Some(Bug::SyncWithMinimum) {
@@ -175,7 +177,9 @@ impl Sim {
     fn partner_state(&mut self, at: usize, other: usize) -> PartnerState {
         match () {
             () if self.nodes[other].is_dead => PartnerState::Dead,
-            () if self.can_reach(at, other) && !self.nodes[other].registers.is_eligible() => {
+            () if self.can_reach(at, other)
+                && !self.nodes[other].registers.counts_toward_quorums() =>
+            {
                 PartnerState::LostData
             }
             () if self.can_reach(at, other) => PartnerState::Available,
@@ -192,7 +196,7 @@ impl Sim {
         &mut self,
         at: usize,
         from: usize,
-        compare: &SyncMessage,
+        request: &SyncMessage,
         copy: Option<KeyCopy>,
     ) {
         let Some(copy) = copy else { return };
@@ -200,27 +204,27 @@ impl Sim {
             return self.on_register_sync_response(
                 at,
                 from,
-                compare,
+                request,
                 (&copy.register, copy.promised_through),
             );
         }
-        self.merge_copy(at, compare.key, &copy);
-        if self.nodes[at].sync.as_ref().is_none_or(|sync| sync.id != compare.sync) {
+        self.merge_copy(at, request.key, &copy);
+        if self.nodes[at].sync.as_ref().is_none_or(|sync| sync.id != request.sync) {
             return;
         }
-        if compare.stage != SyncStage::Confirm {
-            let copy = self.copy_of(at, compare.key);
-            let again = SyncMessage { copy, stage: SyncStage::Confirm, ..compare.clone() };
+        if request.stage != SyncStage::Confirm {
+            let copy = self.read_key_copy(at, request.key);
+            let again = SyncMessage { copy, stage: SyncStage::Confirm, ..request.clone() };
             return self.send(at, from, Message::SyncRequest(again));
         }
-        self.finish_sync_with(at, from, compare);
+        self.finish_sync_with(at, from, request);
     }
 
     /// Records that the synchronization with one partner is complete.
-    pub(super) fn finish_sync_with(&mut self, at: usize, with: usize, compare: &SyncMessage) {
-        let sync = self.nodes[at].sync.as_mut().filter(|sync| sync.id == compare.sync);
+    pub(super) fn finish_sync_with(&mut self, at: usize, with: usize, request: &SyncMessage) {
+        let sync = self.nodes[at].sync.as_mut().filter(|sync| sync.id == request.sync);
         if let Some(sync) = sync {
-            sync.tasks[compare.task].1.remove(&uid(with));
+            sync.tasks[request.task].1.remove(&uid_for_node(with));
             self.mark_synced(at);
         }
     }
@@ -232,7 +236,7 @@ impl Sim {
         let done: Vec<SyncTask> =
             sync.tasks.iter().filter(|it| is_done(it)).map(|(task, _)| task.clone()).collect();
         if !done.is_empty() {
-            let next = self.nodes[at].history.with_synced(uid(at), &done);
+            let next = self.nodes[at].history.with_synced(uid_for_node(at), &done);
             self.set_history(at, next);
         }
         if self.nodes[at].sync.as_ref().is_some_and(|sync| sync.tasks.iter().all(is_done)) {
@@ -243,28 +247,28 @@ impl Sim {
     // === Dropping copies ===
 
     /// Returns whether an injected bug prevents the node from closing old replica configurations.
-    fn skips_closing(&self, at: usize) -> bool {
+    fn should_skip_closing(&self, at: usize) -> bool {
         match self.bug {
             Some(Bug::NoClose) => true,
-            Some(Bug::DropBeforeRefusing) => (0..KEYS).any(|key| self.is_foreign(at, key)),
+            Some(Bug::DropBeforeRefusing) => (0..KEYS).any(|key| self.is_foreign_key(at, key)),
             _ => false,
         }
     }
 
-    fn is_foreign(&self, at: usize, key: usize) -> bool {
+    fn is_foreign_key(&self, at: usize, key: usize) -> bool {
         let history = &self.nodes[at].history;
         let part = self.keys[key].partition(history.partition_bits());
         if self.bug == Some(Bug::DropBeforeRefusing) {
             let configs = history.configs(self.keyspace, self.keys[key]);
             let newest = configs.last().expect("the keyspace should have a config");
-            return newest.is_readable && !newest.members.contains(&uid(at));
+            return newest.is_readable && !newest.members.contains(&uid_for_node(at));
         }
-        !history.is_replica_of(uid(at), self.keyspace, part)
+        !history.is_replica_of(uid_for_node(at), self.keyspace, part)
     }
 
     fn begin_handoff(&mut self, at: usize) {
         self.nodes[at].handoff = None;
-        let foreign = |key: &usize| self.has_data(at, *key) && self.is_foreign(at, *key);
+        let foreign = |key: &usize| self.has_data(at, *key) && self.is_foreign_key(at, *key);
         let Some(key) = (0..KEYS).find(foreign) else { return };
         let configs = self.nodes[at].history.configs(self.keyspace, self.keys[key]);
         let newest = configs.last().expect("the keyspace should have a config");
@@ -272,8 +276,8 @@ impl Sim {
         let Some(new_replicas) = self.select_sync_partners(at, &new_replicas, needed) else {
             return;
         };
-        let new_replicas: BTreeSet<usize> = new_replicas.into_iter().map(node_of).collect();
-        let (id, copy) = (self.allocate_id(), self.copy_of(at, key));
+        let new_replicas: BTreeSet<usize> = new_replicas.into_iter().map(node_index).collect();
+        let (id, copy) = (self.allocate_id(), self.read_key_copy(at, key));
         for to in &new_replicas {
             self.send(at, *to, Message::HandoffRequest { handoff: id, key, copy: copy.clone() });
         }
@@ -319,7 +323,7 @@ impl Sim {
         // The node may have become a replica again during the handoff.
         let has_changed =
             self.nodes[at].registers.keys[key].accepted_ballot() != in_progress.accepted;
-        if !self.is_foreign(at, key) || has_changed {
+        if !self.is_foreign_key(at, key) || has_changed {
             return;
         }
         self.trace_event(|sim| format!("n{at} drops k{key} {:b}", sim.nodes[at].copies[key]));
@@ -330,7 +334,7 @@ impl Sim {
 
     /// Marks a leaving node's handoff as complete if the node has no data left.
     fn finish_leaving(&mut self, at: usize) {
-        let (me, history) = (uid(at), &self.nodes[at].history);
+        let (me, history) = (uid_for_node(at), &self.nodes[at].history);
         let leaves = history.head().member(me).is_none() && !history.has_acknowledged_head(me);
         let parts = self.key_partitions(history);
         let holds =

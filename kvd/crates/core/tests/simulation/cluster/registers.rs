@@ -13,7 +13,7 @@ use kvd_core::id::RequestId;
 use kvd_core::membership::read_eligibility;
 use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, Outcome};
 use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::value::Value;
 use kvd_core::version::object::Record;
 use kvd_core::version::vector::Clock;
@@ -78,9 +78,9 @@ pub(super) enum AcceptorResponse {
     Stale,
 }
 
-fn register_state(register: &Register) -> State {
+fn decode_register_state(register: &Register) -> State {
     let value = register.value().and_then(|record| record.value.as_ref());
-    value.map(|value| u64::from_be_bytes(value.stored()[..].try_into().unwrap()))
+    value.map(|value| u64::from_be_bytes(value.stored_bytes()[..].try_into().unwrap()))
 }
 
 impl Registers {
@@ -89,7 +89,7 @@ impl Registers {
         Self { keys: vec![Register::default(); KEYS], last, ..Self::default() }
     }
 
-    pub(super) fn is_eligible(&self) -> bool {
+    pub(super) fn counts_toward_quorums(&self) -> bool {
         self.lost.is_none()
     }
 
@@ -128,9 +128,9 @@ impl Sim {
 
     /// Generates a ballot that is greater than `above`. The ballot time includes a simulated clock
     /// skew that depends on the node.
-    fn ballot_above(&mut self, at: usize, above: Ballot) -> Ballot {
+    fn next_ballot_above(&mut self, at: usize, above: Ballot) -> Ballot {
         let ahead_ms = [0, 5, 1000][at % 3];
-        Ballot::above(above, self.now / 8 + ahead_ms, self.rng.bits())
+        Ballot::new_above(above, self.now / 8 + ahead_ms, self.rng.next_u64())
     }
 
     // === Clients ===
@@ -153,7 +153,7 @@ impl Sim {
     }
 
     fn assert_last_request_succeeds(&mut self) {
-        self.drain();
+        self.deliver_all_messages();
         let is_answered = self.requests.last().is_none_or(|it| it.step.completed_at.is_some());
         if self.failure.is_none() && !is_answered {
             let number = self.requests.len() - 1;
@@ -162,7 +162,7 @@ impl Sim {
     }
 
     /// Reads every key on every node after healing, and checks that the results are linearizable.
-    pub(super) fn read_registers(&mut self) {
+    pub(super) fn read_and_check_all_registers(&mut self) {
         for key in 0..KEYS {
             for at in self.active_nodes() {
                 self.read_register(at, key);
@@ -243,7 +243,7 @@ impl Sim {
     }
 
     fn record_result(&mut self, number: usize, register: &Register, outcome: &Outcome) {
-        let (now, current) = (self.now(), register_state(register));
+        let (now, current) = (self.now(), decode_register_state(register));
         let request = &mut self.requests[number];
         let (key, step) = (request.key, &mut request.step);
         step.completed_at = Some(now);
@@ -308,20 +308,21 @@ impl Sim {
     pub(super) fn on_paxos_request(&mut self, to: usize, op: u64, mut it: AcceptorMessage) {
         let proposer = it.proposer;
         let mut covers = self.check_write(to, it.key, &it.known);
-        if covers == Coverage::Ahead && to != proposer && self.exchange_layouts(to, proposer) {
+        if covers == ConfigCoverage::Ahead && to != proposer && self.exchange_layouts(to, proposer)
+        {
             covers = self.check_write(to, it.key, &it.known);
         }
         let (keyspace, token) = (self.keyspace, self.keys[it.key]);
-        let is_foreign = self.nodes[to].history.is_foreign(uid(to), keyspace, token);
-        let is_stale = covers != Coverage::Known || is_foreign;
+        let is_foreign = self.nodes[to].history.is_foreign_key(uid_for_node(to), keyspace, token);
+        let is_stale = covers != ConfigCoverage::Known || is_foreign;
         let ours = &self.nodes[to].registers;
         let is_from_old_start =
-            it.promises.iter().any(|(uid, then)| ours.starts[node_of(*uid)] > *then);
+            it.promises.iter().any(|(uid, then)| ours.starts[node_index(*uid)] > *then);
         let is_accept = matches!(it.request, AcceptorRequest::Accept { .. });
         let rejection = match () {
             () if it.is_validated => None,
             () if is_stale => Some(AcceptorResponse::Stale),
-            () if !ours.is_eligible() && self.bug != Some(Bug::VotesAfterDataLoss) => {
+            () if !ours.counts_toward_quorums() && self.bug != Some(Bug::VotesAfterDataLoss) => {
                 Some(AcceptorResponse::Failed)
             }
             () if is_from_old_start => {
@@ -362,17 +363,17 @@ impl Sim {
         key: usize,
         under: LayoutId,
     ) -> Option<Register> {
-        let may = self.readable_copy((from, to), key, under).is_some();
+        let may = self.read_copy_if_allowed((from, to), key, under).is_some();
         let ours = &self.nodes[to].registers;
-        let votes = ours.is_eligible() || self.bug == Some(Bug::VotesAfterDataLoss);
+        let votes = ours.counts_toward_quorums() || self.bug == Some(Bug::VotesAfterDataLoss);
         (may && votes).then(|| ours.keys[key].clone())
     }
 
     /// Applies a register state that was decided without this replica's participation.
     pub(super) fn learn_register(&mut self, to: usize, key: usize, register: &Register) {
         let (keyspace, token) = (self.keyspace, self.keys[key]);
-        if !self.nodes[to].history.is_foreign(uid(to), keyspace, token) {
-            self.nodes[to].registers.keys[key].learn(register);
+        if !self.nodes[to].history.is_foreign_key(uid_for_node(to), keyspace, token) {
+            self.nodes[to].registers.keys[key].adopt_if_newer(register);
         }
     }
 
@@ -384,47 +385,50 @@ impl Sim {
         &mut self,
         at: usize,
         from: usize,
-        compare: &SyncMessage,
+        sync_request: &SyncMessage,
         (theirs, through): (&Register, u64),
     ) {
         let ours = &mut self.nodes[at].registers;
-        match compare.stage {
+        match sync_request.stage {
             SyncStage::Copies => {
-                ours.keys[compare.key].learn(theirs);
-                match ours.keys[compare.key].is_up_to_date_with(theirs) {
-                    true => self.advance_sync(at, from, compare),
-                    false => self.sync_register(at, compare.key, Some((from, compare.clone()))),
+                ours.keys[sync_request.key].adopt_if_newer(theirs);
+                match ours.keys[sync_request.key].is_up_to_date_with(theirs) {
+                    true => self.advance_sync(at, from, sync_request),
+                    false => {
+                        self.sync_register(at, sync_request.key, Some((from, sync_request.clone())))
+                    }
                 }
             }
             SyncStage::Promises => {
                 ours.floor = ours.floor.max(through);
-                self.advance_sync(at, from, compare);
+                self.advance_sync(at, from, sync_request);
             }
-            SyncStage::Confirm => self.finish_sync_with(at, from, compare),
+            SyncStage::Confirm => self.finish_sync_with(at, from, sync_request),
         }
     }
 
-    fn advance_sync(&mut self, at: usize, with: usize, compare: &SyncMessage) {
-        let stage = match compare.stage {
+    fn advance_sync(&mut self, at: usize, with: usize, sync_request: &SyncMessage) {
+        let stage = match sync_request.stage {
             SyncStage::Copies => SyncStage::Promises,
             SyncStage::Promises | SyncStage::Confirm => SyncStage::Confirm,
         };
-        self.send(at, with, Message::SyncRequest(SyncMessage { stage, ..compare.clone() }));
+        self.send(at, with, Message::SyncRequest(SyncMessage { stage, ..sync_request.clone() }));
     }
 
     // === Data loss ===
 
     /// Wipes a random node's data and gives it the layout history of another node. At most one node
     /// is recovering at any time, because wiping several could lose data permanently.
-    pub(super) fn lose_data(&mut self) {
-        let is_whole = |node: &Node| !node.is_dead && node.registers.is_eligible();
+    pub(super) fn wipe_random_node(&mut self) {
+        let is_whole = |node: &Node| !node.is_dead && node.registers.counts_toward_quorums();
         let active = self.active_nodes();
         let (Some(at), Some(from)) = (self.rng.pick(&active), self.rng.pick(&active)) else {
             return;
         };
         let history = Arc::clone(&self.nodes[from].history);
-        let can_inform =
-            at != from && self.can_reach(from, at) && history.head().member(uid(at)).is_some();
+        let can_inform = at != from
+            && self.can_reach(from, at)
+            && history.head().member(uid_for_node(at)).is_some();
         if !can_inform || !self.nodes.iter().all(is_whole) {
             return;
         }
@@ -443,15 +447,17 @@ impl Sim {
         let (all, under) = ((1 << KEYS) - 1, history.head().id());
         let is_in_sync = |it: &(&Uid, &(LayoutId, u32))| *it.1 == (under, all);
         let matched = compared.iter().filter(is_in_sync).map(|(uid, _)| *uid).collect();
-        if read_eligibility::is_caught_up(&history, uid(at), &matched) {
+        if read_eligibility::is_caught_up(&history, uid_for_node(at), &matched) {
             self.trace_event(|_| format!("n{at} counts toward quorums again"));
             self.nodes[at].registers.lost = None;
             return;
         }
-        for other in history.members().into_iter().map(|it| it.uid).filter(|it| *it != uid(at)) {
+        for other in
+            history.members().into_iter().map(|it| it.uid).filter(|it| *it != uid_for_node(at))
+        {
             for key in 0..KEYS {
                 let register = self.nodes[at].registers.keys[key].clone();
-                self.send(at, node_of(other), Message::Repair { key, register, under });
+                self.send(at, node_index(other), Message::Repair { key, register, under });
             }
         }
     }
@@ -468,7 +474,7 @@ impl Sim {
             return;
         }
         let ours = &mut self.nodes[to].registers;
-        ours.keys[key].learn(register);
+        ours.keys[key].adopt_if_newer(register);
         let (register, through) = (ours.keys[key].clone(), ours.promised_through);
         self.send(to, from, Message::RepairResponse { key, register, under, through });
     }
@@ -482,12 +488,12 @@ impl Sim {
     ) {
         let ours = &mut self.nodes[to].registers;
         let Some(compared) = &mut ours.lost else { return };
-        ours.keys[key].learn(theirs);
+        ours.keys[key].adopt_if_newer(theirs);
         if !ours.keys[key].is_up_to_date_with(theirs) {
             return self.sync_register(to, key, None);
         }
         ours.floor = ours.floor.max(through);
-        let compared = compared.entry(uid(from)).or_insert((under, 0));
+        let compared = compared.entry(uid_for_node(from)).or_insert((under, 0));
         if compared.0 != under {
             *compared = (under, 0);
         }

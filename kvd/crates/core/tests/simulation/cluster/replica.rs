@@ -2,7 +2,7 @@
 //! `kvd/crates/cluster/src/replica/handlers.rs`.
 
 use super::*;
-use kvd_core::placement::history::Coverage;
+use kvd_core::placement::history::ConfigCoverage;
 
 impl Sim {
     /// Stores a write, and then checks whether the acknowledgement may count toward the write
@@ -16,17 +16,22 @@ impl Sim {
     ) {
         self.nodes[to].copies[key] |= copy;
         let mut covers = self.check_write(to, key, &known);
-        if covers == Coverage::Ahead && self.exchange_layouts(to, from) {
+        if covers == ConfigCoverage::Ahead && self.exchange_layouts(to, from) {
             covers = self.check_write(to, key, &known);
         }
-        let is_stale = covers != Coverage::Known && self.bug != Some(Bug::StaleAccepted);
+        let is_stale = covers != ConfigCoverage::Known && self.bug != Some(Bug::StaleAccepted);
         self.trace_event(|_| {
             format!("n{to} stores k{key} {copy:b} from n{from}, op {op}: {covers:?}")
         });
         self.send(to, from, Message::StoreResponse { op, is_stale });
     }
 
-    pub(super) fn check_write(&self, at: usize, key: usize, known: &KnownLayouts) -> Coverage {
+    pub(super) fn check_write(
+        &self,
+        at: usize,
+        key: usize,
+        known: &KnownLayouts,
+    ) -> ConfigCoverage {
         self.nodes[at].history.check_write((known.0, &known.1), self.keyspace, self.keys[key])
     }
 
@@ -39,28 +44,28 @@ impl Sim {
         key: usize,
         under: LayoutId,
     ) {
-        let copy = self.readable_copy((from, to), key, under);
+        let copy = self.read_copy_if_allowed((from, to), key, under);
         self.trace_event(|_| {
             format!("n{to} serves a read of k{key} to n{from}, op {op}: {copy:?}")
         });
         self.send(to, from, Message::ReadResponse { op, copy });
     }
 
-    pub(super) fn readable_copy(
+    pub(super) fn read_copy_if_allowed(
         &mut self,
         (from, to): (usize, usize),
         key: usize,
         under: LayoutId,
     ) -> Option<WriteMask> {
         let mut may = self.check_read(to, key, under);
-        if may == Coverage::Ahead && self.exchange_layouts(to, from) {
+        if may == ConfigCoverage::Ahead && self.exchange_layouts(to, from) {
             may = self.check_read(to, key, under);
         }
-        (may == Coverage::Known).then(|| self.nodes[to].copies[key])
+        (may == ConfigCoverage::Known).then(|| self.nodes[to].copies[key])
     }
 
-    fn check_read(&self, at: usize, key: usize, under: LayoutId) -> Coverage {
-        self.nodes[at].history.check_read(uid(at), under, self.keyspace, self.keys[key])
+    fn check_read(&self, at: usize, key: usize, under: LayoutId) -> ConfigCoverage {
+        self.nodes[at].history.check_read(uid_for_node(at), under, self.keyspace, self.keys[key])
     }
 
     /// Handles a synchronization request. As in the daemon, the replica's eligibility as a sync
@@ -68,27 +73,28 @@ impl Sim {
     pub(super) fn on_sync_request(
         &mut self,
         (from, to): (usize, usize),
-        compare: moves::SyncMessage,
+        request: moves::SyncMessage,
     ) {
-        let key = compare.key;
-        if compare.stage == moves::SyncStage::Promises {
-            let copy = Some(self.copy_of(to, key));
-            return self.send(to, from, Message::SyncResponse { compare, copy });
+        let key = request.key;
+        if request.stage == moves::SyncStage::Promises {
+            let copy = Some(self.read_key_copy(to, key));
+            return self.send(to, from, Message::SyncResponse { compare: request, copy });
         }
-        self.merge_copy(to, key, &compare.copy);
+        self.merge_copy(to, key, &request.copy);
         let may = |sim: &Self| {
-            let (of, key) = ((compare.origin, compare.under), sim.keys[compare.key]);
-            sim.nodes[to].history.check_sync_source(uid(to), of, sim.keyspace, key)
+            let (of, key) = ((request.origin, request.under), sim.keys[request.key]);
+            sim.nodes[to].history.check_sync_source(uid_for_node(to), of, sim.keyspace, key)
         };
-        if may(self) == Coverage::Ahead {
+        if may(self) == ConfigCoverage::Ahead {
             self.exchange_layouts(to, from);
         }
-        let has_lost_data = !self.nodes[to].registers.is_eligible() && !compare.partner_lost_data;
-        let may = may(self) == Coverage::Known && !has_lost_data;
-        let copy = may.then(|| self.copy_of(to, key));
+        let has_lost_data =
+            !self.nodes[to].registers.counts_toward_quorums() && !request.partner_lost_data;
+        let may = may(self) == ConfigCoverage::Known && !has_lost_data;
+        let copy = may.then(|| self.read_key_copy(to, key));
         self.trace_event(|_| {
-            format!("n{to} serves a sync request from n{from}: {compare:?} {copy:?}")
+            format!("n{to} serves a sync request from n{from}: {request:?} {copy:?}")
         });
-        self.send(to, from, Message::SyncResponse { compare, copy });
+        self.send(to, from, Message::SyncResponse { compare: request, copy });
     }
 }

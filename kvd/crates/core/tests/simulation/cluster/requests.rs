@@ -2,7 +2,7 @@
 
 use super::*;
 use kvd_core::id::RequestId;
-use kvd_core::placement::history::{Coverage, ReplicaConfig};
+use kvd_core::placement::history::{ConfigCoverage, ReplicaConfig};
 use kvd_core::placement::preference::WriteSet;
 use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_core::quorum::read::{Read, ReadStep};
@@ -17,7 +17,7 @@ use kvd_core::version::vector::{Actor, Clock, Dot};
 const TRIES_MAX: u8 = 6;
 
 /// An in-flight put or get.
-pub(super) struct Op {
+pub(super) struct InFlightRequest {
     pub(super) at: usize,
     key: usize,
     attempts: u8,
@@ -25,10 +25,10 @@ pub(super) struct Op {
     known: Arc<History>,
     /// The origin layouts of the replica sets that the request uses.
     sets: Arc<[LayoutId]>,
-    work: OpState,
+    work: InFlightState,
 }
 
-enum OpState {
+enum InFlightState {
     Put { copy: WriteMask, w: Option<u8>, write: Write },
     Get { required: WriteMask, r: Option<u8>, under: LayoutId, is_monotonic: bool, read: Box<Read> },
 }
@@ -52,7 +52,7 @@ impl Sim {
         w: Option<u8>,
     ) -> Option<ReplicaSets> {
         let token = self.keys[key];
-        let mut replica_sets = preference::replica_sets(history, self.keyspace, token, w)?;
+        let mut replica_sets = preference::compute_replica_sets(history, self.keyspace, token, w)?;
         let configs = history.configs(self.keyspace, token);
         match self.bug {
             Some(Bug::ReadBeforeSync) => {
@@ -97,13 +97,13 @@ impl Sim {
     /// Returns whether a get with read quorum `r` is guaranteed to see the given write. This
     /// requires R + W > N, where W is the quorum with which the write was acknowledged.
     fn is_guaranteed_visible(&self, write: usize, r: Option<u8>, config: &ReplicaConfig) -> bool {
-        let asked = self.requested_w[write];
-        if asked.is_some() && self.has_skipped_live_node {
+        let requested_w = self.requested_w[write];
+        if requested_w.is_some() && self.has_skipped_live_node {
             return false;
         }
         // A write with a reduced W may have been lost together with a replica.
-        let n = if asked.is_some() { config.members.len() as u8 } else { config.n() };
-        r.unwrap_or(config.r) + asked.unwrap_or(config.w) > n
+        let n = if requested_w.is_some() { config.members.len() as u8 } else { config.n() };
+        r.unwrap_or(config.r) + requested_w.unwrap_or(config.w) > n
     }
 
     // === Puts ===
@@ -117,18 +117,19 @@ impl Sim {
         if self.requested_w.len() == WRITES_MAX {
             return;
         }
-        let Some(at) = self.rng.pick(&active).and_then(|at| self.coordinator(at, key)) else {
+        let Some(at) = self.rng.pick(&active).and_then(|at| self.select_coordinator(at, key))
+        else {
             return;
         };
         let known = Arc::clone(&self.nodes[at].history);
         let w = self.random_quorum(&known);
         let Some(replica_sets) =
-            self.replica_sets(&known, key, w).filter(|it| it.primaries.contains(&uid(at)))
+            self.replica_sets(&known, key, w).filter(|it| it.primaries.contains(&uid_for_node(at)))
         else {
             return;
         };
         let copy = 1 << self.requested_w.len();
-        let spec = self.write_spec(at, key, &known, &replica_sets);
+        let spec = self.build_write_spec(at, key, &known, &replica_sets);
         let Ok((write, steps)) = Write::start(spec) else { return };
         self.requested_w.push(w);
         let id = self.allocate_id();
@@ -136,18 +137,19 @@ impl Sim {
             format!("n{at} puts k{key} {copy:b} with {w:?}, op {id}: {:?}", replica_sets.write)
         });
         self.nodes[at].copies[key] |= copy;
-        let (tries, sets, work) = (1, replica_sets.origins.into(), OpState::Put { copy, w, write });
-        self.ops.insert(id, Op { at, key, attempts: tries, known, sets, work });
+        let (tries, sets, work) =
+            (1, replica_sets.origins.into(), InFlightState::Put { copy, w, write });
+        self.ops.insert(id, InFlightRequest { at, key, attempts: tries, known, sets, work });
         self.send(at, at, Message::StoreResponse { op: id, is_stale: false });
         self.apply_write_steps(id, steps);
     }
 
     /// Selects the coordinator for a put that arrives at node `at`. The coordinator is either that
     /// node or the replica to which it forwards the put.
-    fn coordinator(&mut self, at: usize, key: usize) -> Option<usize> {
+    fn select_coordinator(&mut self, at: usize, key: usize) -> Option<usize> {
         let ranks = self.random_ranks();
         let coordinates = |at: usize, replica_sets: &ReplicaSets, is_forwarded| {
-            let (me, mode, has_vote) = (uid(at), Mode::Strict, true);
+            let (me, mode, has_vote) = (uid_for_node(at), Mode::Strict, true);
             let (is_blind, is_leaving) = (false, false);
             let writer = WriteRouting {
                 me,
@@ -158,15 +160,15 @@ impl Sim {
                 is_read_eligible: has_vote,
                 is_leaving,
             };
-            let order = writer.forward_order(|uid| ranks[node_of(uid)]);
-            (writer.coordinator(|uid| self.can_reach(at, node_of(uid))), order)
+            let order = writer.forward_order(|uid| ranks[node_index(uid)]);
+            (writer.choose_coordinator(|uid| self.can_reach(at, node_index(uid))), order)
         };
         let replica_sets = |at: usize| self.replica_sets(&self.nodes[at].history, key, None);
         match coordinates(at, &replica_sets(at)?, false) {
             (Coordinator::Local, _) => Some(at),
             (Coordinator::Reject, _) => None,
             // The target of the forwarded put decides based on its own layout history.
-            (Coordinator::Replica, order) => order.into_iter().map(node_of).find(|to| {
+            (Coordinator::Replica, order) => order.into_iter().map(node_index).find(|to| {
                 let theirs = replica_sets(*to);
                 self.can_reach(at, *to)
                     && theirs.is_some_and(|it| coordinates(*to, &it, true).0 == Coordinator::Local)
@@ -176,10 +178,10 @@ impl Sim {
 
     /// Returns a random latency rank for each node.
     fn random_ranks(&mut self) -> Vec<NodeRank> {
-        (0..NODES).map(|_| NodeRank::up(1000 << self.rng.below(16))).collect()
+        (0..NODES).map(|_| NodeRank::from_latency(1000 << self.rng.below(16))).collect()
     }
 
-    fn write_spec(
+    fn build_write_spec(
         &mut self,
         at: usize,
         key: usize,
@@ -189,17 +191,17 @@ impl Sim {
         let is_sloppy = self.bug == Some(Bug::SloppyCounted);
         // The coordinator usually knows which nodes are unreachable.
         let knows_reachability = is_sloppy || !self.rng.one_in(4);
-        let accepts = |uid: Uid| !knows_reachability || self.can_reach(at, node_of(uid));
+        let accepts = |uid: Uid| !knows_reachability || self.can_reach(at, node_index(uid));
         let mode = if is_sloppy { Mode::Sloppy } else { Mode::Strict };
         let place = (&**known.head(), self.keyspace, self.keys[key]);
-        route::write_spec(place, (uid(at), replica_sets, mode), accepts)
+        route::build_write_spec(place, (uid_for_node(at), replica_sets, mode), accepts)
     }
 
     fn apply_write_steps(&mut self, id: u64, steps: Vec<WriteStep>) {
         let Some(op) = self.ops.get(&id) else { return };
         let (at, key) = (op.at, op.key);
         let known = (op.known.head().id(), Arc::clone(&op.sets));
-        let OpState::Put { copy, w, .. } = op.work else { return };
+        let InFlightState::Put { copy, w, .. } = op.work else { return };
         let mut next = NextAction::Wait;
         for step in steps {
             match step {
@@ -208,15 +210,17 @@ impl Sim {
                 WriteStep::Send(to) => {
                     self.send(
                         at,
-                        node_of(to),
+                        node_index(to),
                         Message::Store { op: id, key, copy, known: known.clone() },
                     );
                 }
                 WriteStep::SendHinted { to, .. } => {
-                    self.send(at, node_of(to), Message::Hint { op: id, key, copy });
+                    self.send(at, node_index(to), Message::Hint { op: id, key, copy });
                 }
                 WriteStep::StoreHint(_) => {}
-                WriteStep::Respond if self.check_write(at, key, &known) == Coverage::Known => {
+                WriteStep::Respond
+                    if self.check_write(at, key, &known) == ConfigCoverage::Known =>
+                {
                     next = NextAction::Respond;
                 }
                 WriteStep::Respond => next = NextAction::Restart(None),
@@ -239,7 +243,7 @@ impl Sim {
     /// Restarts a write with the latest layouts. The coordinator's own copy is already stored.
     fn restart_put(&mut self, id: u64, with: Option<usize>) {
         let Some(mut op) = self.ops.remove(&id) else { return };
-        let OpState::Put { copy, w, .. } = op.work else { return };
+        let InFlightState::Put { copy, w, .. } = op.work else { return };
         let (at, key) = (op.at, op.key);
         op.attempts += 1;
         if op.attempts > TRIES_MAX {
@@ -250,9 +254,10 @@ impl Sim {
         }
         op.known = Arc::clone(&self.nodes[at].history);
         let Some(replica_sets) = self.replica_sets(&op.known, key, w) else { return };
-        let spec = self.write_spec(at, key, &op.known, &replica_sets);
+        let spec = self.build_write_spec(at, key, &op.known, &replica_sets);
         let Ok((write, steps)) = Write::start(spec) else { return };
-        (op.sets, op.work) = (replica_sets.origins.clone().into(), OpState::Put { copy, w, write });
+        (op.sets, op.work) =
+            (replica_sets.origins.clone().into(), InFlightState::Put { copy, w, write });
         let new_id = self.allocate_id();
         self.trace_event(|_| format!("op {id} restarts as op {new_id}: {:?}", replica_sets.write));
         self.ops.insert(new_id, op);
@@ -264,14 +269,14 @@ impl Sim {
     pub(super) fn on_store_response(&mut self, id: u64, from: usize, is_stale: bool) {
         let Some(op) = self.ops.get_mut(&id) else { return };
         match &mut op.work {
-            OpState::Put { .. } if is_stale => self.restart_put(id, Some(from)),
-            OpState::Put { write, .. } => {
-                let steps = write.ack(uid(from));
+            InFlightState::Put { .. } if is_stale => self.restart_put(id, Some(from)),
+            InFlightState::Put { write, .. } => {
+                let steps = write.record_ack(uid_for_node(from));
                 self.apply_write_steps(id, steps);
             }
-            OpState::Get { .. } if is_stale => self.restart_get(id, from),
-            OpState::Get { read, .. } => {
-                let steps = read.record_repair(uid(from), true);
+            InFlightState::Get { .. } if is_stale => self.restart_get(id, from),
+            InFlightState::Get { read, .. } => {
+                let steps = read.record_repair(uid_for_node(from), true);
                 self.apply_read_steps(id, steps);
             }
         }
@@ -304,11 +309,11 @@ impl Sim {
         let known = Arc::clone(&self.nodes[at].history);
         let Some(replica_sets) = self.replica_sets(&known, key, None) else { return };
         let ranks = self.random_ranks();
-        let spec = route::read_spec(
+        let spec = route::build_read_spec(
             (known.head(), self.keyspace, self.keys[key]),
             (replica_sets.primaries.len() as u8, r),
             (&replica_sets, Mode::Strict),
-            |uid| ranks[node_of(uid)],
+            |uid| ranks[node_index(uid)],
             |_| true,
         );
         let Ok(spec) = spec else { return };
@@ -324,13 +329,13 @@ impl Sim {
         });
         self.ops.insert(
             id,
-            Op {
+            InFlightRequest {
                 at,
                 key,
                 attempts: tries,
                 known,
                 sets: replica_sets.origins.into(),
-                work: OpState::Get { required, r, under, is_monotonic, read: Box::new(read) },
+                work: InFlightState::Get { required, r, under, is_monotonic, read: Box::new(read) },
             },
         );
         self.apply_read_steps(id, steps);
@@ -338,7 +343,7 @@ impl Sim {
 
     fn restart_get(&mut self, id: u64, with: usize) {
         let Some(op) = self.ops.remove(&id) else { return };
-        let OpState::Get { required: must, r, .. } = op.work else { return };
+        let InFlightState::Get { required: must, r, .. } = op.work else { return };
         if op.attempts < TRIES_MAX {
             self.exchange_layouts(op.at, with);
             self.start_get_attempt(op.at, op.key, (must, r), op.attempts + 1);
@@ -349,22 +354,22 @@ impl Sim {
         let Some(op) = self.ops.get(&id) else { return };
         let (at, key) = (op.at, op.key);
         let known = (op.known.head().id(), Arc::clone(&op.sets));
-        let OpState::Get { under, ref read, .. } = op.work else { return };
+        let InFlightState::Get { under, ref read, .. } = op.work else { return };
         let copy = mask_from_object(read.merged());
         let mut next = NextAction::Wait;
         for step in steps {
             match step {
                 ReadStep::Query(on) => {
-                    self.send(at, node_of(on), Message::Read { op: id, key, under })
+                    self.send(at, node_index(on), Message::Read { op: id, key, under })
                 }
                 ReadStep::Repair(on) => {
                     self.send(
                         at,
-                        node_of(on),
+                        node_index(on),
                         Message::Store { op: id, key, copy, known: known.clone() },
                     );
                 }
-                ReadStep::Respond if self.check_write(at, key, &known) == Coverage::Known => {
+                ReadStep::Respond if self.check_write(at, key, &known) == ConfigCoverage::Known => {
                     next = NextAction::Respond;
                 }
                 ReadStep::Respond => next = NextAction::Restart(Some(at)),
@@ -381,7 +386,8 @@ impl Sim {
 
     fn complete_get(&mut self, id: u64, copy: WriteMask) {
         let Some(op) = self.ops.remove(&id) else { return };
-        let OpState::Get { required: must, r, under, is_monotonic: is_kept, .. } = op.work else {
+        let InFlightState::Get { required: must, r, under, is_monotonic: is_kept, .. } = op.work
+        else {
             return;
         };
         self.trace_event(|_| format!("op {id} returns {copy:b}"));
@@ -413,11 +419,11 @@ impl Sim {
 
     pub(super) fn on_read_response(&mut self, id: u64, from: usize, copy: Option<WriteMask>) {
         let Some(op) = self.ops.get_mut(&id) else { return };
-        let OpState::Get { read, .. } = &mut op.work else { return };
+        let InFlightState::Get { read, .. } = &mut op.work else { return };
         match copy {
             None => self.restart_get(id, from),
             Some(copy) => {
-                let steps = read.reply(uid(from), object_from_mask(copy));
+                let steps = read.record_reply(uid_for_node(from), object_from_mask(copy));
                 self.apply_read_steps(id, steps);
             }
         }
@@ -437,18 +443,18 @@ impl Sim {
             self.ops.remove(&id);
             return;
         }
-        let (hedges, silent) = (self.rng.one_in(2), uid(self.rng.below(NODES)));
+        let (hedges, silent) = (self.rng.one_in(2), uid_for_node(self.rng.below(NODES)));
         let Some(op) = self.ops.get_mut(&id) else { return };
         match &mut op.work {
-            OpState::Put { write, .. } => {
-                let steps = write.fail(silent);
+            InFlightState::Put { write, .. } => {
+                let steps = write.record_failure(silent);
                 self.apply_write_steps(id, steps);
             }
-            OpState::Get { read, .. } => {
+            InFlightState::Get { read, .. } => {
                 let steps = match () {
                     () if hedges => read.hedge(),
                     () if read.repairing().contains(&silent) => read.record_repair(silent, false),
-                    () => read.fail(silent),
+                    () => read.record_failure(silent),
                 };
                 self.apply_read_steps(id, steps);
             }

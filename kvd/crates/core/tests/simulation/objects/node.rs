@@ -79,12 +79,12 @@ impl Node {
     /// Merges an object that arrived over the network.
     pub(crate) fn receive(&mut self, object: &Object) {
         let object = Object::decode(object.encode().into()).unwrap();
-        self.increments.record_from(&object);
+        self.increments.record_increments_from(&object);
         self.copy.merge(&object);
     }
 }
 
-fn intent(
+fn make_intent(
     action: WriteAction,
     context: Option<CausalContext>,
     value: Option<&str>,
@@ -99,33 +99,37 @@ fn intent(
     WriteIntent { action, context, record, uses_metadata: true, read: Some(Box::new(read)) }
 }
 
-pub(crate) fn put(context: &CausalContext, value: &str, expires_at_ms: Option<u64>) -> WriteIntent {
-    intent(WriteAction::Write, Some(context.clone()), Some(value), expires_at_ms)
+pub(crate) fn make_put(
+    context: &CausalContext,
+    value: &str,
+    expires_at_ms: Option<u64>,
+) -> WriteIntent {
+    make_intent(WriteAction::Write, Some(context.clone()), Some(value), expires_at_ms)
 }
 
-pub(crate) fn delete(context: &CausalContext) -> WriteIntent {
-    intent(WriteAction::Write, Some(context.clone()), None, None)
+pub(crate) fn make_delete(context: &CausalContext) -> WriteIntent {
+    make_intent(WriteAction::Write, Some(context.clone()), None, None)
 }
 
-pub(crate) fn add(by: i64, expires_at_ms: Option<u64>) -> WriteIntent {
-    intent(WriteAction::Add(by), Some(CausalContext::default()), Some(""), expires_at_ms)
+pub(crate) fn make_increment(by: i64, expires_at_ms: Option<u64>) -> WriteIntent {
+    make_intent(WriteAction::Add(by), Some(CausalContext::default()), Some(""), expires_at_ms)
 }
 
-pub(crate) fn touch(expires_at_ms: u64) -> WriteIntent {
-    intent(WriteAction::Touch, Some(CausalContext::default()), Some(""), Some(expires_at_ms))
+pub(crate) fn make_touch(expires_at_ms: u64) -> WriteIntent {
+    make_intent(WriteAction::Touch, Some(CausalContext::default()), Some(""), Some(expires_at_ms))
 }
 
 /// Returns the visible values as text, each with its expiry time.
-pub(crate) fn values(object: &Object, now_ms: u64) -> Vec<(String, Option<u64>)> {
+pub(crate) fn collect_visible_values(object: &Object, now_ms: u64) -> Vec<(String, Option<u64>)> {
     let text =
-        |record: &Record| String::from_utf8(record.value.as_ref().unwrap().stored().to_vec());
-    let visible = object.visible(now_ms, |_| 0).into_iter();
+        |record: &Record| String::from_utf8(record.value.as_ref().unwrap().stored_bytes().to_vec());
+    let visible = object.visible_values(now_ms, |_| 0).into_iter();
     visible.map(|it| (text(&it.record).unwrap(), it.record.expires_at_ms)).collect()
 }
 
 /// Returns the length of a context in its HTTP text form. Also asserts that the context round-trips
 /// through sealing.
-pub(crate) fn context_text_length(seen: &CausalContext) -> usize {
+pub(crate) fn measure_context_text_length(seen: &CausalContext) -> usize {
     let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
     let sealer = ContextSealer::new(ClusterId(1), [7; 16]);
     let sealed = sealer.seal_context(&key, seen);

@@ -6,7 +6,10 @@
 //! received, and the writes that a client has read and then replaced. Each increment adds a
 //! distinct power of two, so a counter's value identifies the increments that it contains.
 
-use super::node::{Node, add, context_text_length, delete, put, touch, values};
+use super::node::{
+    Node, collect_visible_values, make_delete, make_increment, make_put, make_touch,
+    measure_context_text_length,
+};
 use kvd_core::version::object::{
     CausalContext, ContextScope, Object, RETIREMENT_THRESHOLD, Rank, ReadCoverage, ReplicaRead,
     WriteAction, WriteIntent, WriteRejection,
@@ -51,12 +54,12 @@ enum Bug {
     TrustsOwnExpiry,
 }
 
-type Writes = BTreeSet<usize>;
+type WriteNumbers = BTreeSet<usize>;
 
 #[derive(Clone, Default, Debug)]
 struct Oracle {
-    received: Writes,
-    replaced: Writes,
+    received: WriteNumbers,
+    replaced: WriteNumbers,
     /// For each write, a time until which it is guaranteed not to expire.
     lasts_until: BTreeMap<usize, u64>,
 }
@@ -84,7 +87,7 @@ struct Message {
 #[derive(Clone, Default)]
 struct Client {
     context: CausalContext,
-    seen_writes: Writes,
+    seen_writes: WriteNumbers,
     /// The number of retirements that had completed when the client received its context.
     retirements: u64,
 }
@@ -105,7 +108,7 @@ struct Simulation {
     writes: usize,
     /// All writes that have been replaced by a later write, including cases where the later write
     /// was lost.
-    replaced: Writes,
+    replaced: WriteNumbers,
     /// The retirement digest that all members confirmed, and the time of the first confirmation.
     confirmed: Option<(u128, u64)>,
     retirements: u64,
@@ -125,7 +128,7 @@ impl Simulation {
             isolated: None,
             is_down: false,
             writes: 0,
-            replaced: Writes::new(),
+            replaced: WriteNumbers::new(),
             confirmed: None,
             retirements: 0,
         }
@@ -159,7 +162,7 @@ impl Simulation {
                     self.is_down = self.below(2) == 0;
                 }
                 85..88 => self.check_merge_laws()?,
-                _ => self.retire(),
+                _ => self.run_retirement_round(),
             }
             self.check_against_oracle(node)?;
         }
@@ -175,8 +178,8 @@ impl Simulation {
     }
 
     /// Returns the set of writes that contribute to an object's visible values.
-    fn visible(&self, object: &Object) -> Writes {
-        let values = values(object, self.now_ms).into_iter();
+    fn visible_writes(&self, object: &Object) -> WriteNumbers {
+        let values = collect_visible_values(object, self.now_ms).into_iter();
         let numbers = values.map(|(text, _)| text.parse::<u128>().unwrap_or(u128::MAX));
         match self.is_counter() {
             true => {
@@ -202,14 +205,17 @@ impl Simulation {
     fn read(&mut self, client: usize) {
         let (object, ..) = self.read_random_nodes();
         let context = object.context(ContextScope::VisibleAt(self.now_ms));
-        assert!(object.siblings().len() > 1 || context_text_length(&context) < 512, "{context:?}");
-        let seen_writes = self.visible(&object);
+        assert!(
+            object.siblings().len() > 1 || measure_context_text_length(&context) < 512,
+            "{context:?}"
+        );
+        let seen_writes = self.visible_writes(&object);
         self.clients[client] = Client { context, seen_writes, retirements: self.retirements };
     }
 
     /// Generates the next client request. Returns the request and the set of writes that it
     /// replaces.
-    fn next_request(&mut self, node: usize, client: usize) -> Option<(WriteIntent, Writes)> {
+    fn next_request(&mut self, node: usize, client: usize) -> Option<(WriteIntent, WriteNumbers)> {
         let has_ttl = !matches!(self.workload, Workload::Siblings | Workload::Counter);
         let ttl_ms = 200 + self.below(if self.is_counter() { 3000 } else { 400 }) as u64;
         let expires_at_ms = has_ttl.then_some(self.now_ms + ttl_ms);
@@ -224,21 +230,23 @@ impl Simulation {
             0 if node >= REPLICAS && retirements < self.retirements && self.is_counter() => {
                 return None;
             }
-            0 => (delete(&context), saw),
+            0 => (make_delete(&context), saw),
             _ if self.is_counter() && self.writes >= ADDS_MAX => return None,
-            _ if self.is_counter() => (add(1 << self.writes, expires_at_ms), Writes::new()),
+            _ if self.is_counter() => {
+                (make_increment(1 << self.writes, expires_at_ms), WriteNumbers::new())
+            }
             1..4 if has_ttl && node < REPLICAS => {
                 // When the oracle is used, a touch only extends the TTL, so that the latest touch
                 // also has the latest expiry.
                 let ttl_ms = if self.has_oracle() { 2000 } else { ttl_ms };
-                (touch(self.now_ms + ttl_ms), Writes::new())
+                (make_touch(self.now_ms + ttl_ms), WriteNumbers::new())
             }
-            6.. if is_mixed => (add(1, expires_at_ms), Writes::new()),
+            6.. if is_mixed => (make_increment(1, expires_at_ms), WriteNumbers::new()),
             4 => (
-                put(&CausalContext::default(), &self.writes.to_string(), expires_at_ms),
-                Writes::new(),
+                make_put(&CausalContext::default(), &self.writes.to_string(), expires_at_ms),
+                WriteNumbers::new(),
             ),
-            _ => (put(&context, &self.writes.to_string(), expires_at_ms), saw),
+            _ => (make_put(&context, &self.writes.to_string(), expires_at_ms), saw),
         };
         if self.workload == Workload::LwwSessions {
             intent.record.rank = Some(Rank(self.now_ms + self.below(100) as u64));
@@ -263,9 +271,9 @@ impl Simulation {
         oracle.merge(&self.oracles[node]);
         oracle.replaced.extend(&replaces);
         self.replaced.extend(&replaces);
-        let mut seen_writes = Writes::new();
+        let mut seen_writes = WriteNumbers::new();
         match intent.action {
-            WriteAction::Touch => seen_writes = self.visible(&done.object),
+            WriteAction::Touch => seen_writes = self.visible_writes(&done.object),
             _ if intent.record.value.is_none() => {}
             _ => {
                 seen_writes.insert(self.writes);
@@ -274,14 +282,16 @@ impl Simulation {
             }
         }
         let expires_at_ms = match intent.action {
-            WriteAction::Add(_) => values(&done.object, self.now_ms).last().and_then(|(_, at)| *at),
+            WriteAction::Add(_) => {
+                collect_visible_values(&done.object, self.now_ms).last().and_then(|(_, at)| *at)
+            }
             _ => intent.record.expires_at_ms,
         };
         seen_writes
             .iter()
             .for_each(|write| oracle.extend(*write, expires_at_ms.unwrap_or(u64::MAX)));
         if intent.action != WriteAction::Write {
-            seen_writes = self.visible(&done.object);
+            seen_writes = self.visible_writes(&done.object);
         }
         self.send(node, done.object.clone(), oracle.clone());
         if intent.action != WriteAction::Touch && self.below(10) == 0 {
@@ -318,7 +328,7 @@ impl Simulation {
         }
     }
 
-    fn copy(&mut self, from: usize, to: usize) {
+    fn copy_between_nodes(&mut self, from: usize, to: usize) {
         let (object, oracle) = (self.nodes[from].copy.clone(), self.oracles[from].clone());
         self.nodes[to].receive(&object);
         self.oracles[to].merge(&oracle);
@@ -329,7 +339,7 @@ impl Simulation {
     fn hand_off(&mut self, from: usize) {
         let to = self.below(REPLICAS);
         if self.isolated != Some(from) && self.isolated != Some(to) {
-            self.copy(from, to);
+            self.copy_between_nodes(from, to);
             if from >= REPLICAS {
                 (self.nodes[from].copy, self.oracles[from]) = Default::default();
             }
@@ -337,7 +347,7 @@ impl Simulation {
     }
 
     /// Runs one round of actor retirement on the first replica.
-    fn retire(&mut self) {
+    fn run_retirement_round(&mut self) {
         // Usually let the replicas converge first, because they would otherwise rarely agree.
         if self.below(4) > 0 {
             (0..NODES).chain(0..REPLICAS).for_each(|node| self.hand_off(node));
@@ -363,7 +373,7 @@ impl Simulation {
         if !self.has_oracle() {
             return Ok(());
         }
-        let (oracle, visible) = (&self.oracles[node], self.visible(&self.nodes[node].copy));
+        let (oracle, visible) = (&self.oracles[node], self.visible_writes(&self.nodes[node].copy));
         let is_live = |write: &&usize| {
             !self.replaced.contains(write) && oracle.lasts_until[write] > self.now_ms + STEP_MS
         };
@@ -417,15 +427,15 @@ impl Simulation {
         }
         (REPLICAS..NODES).for_each(|node| self.hand_off(node));
         for _ in 0..8 {
-            (1..REPLICAS).for_each(|node| self.copy(node, 0));
-            (1..REPLICAS).for_each(|node| self.copy(0, node));
+            (1..REPLICAS).for_each(|node| self.copy_between_nodes(node, 0));
+            (1..REPLICAS).for_each(|node| self.copy_between_nodes(0, node));
             self.check_against_oracle(0)?;
             let copy = &self.nodes[0].copy;
             if !self.nodes[..REPLICAS].iter().all(|node| node.copy.encode() == copy.encode()) {
                 return Err("the replicas did not converge".into());
             }
             self.now_ms += GRACE_MS;
-            self.retire();
+            self.run_retirement_round();
         }
         let copy = &self.nodes[0].copy;
         let entries = copy.clock().len().max(copy.metadata().shard_count());
@@ -437,7 +447,7 @@ impl Simulation {
 }
 
 /// Returns the seeds to run. Set `KVD_SIM_SEEDS` for a longer run.
-fn seeds() -> std::ops::Range<u64> {
+fn select_seeds() -> std::ops::Range<u64> {
     0..std::env::var("KVD_SIM_SEEDS").map_or(20, |count| count.parse().unwrap())
 }
 
@@ -446,18 +456,18 @@ fn nothing_is_lost_or_resurrected_and_the_merge_laws_hold() {
     use Workload::{Counter, LwwSessions, Mixed, Sessions, Siblings, Windows};
     for workload in [Siblings, Sessions, LwwSessions, Counter, Windows, Mixed] {
         let mut retirements = 0;
-        for seed in seeds() {
+        for seed in select_seeds() {
             let mut simulation = Simulation::new(seed, workload, None);
-            simulation.run().unwrap_or_else(|why| panic!("{workload:?}, seed {seed}: {why}"));
+            simulation.run().unwrap_or_else(|reason| panic!("{workload:?}, seed {seed}: {reason}"));
             retirements += simulation.retirements;
         }
         println!("{workload:?}: {retirements} retirements");
-        assert!(workload == LwwSessions || retirements >= seeds().end, "{workload:?}");
+        assert!(workload == LwwSessions || retirements >= select_seeds().end, "{workload:?}");
     }
 }
 
 #[test]
-fn each_safety_rule_is_needed() {
+fn violating_any_safety_rule_is_detected() {
     // Each search starts at a seed that is known to expose the bug.
     for (bug, workload, first) in [
         (Bug::IgnoresReplicas, Workload::Siblings, 6),

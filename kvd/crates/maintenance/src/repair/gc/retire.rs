@@ -1,7 +1,7 @@
 //! Retires old actors from version vectors. Retirement requires the same confirmation from all
 //! members as tombstone collection, so it runs in the same pass.
 
-use super::{BATCH_MAX, Candidate, CollectionPass, QUERY_TIMEOUT};
+use super::{BATCH_MAX, CollectionPass, QUERY_TIMEOUT, TombstoneCandidate};
 use kvd_cluster::replica::write_to_replicas;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
@@ -13,7 +13,7 @@ use proto::v1::{Level, ReapSay};
 
 /// Returns this node's status for the pending actor retirement that `digest` identifies. The caller
 /// must already have checked that this node holds no hint for the key.
-pub(super) fn retirement_status(
+pub(super) fn read_retirement_status(
     store: &Store,
     key: &Key,
     digest: Digest,
@@ -41,14 +41,14 @@ impl CollectionPass<'_> {
         for keys in self.node.store.take_retirement_candidates().chunks(BATCH_MAX) {
             let mut marked = Vec::new();
             for key in keys {
-                marked.extend(self.mark(key).await);
+                marked.extend(self.mark_old_actors(key).await);
             }
             if marked.is_empty() {
                 continue;
             }
-            for Candidate { key, digest, .. } in self.confirm_candidates(marked).await {
+            for TombstoneCandidate { key, digest, .. } in self.confirm_candidates(marked).await {
                 self.grace_tracker.remove(&key);
-                let copy = self.advance(&key, Some(digest)).await;
+                let copy = self.advance_retirement(&key, Some(digest)).await;
                 retired += u64::from(copy.is_some_and(|copy| copy.retirement_digest().is_none()));
             }
         }
@@ -62,22 +62,26 @@ impl CollectionPass<'_> {
 
     /// Marks a key's old actors for retirement, unless they are already marked. Returns the
     /// retirement candidate that all members must confirm.
-    async fn mark(&self, key: &Key) -> Option<Candidate> {
-        let primaries = self.replicas_if_driver(key)?;
+    async fn mark_old_actors(&self, key: &Key) -> Option<TombstoneCandidate> {
+        let primaries = self.find_primaries_if_coordinator(key)?;
         self.node.admission.yield_to_requests().await;
-        let mut copy = self.own_copy(key).await?;
+        let mut copy = self.read_local_copy(key).await?;
         self.node.store.add_retirement_candidate(key, &copy);
         if copy.retirement_digest().is_none() && copy.mark_for_retirement() {
-            copy = self.advance(key, None).await?;
+            copy = self.advance_retirement(key, None).await?;
         }
-        Some(Candidate { key: key.clone(), digest: Digest(copy.retirement_digest()?), primaries })
+        Some(TombstoneCandidate {
+            key: key.clone(),
+            digest: Digest(copy.retirement_digest()?),
+            primaries,
+        })
     }
 
     /// Applies the next actor retirement step to the local copy of a key, and replicates the
     /// result.
-    async fn advance(&self, key: &Key, confirmed: Option<Digest>) -> Option<Object> {
-        self.node.store.retire(key.clone(), confirmed).await.ok()?.ok()?;
-        let copy = self.own_copy(key).await?;
+    async fn advance_retirement(&self, key: &Key, confirmed: Option<Digest>) -> Option<Object> {
+        self.node.store.retire_actors(key.clone(), confirmed).await.ok()?.ok()?;
+        let copy = self.read_local_copy(key).await?;
         let until = clock::now() + QUERY_TIMEOUT;
         if let Err(why) = write_to_replicas(self.node, self.cluster, key, &copy, until).await {
             tracing::debug!(why, "failed to replicate a retirement step; repair will deliver it");
@@ -85,8 +89,8 @@ impl CollectionPass<'_> {
         Some(copy)
     }
 
-    async fn own_copy(&self, key: &Key) -> Option<Object> {
+    async fn read_local_copy(&self, key: &Key) -> Option<Object> {
         let key = key.clone();
-        self.gc.tree.read(move |store| store.read(&key)).await.ok()?
+        self.gc.tree.run_blocking_read(move |store| store.read(&key)).await.ok()?
     }
 }

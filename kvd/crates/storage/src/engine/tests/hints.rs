@@ -1,6 +1,6 @@
 //! Tests of storing, counting, dropping and rejecting hints.
 
-use super::{drop_and_wait, key, open, put};
+use super::{drop_and_wait, make_key, open_store, put};
 use crate::engine::Store;
 use crate::error::StoreError;
 use crate::record;
@@ -11,15 +11,16 @@ use kvd_core::version::object::Object;
 use kvd_runtime::clock;
 
 #[test]
-fn hints_are_merged_counted_paged_and_dropped_only_if_unchanged() {
+fn hints_can_be_merged_listed_and_conditionally_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let (directory, store) = open(dir.path());
+    let (directory, store) = open_store(dir.path());
     for i in 0..30 {
         put(&store, &format!("k{i}"), "v", i + 1);
     }
     let (one, two) = (Uid(1), Uid(2));
-    let copy =
-        |i: u32| (key(&format!("k{i}")), store.read(&key(&format!("k{i}"))).unwrap().unwrap());
+    let copy = |i: u32| {
+        (make_key(&format!("k{i}")), store.read(&make_key(&format!("k{i}"))).unwrap().unwrap())
+    };
     let keep = |target, i| {
         let (key, object) = copy(i);
         store.store_hint(target, key, object, 7).blocking_recv().unwrap()
@@ -33,7 +34,7 @@ fn hints_are_merged_counted_paged_and_dropped_only_if_unchanged() {
     let all = |store: &Store, target| {
         let (mut seen, mut after): (Vec<Key>, Option<Key>) = (Vec::new(), None);
         loop {
-            let page = store.hints(target, after.as_ref(), 3).unwrap();
+            let page = store.list_hints(target, after.as_ref(), 3).unwrap();
             let Some((last, _)) = page.last() else { return seen };
             after = Some(last.clone());
             seen.extend(page.into_iter().map(|(key, _)| key));
@@ -44,24 +45,24 @@ fn hints_are_merged_counted_paged_and_dropped_only_if_unchanged() {
 
     // The hint changed after it was read for delivery, so it must not be dropped.
     let (k0, delivered) = copy(0);
-    let stored = record::stored_key(&k0);
+    let stored = record::build_stored_key(&k0);
     put(&store, "k0", "newer", 99);
     keep(one, 0).unwrap();
     let drop_as = |key: &Key, object: &Object| {
-        let digest = Digest::from_object(&record::stored_key(key), object);
+        let digest = Digest::from_object(&record::build_stored_key(key), object);
         store.drop_hint(one, key.clone(), Some(digest)).blocking_recv().unwrap().unwrap();
     };
     drop_as(&k0, &delivered);
-    assert_eq!(store.hint(one, &k0).unwrap().unwrap().live(0).len(), 2);
+    assert_eq!(store.read_hint(one, &k0).unwrap().unwrap().live_values(0).len(), 2);
     for i in 1..20 {
         let (key, object) = copy(i);
         drop_as(&key, &object);
     }
     assert_eq!(all(&store, one), std::slice::from_ref(&k0));
     drop_and_wait(directory, store); // simulates kill -9
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     assert_eq!(store.hint_totals()[&one].keys, 1);
-    let kept = store.hint(one, &k0).unwrap().unwrap();
+    let kept = store.read_hint(one, &k0).unwrap().unwrap();
     let digest = Digest::from_object(&stored, &kept);
     store.drop_hint(one, k0, Some(digest)).blocking_recv().unwrap().unwrap();
     assert!(!store.hint_totals().contains_key(&one));
@@ -71,18 +72,18 @@ fn hints_are_merged_counted_paged_and_dropped_only_if_unchanged() {
 #[test]
 fn hints_are_counted_by_arc_and_recounted_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (directory, store) = open(dir.path());
+    let (directory, store) = open_store(dir.path());
     let keep = |store: &Store, target, i: u32, now_ms| {
         put(store, &format!("k{i}"), "v", i as u128 + 1);
-        let key = key(&format!("k{i}"));
+        let key = make_key(&format!("k{i}"));
         let copy = store.read(&key).unwrap().unwrap();
         store.store_hint(target, key, copy, now_ms).blocking_recv().unwrap().unwrap();
     };
     (0..700).for_each(|i| keep(&store, Uid(1), i, 7));
     (700..720).for_each(|i| keep(&store, Uid(2), i, 8));
-    store.drop_hint(Uid(1), key("k0"), None).blocking_recv().unwrap().unwrap();
+    store.drop_hint(Uid(1), make_key("k0"), None).blocking_recv().unwrap().unwrap();
     let sums = |store: &Store| {
-        let (totals, arcs) = store.hint_arcs();
+        let (totals, arcs) = store.hint_counts_by_arc();
         for (target, arcs) in &arcs {
             let keys: u64 = arcs.values().map(|kept| kept.keys).sum();
             let bytes: u64 = arcs.values().map(|kept| kept.bytes).sum();
@@ -95,14 +96,14 @@ fn hints_are_counted_by_arc_and_recounted_after_a_restart() {
     assert!(before[&Uid(1)].len() > 300, "the keys should be spread across the ring");
 
     drop_and_wait(directory, store); // simulates kill -9
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     assert!(sums(&store).is_empty(), "no arcs are reported before the startup scan completes");
     let count = || store.count_hints().blocking_recv().unwrap().unwrap();
     assert!(count(), "the scan should need more than one page");
     // Add and drop hints on both sides of the scan position.
     (800..840).for_each(|i| keep(&store, Uid(1), i, 9));
     (1..40).for_each(|i| {
-        let dropped = store.drop_hint(Uid(1), key(&format!("k{i}")), None);
+        let dropped = store.drop_hint(Uid(1), make_key(&format!("k{i}")), None);
         dropped.blocking_recv().unwrap().unwrap();
     });
     while count() {}
@@ -114,20 +115,20 @@ fn hints_are_counted_by_arc_and_recounted_after_a_restart() {
 #[test]
 fn hint_over_the_size_limit_is_rejected_and_the_overflow_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
-    let (directory, store) = open(dir.path());
+    let (directory, store) = open_store(dir.path());
     put(&store, "k", &"x".repeat(600 << 10), 1);
-    let copy = store.read(&key("k")).unwrap().unwrap();
+    let copy = store.read(&make_key("k")).unwrap().unwrap();
     let keep = |store: &Store, name| {
-        store.store_hint(Uid(1), key(name), copy.clone(), 7).blocking_recv().unwrap()
+        store.store_hint(Uid(1), make_key(name), copy.clone(), 7).blocking_recv().unwrap()
     };
     keep(&store, "a").unwrap();
     assert_eq!(keep(&store, "b"), Err(StoreError::HintsFull));
     store.close();
     drop_and_wait(directory, store);
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let totals = store.hint_totals()[&Uid(1)];
     assert_eq!((totals.keys, totals.overflowed), (1, true));
-    store.drop_hint(Uid(1), key("a"), None).blocking_recv().unwrap().unwrap();
+    store.drop_hint(Uid(1), make_key("a"), None).blocking_recv().unwrap().unwrap();
     assert!(store.hint_totals()[&Uid(1)].overflowed, "the target still lacks the rejected write");
     store.clear_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
     assert!(store.hint_totals().is_empty());

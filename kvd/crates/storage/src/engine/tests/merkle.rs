@@ -1,6 +1,6 @@
 //! Tests of the Merkle tree and the tombstone index after checkpoints.
 
-use super::{drop_and_wait, key, open, put};
+use super::{drop_and_wait, make_key, open_store, put};
 use crate::engine::Store;
 use crate::locks::write;
 use crate::record;
@@ -16,15 +16,15 @@ use std::collections::BTreeMap;
 #[test]
 fn corrupt_copy_changes_the_merkle_hash_and_can_be_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     put(&store, "k", "precious", 1);
     let keyspace = KeyspaceId::from_name("default");
     let whole = [Span { first: 0, leaves: LEAVES }];
     let checkpoint = || store.checkpoint().blocking_recv().unwrap().unwrap();
     checkpoint();
     let healthy = store.merkle_hashes(keyspace, &whole).unwrap();
-    let stored_key = record::stored_key(&key("k"));
-    let mut bytes = store.inner.record(&stored_key).unwrap().unwrap().to_vec();
+    let stored_key = record::build_stored_key(&make_key("k"));
+    let mut bytes = store.inner.read_record(&stored_key).unwrap().unwrap().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     let record = Entry::Record {
         space: Namespace::Records,
@@ -38,17 +38,17 @@ fn corrupt_copy_changes_the_merkle_hash_and_can_be_dropped() {
     let page = store.scan(keyspace, &(Token(0), Bytes::new()), Token(u128::MAX), &[], 9).unwrap();
     let [(_, copy)] = &page.entries[..] else { panic!("{page:?}") };
     assert!(copy.is_partial() && copy.clock().is_empty());
-    let dropped = store.drop_copy(key("k"), Digest::from_object(&stored_key, copy));
+    let dropped = store.drop_copy(make_key("k"), Digest::from_object(&stored_key, copy));
     dropped.blocking_recv().unwrap().unwrap();
     checkpoint();
     assert_eq!(store.merkle_hashes(keyspace, &whole).unwrap(), [0]);
-    assert_eq!((store.read(&key("k")), store.stats().keys), (Ok(None), 0));
+    assert_eq!((store.read(&make_key("k")), store.stats().keys), (Ok(None), 0));
 }
 
 #[test]
-fn tombstone_is_listed_and_collected_only_if_unchanged() {
+fn listed_tombstone_is_collected_only_if_unchanged() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let delete = |name: &str, request| {
         let record = Record {
             value: None,
@@ -58,7 +58,7 @@ fn tombstone_is_listed_and_collected_only_if_unchanged() {
             expires_at_ms: None,
         };
         let intent = WriteIntent::new(None, record);
-        let (_, synced) = store.coordinate(key(name), intent, None, 1000, Actor(5));
+        let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(5));
         synced.blocking_recv().unwrap().unwrap();
     };
     for (i, name) in ["a", "b", "c"].into_iter().enumerate() {
@@ -69,45 +69,46 @@ fn tombstone_is_listed_and_collected_only_if_unchanged() {
     let checkpoint = || store.checkpoint().blocking_recv().unwrap().unwrap();
     let listed = || {
         checkpoint();
-        let mut keys = store.tombstones(None, 9).unwrap();
+        let mut keys = store.list_tombstones(None, 9).unwrap();
         keys.sort_by_key(|key| key.bytes().clone());
         keys
     };
-    assert_eq!(listed(), [key("a"), key("b")]);
+    assert_eq!(listed(), [make_key("a"), make_key("b")]);
     let digest = |name| {
-        let copy = store.read(&key(name)).unwrap().unwrap();
-        Digest::from_object(&record::stored_key(&key(name)), &copy)
+        let copy = store.read(&make_key(name)).unwrap().unwrap();
+        Digest::from_object(&record::build_stored_key(&make_key(name)), &copy)
     };
-    let collect =
-        |name, digest| store.collect_tombstone(key(name), digest).blocking_recv().unwrap().unwrap();
+    let collect = |name, digest| {
+        store.collect_tombstone(make_key(name), digest).blocking_recv().unwrap().unwrap()
+    };
     let (a, b, c) = (digest("a"), digest("b"), digest("c"));
     put(&store, "b", "again", 20);
     collect("a", a);
     collect("b", b);
     collect("c", c);
-    assert!(store.read(&key("a")).unwrap().is_none());
+    assert!(store.read(&make_key("a")).unwrap().is_none());
     assert_eq!(store.stats().keys, 2);
     assert_eq!(listed(), []);
     assert!(
-        store.read(&key("a")).unwrap().is_none(),
+        store.read(&make_key("a")).unwrap().is_none(),
         "the key must also be removed from the database"
     );
-    assert_eq!(store.read(&key("b")).unwrap().unwrap().live(0).len(), 1);
-    assert_eq!(store.read(&key("c")).unwrap().unwrap().live(0).len(), 1);
+    assert_eq!(store.read(&make_key("b")).unwrap().unwrap().live_values(0).len(), 1);
+    assert_eq!(store.read(&make_key("c")).unwrap().unwrap().live_values(0).len(), 1);
     let whole = Span { first: 0, leaves: LEAVES };
     let rest: Vec<_> =
-        ["b", "c"].map(|name| (Span::leaf_of(key(name).token()).first, digest(name))).into();
+        ["b", "c"].map(|name| (Span::leaf_of(make_key(name).token()).first, digest(name))).into();
     let mut leaves: BTreeMap<u32, Leaf> = BTreeMap::new();
     rest.iter()
         .for_each(|(leaf_index, digest)| leaves.entry(*leaf_index).or_default().add(*digest));
-    let expected = merkle::span_hashes(&[whole], leaves);
+    let expected = merkle::compute_span_hashes(&[whole], leaves);
     assert_eq!(store.merkle_hashes(KeyspaceId::from_name("default"), &[whole]).unwrap(), expected);
 }
 
 #[test]
 fn merkle_tree_matches_the_stored_records() {
     let dir = tempfile::tempdir().unwrap();
-    let (directory, store) = open(dir.path());
+    let (directory, store) = open_store(dir.path());
     for round in 0..3 {
         for i in 0..40 {
             put(&store, &format!("k{i}"), "v", round * 100 + i + 1);
@@ -119,46 +120,46 @@ fn merkle_tree_matches_the_stored_records() {
     let computed = |store: &Store| {
         let mut leaves: BTreeMap<u32, Leaf> = BTreeMap::new();
         for i in 0..40 {
-            let key = key(&format!("k{i}"));
+            let key = make_key(&format!("k{i}"));
             let leaf_index = Span::leaf_of(key.token()).first;
-            let listed = store.digests(keyspace, leaf_index, (None, None)).unwrap();
+            let listed = store.list_digests(keyspace, leaf_index, (None, None)).unwrap();
             let (_, digest) = listed.records.iter().find(|(k, _)| k == key.bytes()).unwrap();
             leaves.entry(leaf_index).or_default().add(*digest);
         }
-        merkle::span_hashes(&whole, leaves)
+        merkle::compute_span_hashes(&whole, leaves)
     };
     assert_eq!(store.merkle_hashes(keyspace, &whole).unwrap(), computed(&store));
     // Replaying the log over already applied records must not change the tree.
     put(&store, "k0", "more", 1000);
     drop_and_wait(directory, store);
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     store.checkpoint().blocking_recv().unwrap().unwrap();
     assert_eq!(store.merkle_hashes(keyspace, &whole).unwrap(), computed(&store));
     let leaf_indexes: Vec<u32> =
-        (0..40).map(|i| Span::leaf_of(key(&format!("k{i}")).token()).first).collect();
+        (0..40).map(|i| Span::leaf_of(make_key(&format!("k{i}")).token()).first).collect();
     assert_eq!(store.rebuild_leaves(keyspace, &leaf_indexes).unwrap(), 0);
 }
 
 #[test]
 fn leaf_digests_are_complete_and_stay_within_the_leaf() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let names: Vec<String> = (0..200).map(|i| format!("k{i}")).collect();
     for name in &names {
         put(&store, name, "v", 1);
     }
     let keyspace = KeyspaceId::from_name("default");
     for name in &names {
-        let key = key(name);
+        let key = make_key(name);
         let leaf_index = Span::leaf_of(key.token()).first;
-        let listed = store.digests(keyspace, leaf_index, (None, None)).unwrap();
+        let listed = store.list_digests(keyspace, leaf_index, (None, None)).unwrap();
         assert!(listed.records.iter().any(|(listed, _)| listed == key.bytes()), "{name}");
         if let Some(before) = leaf_index.checked_sub(1) {
             assert_eq!(
-                store.digests(keyspace, before, (Some(&key), None)).unwrap(),
+                store.list_digests(keyspace, before, (Some(&key), None)).unwrap(),
                 Default::default()
             );
         }
     }
-    assert_eq!(store.digests(keyspace, LEAVES - 1, (None, None)).unwrap(), Default::default());
+    assert_eq!(store.list_digests(keyspace, LEAVES - 1, (None, None)).unwrap(), Default::default());
 }

@@ -23,7 +23,7 @@ fn merges_keep_up_with_continuous_writes() {
         let request = RequestId(counter.into());
         let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
         let object = Object::from_parts(Clock::from_dots([dot]), [(dot, record)]);
-        (key(&format!("k{i}")), object)
+        (make_key(&format!("k{i}")), object)
     };
     let all = (0..KEYS).map(|i| written(i, i + 1)).collect();
     store.merge_all(all).blocking_recv().unwrap().unwrap();
@@ -46,7 +46,7 @@ fn merges_keep_up_with_continuous_writes() {
             memtables = now;
             // A shard that falls behind blocks flushes, and therefore all writes, until its whole
             // table is merged.
-            assert!(!store.inner.shards.is_behind(), "after {memtables} memtables");
+            assert!(!store.inner.shards.has_merge_backlog(), "after {memtables} memtables");
         }
         if memtables >= 100 {
             break;

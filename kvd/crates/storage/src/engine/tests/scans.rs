@@ -1,7 +1,7 @@
 //! Tests that scans return every record of a keyspace, even when other keyspaces are interleaved
 //! with it.
 
-use super::{key, open, put};
+use super::{make_key, open_store, put};
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
@@ -11,13 +11,13 @@ use proto_base::token::Token;
 #[test]
 fn scan_pages_through_one_keyspace_in_token_order() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let names: Vec<String> = (0..50).map(|i| format!("key{i}")).collect();
     for (i, name) in names.iter().enumerate() {
         put(&store, name, "v", i as u128 + 1);
     }
     let elsewhere = Key::new(KeyspaceId::from_name("other"), Bytes::from_static(b"key1")).unwrap();
-    let copy = store.read(&key("key1")).unwrap().unwrap();
+    let copy = store.read(&make_key("key1")).unwrap().unwrap();
     store.merge(elsewhere, copy).blocking_recv().unwrap().unwrap();
 
     let keyspace = KeyspaceId::from_name("default");
@@ -47,10 +47,10 @@ fn scan_pages_through_one_keyspace_in_token_order() {
 #[test]
 fn page_ending_in_another_keyspace_does_not_skip_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let ids = [KeyspaceId(1), KeyspaceId(u64::MAX)];
     put(&store, "seed", "v", 1);
-    let copy = store.read(&key("seed")).unwrap().unwrap();
+    let copy = store.read(&make_key("seed")).unwrap().unwrap();
     for i in 0..20 {
         for id in ids {
             let key = Key::new(id, Bytes::from(format!("k{i}"))).unwrap();
@@ -74,9 +74,9 @@ fn page_ending_in_another_keyspace_does_not_skip_keys() {
 #[test]
 fn scan_finds_a_small_keyspace_among_large_ones() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     put(&store, "seed", "v", 1);
-    let copy = store.read(&key("seed")).unwrap().unwrap();
+    let copy = store.read(&make_key("seed")).unwrap().unwrap();
     let fill = |id: KeyspaceId, numbers: std::ops::Range<u32>| {
         let key = |number| Key::new(id, Bytes::from(format!("k{number}"))).unwrap();
         let stored = numbers.map(|number| store.merge(key(number), copy.clone()));
@@ -104,7 +104,7 @@ fn scan_finds_a_small_keyspace_among_large_ones() {
                 assert!(position > from && position.0 <= last);
                 from = position;
             }
-            let through = store.empty_through(ours, last).unwrap();
+            let through = store.find_end_of_empty_range(ours, last).unwrap();
             let next = expected.iter().map(|key| Token::of(key)).find(|token| *token > last);
             assert!(through >= last && next.is_none_or(|next| through < next));
             assert_eq!(through == Token(u128::MAX), next.is_none(), "{partition} of 2^{bits}");
@@ -113,20 +113,20 @@ fn scan_finds_a_small_keyspace_among_large_ones() {
     }
     let page = store.scan(none, &(Token(0), Bytes::new()), Token(u128::MAX), b"", 9).unwrap();
     assert!(page.entries.is_empty() && page.through.is_none());
-    assert_eq!(store.empty_through(none, Token(0)), Ok(Token(u128::MAX)));
+    assert_eq!(store.find_end_of_empty_range(none, Token(0)), Ok(Token(u128::MAX)));
 }
 
 #[test]
 fn scan_continues_past_a_value_larger_than_a_page() {
     let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = open(dir.path());
+    let (_directory, store) = open_store(dir.path());
     let large = "x".repeat(3 << 20);
     for i in 0..6 {
         put(&store, &format!("k{i}"), if i % 2 == 0 { &large } else { "small" }, i + 1);
     }
     // Store the same keys and values in a keyspace that sorts later.
     for i in 0..6 {
-        let copy = store.read(&key(&format!("k{i}"))).unwrap().unwrap();
+        let copy = store.read(&make_key(&format!("k{i}"))).unwrap().unwrap();
         let other = Key::new(KeyspaceId(u64::MAX), Bytes::from(format!("k{i}"))).unwrap();
         store.merge(other, copy).blocking_recv().unwrap().unwrap();
     }

@@ -1,8 +1,10 @@
 //! Generates the random writes of a run, submits them and records them in the model.
 
 use super::{CrashRun, HINT_TARGET};
-use crate::completions::{METADATA_NAMES, check_rejects_all_operations, wait};
-use crate::model::{Failure, ModelWrite, apply_touch, apply_write, describe, fail, touch_intent};
+use crate::completions::{METADATA_NAMES, check_rejects_all_operations, wait_for_result};
+use crate::model::{
+    Failure, ModelWrite, apply_touch, apply_write, fail, format_object, make_touch_intent,
+};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, RequestId};
 use kvd_core::key::Key;
@@ -50,12 +52,12 @@ impl CrashRun {
             0 => return PendingWrite::Checkpoint(self.store().checkpoint()),
             1 => {
                 let name = *self.rng.pick(&METADATA_NAMES);
-                let value = format!("{name} {}", self.rng.bits()).into_bytes();
+                let value = format!("{name} {}", self.rng.next_u64()).into_bytes();
                 let completion = self.store().put_node_metadata(name, value.clone());
                 return PendingWrite::NodeMetadata(name, value, completion);
             }
             2 => {
-                let object = self.peer_object(&key);
+                let object = self.next_peer_object(&key);
                 let completion =
                     self.store().store_hint(HINT_TARGET, key.clone(), object.clone(), self.now_ms);
                 return PendingWrite::Hint(key, object, completion);
@@ -67,19 +69,19 @@ impl CrashRun {
             4 if self.rng.one_in(2) => {
                 let copy = self.copies.get(&key).and_then(|copies| copies.acknowledged.clone());
                 let digest =
-                    Digest::from_object(&record::stored_key(&key), &copy.unwrap_or_default());
+                    Digest::from_object(&record::build_stored_key(&key), &copy.unwrap_or_default());
                 let completion = self.store().collect_tombstone(key.clone(), digest);
                 return PendingWrite::CollectTombstone(key, digest, completion);
             }
             3..=5 => {
-                let object = self.peer_object(&key);
+                let object = self.next_peer_object(&key);
                 let completion = self.store().merge(key.clone(), object.clone());
                 return PendingWrite::Merge(key, object, completion);
             }
             _ => {}
         }
         let intent = self.random_intent(&key);
-        let actor = Actor(self.rng.bits());
+        let actor = Actor(self.rng.next_u64());
         self.step_wall_clock();
         let (prepared, synced) =
             self.store().coordinate(key.clone(), intent.clone(), None, self.now_ms, actor);
@@ -119,7 +121,7 @@ impl CrashRun {
                 PendingWrite::Outline(key, object, merged, synced)
             }
             _ => {
-                let intent = touch_intent(times.1);
+                let intent = make_touch_intent(times.1);
                 let (_, synced) = store.coordinate(key.clone(), intent, None, times.0, Actor(0));
                 PendingWrite::Touch(key, times, synced)
             }
@@ -163,7 +165,7 @@ impl CrashRun {
         let text = format!("value {} ", self.requests);
         let value: Bytes = text.bytes().cycle().take(length).collect();
         let value = (!delete).then_some(value);
-        let checksum = record::value_checksum(key.bytes(), value.as_deref());
+        let checksum = record::compute_value_checksum(key.bytes(), value.as_deref());
         let value = value.map(Value::Plain);
         Record {
             value,
@@ -176,7 +178,7 @@ impl CrashRun {
 
     /// Returns the simulated peer's object for a key. In most cases, a new write is first applied
     /// on the peer.
-    fn peer_object(&mut self, key: &Key) -> Object {
+    fn next_peer_object(&mut self, key: &Key) -> Object {
         let local = self.peer.copies.get(key).cloned();
         if let Some(known) = local.clone().filter(|_| self.rng.one_in(4)) {
             return known;
@@ -184,11 +186,11 @@ impl CrashRun {
         let context = local.as_ref().map(|copy| copy.clock().clone()).unwrap_or_default();
         let delete = self.rng.one_in(8);
         let intent = WriteIntent::new(Some(context), self.random_record(key, delete));
-        let fresh_actor = Actor(self.rng.bits());
+        let fresh_actor = Actor(self.rng.next_u64());
         let clock = &mut self.peer.clock;
-        let minter =
+        let dot_source =
             DotSource { incarnation: Incarnation(2), clock, now_ms: self.now_ms, fresh_actor };
-        let object = Object::coordinate(local, &intent, minter).unwrap().object;
+        let object = Object::coordinate(local, &intent, dot_source).unwrap().object;
         self.peer.copies.insert(key.clone(), object.clone());
         object.with_local_actor(None)
     }
@@ -201,11 +203,11 @@ impl CrashRun {
         for pending in pending {
             let outcome = match pending {
                 PendingWrite::Checkpoint(completion) => {
-                    failed |= wait(completion)?.is_err();
+                    failed |= wait_for_result(completion)?.is_err();
                     continue; // a checkpoint may complete after writes that were submitted later
                 }
                 PendingWrite::NodeMetadata(name, value, completion) => {
-                    let outcome = wait(completion)?;
+                    let outcome = wait_for_result(completion)?;
                     let values = self.node_metadata.entry(name).or_default();
                     match &outcome {
                         Ok(()) => values.acknowledged = Some(value),
@@ -215,11 +217,11 @@ impl CrashRun {
                 }
                 PendingWrite::Merge(key, object, completion) => {
                     written.insert(key.clone());
-                    let outcome = wait(completion)?;
+                    let outcome = wait_for_result(completion)?;
                     self.record_write(key, ModelWrite::Merge(object), None, outcome.is_ok())?;
                     outcome
                 }
-                PendingWrite::Touch(key, times, completion) => match wait(completion)? {
+                PendingWrite::Touch(key, times, completion) => match wait_for_result(completion)? {
                     Err(StoreError::Refused(_)) => Ok(()), // an earlier write changed the siblings
                     outcome => {
                         written.insert(key.clone());
@@ -229,7 +231,7 @@ impl CrashRun {
                 },
                 PendingWrite::Outline(key, object, merged, synced) => {
                     written.insert(key.clone());
-                    let (merged, outcome) = (wait(merged)?, wait(synced)?);
+                    let (merged, outcome) = (wait_for_result(merged)?, wait_for_result(synced)?);
                     if merged == Ok(true) {
                         self.record_write(key, ModelWrite::Merge(object), None, outcome.is_ok())?;
                     }
@@ -237,16 +239,16 @@ impl CrashRun {
                 }
                 PendingWrite::CollectTombstone(key, digest, completion) => {
                     written.insert(key.clone());
-                    let outcome = wait(completion)?;
+                    let outcome = wait_for_result(completion)?;
                     let write = ModelWrite::CollectTombstone(key.clone(), digest);
                     self.record_write(key.clone(), write, None, outcome.is_ok())?;
                     // A removed record takes its actor with it, even if the removal is not acknowledged.
-                    if self.copy_in_writer(&key).is_ok_and(|copy| copy.is_none()) {
+                    if self.compute_uncommitted_copy(&key).is_ok_and(|copy| copy.is_none()) {
                         self.actors.remove(&key);
                     }
                     outcome
                 }
-                PendingWrite::Hint(key, object, completion) => match wait(completion)? {
+                PendingWrite::Hint(key, object, completion) => match wait_for_result(completion)? {
                     Err(StoreError::HintsFull) => Ok(()),
                     outcome => {
                         let hints = self.hints.entry(key).or_default();
@@ -255,14 +257,15 @@ impl CrashRun {
                     }
                 },
                 PendingWrite::DropHint(key, completion) => {
-                    let outcome = wait(completion)?;
+                    let outcome = wait_for_result(completion)?;
                     let hints = self.hints.entry(key).or_default();
                     hints.record_write(ModelWrite::DropHint, None, outcome.is_ok())?;
                     outcome
                 }
                 PendingWrite::Coordinate(key, intent, actor, prepared, synced) => {
                     written.insert(key.clone());
-                    let (prepared, outcome) = (wait(prepared)?, wait(synced)?);
+                    let (prepared, outcome) =
+                        (wait_for_result(prepared)?, wait_for_result(synced)?);
                     let prepared = prepared.ok();
                     if outcome.is_ok() && prepared.is_none() {
                         return fail("a write was synced without being prepared");
@@ -283,7 +286,7 @@ impl CrashRun {
         if !self.disk.has_failed() {
             return fail(format!(
                 "the store stopped without a disk fault: {:?}",
-                self.store().stopped().borrow()
+                self.store().subscribe_to_stop().borrow()
             ));
         }
         check_rejects_all_operations(self.store(), &self.keys[0])?;
@@ -318,10 +321,11 @@ impl CrashRun {
         }
         let write = ModelWrite::Coordinate(intent);
         if let Some(prepared) = prepared {
-            let expected = apply_write(self.copy_in_writer(&key)?.as_ref(), &write, dot)?;
+            let expected = apply_write(self.compute_uncommitted_copy(&key)?.as_ref(), &write, dot)?;
             let found = Object::decode(prepared.encoded).unwrap();
             if Some(&found) != expected.as_ref() {
-                let (found, expected) = (describe(Some(&found)), describe(expected.as_ref()));
+                let (found, expected) =
+                    (format_object(Some(&found)), format_object(expected.as_ref()));
                 return fail(format!("{key:?}: prepared {found}, expected {expected}"));
             }
         }
@@ -330,7 +334,7 @@ impl CrashRun {
 
     /// Returns a key's object as the writer thread sees it, including the unacknowledged writes in
     /// the current commit group.
-    fn copy_in_writer(&self, key: &Key) -> Result<Option<Object>, Failure> {
+    fn compute_uncommitted_copy(&self, key: &Key) -> Result<Option<Object>, Failure> {
         let Some(copies) = self.copies.get(key) else { return Ok(None) };
         let mut writes = copies.in_doubt.iter();
         writes.try_fold(copies.acknowledged.clone(), |copy, (write, dot)| {
@@ -358,7 +362,8 @@ impl CrashRun {
             };
             let expected = &self.copies[key].acknowledged;
             if found != *expected {
-                let (found, expected) = (describe(found.as_ref()), describe(expected.as_ref()));
+                let (found, expected) =
+                    (format_object(found.as_ref()), format_object(expected.as_ref()));
                 return fail(format!("{key:?}: read {found}, acknowledged {expected}"));
             }
         }

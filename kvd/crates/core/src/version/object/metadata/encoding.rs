@@ -22,7 +22,7 @@ use crate::version::object::counter::{
     ExpiryWindow, PnCounter, Shard, ShardHead, ShardPosition, ShardSpan, ShardTouch,
 };
 use crate::version::object::encoding::{
-    DOT_BYTES, DecodeError, get_clock, get_count, get_dot, put_clock, put_dot,
+    DOT_BYTES, DecodeError, decode_clock, decode_count, decode_dot, encode_clock, encode_dot,
 };
 use crate::version::vector::Actor;
 use bytes::{Buf, BufMut, Bytes};
@@ -35,15 +35,15 @@ impl Metadata {
         out.put_u64(fields.touched_until_ms);
         out.put_u32(fields.touches.len() as u32);
         for (dot, touch) in &fields.touches {
-            put_dot(&mut out, *dot);
+            encode_dot(&mut out, *dot);
             out.put_u64(touch.stamp);
             out.put_u64(touch.expires_at_ms);
         }
         out.put_u32(fields.retirement.generation);
         out.put_u64(fields.retirement.completed);
-        put_clock(&mut out, &fields.retirement.marked);
+        encode_clock(&mut out, &fields.retirement.marked);
         out.put_u8(fields.counter.is_some().into());
-        fields.counter.iter().for_each(|counter| put_counter(&mut out, counter));
+        fields.counter.iter().for_each(|counter| encode_counter(&mut out, counter));
         out
     }
 
@@ -51,17 +51,17 @@ impl Metadata {
     pub(in crate::version::object) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         let start = bytes.clone();
         let touched_until_ms = bytes.try_get_u64()?;
-        let touches = (0..get_count(bytes, DOT_BYTES)?).map(|_| {
-            let dot = get_dot(bytes)?;
+        let touches = (0..decode_count(bytes, DOT_BYTES)?).map(|_| {
+            let dot = decode_dot(bytes)?;
             Ok((dot, Touch { stamp: bytes.try_get_u64()?, expires_at_ms: bytes.try_get_u64()? }))
         });
         let touches = touches.collect::<Result<_, DecodeError>>()?;
         let retirement = Retirement {
             generation: bytes.try_get_u32()?,
             completed: bytes.try_get_u64()?,
-            marked: get_clock(bytes)?,
+            marked: decode_clock(bytes)?,
         };
-        let counter = (bytes.try_get_u8()? != 0).then(|| get_counter(bytes)).transpose()?;
+        let counter = (bytes.try_get_u8()? != 0).then(|| decode_counter(bytes)).transpose()?;
         let fields = MetadataFields { touches, touched_until_ms, counter, retirement };
         let metadata = Self((fields != MetadataFields::default()).then(|| Box::new(fields)));
         // Digests hash the encoding, so a second encoding of the same state must not exist.
@@ -72,62 +72,62 @@ impl Metadata {
     }
 }
 
-fn put_counter(out: &mut Vec<u8>, counter: &PnCounter) {
+fn encode_counter(out: &mut Vec<u8>, counter: &PnCounter) {
     out.put_u64(counter.opened_ms);
     out.put_u32(counter.folded_stage);
     out.put_u64(counter.folded_siblings.0);
     out.put_u32(counter.adopted.len() as u32);
-    counter.adopted.iter().for_each(|dot| put_dot(out, *dot));
+    counter.adopted.iter().for_each(|dot| encode_dot(out, *dot));
     out.put_u32(counter.shards.len() as u32);
     for (actor, Shard { head, reset, touch }) in &counter.shards {
         out.put_u64(actor.0);
-        put_position(out, head.latest);
-        put_span(out, head.span);
+        encode_position(out, head.latest);
+        encode_span(out, head.span);
         out.put_u128(head.request.0);
-        put_position(out, *reset);
+        encode_position(out, *reset);
         out.put_u8(touch.is_some().into());
         if let Some(touch) = touch {
             out.put_u64(touch.stamp);
-            put_span(out, touch.span);
+            encode_span(out, touch.span);
             out.put_u64(touch.version.0);
         }
     }
 }
 
-fn get_counter(bytes: &mut Bytes) -> Result<PnCounter, DecodeError> {
+fn decode_counter(bytes: &mut Bytes) -> Result<PnCounter, DecodeError> {
     let (opened_ms, folded_stage) = (bytes.try_get_u64()?, bytes.try_get_u32()?);
     let folded_siblings = Counter(bytes.try_get_u64()?);
-    let adopted = (0..get_count(bytes, DOT_BYTES)?).map(|_| get_dot(bytes));
+    let adopted = (0..decode_count(bytes, DOT_BYTES)?).map(|_| decode_dot(bytes));
     let adopted = adopted.collect::<Result<_, _>>()?;
-    let shards = (0..get_count(bytes, DOT_BYTES)?).map(|_| get_shard(bytes));
+    let shards = (0..decode_count(bytes, DOT_BYTES)?).map(|_| decode_shard(bytes));
     let shards = shards.collect::<Result<_, _>>()?;
     Ok(PnCounter { opened_ms, shards, adopted, folded_stage, folded_siblings })
 }
 
-fn get_shard(bytes: &mut Bytes) -> Result<(Actor, Shard), DecodeError> {
+fn decode_shard(bytes: &mut Bytes) -> Result<(Actor, Shard), DecodeError> {
     let actor = Actor(bytes.try_get_u64()?);
-    let (latest, span) = (get_position(bytes)?, get_span(bytes)?);
+    let (latest, span) = (decode_position(bytes)?, decode_span(bytes)?);
     let head = ShardHead { latest, span, request: RequestId(bytes.try_get_u128()?) };
-    let reset = get_position(bytes)?;
+    let reset = decode_position(bytes)?;
     let touch = match bytes.try_get_u8()? {
         0 => None,
         _ => Some(ShardTouch {
             stamp: bytes.try_get_u64()?,
-            span: get_span(bytes)?,
+            span: decode_span(bytes)?,
             version: Counter(bytes.try_get_u64()?),
         }),
     };
     Ok((actor, Shard { head, reset, touch }))
 }
 
-fn put_span(out: &mut Vec<u8>, span: ShardSpan) {
-    put_position(out, span.from);
+fn encode_span(out: &mut Vec<u8>, span: ShardSpan) {
+    encode_position(out, span.from);
     out.put_u64(span.window.expires_at_ms);
     out.put_u64(span.window.opened_ms);
 }
 
-fn get_span(bytes: &mut Bytes) -> Result<ShardSpan, DecodeError> {
-    let from = get_position(bytes)?;
+fn decode_span(bytes: &mut Bytes) -> Result<ShardSpan, DecodeError> {
+    let from = decode_position(bytes)?;
     let window =
         ExpiryWindow { expires_at_ms: bytes.try_get_u64()?, opened_ms: bytes.try_get_u64()? };
     Ok(ShardSpan { from, window })
@@ -135,7 +135,7 @@ fn get_span(bytes: &mut Bytes) -> Result<ShardSpan, DecodeError> {
 
 /// Appends an encoded shard position. The total uses a variable-length encoding to keep causal
 /// contexts short.
-pub(crate) fn put_position(out: &mut Vec<u8>, ShardPosition { version, total }: ShardPosition) {
+pub(crate) fn encode_position(out: &mut Vec<u8>, ShardPosition { version, total }: ShardPosition) {
     let sign_bits = if total < 0 { total.leading_ones() } else { total.leading_zeros() };
     let length = (i128::BITS - sign_bits) as usize / 8 + 1;
     out.put_u64(version.0);
@@ -144,7 +144,7 @@ pub(crate) fn put_position(out: &mut Vec<u8>, ShardPosition { version, total }: 
 }
 
 /// Decodes a shard position written by [`encode_position`].
-pub(crate) fn get_position(bytes: &mut Bytes) -> Result<ShardPosition, DecodeError> {
+pub(crate) fn decode_position(bytes: &mut Bytes) -> Result<ShardPosition, DecodeError> {
     let version = Counter(bytes.try_get_u64()?);
     let length = usize::from(bytes.try_get_u8()?);
     if !(1..=size_of::<i128>()).contains(&length) {

@@ -1,7 +1,7 @@
 //! The simulated Paxos proposer, modelled on `kvd/crates/cluster/src/proposer.rs`.
 
 use super::*;
-use kvd_core::paxos::change::{self, Applied, Effect, PriorProposal, Proposer};
+use kvd_core::paxos::change::{self, ApplyResult, Effect, PriorProposal, Proposer};
 use kvd_core::paxos::round::{Round, RoundStatus};
 
 /// The maximum number of attempts per request.
@@ -98,7 +98,7 @@ impl Sim {
         for on in replica_sets.read {
             self.send(
                 at,
-                node_of(on),
+                node_index(on),
                 Message::RegisterRead { op: id, key, under: replica_sets.read_layout },
             );
         }
@@ -124,7 +124,7 @@ impl Sim {
         let agreed = found.iter().find(same).cloned();
         let is_over = awaited.is_empty();
         match agreed {
-            Some(register) => self.finish(id, &register, &Outcome::Read),
+            Some(register) => self.finish_proposal(id, &register, &Outcome::Read),
             None if is_over => {
                 let proposal = self.proposals.remove(&id).expect("the proposal should exist");
                 self.start_round(proposal);
@@ -155,7 +155,7 @@ impl Sim {
             }
             None => {
                 let round = Round::new(replica_sets.write.clone());
-                (self.ballot_above(at, it.above), round, Promises::new())
+                (self.next_ballot_above(at, it.above), round, Promises::new())
             }
         };
         let mut first = replica_sets.primaries.clone();
@@ -164,7 +164,7 @@ impl Sim {
             [set] if !needs_all => first.split_off(first.len().min(set.needed.into())),
             _ => Vec::new(),
         };
-        let next = self.ballot_above(at, ballot);
+        let next = self.next_ballot_above(at, ballot);
         let awaited = if needs_all { first.iter().copied().collect() } else { BTreeSet::new() };
         let (primaries, proposed) = (replica_sets.primaries, None);
         it.work = ProposalPhase::Decide(Box::new(RoundState {
@@ -200,7 +200,7 @@ impl Sim {
                 AcceptorRequest::Accept { .. } => attempt.promises.clone(),
             };
             // A call without a connection fails immediately.
-            if !self.can_reach(proposer, node_of(*on)) && (self.healed || self.rng.one_in(2)) {
+            if !self.can_reach(proposer, node_index(*on)) && (self.healed || self.rng.one_in(2)) {
                 self.on_paxos_response(
                     id,
                     *on,
@@ -218,7 +218,7 @@ impl Sim {
                 promises,
                 is_validated: false,
             };
-            self.send(proposer, node_of(*on), Message::PaxosRequest { op: id, request: it });
+            self.send(proposer, node_index(*on), Message::PaxosRequest { op: id, request: it });
         }
     }
 
@@ -246,7 +246,7 @@ impl Sim {
             AcceptorResponse::Refused(refused) => attempt.round.record_failure(from, Some(refused)),
             AcceptorResponse::Failed => attempt.round.record_failure(from, None),
             AcceptorResponse::Stale => {
-                stale = Some(node_of(from));
+                stale = Some(node_index(from));
                 attempt.round.record_failure(from, None)
             }
         };
@@ -282,12 +282,12 @@ impl Sim {
         let keeps_history = proposal.key % 2 == 0;
         let (ballot, sent) = (attempt.ballot, proposal.sent);
         let proposer = Proposer { ballot, keeps_history, sent, ..Proposer::default() };
-        let Applied { register: next, outcome: done, effect } =
+        let ApplyResult { register: next, outcome: done, effect } =
             proposal.change.apply(&proposer, &current, |_| 0);
         match effect {
             Effect::None if attempt.reuses_promises => return self.retry_round(id, None),
             Effect::None if is_decided && !needs_all || current.is_blank() => {
-                return self.finish(id, &current, &done);
+                return self.finish_proposal(id, &current, &done);
             }
             Effect::None | Effect::History => {}
             Effect::Value => proposal.sent = Some(PriorProposal { after: current.last_request() }),
@@ -324,12 +324,12 @@ impl Sim {
             attempt.primaries.iter().filter(|uid| !acceptors.contains(uid)).copied().collect();
         self.nodes[at].registers.last[key] = Some(last);
         for on in behind {
-            self.send(at, node_of(on), Message::Learn { key, register: register.clone() });
+            self.send(at, node_index(on), Message::Learn { key, register: register.clone() });
         }
-        self.finish(id, &register, &outcome);
+        self.finish_proposal(id, &register, &outcome);
     }
 
-    fn finish(&mut self, id: u64, register: &Register, outcome: &Outcome) {
+    fn finish_proposal(&mut self, id: u64, register: &Register, outcome: &Outcome) {
         let proposal = self.proposals.remove(&id).expect("the proposal should exist");
         match proposal.task {
             ProposalPurpose::Request(number) => {
@@ -375,7 +375,7 @@ impl Sim {
             let proposal = self.proposals.remove(&id).expect("the proposal should exist");
             return self.fail_request(&proposal);
         }
-        let silent = uid(self.rng.below(NODES));
+        let silent = uid_for_node(self.rng.below(NODES));
         match &self.proposals[&id].work {
             ProposalPhase::FastRead { .. } => self.on_fast_read_response(id, silent, None),
             ProposalPhase::Decide(attempt) => {

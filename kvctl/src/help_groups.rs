@@ -1,7 +1,7 @@
 //! Groups the commands by topic in the top-level help, which clap would print as one long list.
 
-use super::Cli;
-use crate::output::table::wrap;
+use crate::args::Cli;
+use crate::output::table::wrap_text;
 use clap::{Command, CommandFactory, FromArgMatches};
 use terminal_size::{Width, terminal_size_of};
 
@@ -28,26 +28,26 @@ const MAX_WIDTH: usize = 80;
 /// Parses the process's command-line arguments. If the user requested the top-level help, the
 /// returned error contains the grouped command list.
 pub(crate) fn parse_process_args() -> Result<Cli, clap::Error> {
-    let mut root = root_command();
+    let mut root = build_root_command();
     let mut matches = root.try_get_matches_from_mut(std::env::args_os())?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut root))
 }
 
 /// Returns the definition of the top-level command, with its help grouped by topic.
-pub(crate) fn root_command() -> Command {
+pub(crate) fn build_root_command() -> Command {
     let columns = terminal_size_of(std::io::stdout()).map(|(Width(it), _)| usize::from(it));
-    with_grouped_help(Cli::command(), columns.unwrap_or(MAX_WIDTH).clamp(MIN_WIDTH, MAX_WIDTH))
+    apply_grouped_help(Cli::command(), columns.unwrap_or(MAX_WIDTH).clamp(MIN_WIDTH, MAX_WIDTH))
 }
 
 /// Replaces the help template of `root` with one that groups the subcommands by topic. The
 /// subcommands are not hidden, so man pages and shell completions still include them.
-fn with_grouped_help(root: Command, width: usize) -> Command {
+fn apply_grouped_help(root: Command, width: usize) -> Command {
     let style = *root.get_styles().get_header();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
     for (heading, names) in GROUPS {
         template += &format!("{style}{heading}:{style:#}\n");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            template += &format_entry(&root, command, width);
+            template += &format_command_entry(&root, command, width);
         }
         template.push('\n');
     }
@@ -57,7 +57,7 @@ fn with_grouped_help(root: Command, width: usize) -> Command {
 }
 
 /// Formats a command's name and description, wrapped to `width` with a hanging indent.
-fn format_entry(root: &Command, command: &Command, width: usize) -> String {
+fn format_command_entry(root: &Command, command: &Command, width: usize) -> String {
     let style = *root.get_styles().get_literal();
     let longest = root.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or(0);
     let indent = longest + 4;
@@ -65,7 +65,7 @@ fn format_entry(root: &Command, command: &Command, width: usize) -> String {
     let padding = " ".repeat(longest - name.len());
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let line_break = format!("\n{}", " ".repeat(indent));
-    let description = wrap(&about, width.saturating_sub(indent)).join(line_break.as_str());
+    let description = wrap_text(&about, width.saturating_sub(indent)).join(line_break.as_str());
     format!("  {style}{name}{style:#}{padding}  {description}\n")
 }
 
@@ -85,9 +85,9 @@ mod tests {
     }
 
     #[test]
-    fn help_lists_every_description_within_the_width() {
+    fn help_lists_every_command_and_fits_the_terminal_width() {
         for width in [MIN_WIDTH, MAX_WIDTH] {
-            let mut root = with_grouped_help(Cli::command(), width);
+            let mut root = apply_grouped_help(Cli::command(), width);
             for help in [root.render_help().to_string(), root.render_long_help().to_string()] {
                 let (_, rest) = help.split_once("\n\nKeys and values:\n").unwrap();
                 let (list, options) = rest.split_once("\n\nGlobal options:\n").unwrap();
