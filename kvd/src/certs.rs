@@ -16,8 +16,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// How far certificates are backdated, so that they are valid on machines whose clocks are slightly
-/// behind.
+/// The amount by which a certificate's validity period is backdated, so that machines with slightly
+/// slow clocks accept it.
 const BACKDATE: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -33,13 +33,14 @@ pub struct CertPaths {
 }
 
 impl CertPaths {
-    /// Returns the paths for `name` in `dir`. The files need not exist.
+    /// Returns the certificate and key paths in `dir` for the node or client called `name`. The
+    /// files need not exist.
     pub fn new(dir: &Path, name: &str) -> Self {
         Self { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}-key.pem")) }
     }
 }
 
-/// Generates the requested certificates and prints how to use them.
+/// Runs `kvd certs dev`, which generates the certificates and prints usage instructions.
 pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
     let or = |given: &[String], defaults: &[&str]| match given {
         [] => defaults.iter().map(|name| (*name).to_owned()).collect(),

@@ -35,12 +35,12 @@ const CONNECTS_PER_SECOND: NonZeroU32 = NonZeroU32::new(256).unwrap();
 
 /// Run one node of a kvd cluster.
 ///
-/// A new node is blank and waits to be added to a cluster; see `kvctl help cluster init`. To run a
-/// whole cluster on this machine: kvd dev --nodes 3
+/// A new node does not belong to a cluster and waits to be added to one. To create a cluster, see
+/// `kvctl help cluster init`. To run a whole cluster on this machine: kvd dev --nodes 3
 #[derive(Debug, Parser)]
 #[command(name = "kvd", version = proto::build::description(), args_conflicts_with_subcommands = true)]
 pub struct Cli {
-    /// The subcommand to run instead of a node.
+    /// The subcommand to run. If this is `None`, kvd runs a node.
     #[command(subcommand)]
     pub command: Option<Command>,
     /// The flags for running a node.
@@ -58,9 +58,10 @@ impl Cli {
 /// The subcommands of kvd.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a local cluster with one process per node; Ctrl-C stops all nodes.
+    /// Run a local development cluster with one process per node.
     ///
-    /// The data persists if the cluster is restarted with the same directory.
+    /// Press Ctrl-C to stop all nodes. The data is kept, and is reused when you run the command
+    /// again with the same directory.
     Dev(DevFlags),
     /// Generate TLS certificates.
     Certs {
@@ -76,12 +77,12 @@ pub enum Command {
     },
 }
 
-/// Subcommands that inspect the configuration that a node would use with the same flags and
-/// environment.
+/// The subcommands of `kvd config`. They resolve the configuration in the same way as a starting
+/// node.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Check that a node can start with this configuration. Exits with 2 if a setting is invalid,
-    /// or 1 if a referenced file is unusable.
+    /// Check that a node can start with this configuration. Exits with code 2 if a setting is
+    /// invalid, or with code 1 if a file named in the configuration cannot be used.
     Check(Box<Flags>),
     /// Print the effective configuration as TOML, with the source of each setting.
     Show(Box<Flags>),
@@ -90,11 +91,11 @@ pub enum ConfigCommand {
 /// Subcommands that generate certificates.
 #[derive(Debug, Subcommand)]
 pub enum CertsCommand {
-    /// Generate a development CA and node and client certificates for trying out TLS. Later runs
-    /// reuse the CA and replace certificates that have the same names.
+    /// Generate a development CA and use it to sign node and client certificates. If you run the
+    /// command again, it reuses the CA and overwrites certificates that have the same names.
     ///
-    /// In production, use your own CA. A node certificate must include node.kvd.internal among its
-    /// subject alternative names, as well as the host names that clients connect to.
+    /// In production, use your own CA. The subject alternative names of a node certificate must
+    /// include node.kvd.internal and every host name that clients connect to.
     Dev(CertsFlags),
 }
 
@@ -107,8 +108,8 @@ pub struct CertsFlags {
     /// Name of a node to generate a certificate for (repeatable). Default: n1, n2, n3.
     #[arg(long = "node", value_name = "NAME")]
     pub nodes: Vec<String>,
-    /// Host name or IP address that clients use to reach the nodes, in addition to localhost
-    /// (repeatable).
+    /// Host name or IP address to include in the node certificates (repeatable). The name localhost
+    /// is always included.
     #[arg(long = "host", value_name = "HOST")]
     pub hosts: Vec<String>,
     /// Name of a client to generate a certificate for (repeatable). Default: admin.
@@ -128,7 +129,7 @@ pub struct DevFlags {
     /// Directory that holds the nodes' data directories.
     #[arg(long, default_value = ".kvd-dev")]
     pub dir: PathBuf,
-    /// Port of the first node; the other nodes use consecutive ports. Default: 7400, or the port
+    /// Port of the first node. The other nodes use consecutive ports. Default: 7400, or the port
     /// that the cluster was created with.
     #[arg(long)]
     pub base_port: Option<u16>,
@@ -143,16 +144,19 @@ pub struct DevFlags {
 /// Flags for running a node. Each flag also has an environment variable.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Flags {
-    /// Configuration file (TOML). Its keys are the flag names with underscores instead of hyphens.
+    /// Path of the TOML configuration file. Each key in the file is a flag name with underscores
+    /// instead of hyphens.
     #[arg(long, env = "KVD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Address to listen on. Default: 127.0.0.1:7400.
     #[arg(long, env = "KVD_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<ListenAddress>,
-    /// Address that other nodes use to reach this node, if it differs from the listen address.
+    /// Address that other nodes use to reach this node. Set this if it differs from the listen
+    /// address.
     #[arg(long, env = "KVD_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<AdvertisedAddress>,
-    /// Additional address that serves /metrics, /healthz and /readyz without TLS or access control.
+    /// Additional address on which to serve /metrics, /healthz and /readyz. This listener does not
+    /// use TLS or access control.
     #[arg(long, env = "KVD_METRICS_LISTEN", value_name = "IP:PORT")]
     pub metrics_listen: Option<ListenAddress>,
     /// Data directory, created if it does not exist. Default: kvd-data.
@@ -161,77 +165,82 @@ pub struct Flags {
     /// Size of the database page cache, in MiB. Default: 256.
     #[arg(long, env = "KVD_CACHE_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
     pub cache_mib: Option<u32>,
-    /// Size at which the memtable is flushed to the database, in MiB. Memtables can use up to four
-    /// times this amount in total. Default: 32.
+    /// Memtable size that triggers a flush to the database, in MiB. Total memtable memory can reach
+    /// four times this size. Default: 32.
     #[arg(long, env = "KVD_WRITE_BUFFER_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub write_buffer_mib: Option<u32>,
-    /// Maximum disk space for hints (writes held for an unavailable node), in MiB per target node.
-    /// Default: 1024.
+    /// Maximum total size of the hints stored for each peer, in MiB. A hint is a write that is held
+    /// for an unavailable node. Default: 1024.
     #[arg(long, env = "KVD_HINT_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=16_777_216))]
     pub hint_mib: Option<u32>,
-    /// Disk usage percentage at which the node warns that its disk is filling up. Default: 85.
+    /// Disk usage, in percent, at which the node logs a low disk space warning. Default: 85.
     #[arg(long, env = "KVD_DISK_WARN_PERCENT", value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub disk_warn_percent: Option<u8>,
-    /// Disk usage percentage at which the node rejects client puts; 101 rejects them only after the
-    /// reserved space has been used. Default: 95.
+    /// Disk usage, in percent, at which the node starts to reject client puts. Set this to 101 to
+    /// accept puts until the node has to release its reserved disk space. Default: 95.
     #[arg(long, env = "KVD_DISK_FULL_PERCENT", value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=101))]
     pub disk_full_percent: Option<u8>,
-    /// Interval between automatic scrubs, which verify every stored record, such as 12h, 7d or off.
-    /// Default: 7d.
+    /// Interval between automatic scrubs, such as 12h or 7d. A scrub verifies the checksum of every
+    /// stored record. Set this to off to disable automatic scrubs. Default: 7d.
     #[arg(long, env = "KVD_SCRUB_EVERY", value_name = "TIME")]
     pub scrub_every: Option<Interval>,
-    /// Maximum scrub rate, in MiB per second. Default: 64.
+    /// Maximum rate at which a scrub reads data from disk, in MiB per second. Default: 64.
     #[arg(long, env = "KVD_SCRUB_MIB_PER_SECOND", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub scrub_mib_per_second: Option<u32>,
     /// Maximum rate at which this node fetches data during rebalancing, in MiB per second. The node
-    /// lowers the rate while client requests are slow. `kvctl ops throttle` overrides it on all
-    /// nodes. Default: 64.
+    /// lowers the rate while client latency is high. `kvctl ops throttle` overrides this setting on
+    /// all nodes. Default: 64.
     #[arg(long, env = "KVD_TRANSFER_MIB_PER_SECOND", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub transfer_mib_per_second: Option<u32>,
-    /// Interval between automatic anti-entropy repairs with each peer, such as 30s, 10m or off.
-    /// Default: 10m.
+    /// Interval between automatic anti-entropy repairs with each peer, such as 30s or 10m. Set this
+    /// to off to disable automatic repairs. Default: 10m.
     #[arg(long, env = "KVD_REPAIR_EVERY", value_name = "TIME")]
     pub repair_every: Option<Interval>,
-    /// Tombstone grace period, such as 10m, 1d or off. A tombstone is removed after every primary
-    /// replica has held it for this long with no hints pending for its key. Use less than 2m only
-    /// in tests, because an in-flight request could resurrect deleted data. Default: 10m.
+    /// Tombstone grace period, such as 10m or 1d. The period starts when every primary replica has
+    /// the tombstone and no hints are pending for its key. Set this to off to disable automatic
+    /// tombstone collection. Use values below 2m only in tests, because an in-flight request could
+    /// resurrect deleted data. Default: 10m.
     #[arg(long, env = "KVD_GC_AFTER", value_name = "TIME")]
     pub gc_after: Option<Interval>,
-    /// Highest protocol level to announce, 2 or more. The cluster cannot activate a higher level while
-    /// this is set, which keeps a rollback possible. No limit by default.
+    /// Highest protocol level that this node announces to the cluster. The minimum is 2. Set this
+    /// during an upgrade to prevent the cluster from activating a higher level, so that you can
+    /// still roll back. By default, there is no limit.
     #[arg(long, env = "KVD_PROTOCOL_LEVEL_MAX", value_name = "LEVEL")]
     pub protocol_level_max: Option<u32>,
-    /// Certificate of this node (PEM), including any intermediates. Enables TLS for clients and
-    /// between nodes. It must include the name node.kvd.internal. `kvd certs dev` generates
-    /// certificates for testing.
+    /// Certificate chain of this node (PEM). Setting this enables TLS for client and peer
+    /// connections. The certificate must include the name node.kvd.internal. To generate test
+    /// certificates, run `kvd certs dev`.
     #[arg(long, env = "KVD_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert (PEM).
     #[arg(long, env = "KVD_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// CA bundle for verifying node certificates (PEM). Include both CAs during a rotation.
+    /// CA bundle (PEM) for verifying node certificates. While rotating the CA, include both the old
+    /// and the new CA.
     #[arg(long, env = "KVD_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// CA bundle for verifying client certificates (PEM), trusted in addition to --tls-ca.
+    /// Additional CA bundle (PEM) for verifying client certificates. Client certificates signed by
+    /// --tls-ca are also trusted.
     #[arg(long, env = "KVD_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
-    /// Access control file (TOML) that grants read, write or admin rights by certificate name and
-    /// keyspace. Without it, every client that can connect has full access.
+    /// Access control file (TOML). The file grants read, write or admin permissions to clients,
+    /// based on the common name in their certificates. By default, every client that can connect
+    /// has full access.
     #[arg(long, env = "KVD_ACCESS", value_name = "FILE")]
     pub access: Option<PathBuf>,
     /// Allow listening on a non-loopback address without TLS.
     #[arg(long, env = "KVD_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     pub insecure: Option<bool>,
-    /// Origins whose web pages may send requests, separated by commas, such as `https://app.example.net`.
-    /// Other cross-origin browser requests are rejected.
+    /// Comma-separated origins that may send cross-origin browser requests, such as
+    /// `https://app.example.net`. Cross-origin requests from any other origin are rejected.
     #[arg(long, env = "KVD_ALLOWED_ORIGINS", value_name = "ORIGINS")]
     pub allowed_origins: Option<AllowedOrigins>,
-    /// Public host names, other than the advertised one, that browsers may use over plain HTTP, separated
-    /// by commas; * turns off this protection against DNS rebinding.
+    /// Comma-separated public host names that browsers may use over plain HTTP, in addition to the
+    /// advertised name. Use * to allow any host, which disables DNS rebinding protection.
     #[arg(long, env = "KVD_ALLOWED_HOSTS", value_name = "HOSTS")]
     pub allowed_hosts: Option<AllowedHosts>,
-    /// Maximum lifetime of client and peer connections. Connections are then re-established with
-    /// the current certificates. Default: 1h.
+    /// Maximum lifetime of a client or peer connection. Older connections are closed, so that they
+    /// are re-established with the current certificates. Default: 1h.
     #[arg(long, env = "KVD_CONNECTION_AGE", value_name = "TIME")]
     pub connection_age: Option<Interval>,
     /// Maximum total number of client connections. Default: 4096.
@@ -240,12 +249,12 @@ pub struct Flags {
     /// Maximum number of client connections from one IP address. Default: 1024.
     #[arg(long, env = "KVD_CONNECTIONS_PER_ADDRESS_MAX", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub connections_per_address_max: Option<u32>,
-    /// Maximum new connections per second from one IP address, after an initial burst of
-    /// --connections-per-address-max. Excess connections wait. Default: 256.
+    /// Maximum number of new connections per second from one IP address. Excess connections are
+    /// delayed. The allowed burst size is the value of --connections-per-address-max. Default: 256.
     #[arg(long, env = "KVD_CONNECTS_PER_SECOND_MAX", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub connects_per_second_max: Option<u32>,
-    /// Memory budget for client requests and responses, in MiB. Requests that would exceed it are
-    /// rejected. Default: 256.
+    /// Memory limit for in-flight client requests and responses, in MiB. The node rejects requests
+    /// that would exceed the limit. Default: 256.
     #[arg(long, env = "KVD_CLIENT_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(64..=1_048_576))]
     pub client_mib: Option<u32>,
     /// Log level (error, warn, info or debug), or a filter such as kvd=debug. Default: info.
@@ -254,12 +263,12 @@ pub struct Flags {
     /// Log output format.
     #[arg(long, env = "KVD_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
-    /// Log client requests that take longer than this many milliseconds, with a timing breakdown; 0
-    /// disables this. Default: 500.
+    /// Log a timing breakdown for each client request that takes longer than this many
+    /// milliseconds. Set this to 0 to disable slow request logging. Default: 500.
     #[arg(long, env = "KVD_LOG_SLOW_MS", value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=60_000))]
     pub log_slow_ms: Option<u32>,
-    /// Shut down gracefully, as on SIGTERM, when standard input is closed. This ties the node's
-    /// lifetime to the process that holds the other end.
+    /// Shut down gracefully when standard input is closed. A parent process can use this to ensure
+    /// that the node exits when the parent does.
     #[arg(long, hide = true)]
     pub stop_with_stdin: bool,
 }
@@ -320,7 +329,7 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The address that other nodes use to reach this node, or `None` to use the listen address.
     pub advertise: Option<String>,
-    /// An additional address that serves metrics without TLS or access control, if any.
+    /// An optional second listen address that serves metrics without TLS or access control.
     pub metrics_listen: Option<SocketAddr>,
     /// The data directory.
     pub data_dir: PathBuf,
@@ -328,15 +337,15 @@ pub struct Config {
     pub cache_bytes: usize,
     /// Size at which the memtable is flushed, in bytes.
     pub write_buffer_bytes: usize,
-    /// Maximum disk space for hints, in bytes per target node.
+    /// Maximum total size, in bytes, of the hints stored for each peer.
     pub hint_bytes_max: u64,
-    /// The disk usage thresholds for warning and for rejecting puts.
+    /// The disk usage thresholds at which the node logs a warning and starts to reject puts.
     pub watermarks: Watermarks,
     /// The scrub interval and rate limit.
     pub scrub: ScrubConfig,
     /// Maximum rate at which this node fetches data during rebalancing, in bytes per second.
     pub transfer_bytes_per_second: u64,
-    /// Interval between anti-entropy rounds with each peer, or `None` to disable them.
+    /// Interval between anti-entropy rounds with each peer, or `None` to disable automatic rounds.
     pub repair_every: Option<Duration>,
     /// The tombstone grace period: how long every primary replica must hold a tombstone before it
     /// is collected. `None` disables tombstone collection.
@@ -497,8 +506,8 @@ impl Config {
     }
 }
 
-/// Builds the TLS file configuration. Fails unless the certificate, key and CA are either all set
-/// or all unset.
+/// Collects the TLS file paths, or returns `None` if TLS is not configured. Fails if only some of
+/// the certificate, key and CA paths are set.
 fn resolve_tls_files(
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -653,7 +662,7 @@ impl FromStr for AdvertisedAddress {
     }
 }
 
-/// An interval setting. It holds `None` if the setting is `off`.
+/// A configurable time interval. The inner value is `None` if the interval is set to `off`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Interval(Option<Duration>);
 

@@ -33,11 +33,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the nodes to exit after they are asked to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Timeout for checking whether a node exited because it was removed from the cluster.
+/// Timeout for querying the cluster about whether an exited node was removed from the membership.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The settings that a dev cluster was created with. They are persisted because the stored layout
-/// contains the node addresses.
+/// The settings that a dev cluster was created with. They are saved to disk because a restart must
+/// reuse the node addresses recorded in the cluster's layout.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct DevSettings {
     nodes: u16,
@@ -199,7 +199,8 @@ fn format_zone_name(settings: &DevSettings, index: u16) -> String {
 
 type NodeExit = (String, String);
 
-/// Starts one node and forwards its log. Dropping the returned handle makes the node shut down.
+/// Spawns one node process and forwards its log output. Dropping the returned handle shuts the node
+/// down.
 fn start_node(
     dir: &Path,
     settings: &DevSettings,
@@ -317,8 +318,8 @@ async fn wait_until_responding(dial: &Dial, address: &str) -> anyhow::Result<Cli
 }
 
 /// Returns whether a node that exited has been removed from the cluster. If the node is still
-/// leaving, this function waits briefly for the removal to complete. It returns `false` on timeout,
-/// because the node was then interrupted while leaving and should be restarted.
+/// listed as leaving, waits briefly for the removal to complete. Returns `false` if the wait times
+/// out, because that means the node exited before it finished leaving and should be restarted.
 async fn is_node_removed(settings: &DevSettings, cert_dir: Option<&CertDir>, node: &str) -> bool {
     let Ok(tls) = cert_dir.map(CertDir::load_client_tls).transpose() else { return false };
     let dial = Dial { tls: tls.flatten(), from: None };

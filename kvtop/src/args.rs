@@ -1,4 +1,5 @@
-//! Command-line arguments, combined with the environment and kvctl's configuration file.
+//! Parses command-line arguments and merges them with the environment and kvctl's configuration
+//! file.
 
 use crate::app::{INTERVAL_MAX, INTERVAL_MIN, Permissions, Screen};
 use crate::state::Millis;
@@ -14,8 +15,8 @@ use std::time::Duration;
 
 /// Live terminal dashboard for a kvd cluster.
 ///
-/// Shows whether reads and writes are available, what is at risk and what to do next, as reported
-/// by one node of the cluster. Read-only unless --admin is given. Press ? for key bindings.
+/// Shows read and write availability, current risks and suggested actions. All data comes from one
+/// node of the cluster. kvtop is read-only unless you pass --admin. Press ? for key bindings.
 #[derive(Debug, Parser)]
 #[command(name = "kvtop", version = proto::build::description(), after_help = EXIT_CODES)]
 pub struct Args {
@@ -23,17 +24,17 @@ pub struct Args {
     #[arg(long, value_name = "NAME", env = "KVCTL_PROFILE")]
     pub profile: Option<String>,
 
-    /// Node to connect to; may be repeated. Other nodes are discovered from the first one that
-    /// responds [default: the profile's endpoints, or 127.0.0.1:7400]
+    /// Address of a node to connect to; may be repeated. kvtop discovers the rest of the cluster
+    /// from the first node that responds [default: the profile's endpoints, or 127.0.0.1:7400]
     #[arg(long, value_name = "HOST:PORT", env = "KVCTL_ENDPOINTS", value_delimiter = ',',
           value_parser = parse_endpoint)]
     pub endpoint: Vec<String>,
 
-    /// Connect over TLS and verify node certificates against this CA (PEM)
+    /// Connect over TLS and verify node certificates against the CA in this PEM file
     #[arg(long, value_name = "FILE", env = "KVCTL_TLS_CA")]
     pub tls_ca: Option<PathBuf>,
 
-    /// Client certificate, for clusters that require one (PEM)
+    /// Client certificate (PEM) to present if the cluster requires one
     #[arg(long, value_name = "FILE", env = "KVCTL_TLS_CERT")]
     pub tls_cert: Option<PathBuf>,
 
@@ -41,7 +42,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", env = "KVCTL_TLS_KEY")]
     pub tls_key: Option<PathBuf>,
 
-    /// Sampling interval, from 0.25s to 60s
+    /// Interval between samples of the cluster state, from 0.25s to 60s
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     pub interval: Millis,
 
@@ -49,11 +50,11 @@ pub struct Args {
     #[arg(long, value_name = "VIEW", default_value = "overview")]
     pub view: View,
 
-    /// When to use color; all information is also shown with symbols and text
+    /// When to use color. Without color, symbols and text convey the same information
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     pub color: ColorChoice,
 
-    /// Terminal background, used to choose readable colors
+    /// Background shade of the terminal. kvtop uses this to choose readable colors
     #[arg(long, value_name = "SHADE", default_value = "auto")]
     pub background: BackgroundChoice,
 
@@ -61,7 +62,7 @@ pub struct Args {
     #[arg(long)]
     pub ascii: bool,
 
-    /// Allow cluster changes: press `a` to choose an action, review its plan and confirm
+    /// Allow changes to the cluster. In the dashboard, press `a` to open the menu of admin actions
     #[arg(long, conflicts_with_all = ["replay", "once"])]
     pub admin: bool,
 
@@ -73,11 +74,11 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     pub replay: Option<PathBuf>,
 
-    /// Playback speed multiplier, from 0.1 to 1000
+    /// Playback speed multiplier for --replay, from 0.1 to 1000
     #[arg(long, value_name = "FACTOR", default_value = "1", requires = "replay", value_parser = parse_speed)]
     pub speed: f64,
 
-    /// Print one frame and exit
+    /// Print the dashboard once and exit
     #[arg(long)]
     pub once: bool,
 
@@ -85,11 +86,12 @@ pub struct Args {
     #[arg(short, long, value_name = "FORMAT", default_value = "text", requires = "once")]
     pub output: OutputFormat,
 
-    /// Frame size for --once [default: the terminal size, or 80x24]
+    /// Output size for --once, in columns and rows [default: the terminal size, or 80x24]
     #[arg(long, value_name = "COLSxROWS", requires = "once", value_parser = parse_size)]
     pub size: Option<(u16, u16)>,
 
-    /// How long to sample before printing the --once frame; rates need two samples
+    /// How long --once collects samples before it prints the dashboard. Rates are shown only if at
+    /// least two samples were collected
     #[arg(long = "for", value_name = "TIME", default_value = "2s", requires = "once", value_parser = parse_sampling_time)]
     pub sampling: Duration,
 }
@@ -138,7 +140,8 @@ pub enum ColorChoice {
 /// The values of `--background`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum BackgroundChoice {
-    /// Detect from COLORFGBG; if it is not set, use colors that are readable on both
+    /// Detect the background from COLORFGBG. If that variable is unset, use colors that suit both
+    /// dark and light backgrounds
     Auto,
     Dark,
     Light,
@@ -147,11 +150,11 @@ pub enum BackgroundChoice {
 /// The output format of `--once`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
-    /// The screen as plain text
+    /// Print the dashboard as plain text
     Text,
-    /// The screen with ANSI colors
+    /// Print the dashboard as text with ANSI colors
     Ansi,
-    /// The underlying data as JSON, for scripts
+    /// Print the dashboard's data as JSON, for use in scripts
     Json,
 }
 
@@ -167,8 +170,8 @@ pub struct ConnectOptions {
     pub profile: Option<String>,
     /// Whether the user must type the profile name to confirm a change.
     pub protected: bool,
-    /// The prefix that the cluster ID must have for this profile to be used. An empty prefix
-    /// matches any cluster.
+    /// The expected prefix of the cluster ID, as configured in the profile. An empty prefix matches
+    /// any cluster.
     pub cluster_id: String,
 }
 
@@ -247,7 +250,7 @@ impl Args {
         Ok(ConnectOptions { endpoints, tls, profile: name, protected, cluster_id })
     }
 
-    /// Returns the kinds of commands that the user may run.
+    /// Returns the permissions that determine which kvctl commands the user may run from kvtop.
     pub fn permissions(&self, options: &ConnectOptions) -> Permissions {
         match (&self.replay, self.admin) {
             (Some(_), _) => Permissions::None,

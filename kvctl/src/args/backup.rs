@@ -1,4 +1,4 @@
-//! Arguments of `backup`.
+//! Command-line arguments for `kvctl backup`.
 
 use super::{IntegerOptions, OnConflict, WriteQuorum};
 use clap::{Args, Subcommand, ValueEnum};
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back up the cluster to a directory; exit 12 if some data could not be read
+    /// Back up the cluster to a directory. Exits with code 12 if some data could not be read
     #[command(after_help = "\
 Backs up all keyspaces unless --keyspace is given. If DIR contains an earlier backup of the cluster,
 only the changes since that backup are read, and unchanged files are shared through hard links. Each
@@ -16,10 +16,10 @@ Examples:
   kvctl backup create backups
   kvctl backup create backups --keyspace default --full")]
     Create {
-        /// Directory that holds the backups; created if it does not exist
+        /// Directory in which to store the backup. The directory is created if it does not exist
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Create a full backup, ignoring earlier backups
+        /// Create a full backup instead of an incremental one
         #[arg(long)]
         full: bool,
     },
@@ -30,7 +30,7 @@ Examples:
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Verify a backup's checksums; exit 11 if it is corrupt or incomplete
+    /// Verify a backup's checksums. Exits with code 11 if the backup is corrupt or incomplete
     #[command(after_help = "Examples:\n  kvctl backup verify backups")]
     Verify(BackupSelector),
     /// Restore a backup into the original cluster or a different one
@@ -46,13 +46,15 @@ Examples:
     Restore {
         #[command(flatten)]
         which: BackupSelector,
-        /// Restore the keyspace selected by --keyspace into this keyspace instead
+        /// Name of the keyspace to restore into. Use --keyspace to select the source keyspace in
+        /// the backup
         #[arg(long, value_name = "NAME")]
         into: Option<String>,
         /// Action to take if a key already has a value
         #[arg(long, value_enum, value_name = "ACTION", default_value_t = OnConflict::Replace)]
         on_conflict: OnConflict,
-        /// Shorten an expiry that exceeds the keyspace's --ttl-max instead of rejecting the key
+        /// Reduce any TTL that exceeds the keyspace's --ttl-max to that maximum. By default, such
+        /// keys are rejected
         #[arg(long)]
         cap_ttl: bool,
         #[command(flatten)]
@@ -68,10 +70,10 @@ pub(crate) struct BackupSelector {
     /// Directory that holds the backups, or the directory of a single backup
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// Backup name, as shown by `backup list` [default: the newest]
+    /// Name of the backup to use, as shown by `kvctl backup list` [default: the newest]
     #[arg(long, value_name = "BACKUP")]
     pub backup: Option<String>,
-    /// Accept the backup even if this check fails
+    /// Use the backup even if it fails the named validity check
     #[arg(long, value_enum, value_name = "CHECK")]
     pub force: Option<BackupCheck>,
 }
@@ -79,6 +81,6 @@ pub(crate) struct BackupSelector {
 /// A backup validity check that `--force` can override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BackupCheck {
-    /// Part of the data could not be read when the backup was created
+    /// Accept a backup that is marked as incomplete because some data could not be read
     Incomplete,
 }

@@ -1,4 +1,4 @@
-//! Arguments of `bench`.
+//! Command-line arguments for `kvctl bench`.
 
 use super::units::parse_duration;
 use crate::args::units::parse_size;
@@ -30,7 +30,7 @@ pub(crate) struct BenchArgs {
     /// Number of keys in the data set
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub keys: u32,
-    /// Value size, such as 100B or 4KiB, or a range such as 100B-4KiB
+    /// Size of each value. Specify a fixed size such as 4KiB, or a range such as 100B-4KiB
     #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = parse_size_range)]
     pub size: SizeRange,
     /// Key access distribution [default: depends on the workload]
@@ -39,13 +39,13 @@ pub(crate) struct BenchArgs {
     /// Number of concurrent clients, each with one request in flight
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub clients: u16,
-    /// Total requests per second across all clients [default: unlimited]
+    /// Target request rate across all clients, in requests per second [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: Option<u32>,
-    /// Duration of the measurement
+    /// How long to run the benchmark, excluding the warm-up
     #[arg(long = "for", value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub length: Duration,
-    /// Duration of the unmeasured warm-up; `none` skips it
+    /// How long to run the workload before measurement starts. Use `none` to skip the warm-up
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_warm_up)]
     pub warm_up: Duration,
     /// Use HTTP/1.1 instead of gRPC
@@ -60,18 +60,18 @@ pub(crate) struct BenchArgs {
     /// Write quorum for puts, overriding the keyspace's W
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Verify every value read, and check at the end that no acknowledged put was lost
+    /// Verify every value that is read. After the run, also check that no acknowledged put was lost
     #[arg(long)]
     pub verify: bool,
-    /// Keep the benchmark keys after the run
+    /// Keep the benchmark keys instead of deleting them after the run
     #[arg(long)]
     pub keep: bool,
-    /// Delete the keys left by earlier runs instead of running a benchmark
+    /// Delete the keys left by earlier benchmark runs, without running a benchmark
     #[arg(long, conflicts_with_all = ["verify", "keep", "rate", "via", "http"])]
     pub clean: bool,
 }
 
-/// A benchmark workload. The letters match the YCSB core workloads.
+/// A benchmark workload. The single-letter variants correspond to the YCSB core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum WorkloadMix {
     /// 50% gets, 50% puts
@@ -95,9 +95,9 @@ pub(crate) enum WorkloadMix {
 pub(crate) enum Distribution {
     /// Choose all keys with equal probability
     Uniform,
-    /// Favour a few hot keys
+    /// Choose a few hot keys much more often than the rest
     Zipfian,
-    /// Favour recently inserted keys
+    /// Choose recently inserted keys more often than older ones
     Latest,
 }
 

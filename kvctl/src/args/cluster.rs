@@ -1,4 +1,4 @@
-//! Arguments of `cluster`.
+//! Command-line arguments for `kvctl cluster`.
 
 use super::KeyspaceOptions;
 use clap::{Args, Subcommand};
@@ -36,10 +36,12 @@ pub(crate) struct InitArgs {
     /// Names and addresses of the initial members
     #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,
-    /// Zone of each member in order, or a single zone for all members
+    /// Comma-separated zones, one per member in the order listed. A single zone applies to all
+    /// members
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zone: Vec<String>,
-    /// Weight of each member in order, or a single weight for all members
+    /// Comma-separated weights, one per member in the order listed. A single weight applies to all
+    /// members
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
     #[command(flatten)]

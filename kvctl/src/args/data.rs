@@ -5,10 +5,10 @@ use proto::ttl;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// A single key, given literally or encoded.
+/// Arguments that specify one key as literal text, Base64 or hex.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct KeyArg {
-    /// Key, used exactly as given
+    /// Key to operate on, taken literally without decoding
     #[arg(
         value_name = "KEY",
         required_unless_present_any = ["key_b64", "key_hex"],
@@ -23,10 +23,10 @@ pub(crate) struct KeyArg {
     pub key_hex: Option<String>,
 }
 
-/// One or more keys, given literally or encoded.
+/// Arguments that specify one or more keys as literal text, Base64 or hex.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct KeyArgs {
-    /// Keys, used exactly as given
+    /// Keys to operate on, taken literally without decoding
     #[arg(value_name = "KEY", required_unless_present_any = ["key_b64", "key_hex"])]
     pub keys: Vec<OsString>,
     /// Base64-encoded key; may be repeated
@@ -51,20 +51,22 @@ Examples:
 pub(crate) struct GetArgs {
     #[command(flatten)]
     pub keys: KeyArgs,
-    /// Number of replicas that must respond, overriding the keyspace's R
+    /// Number of replicas that must respond to the read. Overrides the keyspace's read quorum (R)
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
-    /// Sibling to return: its index, `newest` (by the writers' clocks) or `all`
+    /// Select the sibling to return if the key has several values. Specify an index, `newest` for
+    /// the latest write timestamp, or `all`
     #[arg(long, value_name = "N|newest|all", value_parser = parse_sibling_choice)]
     pub sibling: Option<SiblingChoice>,
-    /// Write the value to this file; the file is unchanged if the get fails
+    /// Write the value to this file. If the get fails, the file is left unchanged
     #[arg(long, value_name = "FILE", conflicts_with = "out_dir")]
     pub out: Option<PathBuf>,
-    /// Write each value to a file in this directory, named after the percent-encoded key; with
-    /// `--sibling all`, siblings get the suffixes `~0`, `~1` and so on
+    /// Write each value to its own file in DIR. The file name is the percent-encoded key. With
+    /// `--sibling all`, each sibling's file name ends in `~0`, `~1` and so on
     #[arg(long, value_name = "DIR")]
     pub out_dir: Option<PathBuf>,
-    /// Write the causal context to this file; it covers all siblings, or only the selected one
+    /// Write the causal context to this file. If --sibling selects one sibling, the context covers
+    /// only that sibling
     #[arg(long, value_name = "FILE")]
     pub context_out: Option<PathBuf>,
     /// Show each replica's response
@@ -114,10 +116,10 @@ Examples:
   list | while read -r key value; do kvctl put -- \"$key\" $value < /dev/null; done"
 )]
 pub(crate) struct PutArgs {
-    /// Key, used exactly as given
+    /// Key to write, taken literally without decoding
     #[arg(value_name = "KEY", required_unless_present_any = ["key_b64", "key_hex"])]
     pub key: Option<OsString>,
-    /// Value, used exactly as given
+    /// Value to store, taken literally without decoding
     #[arg(value_name = "VALUE", allow_hyphen_values = true)]
     pub value: Option<OsString>,
     /// Base64-encoded key
@@ -137,22 +139,25 @@ pub(crate) struct PutArgs {
     pub value_hex: Option<String>,
     #[command(flatten)]
     pub causality: ContextOptions,
-    /// Write only if the key has no value, otherwise exit 4 (linearizable keyspaces only)
+    /// Write only if the key has no value. Otherwise, exit with code 4. Requires a linearizable
+    /// keyspace
     #[arg(long, conflicts_with_all = ["context", "blind", "resolve", "if_context"])]
     pub if_absent: bool,
-    /// Write only if the key is unchanged since this context, otherwise exit 4; @FILE reads the
-    /// context from a file (linearizable keyspaces only)
+    /// Write only if the key has not changed since this causal context was returned. Otherwise,
+    /// exit with code 4. Use @FILE to read the context from a file. Requires a linearizable
+    /// keyspace
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["context", "blind", "resolve"])]
     pub if_context: Option<String>,
     #[command(flatten)]
     pub quorum: WriteQuorum,
-    /// Time to live, such as 30m or 7d; 0 means no expiry [default: the keyspace's TTL]
+    /// Time to live of the value, such as 30m or 7d. Use 0 for no expiry [default: the keyspace's
+    /// TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
     /// Write the new causal context to this file
     #[arg(long, value_name = "FILE")]
     pub context_out: Option<PathBuf>,
-    /// Show the outcome on each replica
+    /// Show the result of the write on each replica
     #[arg(long)]
     pub explain: bool,
 }
@@ -164,13 +169,14 @@ pub(super) fn parse_ttl(text: &str) -> Result<u64, String> {
 /// Flags that determine which existing values a write replaces.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ContextOptions {
-    /// Causal context from an earlier get or put; @FILE reads it from a file
+    /// Replace only the values covered by this causal context from an earlier get or put. Use @FILE
+    /// to read the context from a file
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["blind", "resolve"])]
     pub context: Option<String>,
-    /// Write without a causal context, and do not read the key first
+    /// Skip the initial read of the key and send the write without a causal context
     #[arg(long, conflicts_with = "resolve")]
     pub blind: bool,
-    /// Replace all siblings
+    /// Replace all of the key's siblings (concurrent values) with this write
     #[arg(long)]
     pub resolve: bool,
 }
@@ -178,13 +184,13 @@ pub(crate) struct ContextOptions {
 /// Flags that override the keyspace's write quorum.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct WriteQuorum {
-    /// Number of replicas that must persist the write, overriding the keyspace's W
+    /// Number of replicas that must persist the write. Overrides the keyspace's write quorum (W)
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
     /// Count only primary replicas toward the write quorum
     #[arg(long, conflicts_with = "sloppy")]
     pub strict: bool,
-    /// Count fallback nodes toward the write quorum as well
+    /// Count both primary replicas and fallback nodes toward the write quorum
     #[arg(long)]
     pub sloppy: bool,
 }
@@ -208,11 +214,12 @@ pub(crate) struct DeleteArgs {
     /// Fail with exit code 3 if a key does not exist
     #[arg(long, conflicts_with = "blind")]
     pub must_exist: bool,
-    /// Delete only if the key is unchanged since this context, otherwise exit 4; @FILE reads the
-    /// context from a file (linearizable keyspaces only)
+    /// Delete only if the key has not changed since this causal context was returned. Otherwise,
+    /// exit with code 4. Use @FILE to read the context from a file. Requires a linearizable
+    /// keyspace
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["context", "blind", "resolve", "must_exist"])]
     pub if_context: Option<String>,
-    /// Show the outcome on each replica
+    /// Show the result of the delete on each replica
     #[arg(long)]
     pub explain: bool,
 }
@@ -230,10 +237,11 @@ Examples:
 pub(crate) struct IncrArgs {
     #[command(flatten)]
     pub key: KeyArg,
-    /// Amount to add; may be negative
+    /// Amount to add to the counter. Use a negative number to decrement
     #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
-    /// Time to live if this creates the counter, such as 1m; 0 means no expiry [default: the keyspace's TTL]
+    /// Time to live of the counter, such as 1m. Applies only if the counter does not exist yet. Use
+    /// 0 for no expiry [default: the keyspace's TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
 }
@@ -246,7 +254,7 @@ pub(crate) struct IncrArgs {
 pub(crate) struct TouchArgs {
     #[command(flatten)]
     pub key: KeyArg,
-    /// New time to live, such as 30m or 7d; 0 means no expiry [default: the keyspace's TTL]
+    /// New time to live, such as 30m or 7d. Use 0 for no expiry [default: the keyspace's TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
 }
@@ -258,7 +266,7 @@ pub(crate) struct TouchArgs {
 pub(crate) struct ExistsArgs {
     #[command(flatten)]
     pub key: KeyArg,
-    /// Number of replicas that must respond, overriding the keyspace's R
+    /// Number of replicas that must respond to the read. Overrides the keyspace's read quorum (R)
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
 }
@@ -277,13 +285,15 @@ pub(crate) struct LsArgs {
     /// List only keys with this prefix
     #[arg(value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Start at the key PREFIX + TEXT (key groups only)
+    /// Start the listing at the key formed by appending TEXT to PREFIX. Requires a prefix within a
+    /// key group
     #[arg(long, value_name = "TEXT")]
     pub from: Option<OsString>,
-    /// Stop before the key PREFIX + TEXT (key groups only)
+    /// End the listing before the key formed by appending TEXT to PREFIX. Requires a prefix within
+    /// a key group
     #[arg(long, value_name = "TEXT")]
     pub to: Option<OsString>,
-    /// List keys in descending order (key groups only)
+    /// List keys in descending order. Requires a prefix within a key group
     #[arg(long)]
     pub reverse: bool,
     /// Maximum number of keys to list
@@ -332,23 +342,24 @@ pub(crate) struct LoadArgs {
     /// Column or JSON field that contains the keys
     #[arg(long, value_name = "COLUMN", conflicts_with = "tree")]
     pub key: Option<String>,
-    /// Column that contains the values [default: the whole row as JSON]
+    /// Column or JSON field that contains the values [default: the whole row as JSON]
     #[arg(long, value_name = "COLUMN", requires = "key", conflicts_with = "tree")]
     pub value: Option<String>,
-    /// Load every regular file under DIR, using its relative path as the key; symbolic links are
-    /// not followed
+    /// Load every regular file under DIR, using the file's relative path as its key. Symbolic links
+    /// are not followed
     #[arg(long, value_name = "DIR")]
     pub tree: Option<PathBuf>,
     /// Prefix to prepend to each key (requires --tree)
     #[arg(long, value_name = "TEXT", requires = "tree", conflicts_with = "file")]
     pub prefix: Option<OsString>,
-    /// Maximum number of keys in flight
+    /// Maximum number of keys to write concurrently
     #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub parallel: u16,
     /// Action to take if a key already has a value
     #[arg(long, value_enum, value_name = "ACTION", default_value_t = OnConflict::Replace)]
     pub on_conflict: OnConflict,
-    /// Shorten an expiry that exceeds the keyspace's --ttl-max instead of rejecting the key
+    /// Reduce any TTL that exceeds the keyspace's --ttl-max to that maximum. By default, such keys
+    /// are rejected
     #[arg(long)]
     pub cap_ttl: bool,
     #[command(flatten)]
@@ -360,10 +371,11 @@ pub(crate) struct LoadArgs {
 // How `load` and `backup restore` treat integers, which may be the parts of a counter.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct IntegerOptions {
-    /// Store several integer values of a key in the source as one value, their sum
+    /// If the input has several integer values for one key, store their sum as a single value
     #[arg(long)]
     pub sum_integers: bool,
-    /// Allow storing an integer as a sibling of another one, which would inflate a counter
+    /// Treat integers as ordinary values that can be stored as siblings. Do not use this for
+    /// counters, because the next increment would sum the siblings
     #[arg(long)]
     pub plain_integers: bool,
 }
@@ -371,10 +383,10 @@ pub(crate) struct IntegerOptions {
 /// The action that `load` takes if a key already has a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnConflict {
-    /// Replace all existing values, even newer ones
+    /// Replace all existing values, even if they are newer than the input
     Replace,
-    /// Keep existing values and add new ones as siblings; a value edited in a dump replaces the
-    /// dumped value
+    /// Keep the existing values and add the input values as siblings. If you edited a value in a
+    /// dump file, the edited value replaces the original
     Sibling,
     /// Keep the existing values and skip the key
     Skip,
@@ -394,13 +406,15 @@ pub(crate) struct DumpArgs {
     /// Dump only keys with this prefix
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<OsString>,
-    /// Dump only this partition
+    /// Dump only the keys in the partition with this number
     #[arg(long, value_name = "N")]
     pub partition: Option<u32>,
-    /// Write each value to a file under DIR, using the key without --prefix as the path
+    /// Write each value to its own file under DIR. The file path is the key with the --prefix text
+    /// removed
     #[arg(long, value_name = "DIR", conflicts_with = "hash")]
     pub tree: Option<PathBuf>,
-    /// Print each value's SHA-256 and key instead of the value, in ring order
+    /// Print the SHA-256 digest and key of each value instead of its contents. The output is in
+    /// token (key hash) order
     #[arg(long)]
     pub hash: bool,
     /// Number of keys to fetch per request

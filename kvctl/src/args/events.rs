@@ -1,4 +1,4 @@
-//! Arguments of `events`.
+//! Command-line arguments for `kvctl events`.
 
 use super::units::parse_duration;
 use clap::Args;
@@ -17,7 +17,7 @@ pub(crate) struct EventsArgs {
     /// Keep running and print new events as they occur
     #[arg(long)]
     pub follow: bool,
-    /// Show only events within this duration, such as 10m
+    /// Show only events newer than this duration, such as 10m
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub since: Option<Duration>,
     /// Show only events observed by this node

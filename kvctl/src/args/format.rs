@@ -5,7 +5,7 @@ use clap::ValueEnum;
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Aligned columns
+    /// Table with aligned columns
     #[default]
     Table,
     /// Table with additional columns
@@ -16,22 +16,23 @@ pub(crate) enum Format {
     Jsonl,
     /// Tab-separated values with all columns
     Tsv,
-    /// Names only
+    /// Names only, one per line
     Name,
-    /// Raw value bytes, even on a terminal
+    /// Unescaped value bytes, even if the output is a terminal
     Raw,
     /// SVG image (`ring export` only)
     Svg,
 }
 
 impl Format {
-    /// Returns whether the format is JSON or JSONL, in which case errors are also printed as JSON.
+    /// Returns whether the format is JSON or JSONL. With these formats, kvctl also prints errors as
+    /// JSON.
     pub(crate) fn is_json(self) -> bool {
         matches!(self, Self::Json | Self::Jsonl)
     }
 }
 
-/// The colour mode.
+/// The values of `--color`, which controls when output is coloured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Color {
     /// Use colour on a terminal unless NO_COLOR is set

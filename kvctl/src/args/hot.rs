@@ -1,4 +1,4 @@
-//! Arguments of `hot`.
+//! Command-line arguments for `kvctl hot`.
 
 use clap::Args;
 
@@ -12,7 +12,7 @@ Examples:
   kvctl hot
   kvctl hot --node n2 -o json | jq '.data[] | select(.share_ratio > 0.5)'")]
 pub(crate) struct HotArgs {
-    /// Show only requests served by this node
+    /// Show only the hot keys and key groups on this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Arguments of `keyspaces`.
+//! Command-line arguments for `kvctl keyspaces`.
 
 use super::{ProposeOptions, parse_ttl};
 use clap::{Args, Subcommand, ValueEnum};
@@ -54,24 +54,27 @@ pub(crate) struct KeyspaceOptions {
     /// Number of replicas that must persist a put [default: a majority of N]
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Consistency mode; only sloppy counts fallback nodes toward W [default: sloppy]
+    /// Consistency mode of the keyspace. Only sloppy mode counts fallback nodes toward the write
+    /// quorum [default: sloppy]
     #[arg(long, value_enum, value_name = "MODE")]
     pub mode: Option<ModeArg>,
-    /// Compression for values on disk and between nodes [default: off]
+    /// Compression algorithm for values, used both on disk and in transfers between nodes [default:
+    /// off]
     #[arg(long, value_enum, value_name = "CODEC")]
     pub compression: Option<CompressionArg>,
-    /// Conflict resolution for concurrent writes; cannot be changed later [default: siblings]
+    /// How to resolve concurrent writes to a key. This setting cannot be changed later [default:
+    /// siblings]
     #[arg(long, value_enum, value_name = "RULE")]
     pub conflicts: Option<ConflictsArg>,
     /// Default time to live for values, such as 30m or 7d [default: no expiry]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
-    /// Maximum time to live, which guarantees that expired values are eventually removed; cannot be
-    /// changed later
+    /// Maximum time to live of a value. Setting a maximum guarantees that expired values are
+    /// eventually removed from disk. This setting cannot be changed later
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl_max: Option<u64>,
-    /// Store keys together and in order if they share the prefix up to this delimiter; cannot be
-    /// changed later
+    /// Group keys by their prefix up to the first occurrence of this delimiter. The keys in a group
+    /// are stored together in sorted order. This setting cannot be changed later
     #[arg(long, value_name = "MARK")]
     pub group_by: Option<char>,
 }
@@ -79,21 +82,21 @@ pub(crate) struct KeyspaceOptions {
 /// The conflict resolution policy for concurrent writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ConflictsArg {
-    /// Keep concurrent values as siblings until a put with their context replaces them
+    /// Keep all concurrent values as siblings until a client replaces them
     Siblings,
-    /// Last write wins: keep a single value, without causal contexts
+    /// Keep only the most recent write (last-write-wins). Causal contexts are ignored
     Newest,
 }
 
 /// The consistency mode of a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ModeArg {
-    /// Count fallback nodes toward W when primary replicas are unavailable
+    /// Count fallback nodes toward the write quorum when primary replicas are unavailable
     Sloppy,
-    /// Count only primary replicas toward W
+    /// Count only primary replicas toward the write quorum
     Strict,
-    /// Agree on a single value by majority consensus; can only be chosen at creation and cannot be
-    /// changed
+    /// Run every request through majority consensus. A keyspace cannot be switched to or from this
+    /// mode after it is created
     Linearizable,
 }
 
@@ -102,8 +105,8 @@ pub(crate) enum ModeArg {
 pub(crate) enum CompressionArg {
     /// No compression
     Off,
-    /// Fast compression
+    /// Faster than zstd, with a lower compression ratio
     Lz4,
-    /// Higher compression ratio
+    /// Slower than lz4, with a higher compression ratio
     Zstd,
 }

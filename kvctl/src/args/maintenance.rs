@@ -4,17 +4,17 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
-    /// Start a background scrub on all nodes or on one node
+    /// Start a background scrub, which verifies the checksum of every stored record
     #[command(after_help = "Examples:\n  kvctl scrub start\n  kvctl scrub start --node n2")]
     Start {
         /// Scrub only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show scrub progress; exit 11 if a corrupt record could not be repaired
+    /// Show scrub progress. Exits with code 11 if a corrupt record could not be repaired
     #[command(after_help = "Examples:\n  kvctl scrub status\n  kvctl scrub status -o json")]
     Status {
-        /// Show only this node
+        /// Show scrub progress only for this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
@@ -33,34 +33,34 @@ pub(crate) struct HintFilterArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HintsCommand {
-    /// List pending hints by storing node and target node
+    /// List pending hints, grouped by the node that stores them and their target node
     #[command(after_help = "Examples:\n  kvctl hints list\n  kvctl hints list --for n2 -o json")]
     List(HintFilterArgs),
-    /// Pause hint delivery until `hints resume` is run or the node restarts
+    /// Pause hint delivery. Delivery resumes when you run `kvctl hints resume` or the node restarts
     Pause {
-        /// Pause delivery only on this node
+        /// Pause delivery of only the hints stored on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
     /// Resume hint delivery
     Resume {
-        /// Resume delivery only on this node
+        /// Resume delivery of only the hints stored on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Deliver hints now, without waiting for the next round
+    /// Deliver pending hints now instead of waiting for the next automatic delivery
     Replay {
         /// Deliver only the hints stored on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Discard the hints destined for a node; requires --yes
+    /// Discard the hints destined for a node. Requires --yes
     #[command(after_help = "Examples:\n  kvctl hints drop --for n2 --yes")]
     Drop {
         /// Discard only hints stored on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// Target node whose hints are discarded
+        /// Discard the hints destined for this node
         #[arg(long = "for", value_name = "NODE")]
         target: String,
     },
@@ -73,14 +73,15 @@ pub(crate) enum CertsCommand {
         after_help = "Examples:\n  kvctl certs list\n  kvctl certs list -o json | jq -r '.data[].not_after'"
     )]
     List {
-        /// Show only this node
+        /// Show only this node's certificate
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
     },
-    /// Reload certificates and access files on all nodes or on one node; exit 12 if some nodes fail
+    /// Make the nodes reload their certificates and access files. Exits with code 12 if only some
+    /// nodes succeed
     #[command(after_help = "Examples:\n  kvctl certs reload\n  kvctl certs reload --node n2")]
     Reload {
-        /// Reload only on this node
+        /// Reload the files only on this node
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
     },
@@ -88,17 +89,17 @@ pub(crate) enum CertsCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CompactCommand {
-    /// Start a background compaction on all nodes or on one node
+    /// Start compacting the database files in the background
     #[command(after_help = "Examples:\n  kvctl compact start\n  kvctl compact start --node n2")]
     Start {
         /// Compact only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show compaction progress; exit 11 if a compaction failed
+    /// Show compaction progress. Exits with code 11 if a compaction failed
     #[command(after_help = "Examples:\n  kvctl compact status\n  kvctl compact status -o json")]
     Status {
-        /// Show only this node
+        /// Show compaction progress only for this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
@@ -106,17 +107,18 @@ pub(crate) enum CompactCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GcCommand {
-    /// Run tombstone collection now on all nodes or on one node
+    /// Start tombstone garbage collection now. The grace period still applies
     #[command(after_help = "Examples:\n  kvctl gc run\n  kvctl gc run --node n2")]
     Run {
         /// Collect tombstones only on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show tombstone counts and why they remain; exit 11 if collection is blocked
+    /// Show tombstone counts and the reasons why tombstones are retained. Exits with code 11 if
+    /// garbage collection is blocked
     #[command(after_help = "Examples:\n  kvctl gc status\n  kvctl gc status -o json")]
     Status {
-        /// Show only this node
+        /// Show tombstone counts only for this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
@@ -124,17 +126,17 @@ pub(crate) enum GcCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RepairCommand {
-    /// Start a background anti-entropy round on all nodes or on one node
+    /// Start an anti-entropy repair round in the background
     #[command(after_help = "Examples:\n  kvctl repair start\n  kvctl repair start --node n2")]
     Start {
-        /// Start the round only on this node
+        /// Start the repair round only on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show when replicas were last in sync; exit 11 if two nodes could not be synchronized
+    /// Show when each pair of nodes was last in sync. Exits with code 11 if a repair round failed
     #[command(after_help = "Examples:\n  kvctl repair status\n  kvctl repair status -o json")]
     Status {
-        /// Show only this node
+        /// Show repair status only for this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },

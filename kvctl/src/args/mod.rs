@@ -56,12 +56,13 @@ pub(crate) struct Cli {
     pub command: Command,
 }
 
-/// Flags accepted by every command. In order of precedence, a setting comes from a flag, the
-/// environment, the profile, the top level of the config file, or the built-in default.
+/// Flags accepted by every command. Each setting is taken from the first source that defines it:
+/// the command line, the environment, the profile, the top level of the config file, and finally
+/// the built-in default.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalArgs {
-    /// Config file profile to use [env: KVCTL_PROFILE]
+    /// Name of the profile to load from the config file [env: KVCTL_PROFILE]
     #[arg(long, global = true, value_name = "NAME")]
     pub profile: Option<String>,
     /// Address of any cluster node to connect to; may be repeated [env: KVCTL_ENDPOINTS,
@@ -74,14 +75,15 @@ pub(crate) struct GlobalArgs {
     /// Output format [env: KVCTL_OUTPUT]
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub output: Option<Format>,
-    /// Request timeout, such as 500ms, 10s or 2m; as a flag on a command that waits, it limits the
-    /// total wait [env: KVCTL_TIMEOUT]
+    /// Request timeout, such as 500ms, 10s or 2m. For commands that wait for an operation or a
+    /// condition, this flag limits the total wait [env: KVCTL_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
-    /// Connect over TLS and verify node certificates against this CA (PEM) [env: KVCTL_TLS_CA]
+    /// Connect over TLS and verify node certificates against the CA in this PEM file [env:
+    /// KVCTL_TLS_CA]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// Client certificate to present if the cluster requires one (PEM) [env: KVCTL_TLS_CERT]
+    /// Client certificate (PEM) to present if the cluster requires one [env: KVCTL_TLS_CERT]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
     /// Private key for the client certificate (PEM) [env: KVCTL_TLS_KEY]
@@ -96,19 +98,20 @@ pub(crate) struct GlobalArgs {
     /// Use only ASCII characters in output
     #[arg(long, global = true)]
     pub ascii: bool,
-    /// Suppress informational messages and progress; print only errors to stderr
+    /// Suppress informational messages and progress output. Errors are still printed
     #[arg(short, long, global = true)]
     pub quiet: bool,
     /// Show more detail in error messages
     #[arg(short, long, global = true)]
     pub verbose: bool,
-    /// Answer yes to confirmation prompts, except for protected profiles
+    /// Answer yes to confirmation prompts. For a protected profile, use --confirm instead
     #[arg(long, global = true)]
     pub yes: bool,
-    /// Confirm the action if PROFILE is the active profile; required for protected profiles
+    /// Answer yes to confirmation prompts, but only if PROFILE is the active profile. Protected
+    /// profiles require this flag instead of --yes
     #[arg(long, global = true, value_name = "PROFILE")]
     pub confirm: Option<String>,
-    /// Disable prompts; exit 9 if confirmation is required
+    /// Never prompt for input. A command that needs confirmation exits with code 9
     #[arg(long, global = true)]
     pub no_input: bool,
 }
@@ -121,7 +124,7 @@ pub(crate) enum Command {
     Put(PutArgs),
     /// Delete keys, ignoring any that do not exist
     Delete(DeleteArgs),
-    /// Check whether a key exists; exit 0 if it does, 3 if it does not
+    /// Check whether a key exists (exit code 3 if it does not)
     Exists(ExistsArgs),
     /// Increment or decrement a counter
     Incr(IncrArgs),
@@ -159,8 +162,9 @@ pub(crate) enum Command {
              changes.log    # one line per change\n  kvctl status -o json | jq .data.verdict"
     )]
     Status {
-        /// Refresh the status at this interval. A terminal is redrawn in place; other output gets
-        /// one line per change, or the full status per change with -o jsonl
+        /// Refresh the status at this interval. On a terminal, redraw the display in place.
+        /// Otherwise, print one line for each change. With -o jsonl, print the full status after
+        /// each change
         #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s", value_parser = parse_duration)]
         watch: Option<Duration>,
     },
@@ -168,7 +172,7 @@ pub(crate) enum Command {
     Events(EventsArgs),
     /// Show the most frequently requested keys and key groups
     Hot(HotArgs),
-    /// Check cluster conditions from a script; exit 0 if all hold, 11 otherwise
+    /// Check cluster health conditions (exit code 11 if any fail)
     Check(CheckArgs),
     /// Inspect, add, remove and reconfigure nodes
     #[command(subcommand)]
@@ -182,7 +186,7 @@ pub(crate) enum Command {
     /// Show or change a keyspace's replication settings (N, R and W)
     #[command(subcommand)]
     Quorum(QuorumCommand),
-    /// Move replicas until every node has its fair share of the data
+    /// Move replicas to balance the data across the nodes
     Rebalance(RebalanceArgs),
     /// Create, inspect and apply plans for cluster changes
     #[command(subcommand)]
@@ -214,12 +218,12 @@ pub(crate) enum Command {
     /// Collect diagnostics for a bug report
     #[command(subcommand)]
     Debug(Debug),
-    /// Print a shell completion script, which calls kvctl to generate completions
+    /// Print a shell completion script
     #[command(
         after_help = "Examples:\n  kvctl completions bash > /etc/bash_completion.d/kvctl\n  source <(kvctl completions zsh)"
     )]
     Completions {
-        /// Shell to print the script for
+        /// Shell for which to generate the completion script
         #[arg(value_enum, value_name = "SHELL")]
         shell: clap_complete::Shell,
     },
@@ -235,16 +239,17 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR", conflicts_with = "command")]
         out_dir: Option<PathBuf>,
     },
-    /// Print the JSON Schema of a command's -o json output, or list all schemas
+    /// Print the JSON Schema of a command's JSON output
     #[command(after_help = "Examples:\n  kvctl schema\n  kvctl schema nodes list\n  kvctl schema \
              kvctl.status/v1 | jq .properties.data.properties.verdict\n  kvctl schema \
              error            # schema of errors printed to stderr")]
     Schema {
-        /// Command name, such as `nodes list`, or the `schema` field of a JSON document
+        /// Schema to print. Specify a command such as `nodes list`, or the value of the `schema`
+        /// field in a command's JSON output. Omit it to list all schemas
         #[arg(value_name = "NAME")]
         name: Vec<String>,
     },
-    /// Print the kvctl version, and the kvd version if a cluster is reachable
+    /// Print the kvctl version and, if reachable, the server version
     #[command(after_help = "Examples:\n  kvctl version\n  kvctl version -o json")]
     Version,
     /// Show help for a command, or list the exit codes

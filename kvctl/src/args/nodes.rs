@@ -1,4 +1,4 @@
-//! Arguments of `nodes`.
+//! Command-line arguments for `kvctl nodes`.
 
 use super::{AddNodesArgs, DrainArgs, RemoveNodesArgs, ReplaceNodeArgs, SetNodeArgs, WaitNodeArgs};
 use clap::{Subcommand, ValueEnum};
@@ -64,14 +64,14 @@ pub(crate) enum NodeOrder {
     Name,
     Zone,
     State,
-    /// Largest share of the data first
+    /// Sort by share of the data, largest first
     Share,
-    /// Largest deviation from the fair share first
+    /// Sort by deviation from the node's fair share of the data, largest first
     Dev,
-    /// Highest replication lag first
+    /// Sort by replication lag, highest first
     Lag,
-    /// Highest key count first
+    /// Sort by number of keys, highest first
     Keys,
-    /// Highest disk usage first
+    /// Sort by disk usage, highest first
     Disk,
 }

@@ -1,15 +1,15 @@
-//! Arguments of `ring`.
+//! Command-line arguments for `kvctl ring`.
 
 use clap::{Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
-    /// Show each node's view of the ring version and of which nodes are up
+    /// Show the ring version that each node reports, and which peers it considers up
     #[command(
         after_help = "Examples:\n  kvctl ring views\n  kvctl ring views -o json | jq '.data[] | select(.down != [])'"
     )]
     Views,
-    /// Show past ring versions, when each took effect, and the operation that created it
+    /// List past ring versions with their activation times and the operations that created them
     #[command(
         after_help = "The cluster retains its last 64 operations. Older ring versions are not \
              listed.\n\nExamples:\n  kvctl ring history\n  kvctl ring history -o json | jq -r \
@@ -34,7 +34,7 @@ pub(crate) enum RingCommand {
         /// Show only partitions that have a replica on this node
         #[arg(long)]
         node: Option<String>,
-        /// Show only partitions with a replica that is or may be missing writes
+        /// Show only partitions in which a replica is lagging or has unknown lag
         #[arg(long)]
         lagging: bool,
         /// Show one row per partition, node or zone
@@ -43,7 +43,8 @@ pub(crate) enum RingCommand {
     },
 }
 
-/// The unit that each row of `ring show` represents.
+/// The values of `ring show --by`, which selects whether a row describes a partition, a node or a
+/// zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RingRowUnit {
     Partition,

@@ -1,4 +1,4 @@
-//! The rules that `check` can require of a cluster.
+//! Parser for the cluster health rules that `kvctl check --require` accepts.
 
 use super::units::parse_duration;
 use proto::duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 const RULES: &str =
     "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE";
 
-/// A condition that `check` evaluates.
+/// A cluster health condition that `kvctl check` evaluates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     Healthy,

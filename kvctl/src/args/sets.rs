@@ -1,23 +1,23 @@
-//! Arguments of the set commands.
+//! Command-line arguments for `kvctl sadd`, `kvctl srem` and `kvctl smembers`.
 
 use super::{WriteQuorum, parse_ttl};
 use clap::Args;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// A set name and members, given as arguments or in a file.
+/// Arguments that specify a set and a list of members. The members can also be read from a file.
 #[derive(Debug, Args)]
 pub(crate) struct SetMemberArgs {
     /// Name of the set
     #[arg(value_name = "SET")]
     pub set: OsString,
-    /// Set members, used exactly as given
+    /// Members to add or remove, taken literally without decoding
     #[arg(value_name = "MEMBER", required_unless_present_any = ["member_b64", "file"])]
     pub members: Vec<OsString>,
     /// Base64-encoded member; may be repeated
     #[arg(long, value_name = "BASE64")]
     pub member_b64: Vec<String>,
-    /// Read members from this file, one per line, skipping empty lines; use `-` for stdin
+    /// Read members from this file, one per line. Empty lines are skipped. Use `-` for stdin
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 }
@@ -35,8 +35,8 @@ Examples:
 pub(crate) struct SaddArgs {
     #[command(flatten)]
     pub members: SetMemberArgs,
-    /// Time to live of the members, such as 30m or 7d; 0 means no expiry [default: the keyspace's
-    /// TTL]
+    /// Time to live of the added members, such as 30m or 7d. Use 0 for no expiry [default: the
+    /// keyspace's TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
     #[command(flatten)]

@@ -41,13 +41,15 @@ Examples:
 pub(crate) struct ResolveArgs {
     #[command(flatten)]
     pub key: KeyArg,
-    /// Sibling to keep: its index, `newest` (by the writers' clocks), or a prefix of its SHA-256
+    /// Select the sibling to keep. Specify an index, `newest` for the latest write timestamp, or a
+    /// prefix of the value's SHA-256 digest
     #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_sibling_selector, required_unless_present = "exec")]
     pub pick: Option<SiblingSelector>,
     /// Shell command that merges the siblings into one value
     #[arg(long, value_name = "COMMAND", conflicts_with = "pick")]
     pub exec: Option<OsString>,
-    /// Allow --pick to discard integers, which would lose part of a counter
+    /// Allow --pick to discard integer siblings. Do not use this for counters, because the
+    /// discarded increments would be lost
     #[arg(long, conflicts_with = "exec")]
     pub plain_integers: bool,
     /// Print the resolved value without writing it
@@ -78,7 +80,7 @@ pub(crate) struct EditArgs {
 pub(crate) enum SiblingSelector {
     Number(usize),
     Newest,
-    /// A hex prefix of the value's SHA-256.
+    /// Selects the sibling whose SHA-256 digest starts with this hex prefix.
     Sha256(String),
 }
 

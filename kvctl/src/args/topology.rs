@@ -1,4 +1,4 @@
-//! Arguments of the commands that change the cluster through a plan or wait for such a change.
+//! Command-line arguments for the commands that plan, apply and wait for cluster changes.
 
 use super::units::parse_duration;
 use super::{ModeArg, parse_member};
@@ -16,17 +16,19 @@ pub(crate) struct ApplyOptions {
     /// Show the plan without applying it
     #[arg(long)]
     pub dry_run: bool,
-    /// Apply the plan even if this safety check fails: data-loss, second-majority or minority
+    /// Apply the plan even if it fails the named safety check. The checks are data-loss,
+    /// second-majority and minority
     #[arg(long, value_name = "CHECK", value_delimiter = ',')]
     pub force: Vec<String>,
-    /// Idempotency key for the operation; repeating the command with the same name waits for the
-    /// existing operation
+    /// Name for the operation, used as an idempotency key. If you repeat the command with the same
+    /// name, kvctl waits for the existing operation instead of starting another
     #[arg(long, value_name = "NAME", value_parser = parse_op_id)]
     pub op_id: Option<String>,
     /// Print the operation ID and return without waiting for completion
     #[arg(long)]
     pub no_wait: bool,
-    /// Stop waiting after this long without progress; the operation continues
+    /// Stop waiting if the operation makes no progress for this long. The operation itself keeps
+    /// running
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
     pub stall_timeout: Duration,
 }
@@ -55,10 +57,12 @@ pub(crate) struct AddNodesArgs {
     /// Names and addresses of the new nodes
     #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,
-    /// Zone of each new node in order, or a single zone for all of them
+    /// Comma-separated zones, one per new node in the order listed. A single zone applies to all
+    /// new nodes
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zone: Vec<String>,
-    /// Weight of each new node in order, or a single weight for all of them
+    /// Comma-separated weights, one per new node in the order listed. A single weight applies to
+    /// all new nodes
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
     #[command(flatten)]
@@ -132,10 +136,10 @@ pub(crate) struct SetNodeArgs {
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct NodeAttributes {
-    /// Weight that determines the node's share of the data relative to other nodes
+    /// New weight of the node. A node's share of the data is proportional to its weight
     #[arg(long, value_name = "WEIGHT", value_parser = clap::value_parser!(u32).range(1..))]
     pub weight: Option<u32>,
-    /// Zone of the node; a key's replicas are placed in different zones
+    /// New zone (failure domain) of the node. The replicas of each key are spread across zones
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
     /// Address at which other nodes reach this node
@@ -154,7 +158,7 @@ pub(crate) struct DrainArgs {
     /// Name of the node
     #[arg(value_name = "NODE")]
     pub node: String,
-    /// Wait until the node has no requests in flight, up to --timeout
+    /// Wait until the node has finished its in-flight requests or --timeout expires
     #[arg(long)]
     pub wait: bool,
 }
@@ -181,7 +185,7 @@ pub(crate) struct WaitNodeArgs {
 pub(crate) enum WaitCondition {
     /// The node is up
     Up,
-    /// The node is an up member that has all its replicas and is not missing any writes
+    /// The node is up, has received all its data, and is not missing any writes
     InSync,
     /// The node is no longer a cluster member
     Left,
@@ -193,7 +197,8 @@ Examples:
   kvctl rebalance --dry-run
   kvctl rebalance --threshold 5% --throttle 60MiB/s --yes")]
 pub(crate) struct RebalanceArgs {
-    /// Skip rebalancing if every node is within this fraction of its fair share, such as 5%
+    /// Skip rebalancing if no node deviates from its fair share of the data by more than this
+    /// percentage, such as 5%
     #[arg(long, value_name = "SHARE", value_parser = parse_ratio)]
     pub threshold: Option<f64>,
     /// Maximum inbound transfer rate per node, such as 60MiB/s
@@ -205,7 +210,7 @@ pub(crate) struct RebalanceArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuorumCommand {
-    /// Show the guarantees of a keyspace's N, R and W, given the current node states
+    /// Show the availability and consistency that a keyspace's quorum settings currently provide
     #[command(
         after_help = "Examples:\n  kvctl quorum show\n  kvctl quorum show -k billing -o json"
     )]
@@ -251,12 +256,13 @@ pub(crate) struct QuorumOverrides {
     /// Number of replicas that must persist a put
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Consistency mode; only sloppy counts fallback nodes toward W
+    /// Consistency mode of the keyspace. Only sloppy mode counts fallback nodes toward the write
+    /// quorum
     #[arg(long, value_enum, value_name = "MODE")]
     pub mode: Option<ModeArg>,
 }
 
-/// Quorum settings, at least one of which is required.
+/// The flags of `quorum set`. At least one flag must be specified.
 #[derive(Clone, Copy, Debug, Default, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct QuorumFlags {
@@ -269,7 +275,8 @@ pub(crate) struct QuorumFlags {
     /// Number of replicas that must persist a put
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Consistency mode; only sloppy counts fallback nodes toward W
+    /// Consistency mode of the keyspace. Only sloppy mode counts fallback nodes toward the write
+    /// quorum
     #[arg(long, value_enum, value_name = "MODE")]
     pub mode: Option<ModeArg>,
 }
@@ -305,11 +312,11 @@ pub(crate) enum PlanCommand {
         /// Topology file (TOML)
         #[arg(short, long, value_name = "FILE")]
         file: PathBuf,
-        /// Exit 11 if there are differences
+        /// Exit with code 11 if the topology file differs from the cluster
         #[arg(long)]
         exit_code: bool,
     },
-    /// Apply a saved plan; exit 4 if the cluster has changed since the plan was created
+    /// Apply a saved plan. Exits with code 4 if the cluster has changed since the plan was created
     #[command(
         after_help = "Examples:\n  kvctl plan apply p.json\n  kvctl plan apply p.json --yes --op-id deploy-812"
     )]
@@ -333,11 +340,12 @@ pub(crate) enum PlanCommand {
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct PlanSource {
-    /// Topology file (TOML) with `[[nodes]]` (name, address, zone, weight), `[[keyspaces]]` (name,
-    /// n, r, w, mode) and spread; omitted sections are left unchanged
+    /// TOML file that describes the desired topology. It can contain `[[nodes]]` entries (name,
+    /// address, zone, weight), `[[keyspaces]]` entries (name, n, r, w, mode) and the `spread`
+    /// setting. If a section is omitted, that part of the cluster is left unchanged
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Revert the changes made by this operation
+    /// Create a plan that reverts the given operation
     #[arg(long, value_name = "OP")]
     pub undo: Option<String>,
 }
@@ -347,14 +355,14 @@ pub(crate) enum OpsCommand {
     /// List running and recent operations
     #[command(after_help = "Examples:\n  kvctl ops list\n  kvctl ops list -o json")]
     List,
-    /// Show an operation's transfers, their rate, and the reason for any stall
+    /// Show an operation's progress and data transfers, including the reason for any stall
     #[command(after_help = "Examples:\n  kvctl ops show op-7f3a1b2c\n  kvctl ops show deploy-812")]
     Show {
         /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
     },
-    /// Wait for an operation to finish; exit 7 if --timeout expires first
+    /// Wait for an operation to finish. Exits with code 7 if --timeout expires first
     #[command(
         after_help = "Examples:\n  kvctl ops wait op-7f3a1b2c\n  kvctl ops wait deploy-812 --timeout 30m"
     )]
@@ -362,11 +370,12 @@ pub(crate) enum OpsCommand {
         /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
-        /// Stop waiting after this long without progress; the operation continues
+        /// Stop waiting if the operation makes no progress for this long. The operation itself
+        /// keeps running
         #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
         stall_timeout: Duration,
     },
-    /// Pause an operation's data transfers; client writes continue
+    /// Pause an operation's data transfers. Client writes are not affected
     #[command(after_help = "Examples:\n  kvctl ops pause op-7f3a1b2c")]
     Pause {
         /// Operation ID, or the name given with --op-id
@@ -380,7 +389,7 @@ pub(crate) enum OpsCommand {
         #[arg(value_name = "OP")]
         op: String,
     },
-    /// Limit an operation's inbound transfer rate per node
+    /// Limit the rate at which each node receives data during an operation
     #[command(
         after_help = "Examples:\n  kvctl ops throttle op-7f3a1b2c 30MiB/s\n  kvctl ops throttle op-7f3a1b2c none"
     )]
@@ -388,12 +397,12 @@ pub(crate) enum OpsCommand {
         /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
-        /// Maximum rate, such as 60MiB/s, or `none` for no limit
+        /// Maximum transfer rate per node, such as 60MiB/s. Use `none` to remove the limit
         #[arg(value_name = "RATE", value_parser = parse_rate)]
         rate: u64,
     },
-    /// Cancel a running operation and revert its changes; data that has not moved yet stays in
-    /// place
+    /// Cancel a running operation and revert its changes. Data that has not been transferred yet
+    /// stays on its current nodes
     #[command(after_help = "Examples:\n  kvctl ops cancel op-7f3a1b2c")]
     Cancel {
         /// Operation ID, or the name given with --op-id
@@ -420,10 +429,10 @@ Examples:
   kvctl check --require 'healthy,no-ops,lag<10s'
   kvctl check --require safe-to-stop:n4 --wait --timeout 10m && ssh n4 systemctl restart kvd")]
 pub(crate) struct CheckArgs {
-    /// Rules that must hold
+    /// Comma-separated health rules that the cluster must satisfy
     #[arg(long, value_name = "RULE,…", value_delimiter = ',', default_value = "healthy", value_parser = parse_rule)]
     pub require: Vec<Rule>,
-    /// Wait until all rules hold or --timeout expires
+    /// Repeat the check until the cluster satisfies all rules or --timeout expires
     #[arg(long)]
     pub wait: bool,
 }

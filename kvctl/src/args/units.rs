@@ -13,8 +13,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(ms))
 }
 
-/// Parses a rate in bytes per second, such as `60MiB/s`, `60MiB` or `500KB/s`. Returns 0, meaning
-/// unlimited, for `0` and `none`.
+/// Parses a rate such as `60MiB/s`, `60MiB` or `500KB/s` into bytes per second. The inputs `0` and
+/// `none` mean unlimited and are returned as 0.
 pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     if matches!(text, "0" | "none") {
         return Ok(0);
