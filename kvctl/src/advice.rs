@@ -1,12 +1,12 @@
-//! Builds the commands that messages suggest. A suggested command repeats the connection flags of
-//! the current command, so that it reaches the same cluster.
+//! Builds the kvctl commands that are suggested in errors and hints. Each suggestion includes the
+//! connection flags of the current invocation, so that it targets the same cluster.
 
 use crate::args::{Cli, GlobalArgs};
 use clap::Parser;
 use proto::shell::quoted;
 use std::path::Path;
 
-/// Commands that use `--keyspace`.
+/// Names of the subcommands that use the `--keyspace` flag.
 const KEYSPACE_COMMANDS: [&str; 19] = [
     "get", "put", "delete", "exists", "incr", "touch", "ls", "sadd", "srem", "smembers",
     "siblings", "resolve", "edit", "locate", "load", "dump", "bench", "ring", "quorum",

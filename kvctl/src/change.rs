@@ -79,9 +79,11 @@ pub(crate) struct Member {
 }
 
 impl Change {
-    /// Returns whether this change can be reverted by applying another plan. Removing a node
-    /// cannot, because the node must first be restarted with an empty data directory. Dropping a
-    /// keyspace cannot, because its data is lost.
+    /// Returns whether this change can be reverted by applying another plan.
+    ///
+    /// A node removal cannot be reverted, because the node must be restarted with an empty data
+    /// directory before it can rejoin. Dropping a keyspace cannot be reverted, because its data is
+    /// deleted.
     pub(crate) fn can_be_undone(&self) -> bool {
         matches!(
             self,

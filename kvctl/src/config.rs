@@ -40,11 +40,13 @@ pub(crate) struct Settings {
     /// all keyspaces.
     pub has_keyspace_flag: bool,
     pub format: Format,
-    /// The output format given on the command line, if any. Unlike this flag, a format from the
-    /// environment or the config file is ignored by commands that do not support it.
+    /// The output format given on the command line, if any. It is tracked separately because a
+    /// format from the environment or the config file is ignored by commands that do not support
+    /// it, whereas an explicit flag is not.
     pub format_flag: Option<Format>,
     pub timeout: Duration,
-    /// The timeout given on the command line. For a command that waits, it limits the total wait.
+    /// The value of `--timeout`, if given. For commands that wait for a condition, this is the
+    /// limit on the total wait time.
     pub wait_timeout: Option<Duration>,
     pub connect_timeout: Duration,
     pub stdout: StreamProperties,
@@ -52,9 +54,10 @@ pub(crate) struct Settings {
     pub ascii: bool,
     pub quiet: bool,
     pub verbose: bool,
-    /// Whether confirmation prompts have already been answered by a flag.
+    /// Whether confirmation prompts are skipped because the user passed `--yes` or `--confirm`.
     pub yes: bool,
-    /// The name of the active profile, if it is protected.
+    /// The name of the active profile if that profile is marked `protected` in the config file, or
+    /// `None` otherwise.
     pub protected: Option<String>,
     /// Whether prompting the user is impossible or disabled.
     pub unattended: bool,
@@ -76,8 +79,8 @@ pub(crate) struct StreamProperties {
     pub color: bool,
 }
 
-/// The message to print if a signal interrupts the command. It tells the user what is still running
-/// and how to resume or clean up.
+/// The message to print if a signal interrupts the command. The message tells the user which work
+/// is still running in the cluster and how to resume it or clean up.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct InterruptNotice {
     message: Arc<Mutex<Option<String>>>,
@@ -118,7 +121,7 @@ impl InterruptNotice {
     }
 }
 
-/// The config file. Unknown keys are ignored because kvtop reads the same file.
+/// The parsed config file. Unknown keys are ignored because the file is shared with kvtop.
 #[derive(Debug, Default, Deserialize)]
 struct ConfigFile {
     output: Option<String>,
@@ -233,7 +236,8 @@ impl Settings {
     }
 }
 
-/// Reads the config file. Returns its contents, its protected profiles and its directory.
+/// Reads the config file. Returns the parsed settings, the `protected` flag of each profile and the
+/// directory that contains the file.
 fn read_config_file(
     env: &impl Fn(&str) -> Option<String>,
 ) -> Result<(ConfigFile, ProfileProtections, Option<PathBuf>), Failure> {

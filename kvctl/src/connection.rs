@@ -1,7 +1,7 @@
-//! The connection to the cluster.
+//! Manages kvctl's connection to the cluster.
 //!
-//! The connection is established lazily, and every call has a deadline. If the connection is lost,
-//! a call fails over to another node once. Nodes that reject all requests, such as draining nodes,
+//! The connection is established lazily, and every RPC has a deadline. If the connection is lost,
+//! the RPC is retried once on another node. Nodes that reject all requests, such as draining nodes,
 //! are skipped.
 
 use crate::config::Settings;
@@ -28,10 +28,11 @@ const SEED_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Reply<T> = BoxFuture<'static, Result<T, Status>>;
 
-/// A function that starts one attempt of a call, given the client and the remaining time.
+/// A callback that starts one attempt of an RPC. Its arguments are the client to use and the time
+/// left until the deadline.
 type Attempt<'a, T> = &'a (dyn Fn(&Client, Duration) -> Reply<T> + Sync);
 
-/// The connection to one cluster.
+/// A lazily established connection to a cluster, with failover between nodes.
 pub(crate) struct Connection {
     settings: Settings,
     /// The cached member addresses, either loaded from disk or fetched by the current command.
@@ -45,19 +46,20 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct ConnectionState {
     link: Option<Link>,
-    /// The time and cause of the last failure to reach any node.
+    /// The time and cause of the most recent connection attempt in which no node could be reached.
     failed: Option<(Instant, ConnectFailure)>,
 }
 
-/// The reasons that a connection could not be established to any node.
+/// Details of a connection attempt that failed on every endpoint.
 #[derive(Clone, Debug, Default)]
 struct ConnectFailure {
     nodes: Unreachable,
-    /// The most severe reason for which a responding node failed the cluster ID check.
+    /// The reason why a reachable node failed the cluster ID check. If several nodes failed the
+    /// check, this is the most severe reason.
     rejection: Option<NodeRejection>,
 }
 
-/// The reason why a responding node was rejected.
+/// The reason why kvctl refused to use a node that it could reach.
 #[derive(Clone, Debug)]
 enum NodeRejection {
     /// The node does not belong to a cluster.
@@ -68,7 +70,7 @@ enum NodeRejection {
     WrongCluster(String),
 }
 
-/// A connected client and its connection number, which increases with each reconnection.
+/// A connected client and a generation number that is incremented on each reconnection.
 #[derive(Clone)]
 struct Link {
     client: Client,
@@ -80,7 +82,7 @@ struct Link {
 pub(crate) enum RetryPolicy {
     /// The call is idempotent and can be retried.
     Read,
-    /// The call carries a request ID that the cluster deduplicates, so it can be retried.
+    /// The call can be retried safely, because the cluster deduplicates it by request ID.
     Write,
     /// The call must not be sent twice.
     Once,
@@ -110,7 +112,6 @@ impl Connection {
         }
     }
 
-    /// Returns the settings that the connection uses.
     pub(crate) fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -230,7 +231,8 @@ impl Connection {
         Ok(view)
     }
 
-    /// Caches the member list for later commands, fetching it if the cached list is stale.
+    /// Updates the on-disk cache of member addresses that later kvctl invocations use as seeds.
+    /// Fetches the member list if the cached list is stale.
     pub(crate) async fn refresh_seed_cache(&self) {
         let fresh = |kept: &Seeds| kept.is_fresh(now_ms());
         let seen = self.seen.load(Ordering::Relaxed);
@@ -286,9 +288,9 @@ impl Connection {
         }
     }
 
-    /// Returns a connection to one of `candidates`, reconnecting if there is no connection or the
-    /// current one is `lost`. Concurrent calls that lose the same connection share a single
-    /// reconnection attempt and its result.
+    /// Returns the current connection, or connects to one of `candidates` if there is no connection
+    /// or the current connection is the one given in `lost`. Concurrent callers that lose the same
+    /// connection share a single reconnection attempt.
     async fn ensure_connected(
         &self,
         lost: Option<&Link>,
@@ -366,7 +368,8 @@ impl Connection {
     /// a cached address may now belong to a different cluster, and a profile may be restricted to
     /// one cluster.
     ///
-    /// The error text is a phrase that is appended to the node's address.
+    /// On failure, returns a short phrase that is displayed after the node's address, and the
+    /// reason for the rejection.
     async fn check_cluster(&self, client: &Client) -> Result<(), (String, NodeRejection)> {
         let given = self.settings.endpoints.iter().any(|e| e == client.endpoint());
         let kept = self.cached_seeds().filter(|_| !given);
@@ -407,7 +410,8 @@ impl NodeRejection {
 }
 
 impl ConnectFailure {
-    /// Builds the error, with the reason for each node and a suggested action.
+    /// Converts the connection failure into a user-facing error that lists why each endpoint failed
+    /// and suggests a fix.
     fn to_failure(&self) -> Failure {
         let reason = join_reasons(&self.nodes.tried);
         let elsewhere = "kvctl --endpoint HOST:PORT status";
@@ -492,14 +496,15 @@ fn send_view_request(client: &Client, budget: Duration, probe: bool) -> Reply<Cl
     client.call(GetClusterRequest { events_since: u64::MAX, ask: probe }, Some(budget)).boxed()
 }
 
-/// Returns the error for a reply that cannot be decoded. The node may have applied a write.
+/// Builds the error for a reply that could not be decoded. If the request was a write, the node may
+/// have applied it.
 fn decode_error_to_failure(status: &Status, action: &str, policy: RetryPolicy) -> Failure {
     let failure = Failure::from_status(status, action);
     if policy == RetryPolicy::Read { failure } else { failure.with_unknown_outcome() }
 }
 
-/// Returns a description of the rejection if `status` shows that the node is rejecting all
-/// requests, because it is uninitialized, draining or removed.
+/// If `status` indicates that the node rejects all requests because it is uninitialized, draining
+/// or removed, returns a description of that state.
 fn rejection_reason(status: &Status) -> Option<&'static str> {
     match proto::error::detail(status)?.code() {
         ErrorCode::Blank => Some(NO_CLUSTER),
@@ -510,9 +515,10 @@ fn rejection_reason(status: &Status) -> Option<&'static str> {
     }
 }
 
-/// Returns the reporting priority of a node's rejection, so that the reported error does not depend
-/// on which node was tried last. A draining node has the highest priority because it may soon
-/// recover, and an uninitialized node has the lowest.
+/// Ranks a node's reason for rejecting requests. When several nodes reject a request, the
+/// highest-ranked error is reported, regardless of the order in which the nodes were tried.
+///
+/// A draining node ranks highest because it may recover soon. An uninitialized node ranks lowest.
 fn rejection_priority(closed: &Status) -> u8 {
     match proto::error::detail(closed).map(|detail| detail.code()) {
         Some(ErrorCode::Draining) => 2,
@@ -534,7 +540,8 @@ fn may_have_taken_effect(status: &Status) -> bool {
     }
 }
 
-/// Suggests a fix for a TLS failure, based on which side rejected the other.
+/// Suggests a fix for a failed TLS handshake, depending on whether kvctl rejected the server's
+/// certificate or the server rejected kvctl's.
 fn suggest_tls_fix(reason: &str) -> &'static str {
     if reason.contains("does not use TLS") {
         "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \

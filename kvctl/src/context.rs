@@ -6,7 +6,7 @@ use bytes::Bytes;
 pub(crate) use proto::context::to_text;
 use std::io::ErrorKind;
 
-/// Parses the text form of a context.
+/// Parses a causal context from its text representation.
 pub(crate) fn from_text(text: &str) -> Result<Bytes, Failure> {
     proto::context::from_text(text).ok_or_else(|| {
         Failure::new(Exit::Conflict, "CONTEXT_INVALID", "invalid causal context")

@@ -1,8 +1,8 @@
-//! Detects values that may be components of a counter.
+//! Detects sibling values that may be contributions to a counter.
 //!
-//! An increment sums all of a key's integer values. Below protocol level 4, a counter is stored as
-//! plain integer siblings, which cannot be distinguished from siblings created by conflicting puts
-//! at those levels.
+//! The value of a counter is the sum of the key's integer siblings. Below protocol level 4, these
+//! siblings are stored as plain integers, so they cannot be distinguished from siblings created by
+//! conflicting puts.
 
 use proto::v1::Sibling;
 
@@ -11,7 +11,7 @@ pub(crate) fn may_be_counter_part(sibling: &Sibling) -> bool {
     !sibling.is_from_put && parse_integer(&sibling.value).is_some()
 }
 
-/// Parses a value as an integer. Like the server, this ignores surrounding whitespace.
+/// Parses a value as an integer, ignoring surrounding whitespace as the server does.
 pub(crate) fn parse_integer(value: &[u8]) -> Option<i64> {
     str::from_utf8(value).ok()?.trim().parse().ok()
 }

@@ -17,7 +17,7 @@ use tonic::Status;
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub exit: Exit,
-    /// The message parts, boxed to keep `Result` small.
+    /// The components of the error message, boxed to keep `Result` small.
     message: Box<FailureMessage>,
 }
 
@@ -27,7 +27,8 @@ struct FailureMessage {
     what: String,
     why: String,
     state: String,
-    /// Suggestions, one per line. Each is either a command to run or an instruction in prose.
+    /// Suggested next steps, one per line. Each is either a command to run or a plain-text
+    /// instruction.
     advice: String,
     outcome: Option<Outcome>,
     acks: u32,
@@ -45,7 +46,7 @@ pub(crate) struct ErrorDocument {
     error: ErrorJson,
 }
 
-/// An error code and its details.
+/// The JSON output for an error: its code and its details.
 #[derive(Debug, JsonSchema, Serialize)]
 struct ErrorJson {
     /// The error code, such as `QUORUM_UNMET`.
@@ -57,19 +58,19 @@ struct ErrorJson {
 /// The details of an error, without its code.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct FailureDetails {
-    /// A description of what happened.
+    /// A description of what failed.
     what: String,
     why: String,
-    /// The resulting state of the system.
+    /// The state in which the failure left the cluster or the data.
     state: String,
-    /// Suggested actions in prose, one per line.
+    /// Suggested next steps as plain-text instructions, one per line.
     help: String,
     /// Suggested commands that can be run without modification, one per line.
     #[serde(rename = "try")]
     tries: String,
-    /// The outcome of a write: `applied`, `mark_not_applied` or `unknown`.
+    /// The outcome of a write: `applied`, `not_applied` or `unknown`.
     outcome: Option<&'static str>,
-    /// The exit code.
+    /// The exit code of the kvctl process.
     exit: u8,
     /// Number of replicas that acknowledged the request. The `needed` field gives the required
     /// number.
@@ -163,20 +164,20 @@ impl Failure {
         failure
     }
 
-    /// Sets the cause.
+    /// Sets the text that explains the cause of the failure.
     pub(crate) fn why(mut self, why: impl Into<String>) -> Self {
         self.message.why = why.into();
         self
     }
 
-    /// Sets the description of the resulting state.
+    /// Sets the text that describes the state in which the failure left the cluster or the data.
     pub(crate) fn state(mut self, state: impl Into<String>) -> Self {
         self.message.state = state.into();
         self
     }
 
-    /// Sets the suggestions, one per line. Each is either a runnable command or an instruction in
-    /// prose.
+    /// Sets the suggested next steps, one per line. Each is either a runnable command or a
+    /// plain-text instruction.
     pub(crate) fn advice(mut self, advice: impl Into<String>) -> Self {
         self.message.advice = advice.into();
         self
@@ -211,7 +212,7 @@ impl Failure {
         self.message.outcome == Some(Outcome::Unknown)
     }
 
-    /// Returns the description and the cause on one line.
+    /// Formats the failure's description and cause as a single line.
     pub(crate) fn summary(&self) -> String {
         let FailureMessage { what, why, .. } = &*self.message;
         if why.is_empty() { what.clone() } else { format!("{what}: {why}") }
@@ -258,7 +259,7 @@ impl Failure {
         self.exit
     }
 
-    /// Splits the suggestions into prose and commands.
+    /// Splits the suggested next steps into plain-text instructions and runnable commands.
     fn split_advice(&self) -> (Vec<String>, Vec<String>) {
         let lines = self
             .message
@@ -307,7 +308,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Prints an argument parsing error from clap and returns the usage exit code.
+/// Prints a clap argument parsing error and returns the exit code for usage errors.
 pub(crate) fn report_usage_error(error: &clap::Error, json: bool) -> Exit {
     if !json {
         let _ = error.print();

@@ -110,9 +110,9 @@ impl Exit {
         }
     }
 
-    /// Returns the exit code for a command that processed several items. If every item failed with
-    /// the same code, returns that code. Any other combination that includes a failure returns
-    /// `Partial`.
+    /// Returns the overall exit code for a command that processed several items. If all items
+    /// failed with the same exit code, returns that code. If only some items failed, or they failed
+    /// with different codes, returns `Partial`.
     pub(crate) fn from_outcomes(done: u64, failed: &[Self]) -> Self {
         match failed {
             [] => Self::Ok,

@@ -1,4 +1,5 @@
-//! Groups the commands by topic in the top-level help, which clap would print as one long list.
+//! Groups the subcommands by topic in the top-level help. By default, clap would print them as one
+//! long list.
 
 use crate::args::Cli;
 use crate::output::table::wrap_text;
@@ -17,8 +18,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Other", &["bench", "schema", "completions", "man", "version", "help"]),
 ];
 
-/// Minimum width of the command list, in columns. On a narrower terminal, the terminal wraps the
-/// lines itself.
+/// Minimum width, in columns, to which the list of commands in the help is wrapped. Lines may
+/// overflow a narrower terminal.
 const MIN_WIDTH: usize = 40;
 
 /// Maximum width of the command list, in columns. This width is also used when stdout is not a

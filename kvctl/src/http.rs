@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// An error description, phrased so that it can be appended to the node's address.
+/// A short error description that is displayed after the node's address.
 type ErrorText = String;
 
 /// Settings for opening HTTP/1.1 connections.
@@ -27,13 +27,13 @@ pub(crate) struct HttpDialer {
     timeout: Duration,
 }
 
-/// A connection to one node.
+/// A persistent HTTP/1.1 connection to one node.
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
     address: String,
 }
 
-/// A complete HTTP response.
+/// An HTTP response whose body has been read into memory.
 pub(crate) struct HttpResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,

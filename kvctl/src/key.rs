@@ -12,11 +12,11 @@ use std::ffi::OsString;
 use std::fmt::Write;
 use std::os::unix::ffi::OsStringExt;
 
-/// Maximum length of a file name derived from a key, in bytes. The limit leaves room for a suffix
-/// on all common file systems.
+/// Maximum length, in bytes, of a file name derived from a key. The limit is low enough that the
+/// name is valid on all common file systems even with a suffix appended.
 const FILE_NAME_BYTES_MAX: usize = 200;
 
-/// Parses and validates a command's single key.
+/// Parses and validates the key argument of a command that takes exactly one key.
 pub(crate) fn parse_one(arg: KeyArg) -> Result<Bytes, Failure> {
     let many = KeyArgs {
         keys: arg.key.into_iter().collect(),
@@ -29,7 +29,7 @@ pub(crate) fn parse_one(arg: KeyArg) -> Result<Bytes, Failure> {
     }
 }
 
-/// Parses and validates a command's keys.
+/// Parses and validates the key arguments of a command that takes multiple keys.
 pub(crate) fn parse_many(arg: KeyArgs) -> Result<Vec<Bytes>, Failure> {
     let literal = arg.keys.into_iter().map(|key| Ok(key.into_vec()));
     let base64 = arg.key_b64.iter().map(|text| from_base64(text));
@@ -73,7 +73,7 @@ pub(crate) fn to_display_string(key: &[u8]) -> String {
     output
 }
 
-/// Formats a key as a command-line argument that passes through a shell unchanged.
+/// Formats a key as a command-line argument, quoted or encoded as needed for use in a shell.
 pub(crate) fn to_shell_argument(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.starts_with('-') && !text.chars().any(char::is_control) => quoted(text),

@@ -7,7 +7,8 @@ use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceView, Mode};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// Builds a keyspace definition from flags. R and W default to a majority of N.
+/// Builds a keyspace definition from command-line flags. The read and write quorums default to a
+/// majority of the replicas.
 pub(crate) fn keyspace_from_options(
     name: &str,
     policy: &KeyspaceOptions,
@@ -52,7 +53,7 @@ pub(crate) fn conflicts_name(conflicts: Conflicts) -> &'static str {
     }
 }
 
-/// Returns the display name of a mode.
+/// Returns the display name of a quorum mode.
 pub(crate) fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Sloppy => "sloppy",
@@ -62,7 +63,7 @@ pub(crate) fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// Parses a mode name.
+/// Parses the name of a quorum mode.
 pub(crate) fn mode_from_name(name: &str) -> Result<Mode, Failure> {
     match name {
         "sloppy" => Ok(Mode::Sloppy),
@@ -84,7 +85,7 @@ pub(crate) fn compression_name(compression: Compression) -> &'static str {
     }
 }
 
-/// A keyspace in JSON output. The partition statistics are null for a newly created keyspace.
+/// The JSON output for a keyspace. The partition statistics are null for a newly created keyspace.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct KeyspaceJson {
     pub name: String,
@@ -99,7 +100,7 @@ pub(crate) struct KeyspaceJson {
     ttl_ms: String,
     /// The maximum TTL in milliseconds, where 0 means no limit.
     ttl_max_ms: String,
-    /// The delimiter that ends the key group prefix of a key.
+    /// The delimiter that separates a key's group prefix from the rest of the key.
     group_by: Option<String>,
     partitions: Option<u32>,
     gets_fail: Option<u32>,
@@ -111,7 +112,7 @@ pub(crate) struct KeyspaceJson {
 }
 
 impl KeyspaceJson {
-    /// Converts a keyspace from the cluster view.
+    /// Builds the JSON output for a keyspace from its entry in the cluster view.
     pub(crate) fn from_view(view: &KeyspaceView) -> Self {
         Self {
             partitions: Some(view.partitions),
@@ -124,7 +125,7 @@ impl KeyspaceJson {
         }
     }
 
-    /// Converts a keyspace for which only the settings are known.
+    /// Builds the JSON output for a keyspace from its settings alone, without partition statistics.
     pub(crate) fn from_settings(keyspace: &Keyspace) -> Self {
         Self {
             name: keyspace.name.clone(),

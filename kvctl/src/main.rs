@@ -1,5 +1,5 @@
-//! `kvctl`, the scriptable command-line client for kvd. It parses the arguments, runs one command
-//! and exits with that command's code.
+//! `kvctl`, the scriptable command-line client for kvd. The entry point parses the arguments, runs
+//! one subcommand and exits with the subcommand's exit code.
 
 mod advice;
 mod args;
@@ -34,8 +34,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Time allowed for a command to stop after a signal. The limit is needed because the command may
-/// be blocked writing to a pipe that has no active reader.
+/// Grace period for a command to stop after SIGINT or SIGTERM. A time limit is needed because the
+/// command may be blocked writing to a full pipe.
 const STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn main() -> ExitCode {
@@ -95,7 +95,8 @@ fn run(
     })
 }
 
-/// Prints help and version output to stdout, and reports any other clap result as a usage error.
+/// Handles an error from clap. Help and version requests are printed to stdout, and all other
+/// errors are reported as usage errors.
 fn handle_clap_error(error: &clap::Error) -> Exit {
     if error.use_stderr() {
         return error::report_usage_error(error, output::is_json_requested());

@@ -1,7 +1,8 @@
-//! The plan document, which is used for JSON output, plan files and display.
+//! The representation of a cluster change plan that kvctl displays, prints as JSON and saves to
+//! plan files.
 //!
-//! Servers do not store plans. To apply a plan, kvctl sends its changes together with a digest of
-//! their expected effects.
+//! Servers do not store plans. To apply a plan, kvctl sends the plan's changes together with a
+//! digest of their expected effects.
 
 use crate::change::Change;
 use crate::error::Failure;
@@ -18,11 +19,11 @@ use std::path::Path;
 /// The schema name of plan files and of printed plans.
 pub(crate) const SCHEMA: &str = "kvctl.plan/v1";
 
-/// A plan for changing the cluster. A plan file contains the plan in the same envelope that `-o
-/// json` prints.
+/// A plan for changing the cluster. Plan files use the same JSON format as the `-o json` output.
 #[derive(Clone, Debug, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// The operation ID, which is always null because only an applied plan has an operation.
+    /// The operation ID. Always null, because an operation is created only when the plan is
+    /// applied.
     pub op: Option<String>,
     pub digest: String,
     pub base: BaseLayout,
@@ -54,14 +55,15 @@ pub(crate) struct Plan {
     pub fullest_ratio_next: f64,
     pub warnings: Vec<String>,
     pub losses: Vec<Loss>,
-    /// Safety checks that must be overridden with --force.
+    /// Names of the failed safety checks. Each must be overridden with --force before the plan can
+    /// be applied.
     pub forces: Vec<String>,
     #[serde(with = "text")]
     #[schemars(with = "String")]
     pub transitions: u64,
 }
 
-/// The layout on which a plan is based.
+/// The cluster layout against which a plan was computed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct BaseLayout {
     pub id: String,
@@ -91,7 +93,7 @@ pub(crate) struct Node {
     pub disk_ratio_after: Option<f64>,
 }
 
-/// The data that is lost with a dead node.
+/// The data loss that results from removing a dead node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Loss {
     pub node: String,
@@ -102,7 +104,7 @@ pub(crate) struct Loss {
     pub thin: u32,
 }
 
-/// The parts of a plan file's envelope that are needed to load it.
+/// The subset of a plan file's top-level fields that is needed to load the plan.
 #[derive(Debug, Deserialize)]
 struct PlanFile {
     schema: String,
@@ -116,7 +118,7 @@ struct ClusterIdentity {
     id: String,
 }
 
-/// A plan loaded from a file, and the cluster that it belongs to.
+/// A plan loaded from a file, together with the identity of the cluster for which it was created.
 #[derive(Debug)]
 pub(crate) struct SavedPlan {
     pub plan: Plan,
@@ -125,7 +127,7 @@ pub(crate) struct SavedPlan {
 }
 
 impl Plan {
-    /// Converts a plan received from the cluster.
+    /// Converts a plan from its protobuf representation.
     pub(crate) fn from_wire(plan: &v1::Plan) -> Result<Self, Failure> {
         let changes: Option<Vec<Change>> = plan.changes.iter().map(Change::from_wire).collect();
         let Some(changes) = changes else {
@@ -334,7 +336,8 @@ impl Loss {
     }
 }
 
-/// Serializes totals as JSON strings, because some readers cannot represent integers above 2^53.
+/// Serde helpers that encode 64-bit totals as JSON strings, because some JSON parsers cannot
+/// represent integers above 2^53.
 mod text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 

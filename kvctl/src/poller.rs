@@ -6,12 +6,13 @@ use crate::exit::Exit;
 use crate::output::print_note;
 use std::time::{Duration, Instant};
 
-/// The initial pause between polls. It is short because many operations finish immediately.
+/// The initial delay between polls. The delay is short because many operations finish almost
+/// immediately.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of consecutive failed polls to tolerate once the cluster has been reachable. Each
-/// failed poll has already tried every known node.
+/// Maximum number of consecutive failed polls to tolerate after the cluster has been reached at
+/// least once. A poll fails only after every known node has been tried.
 const FAILURES_MAX: u32 = 5;
 
 /// The deadline, backoff and failure count of a polling loop.
@@ -61,12 +62,15 @@ impl Poller {
         true
     }
 
-    /// Handles the result of one poll. Returns the value on success, or `None` after a transient
-    /// failure, in which case the connection switches to another node. Returns an error after a
-    /// permanent failure or too many consecutive transient failures.
+    /// Handles the result of one poll.
     ///
-    /// While waiting for a cluster to start, also prints the cause of each new failure, because the
-    /// address may be wrong.
+    /// - On success, returns the value.
+    /// - On a transient failure, switches the connection to another node and returns `None`.
+    /// - On a permanent failure, or after too many consecutive transient failures, returns an
+    ///   error.
+    ///
+    /// While waiting for a cluster to start, also prints the cause of each new failure so that the
+    /// user can spot a wrong address.
     pub(crate) async fn handle_poll_result<T>(
         &mut self,
         connection: &Connection,
@@ -100,9 +104,10 @@ impl Poller {
     }
 }
 
-/// Returns whether a failed poll may succeed if it is retried, possibly on another node. Transient
-/// failures include an unknown operation, which the node may not have learned of yet, and a
-/// response from a node that has been removed from the cluster.
+/// Returns whether a failed poll may succeed if it is retried, possibly on another node.
+///
+/// An unknown-operation error is transient, because the node may not have learned of the operation
+/// yet. An error from a node that has been removed from the cluster is also transient.
 fn is_transient(failure: &Failure) -> bool {
     matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
         || matches!(failure.code(), "OP_UNKNOWN" | "REMOVED")

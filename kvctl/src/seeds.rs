@@ -8,8 +8,7 @@ use proto::v1::ClusterView;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// Time for which cached member addresses are used without a refresh, in milliseconds. Membership
-/// rarely changes.
+/// How long cached member addresses remain valid without a refresh, in milliseconds.
 const FRESH_MS: u64 = 60_000;
 
 /// The cached member addresses for one set of endpoints, and the ID of their cluster.
@@ -21,8 +20,8 @@ pub(crate) struct Seeds {
 }
 
 impl Seeds {
-    /// Extracts the member addresses from a cluster view. Returns `None` if the node does not
-    /// belong to a cluster yet.
+    /// Extracts the member addresses from a cluster view. Returns `None` if the view came from a
+    /// node that does not belong to a cluster yet.
     pub(crate) fn from_view(view: &ClusterView) -> Option<Self> {
         let addresses: Vec<String> = view.nodes.iter().map(|node| node.address.clone()).collect();
         (!view.id.is_empty() && !addresses.is_empty()).then(|| Self {
@@ -48,7 +47,7 @@ impl Seeds {
         }
     }
 
-    /// Returns whether the entry is recent enough not to need a refresh.
+    /// Returns whether the cached addresses are recent enough to be used without a refresh.
     pub(crate) fn is_fresh(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) < FRESH_MS
     }

@@ -9,8 +9,8 @@ const CHUNK_BYTES: usize = 256 * 1024;
 
 const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
 
-/// A text stream decoded to UTF-8, with a flag that indicates whether decoding preserves the
-/// source's length.
+/// A text stream decoded to UTF-8, and whether the decoded text has the same length in bytes as the
+/// input.
 pub(crate) struct DecodedText {
     pub(crate) reader: Box<dyn BufRead + Send>,
     pub(crate) has_source_length: bool,
@@ -107,7 +107,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A reader that returns a few bytes at a time, like a pipe.
+    /// A test reader that returns only a few bytes per `read` call, to simulate short reads from a
+    /// pipe.
     struct ShortReads(Cursor<Vec<u8>>, usize);
 
     impl Read for ShortReads {

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The keyspace that every cluster has.
+/// Name of the default keyspace, which exists in every cluster.
 const DEFAULT: &str = "default";
 
 /// The replication factor for a keyspace that does not specify one.
@@ -30,8 +30,8 @@ pub(crate) struct Topology {
     keyspaces: Option<Vec<DeclaredKeyspace>>,
 }
 
-/// A declared node. An omitted zone or weight is left unchanged, or takes the default for a new
-/// node.
+/// A node entry in the topology file. If the zone or weight is omitted, an existing node keeps its
+/// current value and a new node gets the default.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DeclaredNode {
@@ -41,8 +41,8 @@ struct DeclaredNode {
     weight: Option<u32>,
 }
 
-/// A declared keyspace. An omitted setting is left unchanged, or takes the default for a new
-/// keyspace.
+/// A keyspace entry in the topology file. If a setting is omitted, an existing keyspace keeps its
+/// current value and a new keyspace gets the default.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DeclaredKeyspace {
@@ -53,8 +53,8 @@ struct DeclaredKeyspace {
     mode: Option<String>,
 }
 
-/// One difference between the cluster and the declared topology, with a description and the change
-/// that eliminates the difference.
+/// One difference between the cluster and the topology file. Holds a description of the difference
+/// and the cluster change that resolves it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Difference {
     pub change: Change,
@@ -89,8 +89,8 @@ impl Topology {
         Ok(topology)
     }
 
-    /// Returns the changes needed to make the cluster match the declaration: additions,
-    /// modifications and removals.
+    /// Returns the additions, modifications and removals needed to make the cluster match the
+    /// topology file.
     pub(crate) fn diff(&self, layout: &LayoutView) -> Vec<Difference> {
         let mut found = Vec::new();
         if let Some(nodes) = &self.nodes {

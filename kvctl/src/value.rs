@@ -18,8 +18,9 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use tokio::io::AsyncReadExt;
 
-/// Maximum size of a value that kvctl can send, which leaves room for the other fields of the
-/// request. The keyspace's own limit is enforced by the server.
+/// Maximum size, in bytes, of a value that kvctl can send. This is the gRPC message size limit
+/// minus an allowance for the other request fields. The server separately enforces the keyspace's
+/// value size limit.
 pub(crate) const SENDABLE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64 * 1024;
 
 /// Reads the value for a put from the argument, a file, an encoded flag or stdin. Fails if more
@@ -105,7 +106,7 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
         .is_ok_and(|text| !text.chars().any(|c| c.is_control() && !"\n\t\r".contains(c)))
 }
 
-/// Returns the first characters of a text value on one line, or an empty string for a binary value.
+/// Returns a short single-line preview of a text value, or an empty string if the value is binary.
 pub(crate) fn format_preview(bytes: &[u8]) -> String {
     const SHOWN: usize = 40;
     if !is_text(bytes) {
@@ -120,7 +121,8 @@ pub(crate) fn format_preview(bytes: &[u8]) -> String {
     shown
 }
 
-/// Writes a user-specified file. The write is atomic unless the path is a link, pipe or device.
+/// Writes `bytes` to a user-specified path. The file is replaced atomically unless the path is a
+/// link, pipe or device.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     proto::file::write(path, bytes, 0o666).map_err(|error| Failure::file(path, &error))
 }
@@ -149,9 +151,9 @@ async fn read_stdin(is_explicit: bool) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-/// Returns the reason that stdin should not be used as the value, or `None` if it is usable. Stdin
-/// is rejected if it is a terminal, the null device, or a partially read file. A pipe is always
-/// accepted, because kvctl cannot tell what it was intended for.
+/// Checks whether a value can be read from stdin, and returns the reason if it cannot. Stdin is
+/// rejected if it is a terminal, the null device or a partially read file. A pipe is always
+/// accepted, because kvctl cannot tell whether its contents were meant for another command.
 fn stdin_rejection_reason() -> Option<&'static str> {
     if io::stdin().is_terminal() {
         return Some("standard input is a terminal");

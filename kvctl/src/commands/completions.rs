@@ -21,8 +21,8 @@ use std::time::Duration;
 /// Environment variable that the completion script sets to the shell's name.
 const COMPLETE_ENV_VAR: &str = "KVCTL_COMPLETE";
 
-/// Timeout for fetching completion candidates from the cluster. It is short so that completion does
-/// not delay typing.
+/// Timeout for fetching shell completion candidates from the cluster. The timeout is short to keep
+/// tab completion responsive.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Prints the completion script.
@@ -100,8 +100,8 @@ fn read_profile_names() -> Vec<String> {
     read().unwrap_or_default()
 }
 
-/// Fetches the cluster view, using the connection flags on the partial command line, and extracts
-/// names from it. Returns an empty list on any error.
+/// Fetches the cluster view and calls `names` to extract completion candidates from it. Connects
+/// using the flags on the command line that is being completed. Returns an empty list on any error.
 fn fetch_names(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
     let view = || {
         let words: Vec<String> =

@@ -36,7 +36,7 @@ use topology::{init, keyspaces, members, ops, plan, quorum};
 
 type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
 
-/// Runs one command.
+/// Runs a parsed kvctl subcommand and returns its exit code.
 pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Failure> {
     let supported = supported_formats(&command);
     if let Some(requested) = settings.format_flag {
@@ -51,8 +51,8 @@ pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Fa
     done
 }
 
-/// Returns the output formats that a command supports. `table` also covers output without columns,
-/// such as a value or no output at all.
+/// Returns the output formats that a command supports. Commands with non-tabular output, such as a
+/// raw value or no output, count as supporting the `table` format.
 fn supported_formats(command: &Command) -> &'static [Format] {
     use Format::{Json, Jsonl, Name, Raw, Svg, Table, Tsv, Wide};
     match command {
@@ -101,8 +101,9 @@ fn check_format_supported(requested: Format, supported: &[Format]) -> Result<(),
     Err(Failure::usage(message).why(format!("supported formats: {}", supported.join(", "))))
 }
 
-/// Falls back to `table` if the command does not support the configured format. A JSON format is
-/// kept, because it still applies to errors.
+/// Switches the output format to `table` if the command does not support the configured format.
+/// JSON formats are left unchanged, because errors are printed as JSON even when the command has no
+/// JSON output.
 fn fall_back_to_supported_format(supported: &[Format], settings: Settings) -> Settings {
     let keeps = supported.contains(&settings.format) || settings.format.is_json();
     Settings { format: if keeps { settings.format } else { Format::Table }, ..settings }
@@ -124,8 +125,8 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
     }
 }
 
-/// Returns the future that runs `command`. Each command's future is boxed so that they are not all
-/// inlined into one huge state machine.
+/// Returns the future that runs `command`. Each command's future is boxed to keep the dispatcher's
+/// async state machine small.
 fn dispatch<'a>(
     settings: &'a Settings,
     connection: &'a Connection,

@@ -20,7 +20,8 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde_json::json;
 
-/// Commands that change the cluster. They print either the plan or the resulting operation.
+/// Commands that change the cluster. Their JSON output is either a change plan or the admin
+/// operation that applies the plan.
 const CHANGE_COMMANDS: [&str; 9] = [
     "nodes add",
     "nodes remove",
@@ -33,20 +34,20 @@ const CHANGE_COMMANDS: [&str; 9] = [
     "plan apply",
 ];
 
-/// Commands that print one operation.
+/// Commands whose JSON output is a single admin operation.
 const OP_COMMANDS: [&str; 5] = ["ops show", "ops wait", "ops pause", "ops resume", "ops throttle"];
 
 const HINT_COMMANDS: [&str; 5] =
     ["hints list", "hints pause", "hints resume", "hints replay", "hints drop"];
 
-/// One JSON document type and the commands that print it.
+/// A type of JSON document that kvctl prints, together with the commands that print it.
 struct DocumentType {
     name: &'static str,
     commands: Vec<&'static str>,
     describe: fn(&mut SchemaGenerator) -> Schema,
 }
 
-/// An entry in the list of schemas.
+/// One entry in the list of schemas printed by `kvctl schema`.
 #[derive(Debug, JsonSchema, Serialize)]
 struct SchemaEntry {
     schema: &'static str,
@@ -128,7 +129,8 @@ fn describe_document<T: JsonSchema>(name: &'static str, commands: &[&'static str
     DocumentType { name, commands: commands.to_vec(), describe: T::json_schema }
 }
 
-/// Describes a document that is wrapped in the standard cluster envelope.
+/// Creates the `DocumentType` for JSON output that consists of a `T` wrapped in the common envelope
+/// of cluster metadata.
 fn describe_enveloped_document<T: JsonSchema>(
     name: &'static str,
     commands: &[&'static str],

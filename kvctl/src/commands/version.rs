@@ -17,7 +17,7 @@ pub(super) struct Version {
     /// The kvd version of the node that responded, or null if none did.
     kvd: Option<String>,
     node: Option<String>,
-    /// The protocol level that the cluster uses, or null if no node reported one.
+    /// The peer protocol version in use by the cluster, or null if no node reported it.
     protocol_level: Option<u32>,
 }
 

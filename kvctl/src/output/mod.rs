@@ -19,7 +19,8 @@ use serde::Serialize;
 use std::io::{self, ErrorKind, Write};
 use table::{Table, wrap_text};
 
-/// The JSON envelope around every result that describes a cluster.
+/// The top-level JSON object that wraps a command's result with its schema name and cluster
+/// metadata.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Envelope<T> {
     pub schema: &'static str,
@@ -66,7 +67,7 @@ impl<T> Envelope<T> {
     }
 }
 
-/// A command's result in all of its output formats.
+/// The result of a command, with the data needed to render it in any output format.
 pub(crate) struct CommandResult<'a, T> {
     pub envelope: &'a Envelope<T>,
     /// Text printed above the table in human-readable output.
@@ -127,8 +128,8 @@ fn render(
     })
 }
 
-/// Wraps lines at word boundaries to fit the terminal. Indented lines are left unchanged because
-/// they contain diagrams or commands that the user may copy.
+/// Word-wraps `text` to a width of `columns`. Indented lines are not wrapped, because they contain
+/// diagrams or commands that the user may copy.
 fn wrap_heading(text: &str, columns: usize) -> String {
     let stays = |line: &str| line.starts_with(' ') || screen::display_width(line) <= columns;
     let line = |line: &str| match stays(line) {
@@ -160,8 +161,8 @@ pub(crate) fn print_json(settings: &Settings, value: ErasedValue<'_>) -> Result<
     write(text.as_bytes())
 }
 
-/// Writes to stdout. All output goes through this function, so that a broken pipe ends the command
-/// quietly.
+/// Writes bytes to stdout. All output must use this function, so that a broken pipe terminates the
+/// command without an error message.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {

@@ -1,5 +1,5 @@
-//! Displays the progress of a bulk command, as a progress bar on a terminal and as timestamped
-//! lines otherwise.
+//! Displays the progress of a bulk command. Draws a progress bar if the output is a terminal, and
+//! otherwise prints timestamped lines.
 
 use crate::config::Settings;
 use crate::time::{format_time_of_day, now_ms};
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 /// Maximum interval between progress lines.
 const LINE_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Increase in progress, in percentage points, that triggers a progress line before the maximum
-/// interval has elapsed.
+/// Amount of progress, in percentage points, after which a new progress line is printed without
+/// waiting for `LINE_INTERVAL_MAX`.
 const LINE_PERCENT_STEP: u64 = 5;
 const LINE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -26,7 +26,8 @@ pub(crate) struct ProgressTotals {
     pub failed: u64,
     /// Total size of the values in bytes.
     pub bytes: u64,
-    /// Bytes consumed from the source, in the same unit as the progress total.
+    /// Number of input bytes consumed so far. Compared with the total input size to compute the
+    /// percentage completed.
     pub source_bytes: u64,
 }
 
@@ -51,7 +52,8 @@ impl LineThrottle {
         Self { last_line: Instant::now(), last_percent: 0 }
     }
 
-    /// Returns whether a line should be printed now, and if so records it as printed.
+    /// Returns whether the next progress line is due. If it is, the throttle assumes that the
+    /// caller prints the line and resets its baseline.
     pub(crate) fn should_print(&mut self, percent: u64) -> bool {
         let waited = self.last_line.elapsed();
         let further = percent >= self.last_percent + LINE_PERCENT_STEP;
@@ -88,7 +90,7 @@ impl Progress {
         }
     }
 
-    /// Shows the current totals.
+    /// Updates the progress display with the totals in `tally`.
     pub(crate) fn show(&mut self, tally: &ProgressTotals) {
         match &self.mode {
             ProgressMode::Bar(bar) => {

@@ -3,10 +3,10 @@
 use std::fmt::Write;
 use unicode_width::UnicodeWidthChar;
 
-/// The region of the terminal that was last drawn.
+/// Tracks the terminal rows used by the last frame, so that the next frame can overwrite them.
 #[derive(Debug, Default)]
 pub(crate) struct Screen {
-    /// Number of rows above the cursor that were drawn.
+    /// Number of terminal rows occupied by the last frame, counted upwards from the cursor.
     rows: usize,
 }
 

@@ -8,8 +8,8 @@ use unicode_width::UnicodeWidthStr;
 /// Number of spaces between columns.
 const GAP: usize = 2;
 
-/// Preferred minimum width of a wrapped column. If the table does not fit with columns wrapped to
-/// this width, optional columns are dropped.
+/// Preferred minimum width of a column whose text is word-wrapped. Optional columns are hidden
+/// before any column is made narrower than this width.
 const WRAP_WIDTH: usize = 32;
 
 /// Absolute minimum width of a wrapped column, used when all optional columns have already been
@@ -33,7 +33,7 @@ struct Column {
     wide: bool,
 }
 
-/// One field of a row.
+/// One cell of a table row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cell {
     text: String,
@@ -83,7 +83,7 @@ impl Cell {
         }
     }
 
-    /// Appends a comma and more text to the cell.
+    /// Appends `more` to the cell's text, separated by a comma.
     pub(crate) fn append(self, more: &str) -> Self {
         self.map_text(|text| format!("{text}, {more}"))
     }
@@ -93,7 +93,7 @@ impl Cell {
         Self { tone, ..self }
     }
 
-    /// Prepends a name to the cell's text.
+    /// Prepends `name` to the cell's text.
     pub(crate) fn prefixed_with(self, name: &str) -> Self {
         self.map_text(|text| format!("{name} {text}"))
     }
@@ -107,7 +107,7 @@ impl<T: Into<String>> From<T> for Cell {
 
 impl Table {
     /// Creates an empty table with the given column titles. A title that starts with `+` marks a
-    /// wide column, which the default output format omits.
+    /// column that is shown only in the wide output format.
     pub(crate) fn new(titles: &[&'static str]) -> Self {
         let columns = titles.iter().map(|title| match title.strip_prefix('+') {
             Some(title) => Column { title: title.into(), tsv_name: None, wide: true },
@@ -146,7 +146,8 @@ impl Table {
         }
     }
 
-    /// Renders the table for display. It is fitted to the terminal width unless `wide` is set.
+    /// Renders the table as human-readable text. Unless `wide` is true, the table is fitted to the
+    /// width of the terminal.
     pub(crate) fn render(&self, wide: bool, on: StreamProperties) -> String {
         match on.columns {
             Some(columns) if !wide => self.render_fitted(columns, on.color),
@@ -185,7 +186,8 @@ impl Table {
         }
     }
 
-    /// Returns the column widths that fit the available width, or `None` if the columns cannot fit.
+    /// Computes column widths that fit within the available width. Returns `None` if the table
+    /// cannot be made narrow enough.
     fn fit_column_widths(
         &self,
         shown: &[usize],
@@ -204,7 +206,7 @@ impl Table {
         Some(widths)
     }
 
-    /// Returns the unwrapped width of a column.
+    /// Returns the width that column `at` needs to display its text without wrapping.
     fn column_width(&self, at: usize) -> usize {
         self.column_texts(at).map(UnicodeWidthStr::width).max().unwrap_or(0)
     }
@@ -253,7 +255,7 @@ impl Table {
     }
 }
 
-/// Renders a row, using as many lines as its tallest cell needs.
+/// Renders one table row. The row spans multiple lines if any of its cells is wrapped.
 fn render_row<'a>(
     cells: impl Iterator<Item = (&'a str, &'a str)>,
     widths: &[usize],

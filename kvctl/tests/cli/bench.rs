@@ -1,4 +1,4 @@
-//! Tests that `run_bench` counts its requests and deletes the keys that it writes.
+//! Tests that `kvctl bench` counts its requests and deletes the keys that it writes.
 
 use crate::stub::*;
 use serde_json::Value;

@@ -1,7 +1,7 @@
-//! Black-box tests of `build_kvctl_command`, which check its exit codes, stdout and stderr.
+//! Black-box tests that run the `kvctl` binary and check its exit code, stdout and stderr.
 //!
 //! Commands that need a cluster run against an in-process stub node. The stub keeps values in
-//! memory and uses a counter to distinguish siblings.
+//! memory and uses a write counter to distinguish siblings.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test reports its location")]
 

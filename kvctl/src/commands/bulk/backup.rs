@@ -26,7 +26,7 @@ use std::path::Path;
 
 pub(crate) use verify::VerifyReport;
 
-/// A backup in JSON output.
+/// The JSON summary of a backup, as printed by the `backup` subcommands.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct BackupJson {
     /// The backup's name, which is also the name of its directory.

@@ -43,10 +43,10 @@ use std::time::{Duration, Instant};
 use transport::RequestOptions;
 use workload::Workload;
 
-/// Maximum total size of the values that all clients have in flight.
+/// Maximum total size, in bytes, of the values in in-flight requests, across all benchmark clients.
 const IN_FLIGHT_BYTES_MAX: u64 = 1 << 30;
 
-/// Fraction of each node's free disk space that a run must leave unused.
+/// Fraction of each node's free disk space that a benchmark must leave unused.
 const DISK_RESERVE_RATIO: f64 = 0.5;
 
 /// Interval between progress updates.
@@ -96,7 +96,8 @@ pub(crate) async fn run(
     Ok(measured.exit_code(&keyspace, &run.options))
 }
 
-/// Loads the keys, runs the workload and, if requested, verifies all keys.
+/// Writes the initial keys, runs the benchmark workload and, if requested, verifies the value of
+/// every key.
 async fn run_benchmark(
     settings: &Settings,
     args: &args::BenchArgs,
@@ -154,8 +155,8 @@ async fn run_benchmark(
     })
 }
 
-/// Verifies all keys by reading each one after the run. A key with an unexpected value is read
-/// again, because a write may still be propagating.
+/// Reads every key after the benchmark and checks its value. A key with an unexpected value is read
+/// again, because a write may still be propagating to its replicas.
 async fn verify_all_keys(
     settings: &Settings,
     run: &Arc<BenchRun>,
@@ -295,7 +296,8 @@ fn select_target_nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeV
     }
 }
 
-/// Rejects options that exceed the limits of the cluster or of this machine.
+/// Returns an error if the benchmark options exceed the limits of the cluster or of the local
+/// machine.
 fn check_limits(
     args: &args::BenchArgs,
     view: &ClusterView,

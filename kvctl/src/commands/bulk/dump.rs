@@ -32,8 +32,8 @@ struct Dumper<'a> {
     args: &'a DumpArgs,
     prefix: Bytes,
     tally: ProgressTotals,
-    /// Number of values with a TTL that were written as files. Their expiry is lost, because a file
-    /// cannot record it.
+    /// Number of values with a TTL that were exported as individual files. The file output format
+    /// does not preserve expiry times.
     expiring_files: u64,
 }
 
@@ -87,8 +87,8 @@ impl Dumper<'_> {
         }
     }
 
-    /// Writes one page of keys to the output. If a key fails, the error is printed and the dump
-    /// continues, because a partial dump is better than none.
+    /// Writes one page of scan results to the output. If a key cannot be exported, prints the error
+    /// and continues with the remaining keys.
     fn emit_page(&mut self, items: &[ScanItem]) -> Result<(), Failure> {
         let mut text = String::new();
         for item in items.iter().filter(|item| !item.siblings.is_empty()) {
@@ -148,7 +148,8 @@ impl Dumper<'_> {
         Ok(())
     }
 
-    /// Returns the format given with `-o`. A configured default format does not affect dumps.
+    /// Returns the output format specified with `-o` on the command line. Dumps ignore the
+    /// configured default format.
     fn explicit_format(&self) -> Option<Format> {
         self.settings.format_flag.filter(|_| self.args.tree.is_none() && !self.args.hash)
     }

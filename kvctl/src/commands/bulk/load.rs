@@ -1,4 +1,4 @@
-//! `load_item`: imports values from JSON, a table or a directory tree.
+//! `load`: imports values from JSON, a table or a directory tree.
 
 mod batcher;
 mod expiry;
@@ -46,26 +46,27 @@ pub(crate) use source::{Items, Source};
 /// the budget is exhausted.
 const BUDGET_KIB: u32 = 256 * 1024;
 
-/// Maximum number of items read ahead of the loader.
+/// Maximum number of items that the reader thread buffers for the loader.
 const READ_AHEAD_MAX: usize = 1024;
 
 /// Maximum number of concurrent unbatched requests.
 const UNBATCHED_MAX: usize = 64;
 
-/// Maximum number of items that may be queued behind an earlier item with the same key. Reading
-/// pauses at this limit.
+/// Maximum number of items that may be queued while waiting for an earlier write to the same key.
+/// Reading from the source pauses when this limit is reached.
 const WAITING_MAX: usize = 1024;
 
-/// Maximum number of attempts to store a key that other clients are writing concurrently.
+/// Maximum number of attempts to write a key when the write conflicts with concurrent writes from
+/// other clients.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Maximum number of unknown field names that a load warns about.
+/// Maximum number of distinct unknown JSON fields for which `kvctl load` prints a warning.
 const UNKNOWN_FIELDS_MAX: usize = 16;
 
-/// An item and its permit from the memory budget.
+/// An item to load, paired with the semaphore permit that accounts for its memory use.
 type BudgetedItem = (LoadItem, OwnedSemaphorePermit);
 
-/// A key that failed to load, in JSON output.
+/// The JSON output for a key that could not be loaded.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct FailedKey {
     /// The error code, such as `SIBLINGS`.
@@ -86,7 +87,7 @@ struct KeyResult {
     key: Bytes,
     place: SourcePosition,
     source_bytes: u64,
-    /// Whether `--cap-ttl` shortened an expiry.
+    /// Whether `--cap-ttl` reduced a value's TTL to the keyspace's maximum.
     is_capped: bool,
     outcome: Result<KeyOutcome, Failure>,
 }
@@ -95,11 +96,11 @@ struct KeyResult {
 enum KeyOutcome {
     /// The key was written. Contains the total size of its values.
     Stored(u64),
-    /// The key was written without being read first, because no replica was readable. Earlier
-    /// values may reappear as siblings.
+    /// The key was written without being read first, because no replica could serve the read.
+    /// Values that the key had before the write may reappear as siblings.
     StoredBlind(u64),
-    /// The key already had the source's values and was not written. Contains the total size of the
-    /// values.
+    /// The write was skipped because the cluster already stored the same values for the key.
+    /// Contains the total size of the values.
     Unchanged(u64),
     Skipped,
     /// All of the key's values in the source have expired.
@@ -116,7 +117,8 @@ struct Loader<'a> {
     unbatched_permits: Semaphore,
 }
 
-/// The read quorum that must confirm a value as already stored before its put can be skipped.
+/// Quorum settings for the read that checks whether a value is already stored, in which case its
+/// put is skipped.
 struct SkipQuorum {
     /// Number of replicas to read.
     r: u32,
@@ -149,16 +151,16 @@ pub(crate) struct LoadOptions {
     /// Maximum number of keys in flight.
     pub parallel: usize,
     pub on_conflict: OnConflict,
-    /// Whether to shorten an expiry beyond the keyspace's maximum TTL instead of rejecting the key.
+    /// Whether to reduce a TTL that exceeds the keyspace's maximum to that maximum. If false, the
+    /// key is rejected.
     pub cap_ttl: bool,
     pub integers: IntegerOptions,
     pub quorum: WriteQuorum,
 }
 
 impl LoadOptions {
-    /// Rejects quorum options that are invalid for the keyspace. This is checked up front because
-    /// the cluster validates the options only when a key is written, and a restore must fail before
-    /// it modifies any keyspace.
+    /// Checks that the quorum options are valid for the keyspace. The cluster would reject invalid
+    /// options only at the first write, but a restore must fail before it modifies any keyspace.
     pub(crate) fn validate_quorum(&self, keyspace: &Keyspace) -> Result<(), Failure> {
         let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
         let w_max = keyspace.n;
@@ -286,8 +288,8 @@ impl Loader<'_> {
         self.finish(&totals, stopped, &progress)
     }
 
-    /// Prints one warning for each distinct unknown JSON field. Unknown fields are not an error,
-    /// but the user needs to notice a misspelling of a field such as `ttl`.
+    /// Prints one warning for each distinct unknown JSON field. Unknown fields are ignored, so the
+    /// warning helps the user notice a misspelled field name.
     fn warn_about_unknown_fields(
         &self,
         item: &LoadItem,
@@ -465,9 +467,9 @@ impl Loader<'_> {
             .state("the loaded value is one of the siblings; repeating the load replaces them all"))
     }
 
-    /// Returns whether a key may be written even though it could not be read. This requires a
-    /// sloppy quorum and an `--on-conflict` policy under which the write cannot overwrite a value
-    /// that must be kept.
+    /// Returns whether a key may be written after the attempt to read its current values has
+    /// failed. Such a blind write requires a sloppy quorum and an `--on-conflict` policy that
+    /// cannot overwrite a value that must be kept.
     fn may_write_blind(&self) -> bool {
         let is_sloppy = self.target.keyspace.mode() == Mode::Sloppy;
         let is_allowed = match self.options.on_conflict {
@@ -516,7 +518,7 @@ impl Loader<'_> {
         Ok((read_current_values(self.settings, self.connection, key).await?.reply, false))
     }
 
-    /// Sends a put and returns the key's resulting number of siblings.
+    /// Sends a put and returns the number of siblings that the key has after the write.
     async fn put(&self, key: &Bytes, put: PlannedPut, only_if: OnlyIf) -> Result<usize, Failure> {
         let PlannedPut { value, expiry, context, fallback_context: instead, request_id } = put;
         let put = |context: Bytes| async {
@@ -576,15 +578,15 @@ fn not_replaced_error(key: &[u8]) -> Failure {
         .state("the loaded value is one of the key's siblings")
 }
 
-/// Totals for all keys of a load.
+/// Cumulative statistics for one load operation.
 #[derive(Default)]
 struct LoadTotals {
     tally: ProgressTotals,
     /// Number of keys skipped because all their values had expired.
     expired: u64,
-    /// Number of keys written with a shortened expiry.
+    /// Number of keys whose TTL was reduced to the keyspace's maximum.
     capped: u64,
-    /// Number of keys written although none of their replicas could be read.
+    /// Number of keys written without a prior read because no replica could serve the read.
     blind: u64,
     exits: Vec<Exit>,
     /// Number of consecutive keys that failed because no node was reachable.
@@ -628,7 +630,8 @@ impl LoadTotals {
 /// Per-key queues that allow different keys to load concurrently while items with the same key are
 /// loaded in source order.
 struct KeyQueues<T> {
-    /// The items queued behind each key in flight.
+    /// For each key with a write in flight, the later items for that key that are waiting to be
+    /// written.
     queues: HashMap<Bytes, VecDeque<T>>,
     waiting: usize,
 }
@@ -652,7 +655,8 @@ impl<T> KeyQueues<T> {
         Some(item)
     }
 
-    /// Marks the key's current item as finished and returns the next one, if any.
+    /// Marks the in-flight item for `key` as finished and returns the next queued item for that
+    /// key, if any.
     fn finish_and_dequeue(&mut self, key: &Bytes) -> Option<T> {
         let next = self.queues.get_mut(key)?.pop_front();
         match next {

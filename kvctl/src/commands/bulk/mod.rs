@@ -1,4 +1,4 @@
-//! Commands that transfer or generate many keys: load, dump, backup and bench.
+//! Bulk data commands: `load`, `dump`, `backup` and `bench`.
 
 pub(super) mod backup;
 pub(super) mod bench;

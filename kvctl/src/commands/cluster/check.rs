@@ -19,7 +19,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 
-/// The result of one rule in JSON output.
+/// The JSON output for one evaluated health rule.
 #[derive(Debug, JsonSchema, Serialize)]
 struct RuleResult {
     rule: String,
@@ -41,8 +41,9 @@ struct CheckInputs {
     margins: Vec<Margin>,
 }
 
-/// A keyspace's availability margin: the number of live replicas in its worst partition, minus the
-/// larger of R and W. A negative margin means that some requests fail.
+/// The number of additional replica failures that a keyspace can tolerate. Computed as the lowest
+/// live replica count of any partition, minus the larger of the read and write quorums. A negative
+/// margin means that some requests already fail.
 struct Margin {
     keyspace: String,
     partition: usize,
@@ -93,9 +94,12 @@ async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckIn
     Ok(CheckInputs { view, safety, margins })
 }
 
-/// Returns the availability margin of each keyspace. Older kvd versions do not report margins, and
-/// they report live replica counts only for the `default` keyspace. With those versions, the
-/// margins of other keyspaces require querying every member.
+/// Fetches the availability margin (the number of replica failures that can be tolerated) of each
+/// keyspace.
+///
+/// Older kvd versions do not report margins and report live replica counts only for the `default`
+/// keyspace. For those versions, this function queries every member to compute the margins of the
+/// other keyspaces.
 async fn fetch_margins(
     connection: &Connection,
     view: &ClusterView,
@@ -216,8 +220,8 @@ fn check_margin(margins: &[Margin], required: u32) -> (bool, String) {
     (*spare >= i64::from(required), reason)
 }
 
-/// Evaluates a rule for every node and returns whether it holds, with a reason. On failure, the
-/// reason lists each violating node and its problem.
+/// Evaluates a health rule on every node. Returns whether all nodes pass, and an explanation. If
+/// the rule fails, the explanation lists each failing node and its violation.
 fn check_each_node(
     view: &ClusterView,
     violations: impl Fn(&NodeView) -> Option<String>,

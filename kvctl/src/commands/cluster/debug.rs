@@ -18,7 +18,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Commands that are run only once, because any node can answer them for the whole cluster.
+/// The kvctl commands that report cluster-wide state. The debug bundle runs each of them once,
+/// against a single node.
 const CLUSTER_COMMANDS: [&str; 16] = [
     "version",
     "nodes list",
@@ -38,13 +39,14 @@ const CLUSTER_COMMANDS: [&str; 16] = [
     "check",
 ];
 
-/// Commands that are run against each node, because nodes may disagree.
+/// The kvctl commands that the debug bundle runs against every node, because their output may
+/// differ between nodes.
 const PER_NODE_COMMANDS: [&str; 2] = ["status", "events"];
 
 /// Timeout for each command or metrics request.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The diagnostics bundle in JSON output.
+/// The JSON document produced by `debug bundle`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Bundle {
     answers: Vec<CommandOutput>,

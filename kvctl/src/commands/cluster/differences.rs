@@ -1,11 +1,11 @@
-//! Describes the changes between two cluster views. Elapsed times that have only increased are not
-//! reported as changes.
+//! Describes the changes between two cluster views. An increase in an elapsed time, such as a
+//! node's downtime, does not count as a change.
 
 use super::nodes::{MEMBER, membership_name, state_name};
 use crate::keyspace::mode_name;
 use proto::v1::{ClusterView, Keyspace, Level, NodeState, NodeView, OpSummary, Verdict};
 
-/// Returns one line for each difference between two views.
+/// Compares two cluster views and returns one line of text for each change.
 pub(crate) fn describe_changes(
     before: &ClusterView,
     now: &ClusterView,

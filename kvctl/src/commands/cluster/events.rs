@@ -28,7 +28,8 @@ const MERGE_WINDOW_MS: u64 = 10_000;
 /// An event and the nodes that observed it.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
 pub(crate) struct ObservedEvent {
-    /// The time of the first observation, by the observing node's clock.
+    /// The time at which the event was first observed, according to the clock of the node that
+    /// observed it.
     at: String,
     #[serde(skip)]
     at_ms: u64,
@@ -167,7 +168,8 @@ fn print_table(settings: &Settings, seen: Vec<ObservedEvent>) -> Result<(), Fail
     answer.print(settings)
 }
 
-/// Prints events as unaligned lines, because the width of future events is unknown.
+/// Prints one line per event. Columns are not aligned, because the widths of events that have yet
+/// to arrive are unknown.
 fn print_lines(settings: &Settings, seen: &[ObservedEvent]) -> Result<(), Failure> {
     let line = |event: &ObservedEvent| match settings.format {
         Format::Json | Format::Jsonl => to_json_line(event),

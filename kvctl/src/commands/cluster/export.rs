@@ -22,11 +22,11 @@ pub(crate) struct Layout {
     /// Base-2 logarithm of the partition count. The first `partition_bits` bits of a key's MD5 hash
     /// determine its partition.
     partition_bits: u32,
-    /// Number of zones that the replicas of a partition must span.
+    /// Number of distinct zones across which each partition's replicas must be placed.
     spread: u32,
     nodes: Vec<MemberJson>,
     keyspaces: Vec<KeyspaceJson>,
-    /// The assignment tables. Keyspaces with the same N share a table.
+    /// The partition assignment tables, one for each replication factor in use.
     tables: Vec<AssignmentTableJson>,
 }
 
@@ -43,7 +43,7 @@ struct MemberJson {
 #[derive(Debug, JsonSchema, Serialize)]
 struct AssignmentTableJson {
     n: u32,
-    /// The replicas of each partition in order of preference. Partitions are in ring order.
+    /// The preference list of each partition, with the partitions in ring order.
     partitions: Vec<Vec<String>>,
 }
 

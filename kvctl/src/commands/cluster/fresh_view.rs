@@ -1,7 +1,7 @@
-//! Fetches a cluster view in which every node has just been probed.
+//! Fetches an up-to-date cluster view by probing every node.
 //!
-//! An ordinary view can be seconds old and show a dead node as up, which is unsafe for deciding
-//! whether to stop another node.
+//! A regular cluster view can be several seconds old and may show a dead node as up. Such a view
+//! cannot safely be used to decide whether another node can be stopped.
 
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -35,14 +35,14 @@ pub(crate) async fn fetch(connection: &Connection) -> Result<ClusterView, Failur
     Ok(view)
 }
 
-/// Returns whether a node is considered up but has not reported its status since `since_ms`. This
-/// is never true of the connected node, which has just responded.
+/// Returns whether a node is marked as up but has not reported its status since `since_ms`. Always
+/// returns false for the node that kvctl is connected to, because that node has just responded.
 fn has_stale_status(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
     node.state() == NodeState::Up && node.name != view.viewpoint && node.stats_at_ms <= since_ms
 }
 
-/// Describes the nodes that are marked as up but are unresponsive or shutting down, or returns
-/// `None` if there are none. A safety decision that counted such a node as up would be wrong.
+/// Describes the nodes that are marked as up but are unresponsive or shutting down. Returns `None`
+/// if there are no such nodes. Safety checks must not count these nodes as available.
 pub(crate) fn describe_unreliable_nodes(view: &ClusterView) -> Option<String> {
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let reasons =
@@ -51,8 +51,8 @@ pub(crate) fn describe_unreliable_nodes(view: &ClusterView) -> Option<String> {
     (!reasons.is_empty()).then(|| reasons.join(", "))
 }
 
-/// Returns a description of why the node is unreliable, either `is not responding: <reason>` or `is
-/// stopping`. Returns `None` if neither applies.
+/// Returns why a node must not be counted as available: either `is not responding: <reason>` or `is
+/// stopping`. Returns `None` if the node is responsive and is not shutting down.
 pub(crate) fn describe_unreliability(node: &NodeView) -> Option<String> {
     match node.silent.as_str() {
         "" => {

@@ -1,4 +1,5 @@
-//! `ring history`: layout changes, reconstructed from the operations that the cluster retains.
+//! `ring history`: lists past layout changes, reconstructed from the cluster's history of admin
+//! operations.
 
 use super::op_calls;
 use super::op_view::{state_name, user_given_name};
@@ -15,7 +16,8 @@ use proto::v1::{ClusterView, Op, OpsAction};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// A past or current ring version. Details that are no longer retained are null.
+/// The JSON output for a past or current ring version. A field is null if the cluster no longer
+/// retains that information.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct RingVersion {
     ring: String,
@@ -29,7 +31,7 @@ pub(crate) struct RingVersion {
     op_id: Option<String>,
     state: Option<&'static str>,
     by: Option<String>,
-    /// Descriptions of the operation's changes.
+    /// One line of text for each change made by the operation that created this ring version.
     lines: Vec<String>,
 }
 
@@ -62,8 +64,8 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     Ok(Exit::Ok)
 }
 
-/// Returns the ring versions, newest first. The current ring is included even if no operation
-/// created it.
+/// Returns the ring versions, newest first. The current version is always included, even if `ops`
+/// contains no operation that created it.
 fn build_ring_history(view: &ClusterView, ops: &[Op]) -> Vec<RingVersion> {
     let head = view.layout.clone().unwrap_or_default();
     let created = ops.iter().filter_map(|op| {

@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// A frequently requested key or key group on one node, in JSON output.
+/// The JSON output for a key or key group that receives many of one node's requests.
 #[derive(Debug, PartialEq, JsonSchema, Serialize)]
 pub(crate) struct HotEntry {
     node: String,
@@ -29,8 +29,8 @@ pub(crate) struct HotEntry {
     /// The fraction of the node's requests that are for this key or group.
     share_ratio: f64,
     requests_per_second: f64,
-    /// Whether this key or key group consumes so much of the node's capacity that it limits other
-    /// requests.
+    /// Whether this key or key group consumes enough of the node's capacity to limit the throughput
+    /// of other requests.
     limits: bool,
 }
 
@@ -88,7 +88,8 @@ fn collect_hot_entries(node: &NodeView) -> Vec<HotEntry> {
     hot.groups.iter().enumerate().map(of).collect()
 }
 
-/// Rounds a ratio to two decimals, which is about the precision of the sampling.
+/// Rounds a ratio to two decimal places. The ratios are estimated by sampling, so further digits
+/// would not be significant.
 fn round_ratio(ratio: f64) -> f64 {
     (ratio * 100.0).round() / 100.0
 }

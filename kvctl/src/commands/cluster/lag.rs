@@ -9,8 +9,8 @@ use std::time::Duration;
 const WARNING_MS: u64 = 10_000;
 const ALARM_MS: u64 = 60_000;
 
-/// Returns whether the reported lag is exact. It is exact if all nodes responded and their hints
-/// cover every write that the node is missing.
+/// Returns whether a node's reported replication lag is exact. The lag is exact if all nodes
+/// responded and every write that the lagging node is missing is recorded in a hint.
 pub(crate) fn is_known(lag: &Lag) -> bool {
     lag.unheard.is_empty() && !lag.more
 }
@@ -36,7 +36,8 @@ pub(crate) fn format_lag_cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
     }
 }
 
-/// Returns the known lag in milliseconds, or `None` if it is unknown.
+/// Returns the replication lag in milliseconds, measured from `since_ms`, the timestamp of the
+/// oldest missing write. If `since_ms` is 0, returns 0 when `known` is true and `None` otherwise.
 pub(crate) fn compute_lag_ms(since_ms: u64, known: bool, now_ms: u64) -> Option<u64> {
     match since_ms {
         0 => known.then_some(0),

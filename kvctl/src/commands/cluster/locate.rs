@@ -1,4 +1,4 @@
-//! `locate`: the token, partition and preference list of a key.
+//! `locate`: shows the token, partition and preference list of a key.
 
 use super::nodes::{format_state_cell, state_name};
 use crate::args::LocateArgs;
@@ -72,7 +72,7 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-/// Abbreviates a token to the digits that distinguish adjacent partitions.
+/// Shortens a ring token to its first eight hex digits for display.
 fn abbreviate_token(token: &[u8]) -> String {
     let digits = hex(token);
     digits.get(..8).map_or(digits.clone(), |first| format!("{first}…"))

@@ -1,4 +1,5 @@
-//! `nodes list|show`: the state of each node, as seen by the connected node.
+//! `nodes list|show`: shows the state of each node, as reported by the node that kvctl is connected
+//! to.
 
 use super::safety::SafeToStop;
 use crate::args::{NodeOrder, NodeStateFilter};
@@ -20,10 +21,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Relative deviation from the fair share at which a node is highlighted.
+/// Threshold for highlighting a node whose share of the ring deviates from its fair share, as a
+/// fraction of the fair share.
 const DEVIATION_WARNING: f64 = 0.10;
 
-/// A node in JSON output. Figures that the node has never reported are null rather than zero.
+/// The JSON output for one node. Statistics that the node has never reported are null rather than
+/// zero.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Node {
     name: String,
@@ -43,13 +46,13 @@ pub(crate) struct Node {
     version: String,
     /// The commit that the node was built from, or null if unknown.
     commit: Option<String>,
-    /// The highest protocol level that the node supports, or null if unknown.
+    /// The highest peer protocol version that the node supports, or null if unknown.
     protocol_level: Option<u32>,
     ring: Option<String>,
     layout: Option<String>,
     round_trip_us: Option<u64>,
-    /// Replication lag in milliseconds. Null if the lag is unknown, which is when `lag_known` is
-    /// false and no missing write has been identified.
+    /// Replication lag in milliseconds. Null if `lag_known` is false and no missing write has been
+    /// identified.
     lag_ms: Option<u64>,
     lag_known: bool,
     checked_ms: Option<u64>,
@@ -70,15 +73,15 @@ pub(crate) struct Node {
 /// The writes that a node is known to be missing.
 #[derive(Debug, JsonSchema, Serialize)]
 struct LagJson {
-    /// The timestamp of the oldest missing write. If this field is null and `unheard` is empty, no
-    /// write is missing.
+    /// The timestamp of the oldest write that the node is known to be missing, or null if there is
+    /// none. Null means that the node has all writes only if `unheard` is also empty.
     since: Option<String>,
     keys: String,
     bytes: String,
     more: bool,
     unheard: Vec<String>,
-    /// The time at which the node was last verified in sync with its least recently verified peer.
-    /// Null if the time is unknown for any peer.
+    /// The time at which anti-entropy last verified that the node was in sync with a peer, taking
+    /// the oldest such time across all peers. Null if the time is unknown for any peer.
     checked_at: Option<String>,
     differing: String,
 }
@@ -90,8 +93,8 @@ struct HintTotalsJson {
     bytes: String,
 }
 
-/// The names of the other members, grouped by the liveness state that each reports for this node. A
-/// suspect node is still considered up.
+/// The other cluster members, grouped by the liveness state that they report for this node. A
+/// member listed under `suspect` still treats the node as up.
 #[derive(Debug, Default, PartialEq, Eq, JsonSchema, Serialize)]
 struct PeerViewsJson {
     up: Vec<String>,
@@ -181,7 +184,7 @@ pub(crate) fn find_node<'a>(view: &'a ClusterView, name: &str) -> Result<&'a Nod
     view.nodes.iter().find(|node| node.name == name).ok_or_else(|| unknown_node_error(view, name))
 }
 
-/// Builds the node table, which `status` also shows.
+/// Builds the table of nodes printed by `nodes list` and `status`.
 pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Table {
     let mut table = Table::new(&[
         "NODE",
@@ -253,7 +256,7 @@ pub(crate) fn state_name(state: NodeState) -> &'static str {
     }
 }
 
-/// The membership name of a node that is neither joining nor leaving.
+/// The membership state shown for a node that is neither joining nor leaving.
 pub(crate) const MEMBER: &str = "member";
 
 /// Returns the name of a membership state in JSON output.
@@ -306,7 +309,8 @@ pub(crate) fn format_state_cell(settings: &Settings, state: NodeState) -> Cell {
     }
 }
 
-/// Formats a share's relative deviation from the fair share, with a warning symbol if it is large.
+/// Formats how far a node's `share` deviates from its `fair` share, relative to the fair share.
+/// Large deviations get a warning symbol.
 pub(crate) fn format_deviation_cell(settings: &Settings, share: f64, fair: f64) -> Cell {
     let Some(deviation) = compute_deviation(share, fair) else {
         return "-".into();
@@ -450,7 +454,8 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
     table
 }
 
-/// Formats a field label of `nodes show`. Two fields have a different label in TSV output.
+/// Formats a field label for `nodes show`. In TSV output, `state age` is labelled `for` and
+/// `reported at` is labelled `heard at`.
 fn format_label_cell(name: &str) -> Cell {
     match name {
         "state age" => Cell::from(name).with_tsv_text("for"),
@@ -482,8 +487,8 @@ fn format_peer_views(settings: &Settings, report: &[SeenBy]) -> String {
     dash_if_empty(&groups.collect::<Vec<_>>().join(separator))
 }
 
-/// Returns one line for each node whose liveness is disputed among the live nodes. Returns an empty
-/// string if all live nodes agree.
+/// Returns one line for each node that some live members consider up while others consider it down
+/// or cannot reach it. Returns an empty string if there are no such nodes.
 pub(crate) fn describe_disagreements(settings: &Settings, view: &ClusterView) -> String {
     let is_up = |name: &str| {
         view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Up)
@@ -504,7 +509,8 @@ pub(crate) fn describe_disagreements(settings: &Settings, view: &ClusterView) ->
     lines
 }
 
-/// Describes a node's lag in detail. Unknown lag is never shown as zero.
+/// Formats a detailed description of a node's replication lag as a table cell. Unknown lag is never
+/// shown as zero.
 fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
     let Some(lag) = lag else { return "?".into() };
     let unheard = lag.unheard.join(", ");
@@ -523,8 +529,8 @@ fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
     }
 }
 
-/// Describes how long ago the node was last verified in sync with its least recently verified peer,
-/// and how many keys diverge.
+/// Describes a node's anti-entropy status: the number of divergent keys and the time since the node
+/// was last verified to be in sync. The time is that of the least recently verified peer.
 fn describe_last_check(now_ms: u64, node: &NodeView) -> String {
     let differing = node.lag.as_ref().map_or(0, |lag| lag.differing);
     let divergent =
@@ -590,7 +596,8 @@ fn format_as_millis(us: Option<u64>) -> String {
 }
 
 impl Node {
-    /// Converts a node of the cluster view, with ages relative to `now_ms`.
+    /// Builds the JSON output for a node from its entry in the cluster view. Ages are computed
+    /// relative to `now_ms`.
     pub(crate) fn from_view(node: &NodeView, now_ms: u64) -> Self {
         let lag = node.lag.clone().unwrap_or_default();
         let lag_known = node.lag.as_ref().is_some_and(lag::is_known);
@@ -641,7 +648,7 @@ impl Node {
 }
 
 impl Node {
-    /// Adds whether the node is safe to stop.
+    /// Sets the `safe_to_stop` field.
     pub(crate) fn with_safety(self, safe: SafeToStop) -> Self {
         Self { safe_to_stop: Some(safe), ..self }
     }

@@ -1,4 +1,4 @@
-//! Admin calls that list and control operations.
+//! Helpers for the admin RPCs that list and control cluster operations.
 
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
@@ -41,7 +41,7 @@ pub(crate) async fn find_op(connection: &Connection, op: &str) -> Result<Option<
     }
 }
 
-/// Extracts the single operation from a reply.
+/// Extracts the operation from a reply to a request for the single operation `op`.
 pub(crate) fn extract_op(reply: OpsReply, op: &str) -> Result<Op, Failure> {
     reply.ops.into_iter().next().ok_or_else(|| {
         let message = format!("operation {op} does not exist");

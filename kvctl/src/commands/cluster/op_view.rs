@@ -15,7 +15,7 @@ use std::time::Duration;
 /// Prefix of the operation names that kvctl generates.
 pub(crate) const GENERATED_NAME_PREFIX: &str = "kvctl-";
 
-/// An operation in JSON output.
+/// The JSON output for an admin operation, such as adding a node.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct OpJson {
     /// The operation's ID.
@@ -53,7 +53,7 @@ struct TransitionCountsJson {
     closed: String,
 }
 
-/// A stalled step of an operation, in JSON output.
+/// The JSON output for a stalled step of an admin operation.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct StallJson {
     keyspace: String,
@@ -203,8 +203,8 @@ pub(crate) fn progress_percent(op: &Op) -> u64 {
     (progress(op) * 100.0) as u64
 }
 
-/// Formats the replica count, bytes, rate and ETA shown next to a progress bar, such as `48/77
-/// copies  57.1/91.6 GiB  58.0 MiB/s`.
+/// Formats the details shown next to an operation's progress bar: replicas transferred, bytes
+/// transferred, rate and ETA. For example: `48/77 copies  57.1/91.6 GiB  58.0 MiB/s`.
 pub(crate) fn format_progress_details(op: &Op) -> String {
     let mut parts = Vec::new();
     if op.copies_total > 0 {
@@ -273,8 +273,8 @@ pub(crate) fn describe_stall(settings: &Settings, stuck: &Stuck, now_ms: u64) ->
     words
 }
 
-/// Returns one line for each reason that an operation is not progressing, or a placeholder line if
-/// none is known.
+/// Returns one line for each reason why an operation is stalled. If no reason is known, returns a
+/// single placeholder line.
 pub(crate) fn list_stall_reasons(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
     let arrow = if settings.ascii { "->" } else { "→" };
     let mut lines: Vec<String> =
@@ -336,8 +336,7 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     lines.iter().map(|line| escape_control_chars(line) + "\n").collect()
 }
 
-/// Returns the name that the user gave the operation. Generated names are omitted because they
-/// carry no information.
+/// Returns the operation's name if the user chose it, or `None` if kvctl generated the name.
 pub(crate) fn user_given_name(op: &Op) -> Option<&str> {
     let is_generated = op.op_id.is_empty() || op.op_id.starts_with(GENERATED_NAME_PREFIX);
     (!is_generated).then_some(op.op_id.as_str())
@@ -352,7 +351,7 @@ fn describe_state(op: &Op) -> &'static str {
     }
 }
 
-/// Builds the table of transfers by source and destination node.
+/// Builds a table of an operation's data transfers, grouped by source and destination node.
 pub(crate) fn build_transfer_table(settings: &Settings, op: &Op) -> Table {
     let mut table = Table::new(&["FROM", "TO", "COPIES", "DATA", "RATE", "ETA", "STATE"])
         .with_optional_columns(&["RATE", "DATA", "ETA"]);

@@ -1,4 +1,4 @@
-//! `ring show --by node|zone`: ring ownership per node or zone.
+//! `ring show --by node|zone`: shows how much of the ring each node or zone owns.
 
 use super::nodes::{format_deviation_cell, format_node_state_cell, format_state_cell};
 use crate::config::Settings;
@@ -17,10 +17,11 @@ pub(crate) struct NodeShare {
     zone: String,
     weight: u32,
     pub copies: u32,
-    /// Number of partitions for which the node is the first replica.
+    /// Number of partitions whose preference list starts with this node.
     pub first: u32,
     share_ratio: f64,
-    /// The node's fair share according to weights and zones, or null if unknown.
+    /// The fraction of the ring that the node should own, given the node weights and zones. Null if
+    /// unknown.
     fair_ratio: Option<f64>,
 }
 

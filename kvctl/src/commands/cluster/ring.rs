@@ -1,4 +1,4 @@
-//! `ring show`: the replicas of each partition, with their liveness and lag.
+//! `ring show`: lists the replicas of each partition, with their liveness and replication lag.
 
 use super::nodes::state_name;
 use super::owners::{NodeShare, ZoneShare};
@@ -20,8 +20,8 @@ use proto::v1::{
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// Maximum number of cells in the availability strip. Each cell represents the same number of
-/// partitions.
+/// Maximum width, in characters, of the bar that visualizes partition availability. Each character
+/// represents the same number of partitions.
 const STRIP_CELLS: usize = 128;
 const STRIP_ROW: usize = 64;
 
@@ -33,7 +33,7 @@ pub(crate) struct Ring {
     arc_bits: u32,
     keyspace: String,
     n: u32,
-    /// Nodes whose hints could not be queried.
+    /// Nodes that did not report which hints they store.
     unheard: Vec<String>,
     nodes: Vec<NodeShare>,
     zones: Vec<ZoneShare>,
@@ -45,19 +45,20 @@ struct PartitionJson {
     partition: u32,
     range_start: String,
     range_end: String,
-    /// The replica nodes in order of preference.
+    /// Names of the partition's replica nodes, in preference list order.
     nodes: Vec<String>,
     live: u32,
     replicas: Vec<ReplicaJson>,
 }
 
-/// One replica of a partition and its lag. Unknown figures are null.
+/// The JSON output for one replica of a partition, including its replication lag. A field is null
+/// if its value is unknown.
 #[derive(Debug, JsonSchema, Serialize)]
 struct ReplicaJson {
     node: String,
     state: &'static str,
-    /// Replication lag in milliseconds. Null if the lag is unknown, which is when `lag_known` is
-    /// false and no missing write has been identified.
+    /// Replication lag in milliseconds. Null if `lag_known` is false and no missing write has been
+    /// identified.
     lag_ms: Option<u64>,
     lag_known: bool,
     keys: String,
@@ -109,7 +110,7 @@ pub(crate) async fn show(
     Ok(Exit::Ok)
 }
 
-/// Fetches the full layout.
+/// Fetches the cluster layout, including the members and all partition assignments.
 pub(crate) async fn fetch_layout(connection: &Connection) -> Result<LayoutView, Failure> {
     connection.call("reading the layout", RetryPolicy::Read, |_| GetLayoutRequest {}).await
 }
@@ -129,7 +130,7 @@ pub(crate) async fn fetch_partitions(
     Ok(reply)
 }
 
-/// Returns the validated assignment table for keyspaces with `n` replicas.
+/// Finds and validates the partition assignment table for keyspaces with replication factor `n`.
 pub(crate) fn find_assignment_table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
     let bits = layout.partition_bits;
     let rows = 1_usize.checked_shl(bits).filter(|_| (1..=20).contains(&bits));
@@ -256,8 +257,9 @@ fn availability_symbols(ascii: bool) -> [char; 4] {
     if ascii { ['.', 'o', '!', 'X'] } else { ['·', 'o', '!', '✖'] }
 }
 
-/// Builds the availability strip. Each cell shows the worst state among its partitions: all
-/// replicas live, one replica down, several down, or all down.
+/// Builds a one-line bar that visualizes partition availability. Each character covers a range of
+/// partitions and shows the worst state in that range: all replicas up, one down, several down, or
+/// all down.
 fn build_availability_strip(live: &[u8], n: u32, glyphs: [char; 4]) -> Vec<char> {
     let per_cell = live.len().div_ceil(STRIP_CELLS).max(1);
     let worst = |cell: &[u8]| cell.iter().copied().min().unwrap_or_default();
@@ -306,7 +308,8 @@ fn format_token_range(settings: &Settings, view: &PartitionView, bits: u32) -> S
     if settings.ascii { format!("{first}..-{last}..") } else { format!("{first}…–{last}…") }
 }
 
-/// Lists the replica names in order, with a symbol after each node that is not up.
+/// Formats the names of a partition's replicas in preference list order. Each node that is not up
+/// is followed by a status symbol.
 fn format_replica_names(settings: &Settings, view: &PartitionView) -> String {
     let [down, suspect] = if settings.ascii { ["X", "!"] } else { ["✖", "▲"] };
     let names = view.replicas.iter().map(|replica| match replica.state() {
@@ -318,8 +321,8 @@ fn format_replica_names(settings: &Settings, view: &PartitionView) -> String {
     names.collect::<Vec<_>>().join(" ")
 }
 
-/// Formats the name and lag of the most lagging replica, such as `n2 3m12s`. A replica with unknown
-/// lag is considered worse than a replica with no lag.
+/// Formats the name and lag of the replica that is furthest behind, such as `n2 3m12s`. A replica
+/// with unknown lag ranks as further behind than a replica with no lag.
 fn format_worst_lag_cell(view: &PartitionView, now_ms: u64) -> Cell {
     let age = |replica: &&ReplicaView| match replica.since_ms {
         0 => u64::from(!replica.known),

@@ -14,7 +14,7 @@ const PARTITION_BITS_MAX: u32 = 14;
 
 const CENTRE: f64 = 320.0;
 const OUTER: f64 = 300.0;
-/// Radius of the empty area in the centre.
+/// Radius of the empty circle at the centre of the ring diagram, in SVG user units.
 const INNER: f64 = 110.0;
 const BAND_MAX: f64 = 48.0;
 /// Horizontal position of the legend.
@@ -116,8 +116,11 @@ fn render_legend(layout: &LayoutView, table: &Table, colors: &[String]) -> Strin
     text
 }
 
-/// Returns the path of a band segment, clockwise from the top. A full circle is drawn as two
-/// halves, because SVG omits an arc whose endpoints coincide.
+/// Builds the SVG path of an arc that covers `count` of the `total` partitions, starting at
+/// partition `first`. Partitions run clockwise from the top of the ring.
+///
+/// A full circle is drawn as two halves, because SVG does not render an arc whose endpoints
+/// coincide.
 fn build_arc_path(first: usize, count: usize, total: usize, outer: f64, width: f64) -> String {
     if count == total && total > 1 {
         let half = total / 2;

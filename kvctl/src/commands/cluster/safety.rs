@@ -1,4 +1,5 @@
-//! Queries how stopping a node, or changing N, R or W, would affect requests.
+//! Queries the cluster for the effect that stopping a node or changing the quorum settings (N, R,
+//! W) would have on availability and consistency.
 
 use crate::args::{ModeArg, QuorumFlags};
 use crate::connection::{Connection, RetryPolicy};
@@ -10,8 +11,8 @@ use proto::v1::{ClusterView, GetSafetyRequest, Mode, NodeSafety, QuorumMeaning, 
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// Whether a node is safe to stop, in JSON output. `ok` is null if the node is already down or the
-/// answer is unknown.
+/// The JSON output that reports whether a node can be stopped safely. `ok` is null if the node is
+/// already down or if safety could not be determined.
 #[derive(Debug, Default, JsonSchema, Serialize)]
 pub(crate) struct SafeToStop {
     ok: Option<bool>,
@@ -29,7 +30,8 @@ impl SafeToStop {
     }
 }
 
-/// The availability and consistency guarantees of a keyspace's quorum settings, in JSON output.
+/// The JSON output that describes the availability and consistency guarantees of a keyspace's
+/// quorum settings.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct QuorumGuarantees {
     n: u32,
@@ -39,7 +41,7 @@ pub(crate) struct QuorumGuarantees {
     partitions: u32,
     gets_fail: u32,
     puts_fail: u32,
-    /// Number of additional node failures that gets can tolerate, regardless of which nodes fail.
+    /// Number of additional nodes that can fail, in the worst case, while reads still succeed.
     gets_survive: u32,
     puts_survive: u32,
     overlaps: bool,
@@ -62,12 +64,13 @@ impl QuorumGuarantees {
     }
 }
 
-/// Fetches which nodes are safe to stop.
+/// Queries the cluster for whether each node can be stopped safely.
 pub(crate) async fn fetch_node_safety(connection: &Connection) -> Result<SafetyReply, Failure> {
     fetch_safety_report(connection, GetSafetyRequest::default()).await
 }
 
-/// Fetches the guarantees of a keyspace's current quorum settings and of the proposed ones.
+/// Fetches the availability and consistency guarantees of a keyspace under both its current and its
+/// proposed quorum settings.
 pub(crate) async fn fetch_quorum_safety(
     connection: &Connection,
     keyspace: &str,

@@ -1,4 +1,5 @@
-//! `build_status_report`: a short summary of the cluster. Use `check` to evaluate its health in scripts.
+//! `status`: prints a short summary of the cluster. Scripts should use `check` to evaluate cluster
+//! health.
 
 use super::nodes::{Node, build_node_table, describe_disagreements};
 use super::op_view::{StallJson, describe_stall};
@@ -31,8 +32,8 @@ pub(crate) struct Status {
     ops: Vec<OpJson>,
 }
 
-/// An operation in progress, as reported by the connected node only. Use `ops show` to query every
-/// node.
+/// An admin operation in progress, as seen by the node that kvctl is connected to. Use `ops show`
+/// to get the progress from every node.
 #[derive(Debug, JsonSchema, Serialize)]
 struct OpJson {
     op: String,
@@ -40,7 +41,7 @@ struct OpJson {
     more_lines: u32,
     state: &'static str,
     at: String,
-    /// Progress from 0 to 1, as in `ops show`.
+    /// The fraction of the operation that is complete, from 0 to 1.
     progress_ratio: f64,
     copies_total: String,
     copies_done: String,
@@ -123,8 +124,9 @@ impl OpJson {
     }
 }
 
-/// Builds the node table of `build_status_report`. It has an additional column that shows whether each node is
-/// safe to stop, titled with the R and W of the `default` keyspace.
+/// Builds the node table for `kvctl status`, with an extra column that shows whether each node can
+/// be stopped safely. That column's header includes the read and write quorums of the `default`
+/// keyspace.
 fn build_status_table(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
     let mut table = build_node_table(settings, view.observed_at_ms, &view.nodes);
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());

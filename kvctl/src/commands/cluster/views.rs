@@ -1,4 +1,4 @@
-//! `ring views`: each node's view of the ring and of its peers.
+//! `ring views`: shows each node's view of the ring and of its peers.
 
 use super::fresh_view;
 use super::nodes::{format_node_state_cell, state_name};
@@ -14,8 +14,8 @@ use proto::v1::{ClusterView, NodeState, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's view of the cluster, in JSON output. Fields are null or empty if the node has not
-/// reported.
+/// The JSON output for one node's view of the cluster. Fields are null or empty if the node has not
+/// reported its view.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct PeerStates {
     node: String,

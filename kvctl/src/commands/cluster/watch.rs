@@ -17,7 +17,7 @@ use std::io;
 use std::time::{Duration, Instant};
 use terminal_size::{Height, Width, terminal_size_of};
 
-/// Shows the cluster status repeatedly until the output is closed or the cluster becomes
+/// Displays the cluster status continuously until stdout is closed or the cluster becomes
 /// unreachable.
 pub(crate) async fn watch_status(
     settings: &Settings,

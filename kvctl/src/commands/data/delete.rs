@@ -1,4 +1,5 @@
-//! `delete`: writes a tombstone. Deleting a missing key succeeds.
+//! `delete`: deletes a key by writing a tombstone. Deleting a key that does not exist is not an
+//! error.
 
 use super::get::not_found_error;
 use super::put::{
@@ -24,7 +25,7 @@ pub(crate) struct KeyAbsent {
     key: String,
     key_b64: String,
     keyspace: String,
-    /// Whether the key existed, which is always false here.
+    /// Whether the key existed before the delete. Always false.
     existed: bool,
 }
 
@@ -56,9 +57,11 @@ pub(crate) async fn run(
     Ok(Exit::from_outcomes(done, &failed))
 }
 
-/// Deletes one key. In a linearizable keyspace, the causal context from the preceding read makes
-/// the delete conditional. If the user did not request a condition, a conflict with a concurrent
-/// write is retried instead of reported.
+/// Deletes one key.
+///
+/// In a linearizable keyspace, the delete is conditional on the causal context returned by a
+/// preceding read. If a concurrent write invalidates that context, the delete is retried, unless
+/// the user explicitly requested a conditional delete.
 async fn delete_key(
     settings: &Settings,
     connection: &Connection,
@@ -113,7 +116,7 @@ async fn try_delete(
     print_write_result(settings, "kvctl.delete/v1", key, reply)
 }
 
-/// Sends one delete. All retries carry the same request ID.
+/// Sends a delete request. Retries reuse the same request ID.
 pub(crate) async fn send_delete(
     settings: &Settings,
     connection: &Connection,

@@ -1,4 +1,5 @@
-//! `edit`: opens a value in an editor and writes it back with the causal context that was read.
+//! `edit`: reads a value, opens it in a text editor and writes the result back, using the causal
+//! context from the read.
 
 use super::get::fetch_key;
 use super::put::{PutParams, print_write_result, remaining_ttl, send_put};
@@ -92,7 +93,8 @@ async fn run_editor(settings: &Settings, path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Returns the text to edit: the value, or all siblings with a marker line before each.
+/// Builds the text to open in the editor. If the key has several siblings, the text contains all of
+/// them, each preceded by a marker line.
 fn build_editable_text(siblings: &[Sibling]) -> Vec<u8> {
     let [first, rest @ ..] = siblings else { return Vec::new() };
     if rest.is_empty() {
@@ -117,8 +119,8 @@ fn build_editable_text(siblings: &[Sibling]) -> Vec<u8> {
     text
 }
 
-/// Returns the saved text, or `None` if it is the same as the original. A trailing newline added by
-/// the editor is removed first.
+/// Returns the edited value, or `None` if the user did not change it. If the editor appended a
+/// trailing newline, the newline is removed before the comparison.
 fn extract_edited_value(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
     if after == before {
         return None;

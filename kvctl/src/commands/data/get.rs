@@ -1,5 +1,5 @@
-//! `get`: reads keys. A single value is printed unmodified. If a key has siblings, kvctl never
-//! picks one implicitly.
+//! `get`: reads one or more keys. A single value is printed as is. If a key has siblings, kvctl
+//! does not choose between them automatically.
 
 use super::participants::{QuorumJson, build_explain_table};
 use crate::args::format::Format;
@@ -43,14 +43,14 @@ struct SiblingJson {
     written_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
-    /// Present and true if the value is a counter's total in a siblings keyspace.
+    /// True if the value is the total of a counter in a siblings keyspace. Omitted otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     is_counter: Option<bool>,
     context: String,
 }
 
-/// The unique ID of a write (a dot). Both fields are strings because their values can exceed the
-/// precision of JSON numbers.
+/// A dot, which uniquely identifies a write. Both fields are encoded as strings because they can
+/// exceed the precision of JSON numbers.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Dot {
     actor: String,
@@ -168,7 +168,7 @@ pub(crate) fn not_found_error(settings: &Settings, key: &[u8]) -> Failure {
         .field("key_b64", value::to_base64(key).into())
 }
 
-/// Writes the context to a file, if a path is given.
+/// Writes the causal context to the file at `path`. Does nothing if `path` is `None`.
 pub(crate) fn write_context_file(path: Option<&Path>, context: &[u8]) -> Result<(), Failure> {
     path.map_or(Ok(()), |path| {
         value::write_file(path, format!("{}\n", context::to_text(context)).as_bytes())
@@ -238,8 +238,9 @@ async fn get_key(
     Ok(Exit::Ok)
 }
 
-/// Returns the siblings selected by `--sibling`. Without that flag, multiple siblings are an error
-/// unless `can_show_all` indicates that the output format can represent all of them.
+/// Returns the siblings selected by `--sibling`. If the flag is absent and the key has several
+/// siblings, returns an error unless `can_show_all` is true, meaning that the output format can
+/// represent all of them.
 fn select_siblings<'a>(
     key: &[u8],
     siblings: &'a [Sibling],

@@ -1,4 +1,5 @@
-//! `ls`: lists keys with a preview of their values. Keys in a key group are listed in order.
+//! `ls`: lists keys with a preview of their values. Keys within a key group are listed in sorted
+//! order.
 
 use super::scan::ScanFilter;
 use crate::args::LsArgs;
@@ -15,7 +16,7 @@ use proto::v1::{ScanItem, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// A listed key in JSON output.
+/// The JSON output of `ls` for one key.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct ListedKey {
     key: String,

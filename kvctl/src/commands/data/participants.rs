@@ -6,7 +6,8 @@ use proto::v1::{self, ReplicaAnswer};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The quorum of a completed request. `r` is set for a get and `w` for a write.
+/// The JSON output for the quorum of a completed request. `r` is set for reads, and `w` is set for
+/// writes.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct QuorumJson {
     pub n: u32,
@@ -21,7 +22,7 @@ pub(crate) struct QuorumJson {
 }
 
 impl QuorumJson {
-    /// Converts the quorum of a get.
+    /// Builds the JSON output for the read quorum of a get.
     pub(crate) fn from_get(quorum: v1::Quorum) -> Self {
         Self {
             n: quorum.n,
@@ -34,7 +35,7 @@ impl QuorumJson {
         }
     }
 
-    /// Converts the quorum of a put or delete.
+    /// Builds the JSON output for the write quorum of a put or delete.
     pub(crate) fn from_write(quorum: v1::Quorum) -> Self {
         let needed = quorum.needed;
         Self { r: None, w: Some(needed), ..Self::from_get(quorum) }

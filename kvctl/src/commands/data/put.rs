@@ -1,4 +1,4 @@
-//! `put`: stores a value, replacing the versions that its causal context covers.
+//! `put`: writes a value, replacing the versions covered by the request's causal context.
 
 use super::get::{Dot, fetch_key, siblings_error, write_context_file};
 use super::participants::{QuorumJson, build_explain_table};
@@ -16,8 +16,8 @@ use serde::Serialize;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Maximum number of attempts at a read followed by a write, when other clients keep modifying the
-/// value in between.
+/// Maximum number of attempts for a read-modify-write that conflicts with concurrent writes from
+/// other clients.
 pub(crate) const TRIES_MAX: u32 = 100;
 
 /// The JSON output of a write.
@@ -114,7 +114,7 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-/// Sends one put. All retries carry the same request ID, so the value is stored only once.
+/// Sends a put request. Retries reuse the same request ID, so the value is stored only once.
 pub(crate) async fn send_put(
     settings: &Settings,
     connection: &Connection,
@@ -152,15 +152,17 @@ pub(crate) fn remaining_ttl(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
     Some(if last == 0 { 0 } else { last.saturating_sub(now_ms).max(1) })
 }
 
-/// A key's current values, and whether they came from a read quorum.
+/// A key's current values, and whether the read that returned them met the read quorum.
 pub(crate) struct CurrentValues {
     pub reply: GetReply,
     pub by_quorum: bool,
 }
 
-/// Reads the current values of a key before a write replaces them. If the read quorum cannot be
-/// met, reads from a single replica instead, because a write must not fail for lack of a read
-/// quorum. Any values that the read misses become siblings of the new value.
+/// Reads a key's current values so that a subsequent write can replace them.
+///
+/// Falls back to reading a single replica if the read quorum cannot be met, because an unavailable
+/// read quorum must not prevent the write. Any values that the read misses become siblings of the
+/// new value.
 pub(crate) async fn read_current_values(
     settings: &Settings,
     connection: &Connection,
@@ -217,7 +219,8 @@ pub(crate) fn parse_precondition(
     }
 }
 
-/// Returns the override from `--strict` or `--sloppy`, or `None` to use the keyspace's mode.
+/// Returns `Some(true)` for `--strict`, `Some(false)` for `--sloppy`, or `None` to use the
+/// keyspace's quorum mode.
 pub(crate) fn strict_override(quorum: &WriteQuorum) -> Option<bool> {
     match (quorum.strict, quorum.sloppy) {
         (true, _) => Some(true),
@@ -270,8 +273,8 @@ pub(crate) fn print_write_result(
     Ok(())
 }
 
-/// Extracts the key argument. With `--key-b64` or `--key-hex`, the first positional argument is the
-/// value.
+/// Extracts the key from the arguments. If the key is given with `--key-b64` or `--key-hex`, the
+/// first positional argument is treated as the value instead of the key.
 fn take_key(args: &mut PutArgs) -> Result<KeyArg, Failure> {
     let encoded = args.key_b64.is_some() || args.key_hex.is_some();
     if encoded && args.value.is_some() {

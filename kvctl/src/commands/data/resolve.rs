@@ -1,4 +1,5 @@
-//! `resolve`: replaces siblings with one value, either chosen or merged by an external command.
+//! `resolve`: replaces a key's siblings with a single value. The user either picks one sibling or
+//! supplies an external command that merges them.
 
 use super::get::{fetch_key, not_found_error, siblings_error};
 use super::put::{PutParams, print_write_result, remaining_ttl, send_put};

@@ -21,7 +21,7 @@ pub(crate) struct ScanFilter {
     pub prefix: Bytes,
     pub partition: Option<u32>,
     pub limit: u32,
-    /// Whether to fail instead of returning a page from fewer than R replicas.
+    /// Whether the scan fails if fewer than R (the read quorum) replicas respond for a page.
     pub require_complete: bool,
     /// Whether to omit the values.
     pub keys_only: bool,
@@ -61,7 +61,7 @@ pub(crate) async fn fetch_page(
     }
 }
 
-/// The live keys collected by a scan, up to a limit, and whether the scan was complete.
+/// The result of a scan with a key limit: the keys found, and whether the scan was complete.
 pub(crate) struct ScanResult {
     pub items: Vec<ScanItem>,
     /// Whether more keys exist beyond the limit.
@@ -70,7 +70,7 @@ pub(crate) struct ScanResult {
     missing: BTreeSet<String>,
 }
 
-/// Returns up to `limit` keys that have a value.
+/// Scans the keyspace and returns up to `limit` keys, skipping keys that have no value.
 pub(crate) async fn collect_keys(
     settings: &Settings,
     connection: &Connection,
@@ -117,7 +117,8 @@ impl ScanResult {
 pub(crate) struct FullScan<'a> {
     connection: &'a Connection,
     waits: AtomicBool,
-    /// Replicas that were unavailable for some page, or `None` if every page was complete.
+    /// Names of the replicas that were unavailable for at least one page, or `None` if every page
+    /// met the read quorum.
     missing: Mutex<Option<BTreeSet<String>>>,
 }
 
@@ -167,15 +168,16 @@ impl<'a> FullScan<'a> {
         missing.map(|nodes| nodes.into_iter().collect())
     }
 
-    /// Returns an error if the scan was incomplete. `output_name` is the name of the output in the
-    /// message, such as "dump".
+    /// Returns an error if the scan was incomplete. The error message refers to the command's
+    /// output as `output_name`, such as "dump".
     pub(crate) fn incomplete_error(&self, output_name: &str) -> Option<Failure> {
         self.unavailable_nodes().map(|missing| incomplete_error(output_name, missing))
     }
 }
 
-/// Builds the error for output that may be incomplete because the nodes in `missing` were
-/// unavailable. `output_name` is the name of the output in the message, such as "dump".
+/// Builds the error reported when a command's output may be incomplete because the nodes in
+/// `missing` were unavailable. The error message refers to the output as `output_name`, such as
+/// "dump".
 pub(crate) fn incomplete_error(
     output_name: &str,
     missing: impl IntoIterator<Item = String>,

@@ -1,4 +1,5 @@
-//! `sadd`, `srem` and `smembers`. A set is a key group in which each key is a member.
+//! Implements `sadd`, `srem` and `smembers`. A set is stored as a key group with one key per
+//! member.
 
 mod change;
 mod set;
@@ -21,7 +22,7 @@ use set::Set;
 
 pub(crate) use change::SetChangeOutput;
 
-/// A set member in JSON output.
+/// The JSON output for one member of a set.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Member {
     member: String,

@@ -19,14 +19,15 @@ use std::ffi::OsString;
 
 const PAGE: u32 = 1024;
 
-/// A key with siblings, in JSON output.
+/// The JSON output for a key that has siblings.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Conflict {
     key: String,
     key_b64: String,
     values: usize,
     bytes: String,
-    /// The write time of the newest sibling, by its writer's clock.
+    /// The time at which the newest sibling was written, according to the clock of the node that
+    /// wrote it.
     newest_at: String,
 }
 

@@ -1,4 +1,4 @@
-//! `certs list|reload`: the nodes' TLS certificates.
+//! `certs list|reload`: lists or reloads the nodes' TLS certificates.
 
 use super::jobs::{format_optional_time, none_if_empty};
 use crate::config::Settings;
@@ -17,7 +17,7 @@ use serde::Serialize;
 /// Certificates that expire within this many seconds are highlighted.
 const EXPIRY_WARNING_SECONDS: i64 = 14 * 86_400;
 
-/// One node's certificate in JSON output.
+/// The JSON output for one node's TLS certificate.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct CertJson {
     node: String,

@@ -7,7 +7,7 @@ use proto::v1::{CompactReply, CompactRequest, CompactView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's compaction status in JSON output.
+/// The JSON output for one node's compaction status.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct CompactJson {
     node: String,

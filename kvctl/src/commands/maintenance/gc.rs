@@ -1,4 +1,4 @@
-//! `gc run|status`: tombstone collection.
+//! `gc run|status`: starts tombstone garbage collection or shows its status.
 
 use super::jobs::{JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
 use crate::output::table::{Cell, Table, Tone};
@@ -6,7 +6,7 @@ use proto::v1::{GcReply, GcRequest, GcView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's tombstone collection status in JSON output.
+/// The JSON output for one node's tombstone garbage collection status.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct GcJson {
     node: String,
@@ -104,8 +104,8 @@ fn format_count_if_reachable(view: &GcView, number: u64) -> Option<String> {
     (!is_unreachable(view)).then(|| number.to_string())
 }
 
-/// Returns whether the node could not be queried. This is detected by a missing start time, because
-/// a reachable node reports a start time even if its scan failed.
+/// Returns whether the node could not be queried. A missing start time indicates an unreachable
+/// node, because a reachable node always reports one, even if its tombstone scan failed.
 fn is_unreachable(view: &GcView) -> bool {
     view.started_at_ms == 0 && !view.error.is_empty()
 }

@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 
-/// The hints that one node stores for another, in JSON output.
+/// The JSON output for the hints that one node stores on behalf of another node.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct HintJson {
     node: String,
@@ -38,7 +38,8 @@ pub(crate) struct HintFilter {
     pub(crate) target: Option<String>,
 }
 
-/// Applies `action` to the selected hints and prints the pending hints.
+/// Applies `action` to the hints that match the filter, then prints the hints that are still
+/// pending.
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,

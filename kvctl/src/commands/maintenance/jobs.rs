@@ -44,7 +44,7 @@ pub(crate) trait JobStatus: Sized {
     /// Returns whether the node started the job as requested.
     fn is_started(&self) -> bool;
 
-    /// Returns whether the job has found no problems.
+    /// Returns whether the maintenance job's status on this node is free of errors.
     fn is_healthy(&self) -> bool;
 
     fn to_json(&self) -> Self::Json;
@@ -52,7 +52,7 @@ pub(crate) trait JobStatus: Sized {
     fn build_table(nodes: &[Self], now_ms: u64) -> Table;
 }
 
-/// Performs the action and prints each node's status.
+/// Runs a maintenance job subcommand and prints the job's status on each node.
 pub(crate) async fn run<J: JobStatus>(
     settings: &Settings,
     connection: &Connection,

@@ -1,4 +1,4 @@
-//! `repair start|status`: anti-entropy rounds.
+//! `repair start|status`: starts anti-entropy repair or shows its status.
 
 use super::jobs::{JobAction, JobStatus, format_age, format_optional_time, none_if_empty};
 use crate::output::table::{Cell, Table, Tone};
@@ -7,7 +7,7 @@ use proto::v1::{PairView, RepairReply, RepairRequest, RepairView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's anti-entropy status with each peer, in JSON output.
+/// The JSON output for the status of one node's anti-entropy repair with each of its peers.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct RepairJson {
     node: String,

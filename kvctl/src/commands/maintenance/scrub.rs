@@ -7,7 +7,7 @@ use proto::v1::{ScrubReply, ScrubRequest, ScrubView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's scrub status in JSON output.
+/// The JSON output for one node's scrub status.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct ScrubJson {
     node: String,

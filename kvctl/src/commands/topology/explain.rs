@@ -1,4 +1,5 @@
-//! `quorum explain`: describes the guarantees of a keyspace's N, R, W and mode.
+//! `quorum explain`: describes the guarantees provided by a keyspace's replication factor (N), read
+//! and write quorums (R and W) and quorum mode.
 
 use crate::args::QuorumFlags;
 use crate::commands::cluster::safety::{QuorumGuarantees, fetch_with_view};

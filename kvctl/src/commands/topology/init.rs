@@ -56,7 +56,8 @@ fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {
     })
 }
 
-/// Builds the new members from their names, addresses, zones and weights.
+/// Builds the descriptions of the nodes to add to the cluster from their names, addresses, zones
+/// and weights.
 pub(crate) fn build_new_members(
     named: &[(String, String)],
     zones: &[String],
@@ -73,8 +74,9 @@ pub(crate) fn build_new_members(
     Ok(named.iter().zip(zones.into_iter().zip(weights)).map(member).collect())
 }
 
-/// Expands the values of a flag to one value per member. The flag may have one value per member, a
-/// single value that applies to all members, or no value, which selects the default.
+/// Expands the values of a command-line flag into one value per member. The user may give one value
+/// per member or a single value for all members. If the flag is omitted, every member gets the
+/// default.
 fn expand_per_member<T: Clone>(
     flag: &str,
     given: &[T],

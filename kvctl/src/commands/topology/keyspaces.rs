@@ -92,8 +92,8 @@ pub(crate) async fn create(
     Ok(Exit::Ok)
 }
 
-/// Creates a keyspace. Fails if the created keyspace lacks a requested setting, which happens when
-/// the coordinating node runs an older release.
+/// Creates a keyspace and checks that it has all the requested settings. The check fails if the
+/// coordinating node runs an older release that ignores one of the settings.
 pub(crate) async fn create_keyspace(
     connection: &Connection,
     keyspace: &Keyspace,
@@ -148,7 +148,7 @@ fn build_policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
 }
 
 /// Returns the table cells for a keyspace's conflict resolution, TTL and key group settings. These
-/// columns are at the end of the table to preserve the positions of the older columns.
+/// columns come last so that the other columns keep the positions they had in earlier releases.
 fn build_value_setting_cells(keyspace: &Keyspace) -> [Cell; 3] {
     // Show a setting exactly, even if that requires a smaller unit.
     let time = |ttl_ms| {

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 /// Interval between progress messages while waiting.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A node's drain state and its remaining requests, in JSON output.
+/// The JSON output for a node's drain state and the number of requests that it is still serving.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct DrainStatus {
     node: String,
@@ -111,7 +111,7 @@ pub(crate) async fn rebalance(
     propose::plan_and_apply(settings, connection, changes, None, args.apply, args.throttle).await
 }
 
-/// Prints an empty plan and the reason why no change is needed.
+/// Prints an empty change plan and explains why the cluster does not need to change.
 async fn print_empty_plan(
     settings: &Settings,
     connection: &Connection,
@@ -284,8 +284,8 @@ fn find_unmet_condition(
     })
 }
 
-/// Returns whether a node is marked as up but did not respond to a probe. In that case, the
-/// connected node may be the only node that cannot reach it.
+/// Returns whether a node is marked as up but did not respond to a probe. Such a node may be
+/// healthy and merely unreachable from the node that sent the probe.
 fn is_up_but_unresponsive(view: &ClusterView, name: &str) -> bool {
     let mut nodes = view.nodes.iter().filter(|node| node.name == name);
     nodes.any(|node| node.state() == NodeState::Up && !node.silent.is_empty())
@@ -326,8 +326,8 @@ fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
     }
 }
 
-/// Describes a missing peer connection, in either direction, between `node` and another live node.
-/// Returns `None` if no connection is missing.
+/// Checks that `node` has a peer connection to and from every other live node. Returns a
+/// description of a missing connection, or `None` if all are present.
 fn describe_missing_link(view: &ClusterView, node: &NodeView) -> Option<String> {
     let reports_no_link = |of: &NodeView, by: &NodeView| {
         let report = of.seen_by.iter().find(|report| report.node == by.name);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 const SCHEMA: &str = "kvctl.ops.show/v1";
 
-/// Prints one operation as the command's result.
+/// Prints the details of an admin operation in the selected output format.
 pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
     if settings.format == Format::Tsv {
         return output::write(
@@ -85,7 +85,7 @@ pub(crate) fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
     table
 }
 
-/// Summarizes an operation as its first change and the number of further changes.
+/// Summarizes an operation by describing its first change and counting the remaining changes.
 fn summarize_changes(op: &Op) -> String {
     let first = op.lines.first().cloned().unwrap_or_default();
     match op.lines.len() {

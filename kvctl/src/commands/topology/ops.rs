@@ -58,7 +58,8 @@ async fn list_ops(settings: &Settings, connection: &Connection) -> Result<Exit, 
     Ok(Exit::Ok)
 }
 
-/// Applies `action` to one operation and prints the operation.
+/// Sends a control action, such as pause or resume, for an admin operation and prints the
+/// operation's resulting state.
 async fn apply_op_action(
     settings: &Settings,
     connection: &Connection,

@@ -1,4 +1,5 @@
-//! `plan create|show|diff|apply|discard`: combines several changes in a plan file.
+//! `plan create|show|diff|apply|discard`: manages plan files, which group several cluster changes
+//! so that they can be applied together.
 
 use super::{plan_view, propose};
 use crate::advice;

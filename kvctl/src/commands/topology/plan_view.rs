@@ -11,8 +11,8 @@ use proto::format::percent;
 use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change};
 use proto::v1::{self, ClusterView, PlanNode};
 
-/// Maximum number of nodes shown in the default table. The nodes with the largest changes are
-/// listed first.
+/// Maximum number of nodes listed in a plan's summary table by default. The nodes most affected by
+/// the plan are listed first.
 const NODES_SHOWN: usize = 12;
 
 /// Wraps a plan in the standard JSON envelope.
@@ -21,7 +21,7 @@ pub(crate) fn wrap_in_envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelo
     Envelope { ring, ..Envelope::from_view(SCHEMA, view, plan) }
 }
 
-/// Prints a plan as the command's result.
+/// Prints a cluster change plan in the selected output format.
 pub(crate) fn print(
     settings: &Settings,
     envelope: &Envelope<&Plan>,

@@ -1,5 +1,5 @@
-//! Turns a requested change into an operation. The steps are to create a plan, display it, ask for
-//! confirmation, apply it, and wait for completion.
+//! The common workflow for cluster changes: create a plan, display it, ask for confirmation, apply
+//! it and wait for the resulting operation to finish.
 
 use super::{op_output, plan_view, wait};
 use crate::advice;
@@ -21,7 +21,7 @@ use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ApplyPlanRequest, ClusterView, MakePlanRequest, Op, OpState, OpsAction};
 use std::io::{self, Write};
 
-/// Maximum length of a requester name that the cluster accepts, in bytes.
+/// Maximum length, in bytes, of the requester name (`user@host`) that is recorded in the audit log.
 const BY_BYTES_MAX: usize = 64;
 
 /// Plans the changes and applies the plan if the user confirms it.
@@ -61,11 +61,11 @@ pub(crate) async fn plan_and_apply(
     review_and_apply(settings, connection, &view, &plan, &apply, throttle).await
 }
 
-/// Waits for the operation named by `--op-id` if it already exists, and returns the exit code.
-/// Returns `None` if there is no such operation.
+/// If the operation named by `--op-id` already exists, waits for it to finish and returns the exit
+/// code. Otherwise returns `None`.
 ///
-/// This makes the command idempotent. Without it, a repeated command would create a new plan, find
-/// the change already applied, and fail.
+/// Attaching to the existing operation makes the command idempotent. A repeated command would
+/// otherwise create a new plan, find the change already applied, and fail.
 pub(crate) async fn attach_to_existing_op(
     settings: &Settings,
     connection: &Connection,
@@ -166,8 +166,8 @@ fn check_safety_overrides(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failu
         .field("force", missing.into()))
 }
 
-/// Sends the request to apply a plan. The operation is always given a name, which makes the request
-/// safe to retry after a lost connection.
+/// Asks the cluster to apply a plan. The request always includes an operation name, so it can
+/// safely be retried after a lost connection.
 async fn send_apply_request(
     connection: &Connection,
     plan: &Plan,
@@ -200,8 +200,8 @@ async fn send_apply_request(
     }
 }
 
-/// Extends a stale-plan error with the differences between the stale plan and a newly computed plan
-/// for the same changes.
+/// Adds details to the error for a stale plan. Recomputes the plan for the same changes and lists
+/// how the new plan differs from the stale one.
 async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failure) -> Failure {
     let failure =
         failure.state("nothing was changed").advice("review the differences and create a new plan");
@@ -219,8 +219,8 @@ async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failu
     failure.field("differences", lines.clone().into()).lines(lines)
 }
 
-/// Limits the operation's inbound transfer rate per node. A failure to set the limit only prints a
-/// warning.
+/// Sets the operation's per-node limit on the inbound transfer rate. If the request fails, prints a
+/// warning instead of returning an error.
 async fn set_throttle(settings: &Settings, connection: &Connection, op: &Op, rate: u64) {
     if let Err(failure) =
         op_calls::send_action(connection, OpsAction::Throttle, &op.id, Some(rate)).await

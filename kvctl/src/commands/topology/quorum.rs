@@ -1,4 +1,5 @@
-//! `quorum show|set|what-if`: inspects and changes N, R and W of a keyspace.
+//! `quorum show|set|what-if`: inspects and changes a keyspace's replication factor (N), read quorum
+//! (R) and write quorum (W).
 
 use super::{explain, propose};
 use crate::args::format::Format;
@@ -112,7 +113,7 @@ async fn run_set(
     propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await
 }
 
-/// Separator between the parts of a comparison.
+/// Separator between the fields of the one-line comparison of current and proposed quorum settings.
 const PART_SEPARATOR: &str = "   ";
 
 /// Formats a one-line comparison of the guarantees under the current and the proposed quorum
@@ -151,8 +152,8 @@ fn describe_read_guarantee(guarantees: &QuorumMeaning) -> &'static str {
     }
 }
 
-/// Formats the quorum settings that differ from `other`, such as `W3 strict`. If N, R and W are all
-/// the same, formats all three.
+/// Formats the quorum settings in `this` that differ from those in `other`, such as `W3 strict`. If
+/// N, R and W are all unchanged, formats all three.
 fn format_quorum(this: &QuorumMeaning, other: &QuorumMeaning) -> String {
     let numbers = [('N', this.n, other.n), ('R', this.r, other.r), ('W', this.w, other.w)];
     let same = numbers.iter().all(|(_, this, other)| this == other);

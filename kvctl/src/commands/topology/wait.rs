@@ -1,5 +1,5 @@
-//! Waits for an operation and shows its progress. The operation continues in the cluster if the
-//! wait ends early.
+//! Waits for an admin operation to finish and shows its progress. If kvctl stops waiting, the
+//! operation continues to run in the cluster.
 
 use crate::commands::cluster::op_view::StallJson;
 use crate::commands::cluster::{op_calls, op_view};
@@ -63,8 +63,8 @@ struct StallTimer {
     since: Instant,
 }
 
-/// A snapshot of an operation's progress counters. At least one counter changes whenever the
-/// operation makes progress, even if only a single page was copied.
+/// A snapshot of an operation's progress counters, used to detect stalls. Any progress, even
+/// copying a single page of keys, changes at least one counter.
 #[derive(PartialEq)]
 struct ProgressSnapshot {
     state: i32,
@@ -155,7 +155,7 @@ impl WaitDisplay {
 }
 
 impl Drop for WaitDisplay {
-    /// Clears the bar so that later output does not overwrite it.
+    /// Clears the progress bar so that it does not interfere with later output.
     fn drop(&mut self) {
         self.end();
     }
@@ -223,8 +223,8 @@ fn stall_error(settings: &Settings, op: &Op, limit: Duration) -> Failure {
     add_wait_advice(failure, op)
 }
 
-/// Extends an error from an interrupted wait with a note that the operation is still running and
-/// the commands to follow it.
+/// Adds advice to the error returned when kvctl stops waiting for an operation. The advice says
+/// that the operation is still running and suggests commands to monitor it.
 fn add_wait_advice(failure: Failure, op: &Op) -> Failure {
     failure
         .state("the operation continues in the cluster")

@@ -57,7 +57,7 @@ impl StubNode {
     }
 }
 
-/// The maximum number of siblings, as in kvd.
+/// Maximum number of siblings per key. Matches the limit in kvd.
 pub(crate) const SIBLINGS_MAX: usize = 128;
 
 struct StubService {
@@ -73,8 +73,8 @@ struct StoredData {
     /// The request ID of the put that the stub rejected with a draining error. The retry must use
     /// the same ID.
     drained: Option<bytes::Bytes>,
-    /// Number of scans of the `back/` prefix so far. The first three scans report a missing
-    /// replica.
+    /// Number of scan requests received for the key prefix `back/`. The stub reports an unavailable
+    /// replica in its responses to the first three.
     scans: u32,
     keys: BTreeMap<Vec<u8>, Vec<Sibling>>,
 }
@@ -140,8 +140,9 @@ impl StubService {
         last.map_or_else(Vec::new, |last| self.encode_context(last))
     }
 
-    /// Returns the causal context to use for a write. This is the client's context, unless the
-    /// client sent none and set `replace`, in which case the context covers all current siblings.
+    /// Returns the causal context to apply to a write. Normally this is the context sent by the
+    /// client. If the client sent no context and set `replace`, returns a context that covers all
+    /// current siblings.
     fn effective_context(&self, key: &[u8], context: bytes::Bytes, replace: bool) -> bytes::Bytes {
         let state = self.values.lock().unwrap();
         match state.keys.get(key) {

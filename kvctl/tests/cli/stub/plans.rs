@@ -4,9 +4,10 @@ use super::{error_status, make_default_keyspace};
 use proto::v1::*;
 use tonic::Status;
 
-/// The stub node's configurable behavior and request history. A plan becomes stale when `ring`
-/// changes. Each time an operation is queried, it transfers one more replica, unless `stuck` is
-/// set.
+/// The stub node's configurable behavior and request history.
+///
+/// Changing `ring` makes existing plans stale. Each query for an operation's status advances the
+/// operation by one replica transfer, unless `stuck` is set.
 pub(crate) struct StubState {
     pub(crate) ring: u64,
     /// Whether the stub increments the ring version after creating each plan, which makes the plan
@@ -20,7 +21,7 @@ pub(crate) struct StubState {
     /// Whether the node has been removed from the cluster.
     pub(crate) removed: bool,
     pub(crate) safe: bool,
-    /// Number of safety requests received.
+    /// Number of `GetSafety` RPCs that the stub has received.
     pub(crate) safety_requests: u32,
     pub(crate) requests: u32,
     /// The quorum margin that the stub reports for the `default` keyspace. `None` simulates an

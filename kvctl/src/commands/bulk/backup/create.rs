@@ -194,8 +194,8 @@ impl KeyspaceCopier<'_> {
         Ok((part, read))
     }
 
-    /// Scans a partition and calls `on_page` for each page. The first argument of the callback is
-    /// whether enough replicas responded for the page.
+    /// Scans a partition and calls `on_page` for each page of keys. The callback's first argument
+    /// is true if enough replicas responded to the scan request for that page.
     async fn for_each_page(
         &self,
         partition: u32,
@@ -219,7 +219,7 @@ impl KeyspaceCopier<'_> {
         }
     }
 
-    /// Writes a key's values to the partition's data file, which is created lazily.
+    /// Writes a key's values to the partition's data file, creating the file on first use.
     fn write_key(
         &self,
         file: &mut Option<DataFileWriter>,
@@ -260,9 +260,9 @@ impl KeyspaceCopier<'_> {
         Ok(file.insert(writer))
     }
 
-    /// Backs up a partition incrementally, by reusing its files from an earlier backup and writing
-    /// the subsequent changes to a new file. Returns `None` if the partition should be backed up in
-    /// full instead.
+    /// Backs up a partition incrementally. Reuses the partition's data files from an earlier backup
+    /// and writes the changes made since that backup to a new file. Returns `None` if the partition
+    /// needs a full backup instead.
     async fn copy_incrementally(
         &self,
         path: &Path,
@@ -350,12 +350,12 @@ impl KeyspaceCopier<'_> {
     }
 }
 
-/// The differences between a partition and its copy in an earlier backup.
+/// The differences between a partition's current contents and its contents in an earlier backup.
 struct PartitionDiff {
     /// Keys in the earlier backup that the scan has not returned yet.
     unseen: HashMap<Bytes, Fingerprint>,
     changed: Vec<Bytes>,
-    /// Totals for the unchanged keys.
+    /// Backup statistics for the keys that have not changed since the earlier backup.
     unchanged: PartitionBackup,
     is_complete: bool,
 }
@@ -383,7 +383,7 @@ impl PartitionDiff {
     }
 }
 
-/// Hard-links or copies a file from an earlier backup into the new one.
+/// Hard-links or copies a data file from an earlier backup into the backup being created.
 fn link_or_copy(from: &Path, to: &Path, file: &DataFile) -> Result<(), Failure> {
     let (from, to) = (from.join(&file.name), to.join(&file.name));
     // Some file systems do not support hard links.

@@ -26,8 +26,7 @@ pub(super) struct StoredBackup {
     pub id: String,
     pub path: PathBuf,
     pub manifest: Manifest,
-    /// The corrupt manifest file, if one of the backup's two manifest copies is corrupt. The other
-    /// copy is used.
+    /// Details of the corrupt file, if only one of the backup's two manifest copies could be read.
     pub corrupt_manifest: Option<CorruptFile>,
 }
 
@@ -141,8 +140,8 @@ impl BackupDirectory {
         Ok(None)
     }
 
-    /// Creates a temporary directory for a new backup. It is removed on drop unless the backup is
-    /// finished.
+    /// Creates a temporary directory for a new backup. The directory is deleted on drop unless it
+    /// is passed to `finish_backup`.
     pub(super) fn begin_backup(&self) -> Result<TempDir, Failure> {
         let created = tempfile::Builder::new()
             .prefix(UNFINISHED_PREFIX)
@@ -186,14 +185,15 @@ impl BackupDirectory {
     }
 }
 
-/// Returns the backup name for a timestamp. Colons are removed because some file systems do not
-/// allow them.
+/// Formats a creation timestamp as a backup name. The name omits colons because some file systems
+/// do not allow them.
 fn format_backup_id(made_at_ms: u64) -> String {
     format_rfc3339(made_at_ms).replace(':', "")
 }
 
-/// Returns whether a directory is a backup. A backup that has lost its manifest is recognized by
-/// its name, so that a restore does not silently fall back to an older backup.
+/// Returns whether `path` is the directory of a backup. A backup whose manifest is missing is still
+/// recognized by its directory name, so that a restore does not silently fall back to an older
+/// backup.
 fn is_backup(path: &Path) -> bool {
     let shape = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "0");
     let name = path.file_name().unwrap_or_default().to_string_lossy();

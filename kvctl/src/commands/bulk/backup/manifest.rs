@@ -1,4 +1,5 @@
-//! `manifest.json`, which describes a backup and is written last.
+//! The backup manifest (`manifest.json`), which lists a backup's keyspaces and data files. The
+//! manifest is written after all data files.
 
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -50,7 +51,7 @@ pub(super) struct KeyspaceBackup {
     /// Whether the whole keyspace was read. If this field is absent, the `complete` flag of the
     /// whole backup applies.
     pub complete: Option<bool>,
-    /// The non-empty partitions.
+    /// Manifest entries for the keyspace's non-empty partitions.
     pub partitions: Vec<PartitionBackup>,
 }
 
@@ -110,7 +111,8 @@ impl Manifest {
     }
 
     /// Reads a backup's manifest, falling back to the redundant copy if the main file is
-    /// unreadable. Also returns the corrupt file, if one of the two files is corrupt.
+    /// unreadable. If one of the two manifest files is corrupt, the second element of the result
+    /// identifies it.
     pub(super) fn read(backup: &Path) -> Result<(Self, Option<CorruptFile>), Failure> {
         let read = |name: &str| {
             let bytes = fs::read(backup.join(name)).map_err(|error| error.to_string())?;
@@ -177,7 +179,8 @@ pub(super) fn create_file(path: &Path) -> io::Result<File> {
 }
 
 impl DataFile {
-    /// Verifies the file's size and checksum. The error describes the mismatch.
+    /// Verifies the data file's size and checksum against the manifest. Returns a description of
+    /// the mismatch on failure.
     pub(super) fn verify(&self, backup: &Path) -> Result<(), String> {
         let (mut hasher, mut bytes) = (Sha256::new(), 0);
         let file = File::open(backup.join(&self.name)).map_err(|error| error.to_string())?;

@@ -1,5 +1,6 @@
-//! Backup data files: compressed lines in the format of `dump`. A line without a value records that
-//! the key was deleted since the previous file.
+//! Reads and writes backup data files, which contain compressed lines in the `kvctl dump` format. A
+//! line without a value means that the key was deleted after the partition's previous data file was
+//! written.
 
 use super::manifest::{DataFile, PartitionBackup, create_file};
 use crate::commands::bulk::load::{Expiry, ItemValues, LoadItem, LoadValue, SourcePosition};
@@ -18,7 +19,8 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use zstd::stream::{read, write};
 
-/// The zstd compression level. It is fast, and the output is a third smaller than plain base64.
+/// The zstd compression level for backup data files. Level 1 is fast, and its output is a third
+/// smaller than the uncompressed base64 text.
 const LEVEL: i32 = 1;
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -63,7 +65,7 @@ pub(super) struct DataFileWriter {
     name: String,
 }
 
-/// A file that tracks the size and hash of the bytes written to it.
+/// A file wrapper that counts and hashes the bytes written through it.
 struct HashingFile {
     file: File,
     bytes: u64,
@@ -94,7 +96,7 @@ impl DataFileWriter {
         Ok(Self { out, path, name })
     }
 
-    /// Writes a key's values.
+    /// Appends a key and its values to the data file.
     pub(super) fn write_key(
         &mut self,
         key: &[u8],
@@ -112,7 +114,7 @@ impl DataFileWriter {
         })
     }
 
-    /// Records that a key was deleted.
+    /// Appends a deletion record for a key to the data file.
     pub(super) fn write_deletion(&mut self, key: &[u8]) -> Result<(), Failure> {
         let key_b64 = &to_base64(key);
         self.write_line(&DataFileLine {
@@ -138,7 +140,8 @@ impl DataFileWriter {
     }
 }
 
-/// A key as recorded in a data file. A record without values marks a deletion.
+/// The record of one key in a backup data file. A record with no values means that the key was
+/// deleted.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct KeyRecord {
     key: Bytes,
@@ -152,8 +155,7 @@ struct KeyRecord {
 struct KeyReader {
     lines: BufReader<read::Decoder<'static, BufReader<File>>>,
     path: PathBuf,
-    /// The lookahead record, which was read to find the end of the previous key's records and has
-    /// not been returned yet.
+    /// One record of lookahead, read while searching for the end of the previous key's values.
     ahead: Option<KeyRecord>,
 }
 
@@ -226,7 +228,8 @@ impl Iterator for KeyReader {
     }
 }
 
-/// Returns the fingerprint of every key in a partition. Fails if any of its files is corrupt.
+/// Returns the fingerprint of every key in a backed-up partition. Fails if any of the partition's
+/// data files is corrupt.
 pub(super) fn read_fingerprints(
     backup: &Path,
     files: &[DataFile],

@@ -20,14 +20,14 @@ use proto::format::hex;
 use proto::v1::{ClusterView, Keyspace};
 use std::time::Duration;
 
-/// Maximum number of keys in flight.
+/// Maximum number of keys that are restored concurrently.
 pub(super) const PARALLEL: usize = 1024;
 
 /// A keyspace to be restored.
 struct RestoreTarget {
     backup: KeyspaceBackup,
     into: String,
-    /// The keyspace to create, if the destination does not exist.
+    /// Definition of the destination keyspace, if the restore has to create it.
     to_create: Option<Keyspace>,
 }
 
@@ -105,15 +105,15 @@ pub(super) async fn run(
     Ok(Exit::from_outcomes(done, &exits))
 }
 
-/// Returns a line that identifies the backup, the source cluster and the destination cluster. The
-/// line includes the cluster IDs because cluster names are not necessarily unique.
+/// Formats a line of output that identifies the backup, the source cluster and the destination
+/// cluster. Cluster IDs are included because cluster names may not be unique.
 fn describe_source(StoredBackup { id, manifest, .. }: &StoredBackup, view: &ClusterView) -> String {
     let age = duration::format(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
     let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);
     format!("backup {id} of {from}, {age} old, into cluster {} ({})", view.name, hex(&view.id))
 }
 
-/// Describes what the restore will change.
+/// Formats a summary, for the user, of the changes that the restore will make to the cluster.
 fn describe_changes(
     stored: &StoredBackup,
     restored: &[RestoreTarget],

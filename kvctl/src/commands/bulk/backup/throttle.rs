@@ -21,13 +21,14 @@ const REQUESTS_MIN: u64 = 50;
 /// dropped to 1.
 const PAUSE_FACTOR: u32 = 3;
 
-/// The concurrency limit of one backup.
+/// An adaptive limit on the number of partitions that a backup reads concurrently.
 #[derive(Debug)]
 pub(super) struct Throttle {
     /// Number of partitions to read concurrently. The value 0 means that one partition is read,
     /// with a sleep after each page.
     parallel: AtomicUsize,
-    /// The p99 request latency before the backup started, or 0 if there were no requests.
+    /// Baseline p99 latency of client requests before the backup started, in microseconds. Zero if
+    /// the cluster was idle.
     before_us: u64,
 }
 
@@ -78,7 +79,7 @@ impl Throttle {
     }
 }
 
-/// The controller's estimate of the request latency.
+/// The backup throttle's estimate of client request latency.
 #[derive(Debug, Default)]
 struct LatencyEstimate {
     /// The exponentially smoothed p99 latency, in microseconds.

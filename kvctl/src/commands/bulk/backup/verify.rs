@@ -12,7 +12,7 @@ use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The result of verifying a backup, in JSON output.
+/// The JSON output of `backup verify`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct VerifyReport {
     backup: String,

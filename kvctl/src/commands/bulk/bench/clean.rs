@@ -1,4 +1,5 @@
-//! `bench --clean`: deletes the keys left by interrupted runs and by `--keep`.
+//! `bench --clean`: deletes leftover keys from benchmarks that were interrupted or run with
+//! `--keep`.
 
 use super::live::LiveProgress;
 use super::records::PREFIX;

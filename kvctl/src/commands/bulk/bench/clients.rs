@@ -25,13 +25,15 @@ const CONNECTING_MAX: usize = 8;
 /// Back-off after a failed request.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// Time limit for retrying an unmeasured request, such as one that loads or deletes a key.
+/// Time limit for retrying a setup or cleanup request, such as the initial write or final deletion
+/// of a key.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// State shared by all clients of a run.
+/// State shared by all clients during a benchmark run.
 pub(super) struct BenchRun {
     pub options: RequestOptions,
-    /// Request options with the keyspace's own R and W, used for unmeasured requests.
+    /// Options for requests outside the measured workload. These requests use the keyspace's
+    /// default read and write quorums.
     pub default_options: RequestOptions,
     pub workload: Workload,
     pub ledger: Ledger,
@@ -44,7 +46,7 @@ pub(super) struct BenchRun {
     pub addresses: Vec<String>,
     pub dial: Dial,
     pub connect_timeout: Duration,
-    /// The HTTP connection settings, if the run uses HTTP.
+    /// HTTP connection settings, or `None` if the benchmark does not use HTTP.
     pub http: Option<http::HttpDialer>,
 }
 
@@ -175,8 +177,8 @@ impl Client {
         Ok((stored, seen))
     }
 
-    /// Backs off after a failed request. If the current node is unreachable or timed out, fails
-    /// over to the next node, as an application would.
+    /// Backs off after a failed request. If the request timed out or the node was unreachable, also
+    /// fails over to the next node, as an application would.
     async fn back_off_and_fail_over(&mut self, failure: &Failure) {
         tokio::time::sleep(FAILURE_BACKOFF).await;
         if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) {
@@ -212,7 +214,7 @@ impl Client {
         }
     }
 
-    /// Rechecks a key that had an unexpected value.
+    /// Verifies a key again after an earlier read returned an unexpected value.
     pub(super) async fn recheck(&mut self, key: u64) -> Result<(), Failure> {
         self.run_task(KeyTask::Check, key).await
     }
@@ -247,7 +249,8 @@ impl Client {
     }
 }
 
-/// Observations from one request: whether it found siblings, and any verification fault.
+/// The findings from one benchmark request: whether the response contained siblings, and whether it
+/// failed verification.
 #[derive(Clone, Copy, Debug, Default)]
 struct ReadObservation {
     siblings: bool,

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 /// the workload overwrites existing keys instead.
 pub(super) const ADDED_MAX: u64 = 1_000_000;
 
-/// The put history of every key in a run. The puts of a key are numbered from 1.
+/// The write history of every key in a benchmark run. Each key's puts have sequence numbers that
+/// start at 1.
 pub(super) struct Ledger {
     keys: Vec<KeyState>,
     /// Number of keys allocated so far.
@@ -26,7 +27,7 @@ struct KeyState {
 pub(super) enum ReadViolation {
     /// The get returned neither the last acknowledged value nor a later one.
     Stale,
-    /// The get returned a value that no put wrote.
+    /// The get returned a value that the benchmark never wrote.
     Corrupt,
 }
 
@@ -37,7 +38,7 @@ impl Ledger {
         Self { keys, allocated: AtomicU64::new(initial_keys) }
     }
 
-    /// Returns the number of allocated keys, including those whose first put is in flight.
+    /// Returns the number of allocated keys, including keys whose first put has not completed yet.
     pub(super) fn allocated_keys(&self) -> u64 {
         self.allocated.load(SeqCst).min(self.keys.len() as u64)
     }
@@ -53,7 +54,7 @@ impl Ledger {
         self.keys[key as usize].tried.fetch_add(1, SeqCst) + 1
     }
 
-    /// Returns whether a put of the key has been attempted.
+    /// Returns whether any client has started a put for `key`, regardless of its outcome.
     pub(super) fn was_attempted(&self, key: u64) -> bool {
         self.keys[key as usize].tried.load(SeqCst) > 0
     }
@@ -63,7 +64,8 @@ impl Ledger {
         self.keys[key as usize].acknowledged.fetch_max(put, SeqCst);
     }
 
-    /// Returns the number of a key's last acknowledged put, or 0 if there is none.
+    /// Returns the sequence number of the last acknowledged put for `key`, or 0 if no put has been
+    /// acknowledged.
     pub(super) fn last_acknowledged_put(&self, key: u64) -> u32 {
         self.keys[key as usize].acknowledged.load(SeqCst)
     }
@@ -78,15 +80,16 @@ impl Ledger {
         keys.find(|key| !self.keys[*key as usize].is_locked.swap(true, SeqCst)).unwrap_or(key)
     }
 
-    /// Unlocks a key.
     pub(super) fn unlock(&self, key: u64) {
         self.keys[key as usize].is_locked.store(false, SeqCst);
     }
 }
 
-/// Verifies the result of a get. `found` contains the put number of each returned value, with
-/// `None` for a value that no put wrote. `last_acknowledged` is the last put that was acknowledged
-/// before the get began. A put whose outcome is unknown may appear as a sibling.
+/// Checks the result of a get and returns the consistency violation, if any.
+///
+/// `found` contains the put sequence number of each returned value, or `None` for a value that the
+/// benchmark never wrote. `last_acknowledged` is the sequence number of the last put acknowledged
+/// before the get began. The value of a put with an unknown outcome is allowed as a sibling.
 pub(super) fn check_read(last_acknowledged: u32, found: &[Option<u32>]) -> Option<ReadViolation> {
     match found.iter().copied().collect::<Option<Vec<u32>>>() {
         None => Some(ReadViolation::Corrupt),

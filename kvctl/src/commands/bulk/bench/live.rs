@@ -1,4 +1,5 @@
-//! Displays benchmark progress, as a progress bar on a terminal and as timestamped lines otherwise.
+//! Displays benchmark progress. Draws a progress bar if the output is a terminal, and otherwise
+//! prints timestamped lines.
 
 use super::stats::RequestStats;
 use crate::config::Settings;
@@ -17,7 +18,7 @@ pub(super) enum LiveProgress {
 }
 
 impl LiveProgress {
-    /// Starts the display for a phase of the run.
+    /// Creates the progress display for one benchmark phase.
     pub(super) fn new(settings: &Settings, phase: &'static str) -> Self {
         if settings.quiet {
             return Self::Hidden;
@@ -55,7 +56,7 @@ impl LiveProgress {
 }
 
 impl Drop for LiveProgress {
-    /// Clears the bar so that later output does not overwrite it.
+    /// Clears the progress bar so that it does not interfere with later output.
     fn drop(&mut self) {
         if let Self::Bar(bar) = self {
             bar.finish_and_clear();

@@ -1,5 +1,5 @@
-//! Generates benchmark keys and values. Each value encodes the number of the put that wrote it, so
-//! that reads can be verified byte for byte.
+//! Generates benchmark keys and values. Each value encodes the sequence number of the put that
+//! wrote it, so that reads can be verified byte for byte.
 
 use super::rng::Rng;
 use crate::args::SizeRange;
@@ -8,13 +8,13 @@ use bytes::Bytes;
 /// Prefix of all keys that `bench` writes.
 pub(super) const PREFIX: &str = "kvctl-bench/";
 
-/// Length of the put number at the start of a verifiable value.
+/// Size in bytes of the put sequence number that is stored at the start of each verifiable value.
 pub(super) const NUMBER_BYTES: u32 = 4;
 
 /// A deterministic generator of the keys and values of one benchmark run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecordGenerator {
-    /// A random ID that distinguishes this run from others.
+    /// A random ID that distinguishes this benchmark run's keys from those of other runs.
     pub run: u32,
     pub sizes: SizeRange,
 }
@@ -25,7 +25,7 @@ impl RecordGenerator {
         format!("{}{number:010}", self.prefix()).into()
     }
 
-    /// Returns the prefix of all keys of this run.
+    /// Returns the prefix shared by all keys of this benchmark run.
     pub(super) fn prefix(&self) -> String {
         format!("{PREFIX}{:08x}/", self.run)
     }
@@ -35,7 +35,7 @@ impl RecordGenerator {
         [&self.run.to_be_bytes()[..], &key.to_be_bytes(), &put.to_be_bytes()].concat().into()
     }
 
-    /// Generates the incompressible value for the given key and put number.
+    /// Generates a deterministic, incompressible value from a key index and a put sequence number.
     pub(super) fn generate_value(&self, key: u64, put: u32) -> Bytes {
         let seed = u64::from(self.run) << 32 ^ u64::from(put);
         let mut rng = Rng::new(Rng::new(seed).next() ^ key);
@@ -50,8 +50,8 @@ impl RecordGenerator {
         value.into()
     }
 
-    /// Returns the number of the put that wrote `value` to `key`, or `None` if no put in this run
-    /// wrote that value to the key.
+    /// Returns the sequence number of the put that wrote `value` to `key`, or `None` if this
+    /// benchmark run never wrote that value to the key.
     pub(super) fn identify_put(&self, key: u64, value: &[u8]) -> Option<u32> {
         let (number, _) = value.split_first_chunk()?;
         let put = u32::from_le_bytes(*number);

@@ -1,4 +1,4 @@
-//! The benchmark report, as a table and as JSON.
+//! Formats the benchmark report as a table or as JSON.
 
 use super::clients::BenchRun;
 use super::format_size_range;
@@ -35,7 +35,7 @@ pub(super) struct BenchResults {
     pub verified: Option<VerificationResult>,
 }
 
-/// The result of the final verification of all keys.
+/// The result of reading and checking every key at the end of a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct VerificationResult {
     keys: u64,
@@ -50,7 +50,7 @@ impl VerificationResult {
     }
 }
 
-/// A benchmark report in JSON output.
+/// The JSON output of `kvctl bench`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct BenchReport {
     mix: String,
@@ -100,7 +100,7 @@ struct ErrorJson {
     count: String,
 }
 
-/// CPU usage. Unavailable figures are null.
+/// CPU usage during the benchmark. A field is null if its measurement is unavailable.
 #[derive(Debug, JsonSchema, Serialize)]
 struct CpuUsageJson {
     /// Total CPU time of all nodes per successful request, in microseconds.
@@ -191,7 +191,8 @@ impl BenchResults {
         Exit::from_outcomes(self.counts.total_histogram().len(), &failed)
     }
 
-    /// Returns a row for each operation type that occurred, and a total row if there were several.
+    /// Builds the rows of the results table, one per operation type that was issued. Adds a row of
+    /// totals if more than one type was issued.
     fn build_rows(&self) -> Vec<(&'static str, Histogram<u64>, u64)> {
         let of = |operation: Operation| {
             let failed = self.counts.failure_count(Some(operation));

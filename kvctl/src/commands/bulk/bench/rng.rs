@@ -30,9 +30,10 @@ impl Rng {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// Returns a Zipf-distributed integer below `bound`, where 0 is the most likely. Uses
-    /// rejection-inversion (Hörmann and Derflinger, 1996), which needs no table, so `bound` may
-    /// change with every call.
+    /// Returns a Zipf-distributed integer in `[0, bound)`, with 0 as the most likely value.
+    ///
+    /// Uses rejection-inversion sampling (Hörmann and Derflinger, 1996). This method needs no
+    /// precomputed table, so `bound` may change between calls.
     pub(super) fn next_zipfian(&mut self, bound: u64) -> u64 {
         let most = bound.max(1) as f64;
         let (from, to) = (zipf_integral(1.5) - 1.0, zipf_integral(most + 0.5));
@@ -48,7 +49,7 @@ impl Rng {
     }
 }
 
-/// Returns the frequency of rank `x` relative to the first rank.
+/// Returns the Zipf probability of rank `x`, relative to the probability of rank 1.
 fn zipf_density(x: f64) -> f64 {
     (-SKEW * x.ln()).exp()
 }

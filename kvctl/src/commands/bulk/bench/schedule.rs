@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Minimum interval at which the pacing thread releases due requests. A sleeping thread cannot wake
-/// up more often than this.
+/// Minimum interval between wake-ups of the thread that releases scheduled requests. Thread sleeps
+/// are too coarse for a shorter interval.
 const STEP: Duration = Duration::from_micros(100);
 
 /// The request schedule shared by all clients of a run.
 pub(super) struct Schedule {
     started: Instant,
-    /// End of the warm-up. Requests due earlier are not measured.
+    /// The time at which the warm-up ends. Requests scheduled before this time are excluded from
+    /// the results.
     measurement_start: Instant,
     until: Instant,
     /// The fixed-rate schedule. If `None`, each client sends a request as soon as its previous one
@@ -96,12 +97,14 @@ fn release_due_requests(due: &Semaphore, started: Instant, until: Instant, rate:
     due.close();
 }
 
-/// Returns the time offset at which request `number` (starting from 0) is due.
+/// Returns the scheduled time of the request with zero-based index `number`, as an offset from the
+/// start of the schedule.
 fn due_offset(number: u64, rate: u32) -> Duration {
     Duration::from_nanos((u128::from(number) * 1_000_000_000 / u128::from(rate)) as u64)
 }
 
-/// Returns the number of requests that are scheduled before the time offset `time`.
+/// Returns the number of requests scheduled in the first `time` of a benchmark that sends `rate`
+/// requests per second.
 fn count_due_requests(time: Duration, rate: u32) -> u64 {
     (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000) as u64
 }

@@ -6,10 +6,11 @@ use futures_util::future::join_all;
 use hyper::Method;
 use std::time::Instant;
 
-/// The monotonic counter that reports a node's CPU time.
+/// Name of the Prometheus counter that reports a node's CPU time.
 const METRIC: &str = "process_cpu_seconds_total ";
 
-/// A sample of cumulative CPU time in seconds. An entry is `None` if the process did not report it.
+/// A snapshot of the cumulative CPU time, in seconds, of kvctl and of each node. An entry is `None`
+/// if that process's CPU time is unavailable.
 #[derive(Clone, Debug)]
 pub(super) struct CpuSample {
     at: Instant,
@@ -26,8 +27,8 @@ pub(super) struct CpuUsage {
 }
 
 impl CpuSample {
-    /// Samples the CPU time of this process and of the nodes at `addresses`, preserving their
-    /// order.
+    /// Samples the CPU time of this process and of each node in `addresses`. The node samples are
+    /// in the same order as `addresses`.
     pub(super) async fn collect(dial: &HttpDialer, addresses: &[String]) -> Self {
         let by_nodes =
             join_all(addresses.iter().map(|address| fetch_node_cpu_seconds(dial, address))).await;

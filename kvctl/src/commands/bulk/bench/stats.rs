@@ -13,7 +13,8 @@ use std::time::Duration;
 const LATENCY_MAX: Duration = Duration::from_secs(3600);
 const DIGITS: u8 = 3;
 
-/// Number of counter shards, which reduce lock contention between clients.
+/// Number of independently locked copies of the statistics. Using several reduces lock contention
+/// between clients.
 const SHARDS: usize = 8;
 
 /// Latency histograms and outcome counts for a set of requests.
@@ -96,7 +97,8 @@ impl RequestStats {
     }
 }
 
-/// Sharded counters that all clients record into.
+/// Request statistics for all benchmark clients, split into independently locked shards to reduce
+/// contention.
 pub(super) struct ShardedStats(Vec<Mutex<RequestStats>>);
 
 impl ShardedStats {
@@ -104,7 +106,7 @@ impl ShardedStats {
         Self((0..SHARDS).map(|_| Mutex::new(RequestStats::new())).collect())
     }
 
-    /// Calls the closure with the counters of the shard that `client` is assigned to.
+    /// Locks the statistics shard assigned to `client` and passes it to the `count` closure.
     pub(super) fn record(&self, client: usize, count: impl FnOnce(&mut RequestStats)) {
         count(&mut self.0[client % SHARDS].lock().unwrap_or_else(PoisonError::into_inner));
     }
@@ -118,8 +120,8 @@ impl ShardedStats {
         all
     }
 
-    /// Drains the counts recorded since the last call. The counts are added to `all` and also
-    /// returned.
+    /// Returns the statistics recorded since the last call and also adds them to the running totals
+    /// in `all`.
     pub(super) fn drain(&self, all: &mut RequestStats) -> RequestStats {
         let recent = self.take();
         all.merge_from(&mut recent.clone());

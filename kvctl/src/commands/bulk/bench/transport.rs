@@ -28,7 +28,7 @@ pub(super) struct StoredValues {
     pub context: Bytes,
 }
 
-/// Options shared by all requests of a run.
+/// Options applied to every request of a benchmark run.
 #[derive(Clone, Debug)]
 pub(super) struct RequestOptions {
     pub keyspace: String,
@@ -73,8 +73,9 @@ impl Transport {
         }
     }
 
-    /// Writes the generated value for a key and put number. The put replaces the values covered by
-    /// `context`, or all values if `context` is `None`.
+    /// Writes the benchmark value generated from a key index and a put sequence number. The write
+    /// replaces the siblings covered by the causal context `context`, or all siblings if `context`
+    /// is `None`.
     pub(super) async fn put(
         &mut self,
         options: &RequestOptions,
@@ -136,7 +137,8 @@ impl Transport {
 }
 
 impl RequestOptions {
-    /// Builds the HTTP path for a key. Benchmark keys never need escaping.
+    /// Builds the URL path of an HTTP request for `key`. The key is not percent-encoded, because
+    /// benchmark keys contain no characters that require it.
     fn build_http_path(&self, key: &[u8], quorum: &str, count: Option<u32>) -> String {
         let keyspace: String = self.keyspace.bytes().map(percent_encode).collect();
         let (key, timeout_ms) = (String::from_utf8_lossy(key), server_timeout_ms(self.timeout));

@@ -10,14 +10,14 @@ use crate::args::{Distribution, WorkloadMix};
 pub(super) enum Operation {
     Get,
     Put,
-    /// A read-modify-write: a get, followed by a put that replaces its result.
+    /// A get followed by a put that overwrites the values returned by the get.
     ReadModifyWrite,
 }
 
 impl Operation {
     pub(super) const ALL: [Self; 3] = [Self::Get, Self::Put, Self::ReadModifyWrite];
 
-    /// Returns the operation's name in reports.
+    /// Returns the name under which the operation appears in benchmark reports.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -27,14 +27,15 @@ impl Operation {
     }
 }
 
-/// The next request to send.
+/// The operation and key chosen for a client's next benchmark request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct NextRequest {
     pub operation: Operation,
     pub key: u64,
 }
 
-/// A request mix and its key distribution.
+/// A benchmark workload: the mix of operation types and the distribution of the keys that they
+/// access.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Workload {
     pub mix: WorkloadMix,
@@ -53,7 +54,8 @@ impl Workload {
         Self { mix, distribution: distribution.unwrap_or(usual) }
     }
 
-    /// Returns whether the workload reads keys. If it does, the keys must be loaded before the run.
+    /// Returns whether the workload includes reads. Such a workload requires its keys to be written
+    /// before the benchmark starts.
     pub(super) fn has_reads(self) -> bool {
         self.mix != WorkloadMix::Put
     }

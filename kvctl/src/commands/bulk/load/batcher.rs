@@ -20,8 +20,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Maximum number of keys per batch.
 const KEYS_MAX: usize = 256;
 
-/// Maximum number of batches in flight, counted separately for gets and puts. At the limit, new
-/// requests accumulate for the next batch.
+/// Maximum number of in-flight batch RPCs. The limit applies separately to gets and puts. While the
+/// limit is reached, new requests are queued for the next batch.
 const CALLS_MAX: usize = 4;
 
 /// Maximum size of a batched value. Larger values are sent individually.
@@ -125,7 +125,7 @@ impl BatchQueue {
     }
 }
 
-/// Builds a put request for a batch.
+/// Builds the `PutRequest` for one entry of a batch put.
 pub(super) fn build_put_request(
     settings: &Settings,
     key: &Bytes,

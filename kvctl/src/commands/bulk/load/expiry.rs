@@ -1,11 +1,12 @@
-//! The expiry of a loaded value.
+//! Expiry times and TTLs of the values imported by `kvctl load`.
 
 /// Maximum difference between two expiry times that are considered equal. A put carries a TTL
 /// rather than a timestamp, so the stored expiry is later than the requested expiry by the latency
 /// of the request.
 pub(super) const TOLERANCE_MS: u64 = 2_000;
 
-/// The expiry that a source specifies for a value. Within a variant, earlier expiries sort first.
+/// The expiry of a value, as specified in the load input. Values of the same variant are ordered
+/// from earliest to latest expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expiry {
     /// The value expires at this time, in Unix milliseconds.
@@ -18,12 +19,13 @@ pub(crate) enum Expiry {
 }
 
 impl Expiry {
-    /// Converts an `expires_at_ms` field, in which 0 means no expiry.
+    /// Creates an expiry from a Unix timestamp in milliseconds. A timestamp of 0 means that the
+    /// value never expires.
     pub(crate) fn from_timestamp(at_ms: u64) -> Self {
         if at_ms == 0 { Self::Never } else { Self::At(at_ms) }
     }
 
-    /// Converts a TTL, in which 0 means no expiry.
+    /// Creates an expiry from a TTL in milliseconds. A TTL of 0 means that the value never expires.
     pub(super) fn from_ttl(ttl_ms: u64) -> Self {
         if ttl_ms == 0 { Self::Never } else { Self::After(ttl_ms) }
     }
@@ -44,7 +46,7 @@ impl Expiry {
     }
 
     /// Returns whether this expiry is equivalent to the expiry of a stored value. A relative TTL
-    /// never matches, because it restarts with every write.
+    /// never matches, because each write would produce a new expiry time.
     pub(super) fn matches(self, stored: Self) -> bool {
         match (self, stored) {
             (Self::At(at_ms), Self::At(stored_ms)) => at_ms.abs_diff(stored_ms) <= TOLERANCE_MS,

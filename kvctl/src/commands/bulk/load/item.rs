@@ -1,4 +1,4 @@
-//! A key read from the source, with its values and its position in the source.
+//! The unit of work of `kvctl load`: a key, its values and its location in the input.
 
 use super::expiry::Expiry;
 use crate::commands::bulk::tree::TreeFile;
@@ -7,11 +7,11 @@ use crate::value::SENDABLE_BYTES_MAX;
 use bytes::Bytes;
 use std::path::PathBuf;
 
-/// Maximum length of the source text for one value. It allows for the largest sendable value
-/// encoded in base64, plus its key and context.
+/// Maximum length, in bytes, of the input text for one value. The limit is large enough for a
+/// maximum-size value in base64, together with its key and causal context.
 pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 * 1024;
 
-/// One key to load.
+/// A key read from the input, together with the values to store under it.
 #[derive(Debug)]
 pub(crate) struct LoadItem {
     pub key: Bytes,
@@ -54,8 +54,8 @@ pub(crate) enum SourcePosition {
     File(PathBuf),
 }
 
-/// The columns or fields that contain the key and the value. Without a value column, the whole row
-/// is the value.
+/// Names of the table columns or JSON fields that contain the key and the value. If no value column
+/// is specified, the whole row is stored as the value.
 #[derive(Clone, Debug)]
 pub(super) struct Columns {
     pub key: String,

@@ -1,4 +1,5 @@
-//! Splits JSON input into objects. Accepts JSON Lines, an array and multi-line objects.
+//! Splits JSON input into objects. The input may be JSON Lines, an array of objects, or a sequence
+//! of objects that span multiple lines.
 
 use super::item::TEXT_BYTES_MAX;
 use std::io::{self, BufRead, Read};
@@ -18,9 +19,10 @@ pub(super) struct ObjectReader<R> {
     /// The current line number.
     pub line: u64,
     is_at_line_start: bool,
-    /// Whether the source is an array, or `None` before the first significant character.
+    /// Whether the input is a JSON array. `None` until the first non-whitespace character has been
+    /// read.
     is_array: Option<bool>,
-    /// The line on which the currently open array starts.
+    /// The line number of the opening bracket of the array that is being read.
     open_array: Option<u64>,
 }
 
@@ -28,9 +30,10 @@ pub(super) struct ObjectReader<R> {
 #[derive(PartialEq, Eq)]
 enum ObjectEnd {
     Complete,
-    /// The line continues with invalid text.
+    /// The rest of the line is not valid JSON.
     Malformed,
-    /// The object is truncated by the start of the next object or the end of the input.
+    /// The object is unterminated: the next object or the end of the input was reached before its
+    /// closing brace.
     Truncated,
 }
 
@@ -109,7 +112,8 @@ impl<R: BufRead> ObjectReader<R> {
         }
     }
 
-    /// Reads to the end of a string. Returns false if the line ends first.
+    /// Reads a JSON string up to its closing quote. Returns false if the line ends before the
+    /// string is closed.
     fn read_string(&mut self, text: &mut Vec<u8>) -> io::Result<bool> {
         loop {
             let bytes = self.source.fill_buf()?;
@@ -209,7 +213,8 @@ mod tests {
     use serde_json::{Value, json};
     use std::io::BufReader;
 
-    /// Splits `text` using a small buffer, so that buffer boundaries fall at every position.
+    /// Splits `text` into JSON objects using a read buffer of `buffer_size` bytes. Small buffers
+    /// exercise parsing across buffer boundaries.
     fn split_objects(text: &str, buffer_size: usize) -> io::Result<Vec<(String, u64)>> {
         let mut objects = ObjectReader::new(BufReader::with_capacity(buffer_size, text.as_bytes()));
         let mut pieces = Vec::new();

@@ -17,10 +17,11 @@ pub(super) enum KeyAction {
     Skip,
     /// The key already matches the source.
     UpToDate,
-    /// The key would need several values, but the keyspace holds only one per key.
+    /// The load would require siblings for the key, but the keyspace stores only one value per key.
     NeedsSiblings,
-    /// Loading would add an integer as a sibling of an existing integer that is not in the source,
-    /// which would inflate a counter.
+    /// Loading the key would store an integer as a sibling of an existing integer that is not in
+    /// the input. Integer siblings are summed when read as a counter, so the total would be
+    /// inflated.
     InflatesCounter,
     /// The puts to send, in order.
     Put(Vec<PlannedPut>),
@@ -34,8 +35,8 @@ pub(super) struct PlannedPut {
     pub context: Bytes,
     /// The causal context to retry with if the key has reached its sibling limit.
     pub fallback_context: Option<Bytes>,
-    /// A 16-byte ID derived from the put's contents. A repeated load produces the same ID, so the
-    /// put is deduplicated even if the first attempt is still in flight.
+    /// A 16-byte request ID derived from the put's contents. Rerunning the load produces the same
+    /// ID, so the cluster deduplicates the put even if the first attempt is still in flight.
     pub request_id: Bytes,
 }
 
@@ -48,11 +49,12 @@ pub(super) struct DesiredState<'a> {
     pub is_complete: bool,
     /// The key's causal context at the time of the dump.
     pub context: Option<&'a Bytes>,
-    /// The cluster's time, in Unix milliseconds.
+    /// The current time according to the cluster, in Unix milliseconds.
     pub now_ms: u64,
     /// Whether the keyspace can hold several values per key.
     pub keeps_siblings: bool,
-    /// Whether integers are treated as possible parts of a counter.
+    /// Whether to treat integer values as possible counter contributions, and reject loads that
+    /// would inflate a counter.
     pub protects_counters: bool,
 }
 
@@ -154,9 +156,12 @@ pub(super) fn plan_key(
     KeyAction::Put(puts.collect())
 }
 
-/// If all values are identical, keeps only the value that expires last. Identical siblings result
-/// from concurrent adds of a set member, for example. Identical integers are all kept, because they
-/// may be contributions to a counter. `values` must be sorted.
+/// Collapses `values` to the single value that expires last if all of them have the same contents.
+/// `values` must be sorted.
+///
+/// Identical siblings occur when, for example, several clients add the same set member
+/// concurrently. Identical integers are not collapsed, because each may be a contribution to a
+/// counter.
 pub(super) fn merge_identical_values(values: &mut Vec<LoadValue>) {
     if let [first, .., last] = &values[..]
         && first.bytes == last.bytes
@@ -166,8 +171,8 @@ pub(super) fn merge_identical_values(values: &mut Vec<LoadValue>) {
     }
 }
 
-/// Removes all empty values except the one that expires last, which matches what a get returns.
-/// `values` must be sorted.
+/// Removes all empty values except the one that expires last. A get deduplicates empty values in
+/// the same way. `values` must be sorted.
 pub(super) fn merge_empty_values(values: &mut Vec<LoadValue>) {
     let empty = values.iter().take_while(|value| value.bytes.is_empty()).count();
     values.drain(..empty.saturating_sub(1));
@@ -190,13 +195,13 @@ pub(super) fn sum_integers(values: &mut Vec<LoadValue>) -> Result<(), Failure> {
 }
 
 impl DesiredState<'_> {
-    /// Returns the number of values before index `at` that are equal to the value at `at`.
+    /// Counts the values that precede index `at` and are equal to the value at that index.
     fn count_equal_before(&self, at: usize) -> usize {
         let bytes = &self.values[at].bytes;
         self.values[..at].iter().rev().take_while(|value| value.bytes == *bytes).count()
     }
 
-    /// Derives the request ID for the put of a value from the put's contents.
+    /// Derives a deterministic request ID for the put that writes the value at index `at`.
     fn derive_request_id(&self, at: usize, seen: &[u8]) -> Bytes {
         let mut hasher = Sha256::new();
         for part in [self.key, seen, &self.values[at].bytes] {

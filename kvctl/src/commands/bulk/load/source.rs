@@ -86,8 +86,8 @@ fn make_tree_item(prefix: &Bytes, file: TreeFile) -> LoadItem {
     }
 }
 
-/// Parses a text source into items. Also returns whether the decoded text has the same length as
-/// the source.
+/// Parses text input into items to load. The returned flag is true if decoding preserves the
+/// input's length in bytes.
 fn parse_items(
     name: &str,
     source: impl Read + Send + 'static,
@@ -128,7 +128,8 @@ fn parse_items(
     Ok((items, text.has_source_length))
 }
 
-/// The magic bytes of compressed formats, and the command that decompresses each.
+/// Signatures (magic bytes) of common compression formats, each paired with the command that
+/// decompresses the format.
 const COMPRESSED_FORMATS: [(&[u8], &str); 2] =
     [(b"\x1f\x8b", "gunzip -c"), (b"\x28\xb5\x2f\xfd", "zstd -dc")];
 
@@ -170,8 +171,7 @@ fn missing_key_column_error(name: &str, names: &[String]) -> Failure {
 struct JsonItems<R> {
     objects: ObjectReader<R>,
     columns: Option<Columns>,
-    /// The lookahead item, which was read to find the end of the previous key's siblings and has
-    /// not been returned yet.
+    /// One item of lookahead, read while searching for the end of the previous key's siblings.
     ahead: Option<Result<LoadItem, Failure>>,
     /// The key of the previous line, if that line was invalid.
     invalid_key: Option<Bytes>,
@@ -227,11 +227,11 @@ impl<R: BufRead> Iterator for JsonItems<R> {
     }
 }
 
-/// Placeholder for an unreadable key.
+/// Placeholder key for an input line whose key could not be parsed.
 const NO_KEY: Bytes = Bytes::new();
 
-/// Returns the item's key if its line is invalid and has no causal context. Such a line cannot be
-/// matched to its siblings.
+/// Returns the item's key if the item came from an invalid input line without a causal context.
+/// Siblings are grouped by key and context, so such a line cannot be grouped with its siblings.
 fn key_of_unmatched_line(item: &LoadItem) -> Option<Bytes> {
     (matches!(item.values, ItemValues::Invalid(_)) && item.context.is_none())
         .then(|| item.key.clone())
@@ -266,7 +266,8 @@ fn add_sibling(item: &mut LoadItem, next: LoadItem) {
     }
 }
 
-/// A JSON object in the format of `dump`, or with a plain-text key and value.
+/// One JSON input record. The record either uses the `kvctl dump` format or has a plain-text key
+/// and value.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DumpLine<'a> {
@@ -281,8 +282,8 @@ struct DumpLine<'a> {
 }
 
 impl<'a> DumpLine<'a> {
-    /// Parses a JSON object and appends the names of its unknown fields to `unknown_fields`. An
-    /// object is parsed a second time only if the strict parse fails.
+    /// Parses a JSON record and appends the names of any unknown fields to `unknown_fields`. Tries
+    /// a strict parse first, and parses the record again only if the strict parse fails.
     fn parse(object: &'a ObjectText, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
         deserialize_object(object).or_else(|failure| {
             let mut fields: BTreeMap<Cow<str>, Option<&RawValue>> = deserialize_object(object)?;
@@ -324,7 +325,8 @@ impl<'a> DumpLine<'a> {
     }
 }
 
-/// The key, causal context and value parsed from one line. The value is an error if it is invalid.
+/// The key, causal context and value parsed from one input line. The third element is an error if
+/// the value is invalid.
 type ParsedLine = (Bytes, Option<Bytes>, Result<LoadValue, Failure>);
 
 fn parse_item(object: &ObjectText, columns: Option<&Columns>) -> LoadItem {
@@ -369,7 +371,7 @@ fn parse_dump_line(
     }
 }
 
-/// Parses an object with user-defined field names.
+/// Parses a JSON object, taking the key and the value from the fields named in `columns`.
 fn parse_custom_object(object: &ObjectText, columns: &Columns) -> Result<ParsedLine, Failure> {
     let fields: BTreeMap<Cow<str>, Option<&RawValue>> = deserialize_object(object)?;
     let of = |name: &str| match fields.get(name) {

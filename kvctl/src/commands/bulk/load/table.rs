@@ -147,7 +147,8 @@ pub(super) fn parse_header_columns(line: &[u8]) -> Vec<String> {
     split.into_iter().max_by_key(Vec::len).unwrap_or_default()
 }
 
-/// Returns the separator declared by an Excel `sep=;` line above the header.
+/// Parses the optional `sep=;` line that Excel allows before the header row. Returns the column
+/// separator that the line declares.
 pub(super) fn parse_declared_separator(line: &[u8]) -> Option<u8> {
     match line.trim_ascii_end() {
         [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', separator] => Some(*separator),
@@ -187,7 +188,7 @@ fn quote_field(field: &[u8]) -> String {
     format!("\"{}{more}\"", key::to_display_string(start))
 }
 
-/// One row, stored as its concatenated fields and their end offsets.
+/// A table row, stored as one buffer of concatenated fields plus the end offset of each field.
 #[derive(Debug, Default)]
 struct Row {
     line: u64,
@@ -204,8 +205,8 @@ impl Row {
     }
 }
 
-/// A reader that splits a table into rows. It tracks line numbers and detects an unclosed quote,
-/// which would otherwise turn the rest of the table into a single field.
+/// A reader that splits delimited text into rows and tracks line numbers. The reader reports an
+/// unclosed quote as an error instead of treating the rest of the input as a single field.
 struct RowReader<R> {
     source: R,
     parser: csv_core::Reader,
@@ -344,7 +345,8 @@ mod tests {
         Columns { key: key.to_owned(), value }
     }
 
-    /// Reads a table into keys, values and line numbers, with errors as strings.
+    /// Parses `text` as a table and returns the key, value and line number of each row. Errors are
+    /// converted to strings.
     fn read_table(text: &[u8], columns: &Columns) -> Result<Vec<ParsedRow>, String> {
         let table = TableReader::new(text, columns).map_err(|failure| failure.to_string())?;
         let string = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();

@@ -10,10 +10,12 @@ use crate::time::{format_rfc3339, now_ms};
 use proto::ttl;
 use proto::v1::{Conflicts, Keyspace, Mode};
 
-/// The destination keyspace of a load, together with the clock offset of its cluster.
+/// The keyspace that `kvctl load` writes to, and the offset between the cluster's clock and the
+/// local clock.
 pub(super) struct TargetKeyspace {
     pub keyspace: Keyspace,
-    /// Offset of the cluster's clock from the local clock. Expiry times are in cluster time.
+    /// Offset of the cluster's clock from the local clock, in milliseconds. The offset is needed
+    /// because expiry times are evaluated against the cluster's clock.
     clock_offset_ms: i64,
 }
 
@@ -77,7 +79,8 @@ impl TargetKeyspace {
         now_ms().saturating_add_signed(self.clock_offset_ms)
     }
 
-    /// Returns the `ttl_ms` field for a put that is sent now.
+    /// Converts `expiry` to a TTL in milliseconds, relative to the current time, for the `ttl_ms`
+    /// field of a put request.
     pub(super) fn ttl_ms(&self, expiry: Expiry) -> Option<u64> {
         let ttl_ms = expiry.ttl_ms(self.now_ms());
         match (expiry, self.keyspace.ttl_max_ms) {

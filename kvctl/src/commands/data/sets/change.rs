@@ -56,18 +56,20 @@ pub(super) struct SetChange<'a> {
 
 #[derive(Clone, Copy)]
 pub(super) enum SetAction {
-    /// Adds members with this TTL. 0 means no expiry, and `None` selects the keyspace's default.
+    /// Adds members to the set with the given TTL. A TTL of 0 means no expiry, and `None` selects
+    /// the keyspace's default TTL.
     Add {
         ttl_ms: Option<u64>,
     },
     Remove,
 }
 
-/// The outcome for each key of a batch, or the error that failed the whole batch.
+/// The result of a batch request: either one result per key, or an error if the whole batch failed.
 type BatchResult = Result<Vec<Result<(), Failure>>, Failure>;
 
 impl SetChange<'_> {
-    /// Applies the change and reports any failures.
+    /// Adds or removes the set members stored under `keys`, and reports the members for which the
+    /// request failed.
     pub(super) async fn apply(self, keys: BTreeSet<Bytes>) -> Result<Exit, Failure> {
         let keys = Vec::from_iter(keys);
         let (mut rest, mut done, mut failed) = (&keys[..], 0, FailureGroups::default());
@@ -188,7 +190,8 @@ impl SetChange<'_> {
         Ok(replies.into_iter().map(|reply| reply.map(drop)).collect())
     }
 
-    /// Prints the JSON result. Like a put, prints nothing in other formats.
+    /// Prints the number of processed members if the output format is JSON. Prints nothing in other
+    /// formats.
     fn report(&self, members: usize) -> Result<(), Failure> {
         if !self.settings.format.is_json() {
             return Ok(());
@@ -264,7 +267,8 @@ impl FailureGroups {
     }
 }
 
-/// Lists the first few failed members, one per line.
+/// Formats one line for each of the first `SHOWN_MAX` set members that could not be added or
+/// removed.
 fn list_failed_members(members: &[Member]) -> Vec<String> {
     let mut lines = vec![format!("{} members failed with this error:", members.len())];
     lines.extend(members.iter().take(SHOWN_MAX).map(|it| it.member.clone()));

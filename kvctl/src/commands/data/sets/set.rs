@@ -61,7 +61,7 @@ impl Set {
         &self.prefix
     }
 
-    /// Returns the member that a key of this set represents.
+    /// Returns the set member that `key` represents, by stripping the set's key prefix.
     pub(super) fn member<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         &key[self.prefix.len()..]
     }
@@ -122,7 +122,8 @@ async fn read_member_file(path: &Path) -> Result<Vec<u8>, Failure> {
     })
 }
 
-/// Splits a file into members, ignoring empty lines and trailing `\r` characters.
+/// Splits the contents of a file into set members, one per line. Ignores empty lines and trailing
+/// `\r` characters.
 fn split_member_lines(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let lines = text.split(|byte| *byte == b'\n');
     let lines = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));

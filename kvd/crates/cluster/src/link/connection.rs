@@ -1,6 +1,9 @@
-//! The outbound side of a peer connection. Calls are batched opportunistically and matched with
-//! their responses by ID. Traffic on the request link determines whether the peer is usable. The
-//! bulk link only carries calls.
+//! The outbound side of a peer connection. Calls are batched opportunistically, and responses are
+//! matched to calls by ID.
+//!
+//! Each peer has two connections: a request link for client requests and heartbeats, and a bulk
+//! link for background work. Only the request link is used to decide whether the peer is
+//! responsive.
 
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{exchange, levels, witness};
@@ -24,30 +27,33 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-/// Batch size in bytes at which no more calls are added, so that a large value delays only a few
-/// other calls.
+/// Size threshold, in bytes, at which a batch of calls is sent without adding more. The threshold
+/// limits how many calls can be delayed by one large value.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A heartbeat is sent immediately if calls are outstanding and nothing has been received for this
-/// long.
+/// Time without any message from the peer after which a heartbeat is sent immediately. Applies only
+/// while calls are in flight.
 const PROBE_AFTER: Duration = Duration::from_millis(200);
 
-/// Period of silence after which the peer is marked unusable, provided that a heartbeat is
-/// unanswered or a send is blocked. The peer becomes usable again when it next responds. Other
-/// unanswered calls are ignored, because unlike heartbeats they may be delayed by a slow fsync.
+/// Time without any message from the peer after which the peer is marked unusable, until it
+/// responds again.
+///
+/// The timeout applies only while a heartbeat is unanswered or a send is blocked. Other unanswered
+/// calls do not count, because they may be waiting for a slow fsync.
 const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
-/// Period of silence after which a link is considered broken. A request link carries a heartbeat
-/// every second, so silence alone is sufficient. A bulk link has no heartbeats, so it is considered
-/// broken only if a call has also timed out.
+/// Time without any message from the peer after which a link is considered broken.
+///
+/// A request link carries a heartbeat every second, so this timeout always applies to it. A bulk
+/// link has no heartbeats, so the timeout applies only if a call has also timed out.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
-/// Time to keep reading after a write fails, because the peer's reason for closing may still be in
-/// transit.
+/// Time to keep reading from the connection after a send fails, in order to receive any error
+/// message that the peer sent before closing it.
 const CLOSE_REASON_WAIT: Duration = Duration::from_millis(100);
 
 /// Maximum idle time on a bulk link before an empty keepalive message is sent.
@@ -76,7 +82,8 @@ struct LinkActivity {
     /// the connection was opened.
     last_received: Instant,
     ever_received: bool,
-    /// The time at which the unanswered heartbeat was sent.
+    /// The time at which the outstanding heartbeat was sent, or `None` if no heartbeat is awaiting
+    /// a response.
     heartbeat_pending_since: Option<Instant>,
     last_heartbeat: Option<Instant>,
     /// The time at which the send that is currently in progress began.
@@ -103,7 +110,8 @@ impl LinkActivity {
 
 /// The reason why a link stopped running: it either failed or was replaced.
 pub(super) enum LinkOutcome {
-    /// The link failed. Holds the reason, and whether the peer ever responded on it.
+    /// The link failed. Contains the error message and a flag that is true if the peer ever
+    /// responded on this link.
     Failed(String, bool),
     /// The link was replaced by the given connection. Calls that were already sent still receive
     /// their responses on the old connection.
@@ -121,7 +129,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Creates a link that carries the calls of `lane` to `peer`.
+    /// Creates the outbound link to `peer`. `lane` selects the request link or the bulk link.
     pub(super) fn new(node: &Arc<Node>, peer: &Arc<Peer>, lane: Lane) -> Self {
         Self {
             node: Arc::clone(node),
@@ -192,8 +200,9 @@ impl Link {
         }
     }
 
-    /// Waits for the responses to outstanding calls on a replaced connection. `requests` stays open
-    /// in the meantime, because the peer would otherwise assume that this node has disconnected.
+    /// Waits for the responses to in-flight calls on a connection that has been replaced. Keeps the
+    /// `requests` stream open while waiting, because the peer would treat a closed stream as a
+    /// disconnect.
     async fn drain(
         self,
         mut requests: LinkSender<LinkRequest>,
@@ -261,8 +270,8 @@ impl Link {
         }
     }
 
-    /// Handles the fields of a peer's stamp that report whether this node has lost data or has been
-    /// rolled back to an earlier start.
+    /// Handles a peer's report, carried in the message header `stamp`, that this node has lost
+    /// writes or has been restored to an older state.
     async fn handle_start_report(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
             let peer_name = self.node.name_of(self.peer.uid);
@@ -381,9 +390,9 @@ impl Link {
         Ok(())
     }
 
-    /// Checks whether the bulk link is stuck. Silence alone is normal on a bulk link, because it
-    /// has no heartbeats and some calls wait for a checkpoint. The link is stuck only if a call
-    /// timed out and nothing has been received since that call was sent.
+    /// Returns an error if the bulk link is stuck, meaning that a call timed out and nothing has
+    /// been received since that call was sent. A lack of traffic alone is normal, because a bulk
+    /// link has no heartbeats and some calls wait for a checkpoint.
     fn check_bulk_link(&self, unanswered: PendingSummary) -> Result<(), String> {
         let mut activity = lock_ignoring_poison(&self.activity);
         if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
@@ -445,8 +454,8 @@ fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), St
 pub(super) struct ConnectError {
     /// A short description of the error.
     pub why: String,
-    /// Whether the peer is running but uninitialized, for example because it missed its invitation
-    /// to the cluster.
+    /// Whether the peer is running but uninitialized, for example because it missed the request to
+    /// join the cluster.
     pub blank: bool,
 }
 
@@ -485,7 +494,8 @@ pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Co
     }
 }
 
-/// Connects using the native link framing. Returns `None` if the peer does not support it.
+/// Connects to a peer using kvd's native framing protocol instead of gRPC. Returns `None` if the
+/// peer does not support the native protocol.
 async fn connect_native(dial: &Dial, address: &str) -> Result<Option<Connection>, ConnectError> {
     let stream =
         dial.stream(address, CONNECT_TIMEOUT).await.map_err(|error| normalize_error(&error.why))?;
@@ -544,8 +554,8 @@ fn format_status(status: &Status) -> String {
     }
 }
 
-/// Normalizes a transport error. The various messages for a disconnected peer all become
-/// "connection lost".
+/// Normalizes the text of a transport error. All messages that indicate a disconnected peer are
+/// mapped to "connection lost".
 fn normalize_error(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     let gone = ["broken pipe", "connection reset", "stream closed", "connection error"];

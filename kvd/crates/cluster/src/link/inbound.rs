@@ -19,19 +19,21 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Interval of the idle timer. The link is closed after two consecutive ticks without a message, so
-/// the effective timeout is one to two intervals. An active link carries a message every few
-/// seconds, and a replaced link finishes draining within one interval.
+/// Tick interval of the idle timer for inbound links. A link is closed after two consecutive ticks
+/// without a message, so the effective timeout is one to two intervals.
+///
+/// Healthy links do not time out: an active link carries a message every few seconds, and a
+/// replaced link finishes draining within one interval.
 const SILENT_AFTER: Duration = Duration::from_secs(20);
 
-/// Time limit for receiving the rest of the link greeting.
+/// Timeout for receiving the remainder of a peer's handshake message on a new link.
 const GREETING_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum concurrent calls from one peer. At the limit, the node stops reading the stream, and
 /// flow control applies backpressure to the peer.
 const CALLS_MAX: usize = 2048;
 
-/// Maximum concurrent calls on a peer's bulk link.
+/// Maximum number of concurrent calls on a peer's bulk link (the connection for background work).
 const BULK_CALLS_MAX: usize = 256;
 
 /// Maximum number of concurrent writes that this node coordinates on behalf of one peer. Excess
@@ -42,14 +44,15 @@ const COORDINATED_MAX: usize = 1024;
 /// Maximum number of responses in one message.
 const BATCH_RESPONSES_MAX: usize = 64;
 
-/// Batch size in bytes at which no more responses are added.
+/// Size threshold, in bytes, at which a batch of responses is sent without adding more.
 const BATCH_BYTES: usize = 1024 * 1024;
 
-/// Maximum KiB of responses queued for one peer. At the limit, the node stops reading the peer's
-/// stream.
+/// Maximum total size, in KiB, of the responses queued for one peer. When the limit is reached, the
+/// node stops reading new calls from that peer.
 const RESPONSES_KIB_MAX: usize = 64 * 1024;
 
-/// Maximum KiB of responses queued on a peer's bulk link.
+/// Maximum total size, in KiB, of the responses queued on a peer's bulk link (the connection for
+/// background work).
 const BULK_RESPONSES_KIB_MAX: usize = 16 * 1024;
 
 /// A handler for calls from peers.
@@ -66,7 +69,8 @@ pub trait CallHandler: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// Exchanges greetings and serves a peer link that uses the native framing instead of gRPC.
+/// Performs the handshake on an inbound peer link that uses the native framing protocol instead of
+/// gRPC, then serves the link.
 pub async fn serve_native(
     node: Arc<Node>,
     handler: Arc<impl CallHandler>,
@@ -239,8 +243,9 @@ pub struct InboundConnection {
 }
 
 impl InboundConnection {
-    /// Validates the first message on a link, and compares the start record in it with the peer's
-    /// latest known start to detect a rollback or lost writes.
+    /// Validates the first message on a link. Also compares the startup record in the message with
+    /// the last one known for that peer, to detect whether the peer was restored to an older state
+    /// or lost writes.
     async fn check_first_message(&self, first: &LinkRequest) -> Result<StartCheck, Failure> {
         let cluster = self.node.cluster()?;
         let stamp = first.stamp.clone().unwrap_or_default();
@@ -261,8 +266,8 @@ impl InboundConnection {
         }
     }
 
-    /// Handles calls until the peer disconnects or restarts. Returns the rejection error if one of
-    /// the peer's messages fails validation.
+    /// Handles incoming calls until the peer disconnects or restarts. Returns an error if a message
+    /// from the peer fails validation.
     async fn receive_calls(
         &self,
         answers: &impl CallHandler,
@@ -312,8 +317,9 @@ impl InboundConnection {
         self.spawn_calls(1, timeout, None, async move { vec![(id, work.await)] }).await;
     }
 
-    /// Runs a call like [`Self::spawn_call`], and logs it if it is slow. Used for calls that are
-    /// part of a client request.
+    /// Handles a peer's call in its own task and sends the response, as [`Self::spawn_call`] does.
+    /// Also logs the call if it is slow. Use this method for calls that are part of a client
+    /// request.
     pub async fn spawn_tracked_call(
         &self,
         id: u64,
@@ -324,8 +330,8 @@ impl InboundConnection {
         self.spawn_calls(1, timeout, summary, async move { vec![(id, work.await)] }).await;
     }
 
-    /// Runs several calls in one task like [`Self::spawn_tracked_call`], and sends a response to
-    /// each.
+    /// Handles several calls from a peer in a single task and sends a separate response for each.
+    /// Slow calls are logged, as in [`Self::spawn_tracked_call`].
     pub async fn spawn_calls(
         &self,
         calls: usize,

@@ -1,6 +1,7 @@
-//! Message framing for peer links. The native format sends length-prefixed messages on a dedicated
-//! connection. Older nodes that do not support it exchange the same messages over gRPC, which uses
-//! more CPU time.
+//! Message framing for peer links.
+//!
+//! The native protocol sends length-prefixed messages over a dedicated connection. Links to older
+//! nodes that lack the native protocol carry the same messages over gRPC, at a higher CPU cost.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kvd_net::errors::{self, Failure};
@@ -20,13 +21,13 @@ const HEADER_BYTES: usize = 5;
 /// The frame type of a regular link message.
 const MESSAGE: u8 = 1;
 
-/// The frame type of a final message that gives the reason for rejecting the link.
+/// Frame type of the error message that a node sends before closing a link that it has rejected.
 const REFUSAL: u8 = 2;
 
-/// Minimum free buffer space reserved before each read.
+/// Minimum number of free bytes to reserve in the receive buffer before each read.
 const READ_BYTES: usize = 16 * 1024;
 
-/// Maximum size of a write buffer that is kept for reuse.
+/// Maximum size, in bytes, of a write buffer that is kept for reuse. Larger buffers are freed.
 const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The receiving half of a link.
@@ -73,7 +74,7 @@ impl<M: Message> LinkSender<M> {
         }
     }
 
-    /// Sends the reason for rejecting the link.
+    /// Rejects the link by sending `reason` to the peer as an error.
     pub async fn reject(&mut self, reason: &Failure) {
         match self {
             Self::Grpc(messages) => drop(messages.send(Err(proto::error::status(reason))).await),
@@ -126,9 +127,11 @@ pub fn split_stream(stream: Box<dyn Stream>, received: &[u8]) -> (FrameReader, F
 }
 
 impl FrameReader {
-    /// Reads the link greeting, and returns `false` if the peer uses another protocol. An HTTP/2
-    /// response starts with the same byte as the greeting, but it is longer than the greeting, so
-    /// the read cannot block.
+    /// Reads the native protocol's handshake message. Returns `false` if the peer uses a different
+    /// protocol.
+    ///
+    /// An HTTP/2 response starts with the same byte as the handshake message but is longer, so this
+    /// read does not hang when the peer speaks HTTP/2.
     pub async fn read_greeting(&mut self) -> Result<bool, FrameError> {
         loop {
             match self.buffer.first() {
@@ -174,9 +177,11 @@ impl FrameReader {
         }
     }
 
-    /// Reads more data into the buffer, which must eventually hold `needed` bytes. Returns `false`
-    /// at the end of the stream. The buffer grows in proportion to the bytes actually received, not
-    /// to the declared frame length.
+    /// Reads more data from the stream into the buffer. `needed` is the total number of bytes that
+    /// the caller is waiting for. Returns `false` at the end of the stream.
+    ///
+    /// The buffer grows in proportion to the bytes actually received, not to the declared frame
+    /// length.
     async fn fill_buffer(&mut self, needed: usize) -> io::Result<bool> {
         let buffered = self.buffer.len();
         self.buffer.reserve(needed.saturating_sub(buffered).min(buffered).max(READ_BYTES));
@@ -198,7 +203,7 @@ fn decode_rejection(message: Bytes) -> Failure {
 }
 
 impl FrameWriter {
-    /// Sends the link greeting.
+    /// Sends the native protocol's handshake message.
     pub async fn send_greeting(&mut self) -> io::Result<()> {
         self.buffer.put_slice(LINK_GREETING);
         self.flush().await
@@ -219,8 +224,8 @@ impl FrameWriter {
         self.flush().await
     }
 
-    /// Writes all buffered bytes. If this is cancelled, the remainder is sent before the next
-    /// message.
+    /// Writes all buffered bytes to the stream. If the future is cancelled, the unwritten bytes
+    /// stay buffered and are sent before the next message.
     async fn flush(&mut self) -> io::Result<()> {
         let is_large = self.buffer.len() > RETAINED_BUFFER_BYTES;
         while !self.buffer.is_empty() {

@@ -21,7 +21,7 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Delay before a failed bulk link is reopened, if it is still needed.
+/// Delay before reconnecting a failed bulk link (the peer connection for background work).
 const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Maintains links to all members until the node stops.
@@ -96,8 +96,8 @@ fn record_link_failure(node: &Node, peer: &Peer, reason: &str) {
     }
 }
 
-/// Opens the bulk link on demand, when calls are queued and the request link is up. The bulk link
-/// is usually not needed, so it is not kept open or retried while idle.
+/// Opens the bulk link to `peer` whenever background calls are queued and the request link is up.
+/// The bulk link is rarely needed, so it is not opened or reconnected while no calls are queued.
 async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
     loop {
         call_queue.wait_for_calls().await;
@@ -124,8 +124,9 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: 
     }
 }
 
-/// Sends calls over `connection`, and over each connection that replaces it, until one fails.
-/// Returns the failure reason and whether the peer ever responded.
+/// Sends calls to a peer over `connection`, switching to a new connection whenever the current one
+/// is replaced. Returns when a connection fails, with the error message and a flag that is true if
+/// the peer ever responded.
 async fn run_link(
     node: &Arc<Node>,
     peer: &Arc<Peer>,

@@ -1,6 +1,8 @@
-//! Tracks the IP addresses of cluster members. Without TLS, the address is the only way to
-//! distinguish a node from a client before its first request. A node that connects from a newly
-//! assigned address is treated as a client until it reconnects.
+//! Tracks the IP addresses of cluster members.
+//!
+//! Without TLS, the source address is the only way to tell whether a new connection comes from a
+//! peer or a client before its first request arrives. A peer that connects from an address that is
+//! not known yet is treated as a client until it reconnects.
 
 use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt};
@@ -23,7 +25,8 @@ const CONCURRENT_LOOKUPS_MAX: usize = 32;
 /// Time limit for one DNS lookup. After a failed lookup, the name keeps its previous addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The member addresses that are IP literals, cached for one cluster snapshot.
+/// A cache of the member addresses that are IP literals rather than host names. The cache is valid
+/// for one snapshot of the cluster state.
 #[derive(Default)]
 struct LiteralAddresses {
     /// The [`Cluster::digest`] of the snapshot that the addresses came from.
@@ -43,7 +46,8 @@ struct ResolvedHost {
 pub struct MemberAddresses {
     node: Arc<Node>,
     known: Mutex<LiteralAddresses>,
-    /// The resolved host names of members. An entry is dropped when its member leaves.
+    /// DNS results for the members' host names, keyed by host name. An entry is removed when its
+    /// member leaves the cluster.
     names: Mutex<HashMap<String, ResolvedHost>>,
 }
 

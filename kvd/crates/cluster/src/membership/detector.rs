@@ -32,10 +32,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Time limit for the response to a gossip packet.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum gossip packets in flight to all peers. Further packets are dropped.
+/// Maximum total number of in-flight gossip packets, across all peers. Packets that would exceed
+/// the limit are dropped.
 const PACKETS_MAX: usize = 256;
 
-/// Returns the `foca` configuration.
+/// Builds the configuration for `foca`, the SWIM gossip library.
 fn build_foca_config() -> Config {
     let nonzero = |n| NonZeroUsize::new(n).expect("value is nonzero");
     let every = |ms, members| {
@@ -81,7 +82,7 @@ struct Swim {
     packet_permits: Arc<Semaphore>,
 }
 
-/// The packets and timers that `foca` requested during one step.
+/// The packets to send and timers to schedule that one call into the `foca` SWIM library produced.
 #[derive(Default)]
 struct FocaActions {
     packets: Vec<(Uid, Vec<u8>)>,
@@ -89,7 +90,7 @@ struct FocaActions {
 }
 
 impl Runtime<GossipIdentity> for FocaActions {
-    /// Ignores notifications, because every check reads the current member states directly.
+    /// Ignores `foca` notifications, because the failure detector polls the member states instead.
     fn notify(&mut self, _: foca::Notification<'_, GossipIdentity>) {}
 
     fn send_to(&mut self, to: GossipIdentity, packet: &[u8]) {
@@ -115,7 +116,8 @@ impl Swim {
         }
     }
 
-    /// Runs one `foca` step, then sends the packets and sets the timers that it requested.
+    /// Makes one call into the `foca` SWIM library, then sends the packets and schedules the timers
+    /// that the call produced.
     fn drive(
         &mut self,
         node: &Arc<Node>,

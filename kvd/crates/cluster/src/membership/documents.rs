@@ -1,5 +1,5 @@
-//! Encodes the layout history for storage and for the wire. A layout is sent only to a peer that
-//! lacks it, and as a delta against a parent where possible.
+//! Encodes the layout history for storage and for transmission to peers. A layout is sent only if
+//! the peer does not already have it, and is delta-encoded against a parent layout where possible.
 
 use crate::node::wire;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
@@ -15,7 +15,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Encodes the history for a peer that already has the layouts in `known`.
+/// Encodes the layout history for a peer, omitting the contents of the layouts in `known`, which
+/// the peer already has.
 pub fn to_wire(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
     let mut result = to_wire_ids_only(history);
     let mut earlier: BTreeMap<LayoutId, &Layout> = BTreeMap::new();
@@ -73,8 +74,9 @@ fn to_wire_ids_only(history: &History) -> v1::History {
     }
 }
 
-/// Encodes a partition set with at least `bits` partition bits, so that the `synced` and `closed`
-/// sets of a transition mark have the same resolution.
+/// Encodes a set of partitions at a resolution of at least `2^bits` partitions. This lets the
+/// `synced` and `closed` sets of a layout transition's progress record be encoded at the same
+/// resolution.
 fn partition_set_to_wire(parts: &PartitionSet, bits: u32) -> bytes::Bytes {
     parts.refined(bits).as_bytes().to_vec().into()
 }
@@ -88,13 +90,13 @@ fn past_layout_to_wire(past: &PastLayout) -> v1::PastLayout {
     }
 }
 
-/// The result of decoding a history received from a peer.
+/// The result of decoding a layout history received from a peer.
 #[derive(Debug)]
 pub enum DecodedHistory {
-    /// The complete history.
+    /// The layout history was decoded in full.
     Complete(History),
-    /// The IDs of layouts that the message refers to but that are neither included in it nor known
-    /// locally.
+    /// The history could not be decoded. Contains the IDs of referenced layouts that are neither
+    /// included in the message nor stored on this node.
     Missing(Vec<LayoutId>),
 }
 
@@ -190,7 +192,8 @@ fn decode_uid(bytes: &[u8]) -> Result<Uid, String> {
     Uid::from_slice(bytes).ok_or_else(|| "invalid node UID: expected 16 bytes".into())
 }
 
-/// Encodes the history for storage, without its layouts. Returns the encoding and its digest.
+/// Encodes the layout history for storage, with layouts referenced by ID only. Returns the encoded
+/// bytes and their digest.
 pub fn encode(history: &History) -> (Vec<u8>, u64) {
     let bytes = to_wire_ids_only(history).encode_to_vec();
     let digest: [u8; 32] = Sha256::digest(&bytes).into();
@@ -226,8 +229,8 @@ mod tests {
         history.layouts().iter().find(|layout| layout.id() == id).cloned()
     }
 
-    /// Returns two histories: one with a single layout, and a copy with an added child layout whose
-    /// transition has not started.
+    /// Returns a layout history before and after a change. The first history has a single layout.
+    /// The second adds a child layout whose transition has not started.
     fn make_histories_before_and_after_change() -> (History, History) {
         let first = samples::sample_layout(&[1; 5], 1);
         let weightier =

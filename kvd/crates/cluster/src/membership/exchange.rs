@@ -26,18 +26,18 @@ use std::time::{Duration, Instant};
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FACT_CLUSTER: &str = "cluster";
-/// The name of the metadata entry in which older versions stored their single active layout.
+/// Name of the node metadata entry in which older kvd versions stored their only active layout.
 const FACT_LAYOUT: &str = "layout";
 const FACT_HISTORY: &str = "history";
 
-/// Returns the name of the metadata entry for a layout. Each layout is stored once, separately from
-/// the frequently changing transition progress.
+/// Returns the name of the node metadata entry that stores layout `id`. Each layout has its own
+/// entry, so that it is not rewritten whenever the progress of a layout transition changes.
 fn layout_entry_name(id: LayoutId) -> String {
     format!("layout {id}")
 }
 
 /// Maximum time that a layout change waits for the number of active layouts to drop below the
-/// limit, and the interval at which it polls.
+/// limit.
 const LAYOUT_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 const LAYOUT_SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -73,7 +73,8 @@ pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
     Ok(())
 }
 
-/// Replaces the node's cluster snapshot. Members whose address is unchanged keep their links.
+/// Replaces the node's in-memory snapshot of the cluster state. Existing peer connections are kept
+/// for members whose address has not changed.
 fn install_cluster_snapshot(
     node: &Node,
     id: ClusterId,
@@ -103,7 +104,8 @@ fn install_cluster_snapshot(
     before.filter(|peer| !stays(peer)).for_each(|peer| peer.retire());
 }
 
-/// Persists the cluster identity and its layouts, then installs them.
+/// Writes the cluster identity and layouts to disk, then makes them the node's in-memory cluster
+/// state.
 pub(super) async fn persist_and_install(
     node: &Arc<Node>,
     id: ClusterId,
@@ -156,8 +158,8 @@ pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) {
     }
 }
 
-/// Runs [`exchange_layouts`] on the node runtime. If the exchange ran on a low-priority client
-/// thread, it would delay the other cluster changes that are queued behind it.
+/// Runs [`exchange_layouts`] on the node's main runtime. Running it on a low-priority client thread
+/// would delay other cluster changes that are waiting for the exchange to finish.
 async fn exchange_on_node_runtime(node: &Arc<Node>, peer: &Arc<Peer>) {
     let (this, peer) = (Arc::clone(node), Arc::clone(peer));
     let exchange = node.run(async move { exchange_layouts(&this, &peer).await });
@@ -245,7 +247,8 @@ pub(super) async fn merge_history_locked(
     replace_history(node, cluster, merged).await
 }
 
-/// Persists and installs `next` in place of the current history, and schedules a push to the peers.
+/// Replaces the layout history with `next`, on disk and in memory, and schedules a push of the new
+/// history to the peers.
 async fn replace_history(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -283,8 +286,8 @@ pub async fn update_history(
     }
 }
 
-/// Pushes the layout history to every usable peer whose digest differs, and waits for the pushes to
-/// finish.
+/// Pushes the layout history to every responsive peer whose history digest differs from this
+/// node's, and waits for the pushes to finish.
 pub async fn push_to_peers(node: &Arc<Node>) {
     let Ok(cluster) = node.cluster() else { return };
     let until = clock::now() + EXCHANGE_TIMEOUT;
@@ -311,8 +314,8 @@ pub async fn run_push_loop(node: Arc<Node>) {
     }
 }
 
-/// Exchanges layouts with a peer that reported a layout mismatch. Whichever side has the older
-/// layout catches up.
+/// Exchanges layout histories with a peer that reported a layout mismatch, so that the node with
+/// the older layout catches up.
 pub async fn catch_up_layouts(node: &Arc<Node>, cluster: &Cluster, peer_uid: Option<Uid>) {
     match peer_uid.and_then(|uid| cluster.peers.get(&uid)) {
         Some(peer) => exchange_on_node_runtime(node, peer).await,
@@ -334,8 +337,8 @@ pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool
     knows(node)
 }
 
-/// Commits a new layout as a child of the newest layout, and pushes it to every peer that is up
-/// before returning. `build_child` creates the new layout from the current history.
+/// Commits a new layout as a child of the newest layout. `build_child` creates the new layout from
+/// the current history. The layout is pushed to every live peer before this function returns.
 pub async fn commit_layout(
     node: &Arc<Node>,
     build_child: impl FnOnce(&History) -> Result<Layout, Failure>,

@@ -23,13 +23,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
 
-/// Time limit for identifying or inviting a blank node.
+/// Timeout for the RPCs that query an uninitialized node's identity and invite it to join the
+/// cluster.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum time that cluster creation waits for links to all members to be established.
 const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates a cluster from blank nodes, which must include this node.
+/// Creates a cluster from the uninitialized nodes listed in `request`. The list must include this
+/// node.
 pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), Failure> {
     let changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
@@ -182,7 +184,8 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
     Ok(())
 }
 
-/// Handles an invitation by joining this uninitialized node to the sender's cluster.
+/// Handles an invitation to join a cluster. This node, which must be uninitialized, becomes a
+/// member of the sender's cluster.
 pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
     let malformed = |message| errors::invalid_argument("malformed cluster invitation", message);
     let id = ClusterId::from_slice(&request.cluster_id)

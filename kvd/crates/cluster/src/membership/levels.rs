@@ -1,10 +1,11 @@
-//! Propagates each member's supported protocol level, and activates the highest level that all
-//! members support. This module drives `kvd_core::membership::feature`.
+//! Negotiates the cluster's protocol level (the version of the peer protocol). Each member
+//! announces the highest level that it supports, and the highest level supported by all members is
+//! activated. The decision logic is in `kvd_core::membership::feature`.
 //!
 //! Each heartbeat carries the sender's own announcement and a digest of all announcements that the
-//! sender has received. If the digests differ, the node exchanges announcements with one of the
-//! differing peers per round. Announcements therefore also reach members that have no direct link
-//! to the announcing node.
+//! sender has received. In each round, a node exchanges announcements with one peer whose digest
+//! differs from its own. Announcements therefore also reach members that have no direct link to the
+//! announcing node.
 
 use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
@@ -18,15 +19,17 @@ use proto::v1::{self, Beat, Stamp, answer, call};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The minimum interval between rounds. Each round performs at most one announcement exchange.
+/// Minimum interval between rounds of protocol level negotiation. In each round, the node exchanges
+/// level announcements with at most one peer.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum length of a version or commit string. Longer ones are truncated.
+/// Maximum length, in characters, of the version and commit strings that a peer announces. Longer
+/// strings are truncated.
 const BUILD_CHARS_MAX: usize = 64;
 
-/// Loads the persisted announcements of the current members.
+/// Loads the persisted protocol level announcements of the current cluster members.
 pub fn load_announcements(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
     for uid in cluster.peers.keys() {
@@ -39,8 +42,8 @@ pub fn load_announcements(node: &Node) {
     }
 }
 
-/// Exchanges announcements and activates protocol levels until the node stops. The loop sleeps
-/// until an announcement or the layout changes.
+/// Runs protocol level negotiation until the node stops. Sleeps between rounds until a member's
+/// announced level or the cluster layout changes.
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.subscribe();
     loop {
@@ -58,8 +61,9 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Runs one round of announcement exchange and level activation. Returns `true` if work remains and
-/// another round must follow without waiting for a change.
+/// Runs one round of protocol level negotiation: exchanges announcements with a peer and activates
+/// a higher level if possible. Returns `true` if work remains, in which case the caller must run
+/// another round without waiting for a change.
 async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     let features = &node.features;
     let own = Announcement {
@@ -137,14 +141,15 @@ async fn exchange_announcements(node: &Node, peer: &Peer) {
     }
 }
 
-/// Merges a peer's announcements into the local set, and returns the merged set.
+/// Merges the protocol level announcements received from a peer into the local set, and returns the
+/// merged set.
 pub fn handle_announcement_exchange(node: &Node, theirs: &v1::Announcements) -> v1::Announcements {
     merge_announcements(node, theirs);
     encode_known_announcements(node)
 }
 
-/// Records the protocol level announcement in a heartbeat from `peer`. `start` is the peer's start
-/// count.
+/// Records the protocol level announced in a heartbeat from `peer`. `start` is the number of times
+/// that the peer's process has started.
 pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
     let announcement = Announcement {
         start,
@@ -187,9 +192,10 @@ pub async fn check_message_levels(
     Ok(())
 }
 
-/// Sets the active protocol level of an uninitialized node that is about to join a cluster. The
-/// level may be lower than one persisted by an interrupted earlier attempt, which is safe because
-/// the node holds no data.
+/// Sets the active protocol level of an uninitialized node that is about to join a cluster.
+///
+/// An earlier, interrupted attempt to join may have persisted a higher level. Lowering the level is
+/// safe because the node holds no data yet.
 pub(super) async fn initialize_active_level(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
     require_compatible_level(|| node.name(), node.features.supported, level)?;
     persist_active_level(node, move |_| level).await.map(drop)
@@ -202,7 +208,8 @@ async fn activate_level(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Updates the active level on disk and then in memory. Returns whether it changed.
+/// Updates the active protocol level, first on disk and then in memory. Returns whether the level
+/// changed.
 async fn persist_active_level(
     node: &Arc<Node>,
     update: impl FnOnce(Level) -> Level + Send + 'static,
@@ -242,8 +249,8 @@ fn merge_announcements(node: &Node, theirs: &v1::Announcements) {
     }
 }
 
-/// Records an announcement and persists it asynchronously. Losing an announcement in a crash only
-/// delays level activation.
+/// Records a member's protocol level announcement and persists it asynchronously. If a crash loses
+/// the announcement, activation of a new level is merely delayed.
 fn record_announcement(node: &Node, member: Uid, announcement: Announcement) {
     node.features.record(member, announcement, |it| {
         drop(node.store.put_node_metadata(

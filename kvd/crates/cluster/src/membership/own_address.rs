@@ -1,7 +1,8 @@
 //! Updates the layout automatically when a node restarts at a different address.
 //!
-//! The node persists its previous addresses. If the layout lists one of them, the node has moved. A
-//! host name, or any other address that an operator assigned, is left unchanged.
+//! The node persists the addresses that it has used. If the layout lists one of its previous
+//! addresses, the node replaces that entry with its current address. Host names and other addresses
+//! assigned by an operator are left unchanged.
 
 use super::exchange;
 use crate::node::{Cluster, Node};
@@ -15,7 +16,8 @@ use std::time::Duration;
 
 const ADDRESS_HISTORY_ENTRY: &str = "places";
 
-/// Maximum number of previous addresses kept. The oldest are dropped first.
+/// Maximum number of this node's previous addresses to persist. When the limit is exceeded, the
+/// oldest address is dropped.
 const ADDRESSES_MAX: usize = 16;
 
 /// Interval between comparisons of this node's address with the one in the layout.
@@ -41,8 +43,9 @@ impl AddressHistory {
         self
     }
 
-    /// Returns whether the node has moved: the address `listed` in the layout is one of its
-    /// previous addresses and differs from its current address `own`.
+    /// Returns whether this node's address has changed. `own` is the current address, and `listed`
+    /// is the address in the layout. The result is true if `listed` differs from `own` and is an
+    /// address that this node used previously.
     fn has_moved(&self, own: &str, listed: &str) -> bool {
         own != listed && self.all.iter().any(|address| address == listed)
     }
@@ -81,9 +84,9 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Returns whether this node's layout history matches that of at least one connected peer, or the
-/// node has no peers. If not, a layout that this node has not received may already contain the new
-/// address.
+/// Returns true if this node has no peers or has the same layout history as at least one connected
+/// peer. A node that is out of sync must not update its address, because a layout that it has not
+/// received yet may already contain the update.
 fn is_in_sync_with_a_peer(cluster: &Cluster) -> bool {
     let same = |history: u64| history == cluster.digest;
     let mut peers = cluster.peers.values();

@@ -1,5 +1,7 @@
-//! Rollback detection. Each member persists the start count and WAL position that its peers report,
-//! so it can detect a peer whose data directory was restored from an older copy. This module drives
+//! Detects nodes whose data directory was restored from an older copy (a rollback).
+//!
+//! Each member persists the startup count and WAL position that each peer reports. A peer that
+//! later reports lower values has been rolled back. The decision logic is in
 //! `kvd_core::membership::start`.
 
 use crate::node::peer::Peer;
@@ -13,16 +15,18 @@ use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time after startup within which a node may resume its previous incarnation. Later, resuming is
-/// counterproductive: the node has already coordinated many writes under the new incarnation, and
-/// each affected key would change its actor a second time.
+/// Maximum time after startup during which a node may switch back to the incarnation that it used
+/// before the restart.
+///
+/// Switching later would be counterproductive. By then, the node has coordinated many writes under
+/// its new incarnation, and the actor ID used for each of those keys would change a second time.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
 
 fn start_entry_name(member: Uid) -> String {
     format!("start/{member}")
 }
 
-/// Loads the most recent start record that this node has persisted for `member`.
+/// Loads the persisted record of the most recent known process start of `member`.
 pub fn load_start(node: &Node, member: Uid) -> Option<RecordedStart> {
     let fact = node.store.node_metadata(&start_entry_name(member)).ok()??; // a storage failure stops the node
     let (count, rest) = fact.split_at_checked(8)?;
@@ -42,8 +46,8 @@ async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<()
     stored.map_err(|error| store_error_to_failure(&error))
 }
 
-/// Persists the last WAL position that `peer` reported. This is called only when the peer's link
-/// fails, because persisting on every heartbeat would cost an fsync each time.
+/// Persists the last WAL position that `peer` reported. Called only when the link to the peer
+/// fails, to avoid an fsync on every heartbeat.
 pub async fn persist_wal_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };
@@ -55,9 +59,11 @@ pub async fn persist_wal_position(node: &Node, peer: &Peer) {
     }
 }
 
-/// Compares the start record in the first message from `peer` with the peer's latest known start. A
-/// newer start is persisted before this node responds, so that this node can still detect a
-/// rollback of the peer after a crash.
+/// Checks whether `peer` has been rolled back, by comparing the startup record in its first message
+/// with the latest one recorded for it.
+///
+/// A newer startup record is persisted before this node responds, so that rollback detection still
+/// works if this node crashes.
 pub async fn check_peer_start(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -97,14 +103,16 @@ pub async fn check_peer_start(
     Ok(verdict)
 }
 
-/// Returns whether `reported` matches the start that is already recorded for `peer`. This must hold
-/// on a bulk link, which is opened only after the request link has recorded the start.
+/// Returns whether the startup record `reported` matches the one already recorded for `peer`. The
+/// records must match on a bulk link, because a peer opens its bulk link only after reporting its
+/// startup on the request link.
 pub fn is_known_start(peer: &Peer, reported: StartAnnouncement) -> bool {
     check_start(peer.latest_start(), reported) == StartCheck::Known
 }
 
-/// Handles a peer's confirmation that this node has not been rolled back. Once all peers have
-/// confirmed, the node resumes its previous incarnation, provided that it shut down cleanly.
+/// Handles a peer's confirmation that this node's data directory has not been rolled back. If all
+/// peers have confirmed and the last shutdown was clean, the node switches back to the incarnation
+/// that it used before the restart.
 pub fn on_peer_confirmed(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
     let in_time = node.started.elapsed() < RESUME_WITHIN;
@@ -119,8 +127,8 @@ pub fn on_peer_confirmed(node: &Node) {
     }
 }
 
-/// Handles a peer's report that it has already seen start count `later` for this node. Such a
-/// report means that this node's data directory was restored from an older copy.
+/// Handles a peer's report that this node's data directory was restored from an older copy. `later`
+/// is the highest startup count that the peer has recorded for this node.
 pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64) {
     let reported = node.identity.start().count;
     if reported > later {
@@ -150,9 +158,11 @@ pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64)
     }
 }
 
-/// Handles a peer's report that this node previously reached a later WAL position than it recovered
-/// at startup. Either the data directory was restored from a copy taken while the node was running,
-/// or the tail of the WAL was lost.
+/// Handles a peer's report that this node has lost writes: the peer has recorded a higher WAL
+/// position for this node than the node recovered at startup.
+///
+/// Either the data directory was restored from a copy taken while the node was running, or the tail
+/// of the WAL was lost.
 pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
     let this = Arc::clone(node);
     let noted = blocking::spawn(move || {

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 pub struct Cluster {
     /// The cluster ID.
     pub id: ClusterId,
-    /// The sealer that authenticates causal contexts with the cluster ID and secret.
+    /// Signs and verifies causal contexts using the cluster ID and the cluster secret.
     pub sealer: ContextSealer,
     /// The cluster secret, which is sent to nodes that join.
     pub secret: [u8; 16],
@@ -36,8 +36,8 @@ pub struct Cluster {
 pub struct KnownLayouts {
     /// The ID of the newest layout.
     pub newest: LayoutId,
-    /// The IDs of the layouts that introduced each of the write's target replica sets. Empty unless
-    /// a layout transition is in progress.
+    /// For each replica set that the write targets, the ID of the layout that introduced that set.
+    /// Empty unless a layout transition is in progress.
     pub sets: Arc<[LayoutId]>,
 }
 
@@ -68,21 +68,20 @@ impl Cluster {
         self.peers.get(&uid).is_none_or(|peer| peer.is_usable())
     }
 
-    /// Checks whether a coordinator that used the layouts in `known` has targeted every replica of
-    /// `key` in this node's layout history.
+    /// Checks whether a write was sent to all replicas that this node's layout history requires for
+    /// `key`. `known` identifies the layouts that the write's coordinator used.
     pub fn check_write_coverage(&self, key: &Key, known: &KnownLayouts) -> ConfigCoverage {
         self.history.check_write((known.newest, &known.sets), key.keyspace(), key.token())
     }
 }
 
-/// The holder of the current cluster snapshot, which notifies subscribers when the snapshot
-/// changes.
+/// Holds the current [`Cluster`] snapshot and notifies subscribers when it is replaced.
 pub struct Layouts {
     cluster: ArcSwapOption<Cluster>,
     changes: watch::Sender<()>,
     /// A lock that serializes changes to the cluster and its layouts.
     pub changing: tokio::sync::Mutex<()>,
-    /// Notified when the history has changes that have not been pushed to the peers.
+    /// Notified when the layout history has changes that have not been pushed to the peers.
     pub push_needed: Notify,
     /// The peers that have reported that this node was removed from the cluster.
     removed_by: Mutex<BTreeSet<Uid>>,
@@ -101,7 +100,8 @@ impl Default for Layouts {
 }
 
 impl Layouts {
-    /// Returns the current snapshot, or `None` if the node does not belong to a cluster yet.
+    /// Returns the current snapshot of the cluster state, or `None` if the node does not belong to
+    /// a cluster yet.
     pub fn cluster(&self) -> Option<Arc<Cluster>> {
         self.cluster.load_full()
     }

@@ -5,8 +5,8 @@ use proto::v1::{Event, Level};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-/// The `tracing` target for events. It differs from this crate's name because events come from
-/// every subsystem and must not be hidden by a log filter for this crate.
+/// The `tracing` target under which events are logged. Events come from every subsystem, so the
+/// target is not this crate's name; otherwise a log filter for this crate would hide them all.
 const LOG_TARGET: &str = "kvd::telemetry";
 
 /// The maximum number of events that a node keeps. The oldest event is dropped first.

@@ -22,11 +22,12 @@ pub struct Features {
     /// The protocol level that this node announces. It is the highest level that the build
     /// supports, capped by `--protocol-level-max`.
     pub supported: Level,
-    /// Notified when an announcement changes or a peer's digest differs.
+    /// Notified when a member's announced protocol level changes, or when a peer's digest of the
+    /// announcements differs from this node's.
     pub changed: Notify,
     active_level: AtomicU32,
-    /// The lowest protocol level that any member supports. Like `digest`, it is cached from `known`
-    /// so that requests and heartbeats can read it without locking.
+    /// The highest protocol level that all members support. Cached from `known` so that requests
+    /// and heartbeats can read it without taking a lock.
     lowest: AtomicU32,
     digest: AtomicU64,
     known: Mutex<Announcements>,
@@ -34,7 +35,8 @@ pub struct Features {
 }
 
 impl Features {
-    /// Creates the state for a node whose data directory is at level `active`.
+    /// Creates the protocol level state. `supported` is the highest level that this node supports,
+    /// and `active` is the level persisted in its data directory.
     pub fn new(supported: Level, active: Level) -> Self {
         Self {
             supported,
@@ -47,12 +49,12 @@ impl Features {
         }
     }
 
-    /// Returns the cluster's active level, as persisted on this node.
+    /// Returns the cluster's active protocol level, as persisted on this node.
     pub fn active_level(&self) -> Level {
         Level(self.active_level.load(Ordering::Acquire))
     }
 
-    /// Publishes the active level. The caller must have persisted it.
+    /// Sets the in-memory active protocol level. The caller must persist the level first.
     pub fn set_active(&self, level: Level) {
         self.active_level.store(level.0, Ordering::Release);
     }
@@ -64,8 +66,9 @@ impl Features {
         self.typed_counters_since_ms.load(Ordering::Relaxed)
     }
 
-    /// Loads the time at which typed counters were enabled. If the active level has just enabled
-    /// them, persists the current time instead.
+    /// Loads the persisted time at which typed counters were enabled on this node. If the active
+    /// protocol level enables typed counters and no time has been persisted yet, persists the
+    /// current time.
     pub fn init_typed_counters_timestamp(&self, store: &Store) {
         if self.active_level() < Feature::ObjectMetadata.level() {
             return;
@@ -80,18 +83,18 @@ impl Features {
         self.typed_counters_since_ms.store(u64::from_be_bytes(since_ms), Ordering::Relaxed);
     }
 
-    /// Returns the highest level whose features may be used.
+    /// Returns the highest protocol level whose features this node may currently use.
     pub fn usable_level(&self) -> Level {
         self.active_level().usable_level(Level(self.lowest.load(Ordering::Relaxed)))
     }
 
-    /// Returns the digest of the known announcements.
+    /// Returns a digest of all protocol level announcements that this node knows of.
     pub fn digest(&self) -> u64 {
         self.digest.load(Ordering::Relaxed)
     }
 
-    /// Records a member's announcement unless a newer one is already recorded. `save` is called
-    /// under the lock, so that announcements are persisted in order.
+    /// Records a member's protocol level announcement, unless a newer one is already recorded.
+    /// Calls `save` while holding the lock, so that announcements are persisted in order.
     pub fn record(
         &self,
         member: Uid,
@@ -105,24 +108,26 @@ impl Features {
         }
     }
 
-    /// Records an announcement that does not need to be persisted.
+    /// Records a member's protocol level announcement in memory without persisting it.
     pub fn restore(&self, member: Uid, announcement: Announcement) {
         self.lock().merge(member, announcement);
     }
 
-    /// Returns a copy of all known announcements.
+    /// Returns a copy of the known protocol level announcements of all members.
     pub fn announcements(&self) -> Announcements {
         self.lock().clone()
     }
 
-    /// Returns the announcement that a peer made during its latest known start.
+    /// Returns the protocol level announcement that `peer` made since its most recent known
+    /// restart, if any.
     pub fn announcement(&self, cluster: &Cluster, peer: Uid) -> Option<Announcement> {
         let last_start = cluster.peers.get(&peer)?.latest_start().map_or(0, |start| start.count);
         self.lock().current(peer, last_start).cloned()
     }
 
-    /// Drops former members and recomputes the cached values. Returns the lowest level among the
-    /// members, and the members that were dropped.
+    /// Removes the announcements of former members and recomputes the cached digest and minimum
+    /// level. Returns the highest protocol level that all members support, and the UIDs of the
+    /// removed members.
     pub fn refresh(&self, cluster: &Cluster, me: Uid) -> (Level, Vec<Uid>) {
         let lowest = self.peer_levels(cluster).map(|(_, level)| level);
         let lowest = lowest.fold(self.supported, Level::min);
@@ -170,8 +175,8 @@ impl Features {
     }
 }
 
-/// Returns an error unless the node `name`, which supports protocol level `supported`, can take
-/// part in a cluster whose active level is `active`.
+/// Checks that a node is compatible with the cluster's active protocol level `active`. `supported`
+/// is the highest level that the node supports, and `name` identifies the node in the error.
 pub fn require_compatible_level(
     name: impl FnOnce() -> String,
     supported: Level,

@@ -1,12 +1,12 @@
-//! The node's data directory and the record of its current start.
+//! The node's identity: its data directory and the startup record of the current process.
 
 use arc_swap::ArcSwap;
 use kvd_core::membership::start::StartAnnouncement;
 use kvd_storage::identity::DataDirectory;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A node's data directory and its current start record. The start record is included in every peer
-/// message.
+/// A node's data directory and its startup record (startup count and incarnation). The startup
+/// record is included in every message to a peer.
 pub struct Identity {
     directory: Mutex<DataDirectory>,
     start: ArcSwap<StartAnnouncement>,
@@ -18,17 +18,19 @@ impl Identity {
         Self { start: ArcSwap::from_pointee(directory.start()), directory: Mutex::new(directory) }
     }
 
-    /// Returns the start record (start count and incarnation) that this node reports to its peers.
+    /// Returns the startup record (startup count and incarnation) that this node reports to its
+    /// peers.
     pub fn start(&self) -> StartAnnouncement {
         **self.start.load()
     }
 
-    /// Locks and returns the data directory. The lock is held while its identity file is written.
+    /// Locks and returns the data directory. Callers hold the lock while writing the directory's
+    /// identity file.
     pub fn lock_directory(&self) -> MutexGuard<'_, DataDirectory> {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refreshes the cached start record after `directory` has changed.
+    /// Refreshes the cached startup record after the identity stored in `directory` has changed.
     pub fn refresh_start(&self, directory: &DataDirectory) {
         self.start.store(Arc::new(directory.start()));
     }

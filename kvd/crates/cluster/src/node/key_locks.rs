@@ -8,13 +8,13 @@ use proto::token::Token;
 use std::collections::BTreeMap;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// The number of lock stripes that all keys share. The proposer limits the size of the state cached
-/// in each stripe.
+/// Number of lock stripes over which keys are distributed. Each stripe also caches Paxos state,
+/// whose size is limited by the proposer.
 const LOCK_STRIPES: usize = 16_384;
 
-/// The most recent Paxos decision made under a key lock, together with the promises already
-/// obtained for the next ballot. Unless another proposer intervenes, the next proposal can skip the
-/// prepare phase.
+/// The cached outcome of the last Paxos round for a key, including the promises already obtained
+/// for the next ballot. The next proposal can use these promises to skip the prepare phase, unless
+/// another proposer has intervened.
 #[derive(Clone, Debug)]
 pub struct LastDecision {
     /// The key that the decision applies to.
@@ -23,14 +23,14 @@ pub struct LastDecision {
     pub decided: Register,
     /// The ballot that has been promised for the next proposal.
     pub next: Ballot,
-    /// The replicas that promised the next ballot, each mapped to its start count at the time of
-    /// the promise.
+    /// The replicas that promised the next ballot. Each is mapped to its startup count (the number
+    /// of times its process has started) at the time of the promise.
     pub promises: BTreeMap<kvd_core::id::Uid, u64>,
     /// The layouts that the proposer used to choose the replicas.
     pub known: KnownLayouts,
 }
 
-/// Striped per-key locks. Each key's token selects its stripe.
+/// Striped per-key locks. A key's ring token determines which stripe it uses.
 #[derive(Debug)]
 pub struct KeyLocks(Vec<Mutex<Option<Box<LastDecision>>>>);
 
@@ -44,7 +44,8 @@ impl Default for KeyLocks {
 }
 
 impl KeyLocks {
-    /// Acquires the lock for a key's token. Waiters are served in FIFO order.
+    /// Acquires the lock stripe for the key whose ring token is `token`. Waiters acquire the lock
+    /// in FIFO order.
     pub async fn lock(&self, token: Token) -> KeyGuard<'_> {
         self.0[token.0 as usize % LOCK_STRIPES].lock().await
     }

@@ -1,6 +1,8 @@
-//! Queues of calls to one peer. There are two lanes, each with its own connection: one for requests
-//! and one for background work, so that requests never wait behind background traffic. Each lane
-//! has a bounded queue and a memory budget.
+//! Outbound RPC queues for one peer.
+//!
+//! Calls are divided into two traffic classes, called lanes: latency-sensitive requests and
+//! background work. Each lane has its own connection, bounded queue and memory budget, so requests
+//! never wait behind background traffic.
 
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::{clock, threads};
@@ -12,28 +14,28 @@ use std::time::Instant;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
-/// Maximum number of calls in one message.
+/// Maximum number of calls that are batched into one message to a peer.
 pub const BATCH_CALLS_MAX: usize = 64;
 
 /// The traffic class of a call, which selects its queue and connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
-    /// Latency-sensitive calls: client requests, heartbeats, gossip and admin queries. Calls on
-    /// this lane determine the peer's health and measured latency.
+    /// Latency-sensitive calls: client requests, heartbeats, gossip and admin queries. Only these
+    /// calls are used to measure the peer's health and latency.
     Requests,
-    /// Background calls: repair, hinted handoff and tombstone collection. They do not affect the
-    /// peer's health or latency.
+    /// Background calls: repair, hinted handoff and tombstone collection. These calls are not used
+    /// to measure the peer's health or latency.
     Bulk,
 }
 
-/// The capacity limits of a lane.
+/// Queue length and memory limits for one traffic class of calls to a peer.
 #[derive(Clone, Copy, Debug)]
 struct LaneLimits {
     /// Maximum number of calls waiting to be sent.
     calls: usize,
-    /// Maximum KiB of objects in calls that are queued or awaiting a response.
+    /// Maximum total size, in KiB, of the objects in queued and in-flight RPCs.
     kib: usize,
-    /// Maximum number of sent calls awaiting a response. Further calls fail.
+    /// Maximum number of in-flight RPCs. Calls that would exceed the limit fail.
     pending: usize,
     /// Whether a call waits for capacity when the `calls` or `kib` limit is reached. Otherwise, the
     /// call fails immediately.
@@ -65,8 +67,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Returns whether the error reports a corrupt copy. A corrupt copy does not count toward
-    /// quorums and must be repaired.
+    /// Returns whether the peer reported that its replica of the key is corrupt. A corrupt replica
+    /// does not count toward quorums and must be repaired.
     pub fn is_corrupt_copy(&self) -> bool {
         matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::RecordBad)
     }
@@ -106,7 +108,7 @@ pub struct OutgoingCall {
     memory: OwnedSemaphorePermit,
 }
 
-/// The sending end of a lane, where callers enqueue calls.
+/// The producer side of an outbound RPC queue for one peer.
 #[derive(Debug)]
 pub struct CallQueue {
     limits: LaneLimits,
@@ -115,7 +117,8 @@ pub struct CallQueue {
     wakeup: Arc<LinkWaker>,
 }
 
-/// The receiving end of a lane, from which a link takes calls.
+/// The consumer side of an outbound RPC queue. The peer connection takes calls from it and sends
+/// them.
 #[derive(Debug)]
 pub struct CallReceiver {
     calls: mpsc::Receiver<OutgoingCall>,
@@ -132,9 +135,11 @@ struct LinkWaker {
 }
 
 impl LinkWaker {
-    /// Wakes the link task after a call was queued. On a client thread, the wakeup is deferred
-    /// until the other ready requests have run. Otherwise the higher-priority link thread would
-    /// preempt the client thread and send each call in its own message.
+    /// Wakes the task that sends queued calls to the peer.
+    ///
+    /// On a client thread, the wakeup is deferred until the thread's other ready tasks have run, so
+    /// that their calls can be batched. Otherwise, the higher-priority sender thread would preempt
+    /// the client thread and send each call in its own message.
     fn wake_link(self: &Arc<Self>) {
         if !threads::is_client_thread() {
             return self.link.notify_one();
@@ -154,7 +159,8 @@ impl LinkWaker {
 type ResponseReceiver = oneshot::Receiver<Result<answer::Body, CallError>>;
 
 impl CallQueue {
-    /// Creates both ends of a lane.
+    /// Creates an outbound RPC queue for the traffic class `lane`, and returns its producer and
+    /// consumer sides.
     pub fn new(lane: Lane) -> (Self, CallReceiver) {
         let limits = lane.limits();
         let (calls, waiting) = mpsc::channel(limits.calls);
@@ -191,8 +197,8 @@ impl CallQueue {
         }
     }
 
-    /// Enqueues a call without waiting, and returns the channel for its response. Returns `None` if
-    /// the lane is full.
+    /// Enqueues a call without blocking and returns the channel on which its response will arrive.
+    /// Returns `None` if the queue is full.
     fn try_enqueue(
         &self,
         body: call::Body,
@@ -207,8 +213,8 @@ impl CallQueue {
         self.calls.try_send(call).is_ok().then_some(answer)
     }
 
-    /// Waits for capacity until `deadline`, then enqueues a call and returns the channel for its
-    /// response.
+    /// Enqueues a call and returns the channel on which its response will arrive. If the queue is
+    /// full, waits for capacity until `deadline`.
     async fn enqueue(
         &self,
         body: call::Body,
@@ -253,8 +259,8 @@ impl CallReceiver {
         }
     }
 
-    /// Returns the next call in the current batch, which holds at most [`BATCH_CALLS_MAX`] calls.
-    /// If the link fails, the remaining calls stay queued for the next link.
+    /// Takes the next call from the current batch of up to [`BATCH_CALLS_MAX`] calls. If the
+    /// connection fails, the calls that have not been taken remain queued for the next connection.
     pub fn take(&mut self) -> Option<OutgoingCall> {
         self.batch.pop_front()
     }
@@ -287,7 +293,7 @@ struct PendingCall {
     _memory: OwnedSemaphorePermit,
 }
 
-/// A summary of the calls that have not received a response.
+/// A summary of the unanswered calls on a peer connection, used to detect an unresponsive peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PendingSummary {
     /// The send time of the oldest call that a caller is still waiting for.
@@ -297,14 +303,14 @@ pub struct PendingSummary {
 }
 
 impl PendingCalls {
-    /// Creates an empty set. Call IDs start at `first_id`.
+    /// Creates an empty table of in-flight calls. Call IDs are assigned starting at `first_id`.
     pub fn new(lane: Lane, first_id: u64) -> Self {
         let next_id = AtomicU64::new(first_id);
         Self { max: lane.limits().pending, next_id, pending: Mutex::default() }
     }
 
-    /// Records a call as sent and returns its wire form. Returns `None` if the call was cancelled,
-    /// has expired, or exceeds the limit on pending calls.
+    /// Registers a call as in flight and returns the protobuf message to send. Returns `None` if
+    /// the call was cancelled, its deadline has passed, or too many calls are already in flight.
     pub fn register(&self, outgoing: OutgoingCall) -> Option<Call> {
         let OutgoingCall { body, trace, deadline, reply, memory: room, .. } = outgoing;
         let left = deadline.saturating_duration_since(clock::now());

@@ -1,5 +1,5 @@
-//! Tracks a peer's response latency, which is used to rank replicas and to make background work
-//! yield to requests.
+//! Tracks a peer's response latency. The latency is used to rank replicas and to throttle
+//! background work when the peer is busy.
 
 use kvd_runtime::clock;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,15 +9,17 @@ use std::time::{Duration, Instant};
 /// factor.
 const BUSY_FACTOR: u64 = 4;
 
-/// Lower bound on the baseline latency used by the busy check. The bound accounts for writes, which
-/// must wait for a disk sync.
+/// Lower bound, in microseconds, on the baseline latency used to decide whether a peer is busy. The
+/// bound allows for the normal latency of writes, which wait for an fsync.
 const BASELINE_MIN_US: u64 = 10_000;
 
-/// Maximum age of the latest latency sample for it to be used by the busy check.
+/// Maximum age of a peer's latest latency sample. A peer without a more recent sample is not
+/// considered busy.
 const BUSY_SAMPLE_TTL: Duration = Duration::from_secs(1);
 
-/// Age after which a peer's average latency expires. Requests avoid slow peers, so without expiry a
-/// slow peer would never receive the requests that would show its recovery.
+/// Time without new samples after which a peer's average latency is discarded. Requests avoid slow
+/// peers, so a stale average would otherwise prevent a recovered peer from ever being measured
+/// again.
 const AVERAGE_TTL: Duration = Duration::from_secs(5);
 
 /// Round-trip statistics for requests to one peer.
@@ -36,8 +38,8 @@ struct LatencyStats {
 }
 
 impl LatencyTracker {
-    /// Records a round-trip time. Each sample has a weight of 1/8, so the average quickly follows a
-    /// node that slows down.
+    /// Adds a round-trip time to the exponential moving average. The new sample has a weight of
+    /// 1/8, so the average reacts quickly when a peer slows down.
     pub(super) fn record(&self, latest: Duration) {
         lock_ignoring_poison(&self.stats).record(latest.as_micros() as u64, clock::now());
     }

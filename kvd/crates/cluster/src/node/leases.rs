@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 /// the expiry index.
 const LEASES_MAX: usize = 100_000;
 
-/// The local deadline of a lease.
+/// The time at which a lease expires, measured on this node's monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseDeadline {
-    /// See [`Lease::origin`].
+    /// The dot of the write that started the lease. See [`Lease::origin`].
     pub origin: Dot,
     /// The time at which the lease expires.
     pub expires_at: Instant,
-    /// The ballot of the newest register state that carried this lease.
+    /// The Paxos ballot of the most recent register state that contained this lease.
     ballot: Ballot,
 }
 
@@ -31,8 +31,8 @@ pub struct LeaseDeadline {
 pub struct Leases(Mutex<BTreeMap<Key, LeaseDeadline>>);
 
 impl Leases {
-    /// Updates the lease deadline of `key` from a register state that this node received at time
-    /// `seen`.
+    /// Updates the lease deadline of `key` from the key's Paxos register state. `seen` is the time
+    /// at which this node received that state.
     pub fn record(&self, key: &Key, register: &Register, seen: Instant) {
         let (lease, ballot) = (register.lease(), register.accepted_ballot());
         let mut leases = self.lock();
@@ -50,8 +50,8 @@ impl Leases {
         }
     }
 
-    /// Updates the lease deadline from a copy received from another replica. This lets a replica
-    /// that was not in the write's quorum take over the lease without restarting its TTL.
+    /// Updates the lease deadline of `key` from an object received from another replica. A replica
+    /// that was not in the write quorum can thus track the lease without restarting its TTL.
     pub fn record_copy(&self, key: &Key, copy: &Object) {
         if key.keyspace().is_linearizable() {
             self.record(key, &Register::from_object(copy.clone()), clock::now());
@@ -71,7 +71,8 @@ impl Leases {
         self.lock().get(key).filter(|it| it.expires_at <= clock::now()).map(|it| it.origin)
     }
 
-    /// Stops tracking a lease, unless the key has since acquired a different one.
+    /// Stops tracking the lease on `key` that was started by the write `origin`. Does nothing if
+    /// the key now has a different lease.
     pub fn remove(&self, key: &Key, origin: Dot) {
         let mut leases = self.lock();
         if leases.get(key).is_some_and(|known| known.origin == origin) {

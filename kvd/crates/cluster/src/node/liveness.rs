@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 pub struct PeerLiveness {
     /// The liveness state, such as up, suspect or down.
     pub state: State,
-    /// The time of the last state change in Unix milliseconds, not counting transitions between up
-    /// and suspect. It is used only for display.
+    /// The time of the last liveness state change, in Unix milliseconds, for display only.
+    /// Transitions between up and suspect are not counted.
     pub since_ms: u64,
-    /// The time of the last state change on the monotonic clock, used for decisions.
+    /// The time of the last liveness state change, on the monotonic clock. Used to compute how long
+    /// the peer has been in its current state.
     since: Instant,
     /// Whether requests can be sent to the peer.
     pub linked: bool,
@@ -69,9 +70,11 @@ impl LivenessTable {
         has_changed
     }
 
-    /// Returns the liveness states in wire form, for reporting to peers. `is_linked` supplies the
-    /// current link state instead of the cached one, because a rolling restart waits until the
-    /// previously restarted node has reconnected.
+    /// Converts the liveness states to protobuf for reporting to peers.
+    ///
+    /// `is_linked` returns whether a peer is currently connected. It is used instead of the cached
+    /// connection state, because a rolling restart relies on this report to see that a restarted
+    /// node has reconnected.
     pub fn to_wire(&self, is_linked: impl Fn(Uid) -> bool) -> Vec<v1::Opinion> {
         let liveness = |(uid, liveness): (&Uid, &PeerLiveness)| v1::Opinion {
             uid: uid.to_bytes().to_vec().into(),
@@ -87,7 +90,7 @@ impl LivenessTable {
     }
 }
 
-/// Converts a liveness state to its wire form.
+/// Converts a liveness state to its protobuf representation.
 pub fn state_to_wire(state: State) -> NodeState {
     match state {
         State::Unknown => NodeState::Unknown,

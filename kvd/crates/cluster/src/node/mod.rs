@@ -45,7 +45,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// The timeout of a request that does not specify one.
+/// Default timeout for client requests that do not specify one.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The maximum timeout that a request can specify.
@@ -58,11 +58,11 @@ pub struct Node {
     pub uid: Uid,
     /// The address that the node advertises to its peers.
     pub address: String,
-    /// The node's data directory and the record of its current start.
+    /// The node's data directory and its startup record (startup count and incarnation).
     pub identity: Identity,
     /// The local storage engine.
     pub store: Store,
-    /// Whether the node's copies count toward read quorums.
+    /// Tracks whether this node's replicas count toward read quorums.
     pub read_eligibility: ReadEligibility,
     /// The current snapshot of the cluster and its layouts.
     pub layouts: Layouts,
@@ -82,10 +82,10 @@ pub struct Node {
     pub key_locks: KeyLocks,
     /// The deadlines of values with a TTL in linearizable keyspaces.
     pub leases: Leases,
-    /// Whether the node stores a key for which it is not a replica. Such stray copies must
-    /// eventually be dropped.
+    /// Whether the node stores any keys for which it is not a replica. Such keys must eventually be
+    /// removed from this node.
     pub has_stray: AtomicBool,
-    /// The node's start time, in Unix milliseconds and on the monotonic clock.
+    /// The time at which the node's process started, in Unix milliseconds.
     pub started_at_ms: u64,
     pub started: Instant,
     /// A token that stops all background tasks when cancelled.
@@ -158,8 +158,10 @@ impl Node {
         self.cluster().is_ok_and(|cluster| cluster.layout.member(self.uid).is_none())
     }
 
-    /// Returns whether `feature` may be used. The check is cheap enough for the request path. A
-    /// feature above [`Level::UNANNOUNCED`] stays enabled once it is enabled, even across restarts.
+    /// Returns whether `feature` is enabled. The check is cheap enough for the request path.
+    ///
+    /// A feature that requires a protocol level above [`Level::UNANNOUNCED`] is never disabled
+    /// again once enabled, even after a restart.
     pub fn has_feature(&self, feature: Feature) -> bool {
         feature.level() <= self.features.usable_level()
     }
@@ -173,7 +175,7 @@ impl Node {
         }
     }
 
-    /// Builds the header that every message to another member carries.
+    /// Builds the header that is attached to every message sent to the member `to`.
     pub fn build_stamp(&self, cluster: &Cluster, to: Uid) -> Stamp {
         Stamp {
             cluster_id: cluster.id.to_bytes().to_vec().into(),
@@ -214,20 +216,22 @@ impl Node {
         let _ = self.status.set(Box::new(status)); // called only once, at startup
     }
 
-    /// Runs `task` on the node runtime until it completes or the node stops.
+    /// Spawns `task` on the runtime for peer traffic and background work. The task is cancelled
+    /// when the node stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(task));
     }
 
-    /// Spawns a boxed task. Boxing keeps the enclosing futures small, and lets all callers share
-    /// one copy of tokio's task code.
+    /// Spawns a boxed task. Boxing keeps the callers' futures small and avoids monomorphizing
+    /// tokio's task code for each caller.
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
         trace::spawn(&self.threads, async move { stop.run_until_cancelled(task).await });
     }
 
-    /// Runs `work` to completion on the node runtime, even if the caller is cancelled. Use this for
-    /// cluster changes, which block other changes while they run.
+    /// Runs `work` to completion on the node's main runtime, even if the caller is cancelled. Use
+    /// this method for cluster changes, because a change blocks all other changes until it
+    /// finishes.
     pub fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -235,9 +239,9 @@ impl Node {
         trace::spawn(&self.threads, work.boxed())
     }
 
-    /// Spawns `task` like [`Self::spawn`], but on the caller's runtime. Background work for a
-    /// client request therefore stays on the client threads. A panic terminates only the task (see
-    /// [`panics`]).
+    /// Spawns `task` on the caller's runtime, so that background work for a client request stays on
+    /// the client threads. As with [`Self::spawn`], the task is cancelled when the node stops. A
+    /// panic terminates only the task (see [`panics`]).
     pub fn spawn_on_current(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_on_current_boxed(Box::pin(task));
     }
