@@ -19,7 +19,8 @@ const OTHER_HEADERS_BYTES: usize = 128;
 /// The per-header overhead that HTTP/2 counts in addition to the name and value.
 const HEADER_BYTES: usize = 32;
 
-/// Maximum size of the context in a truncated error detail. A longer context is omitted.
+/// Maximum size, in bytes, of the causal context in a truncated error detail. A longer context is
+/// omitted.
 const CONTEXT_BYTES_MAX: usize = 512;
 
 /// Maximum number of replicas listed in a truncated error detail. Failed replicas are listed first.
@@ -82,8 +83,8 @@ pub fn status(detail: &ErrorDetail) -> Status {
     }
 }
 
-/// The size threshold at which truncation of text fields stops, in bytes. If the error is still too
-/// large, replicas are dropped from its replica list instead.
+/// Lower bound, in bytes, for truncating the text fields of an error detail. If the error is still
+/// too large at this bound, entries are dropped from its replica list instead.
 const TEXT_BYTES_MIN: usize = 128;
 
 /// Shortens `text` to about `bytes_max` bytes by replacing its middle with an ellipsis. The start

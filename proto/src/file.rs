@@ -94,9 +94,9 @@ fn overwrite_in_place(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Returns a handle to standard output or standard error if that stream refers to the file
-/// described by `target_metadata`. The caller must write through this handle, because writes
-/// through a separate descriptor and through the stream would overwrite each other.
+/// Returns a handle to stdout or stderr if either stream refers to the file described by
+/// `target_metadata`. The caller must write through the returned handle. Reopening the file would
+/// create a second file offset, and the two writers would overwrite each other's output.
 fn find_matching_std_stream(target_metadata: &Metadata) -> Option<File> {
     let same = |stream: BorrowedFd<'_>| {
         let stream = File::from(stream.try_clone_to_owned().ok()?);

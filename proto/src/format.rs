@@ -4,11 +4,12 @@ use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
 const SIZE_UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
-/// The value at which a size switches to the next larger unit. Larger values would round to 1024.0
-/// when shown with one decimal place.
+/// Threshold at which a size is displayed in the next larger unit. With one decimal place, values
+/// above the threshold would round to 1024.0.
 const ROLLOVER: f64 = 1023.95;
 
-/// The value at which a size without decimal places switches to the next larger unit.
+/// Threshold at which the compact size format, which rounds large values to whole numbers, uses the
+/// next larger unit.
 const COMPACT_ROLLOVER: f64 = 1023.5;
 
 /// Formats a byte count in binary units, such as `412 B` or `51.2 MiB`.
@@ -87,12 +88,13 @@ pub fn hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)
 }
 
-/// Decodes hexadecimal text in either case.
+/// Decodes uppercase or lowercase hexadecimal text. Returns `None` if the text is invalid.
 pub fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
     HEXLOWER_PERMISSIVE.decode(text).ok()
 }
 
-/// Returns the smallest unit in which `bytes` is below `rollover`, and that unit's size in bytes.
+/// Selects the smallest unit (B, KiB, MiB and so on) in which `bytes` is less than `rollover`.
+/// Returns the unit's name and its size in bytes.
 fn select_size_unit(bytes: u64, rollover: f64) -> (&'static str, f64) {
     let (mut unit, mut scale) = (0, 1.0);
     while bytes as f64 / scale >= rollover && unit + 1 < SIZE_UNITS.len() {

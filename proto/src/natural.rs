@@ -31,12 +31,12 @@ pub fn order(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// Sorts items by name. The sort is stable.
+/// Sorts `items` by name in natural order (`n2` before `n10`). The sort is stable.
 pub fn sort_by_name<T>(items: &mut [T], name: impl Fn(&T) -> &str) {
     crate::sort::by(items, |a, b| order(name(a), name(b)));
 }
 
-/// Sorts names in natural order.
+/// Sorts names in natural order (`n2` before `n10`).
 pub fn sort(names: &mut [String]) {
     sort_by_name(names, |name| name.as_str());
 }

@@ -32,7 +32,7 @@ pub fn summary_progress(op: &OpSummary) -> Option<f64> {
         .or_else(|| compute_fraction_done(op.copies_done as f64, op.copies_total))
 }
 
-/// Returns the number of the operation's partition transfers and other steps that are stalled.
+/// Counts the stalled steps of an operation, including stalled partition transfers.
 pub fn stuck_count(op: &Op) -> u64 {
     op.stuck.iter().map(|stuck| 1 + u64::from(stuck.more)).fold(0, u64::saturating_add)
 }

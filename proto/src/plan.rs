@@ -7,7 +7,7 @@ use crate::{duration, sort};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// The `--force` value that a plan requires if it loses data.
+/// The `--force` value required to apply a plan that loses data.
 const DATA_LOSS: &str = "data-loss";
 
 /// Summarizes the effects of a plan. Each returned pair holds the label and the description of one
@@ -104,8 +104,8 @@ pub fn losses(plan: &Plan) -> Vec<String> {
     plan.losses.iter().map(line).collect()
 }
 
-/// Returns the nodes in a plan, sorted in descending order by the number of partition replicas that
-/// each gains or loses.
+/// Returns the nodes in a plan, sorted by the number of partition replicas gained or lost, largest
+/// change first.
 pub fn nodes_by_change(plan: &Plan) -> Vec<&PlanNode> {
     let mut nodes: Vec<&PlanNode> = plan.nodes.iter().collect();
     sort::by_key(&mut nodes, |node| Reverse(node.copies.abs_diff(node.copies_after)));
@@ -129,8 +129,8 @@ pub fn node_row(node: &PlanNode, ascii: bool) -> [String; 5] {
     ]
 }
 
-/// Formats a change of value, such as `36 → 26`. Returns only the new value if the old value is
-/// equal or empty.
+/// Formats a before-and-after pair, such as `36 → 26`. Returns only `after` if `before` is empty or
+/// the two are equal.
 pub fn becomes(before: &str, after: &str, ascii: bool) -> String {
     if before == after || before.is_empty() {
         return after.to_owned();

@@ -1,5 +1,5 @@
-//! Connection profiles, which are the part of the configuration file that kvctl and kvtop share.
-//! Each tool ignores unrecognized keys.
+//! Connection profiles in the configuration file shared by kvctl and kvtop. Each tool ignores
+//! configuration keys that it does not recognize.
 
 use crate::tls::ClientFiles;
 use serde::Deserialize;
@@ -25,7 +25,7 @@ pub struct Profiles {
 pub struct Profile {
     /// The node addresses, as `host:port`.
     pub endpoints: Option<Vec<String>>,
-    /// A prefix of the expected cluster ID. If it is set, the profile can be used only with a
+    /// The expected cluster ID, or a prefix of it. If set, the profile can be used only with a
     /// cluster whose ID matches.
     pub cluster_id: Option<String>,
     /// The default keyspace for commands.
@@ -49,12 +49,12 @@ pub struct TlsPaths {
 }
 
 impl Profiles {
-    /// Returns the profile with the given name. Without a name, returns the default profile, or an
-    /// empty one if there is no default.
+    /// Returns the profile named `requested`. If `requested` is `None`, returns the default
+    /// profile, or an empty profile if no default is configured.
     ///
     /// # Errors
     ///
-    /// Returns a message if the profile does not exist.
+    /// Returns an error message if the profile does not exist.
     pub fn get(&self, requested: Option<&str>) -> Result<Profile, String> {
         let Some(name) = requested.or(self.profile.as_deref()) else {
             return Ok(Profile::default());
@@ -88,9 +88,9 @@ pub fn tls_files(
     }
 }
 
-/// Returns the path of the configuration file and whether it must exist. A path in `KVCTL_CONFIG`
-/// must exist. The fallback, `kvctl/config.toml` in the user's configuration directory, is
-/// optional.
+/// Returns the path of the configuration file, and whether a missing file is an error. If
+/// `KVCTL_CONFIG` is set, the file it names is required. Otherwise the path is `kvctl/config.toml`
+/// in the user's configuration directory, and the file is optional.
 pub fn config_path(env: impl Fn(&str) -> Option<String>) -> Option<(PathBuf, bool)> {
     if let Some(named) = env("KVCTL_CONFIG") {
         return Some((named.into(), true));
@@ -113,7 +113,7 @@ pub fn read_config(path: &Path, must_exist: bool) -> Result<String, String> {
     }
 }
 
-/// Appends the default port to an endpoint that has none.
+/// Appends the default port to `endpoint` if it does not specify a port.
 pub fn with_port(endpoint: &str) -> String {
     let endpoint = endpoint.trim();
     let bare_v6 = endpoint.starts_with('[') && endpoint.ends_with(']');

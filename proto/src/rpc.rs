@@ -24,7 +24,7 @@ pub trait Request: Send + Sync + 'static {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status>;
 }
 
-/// A request message that is associated with the type of its reply.
+/// A unary gRPC request with a statically known reply type.
 pub trait Rpc: Request {
     /// The reply message.
     type Reply;

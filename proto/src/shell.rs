@@ -8,7 +8,8 @@ const PROGRAMS: [&str; 3] = ["kvctl ", "kvd ", "kvtop "];
 /// The command that creates a cluster, with placeholders for the cluster name and nodes.
 pub const INIT: &str = "kvctl cluster init --name NAME NODE=HOST:PORT";
 
-/// Returns whether a line of an error's advice text is a runnable command rather than prose.
+/// Returns whether `line`, taken from the hint in an error message, is a runnable command rather
+/// than prose.
 pub fn is_command(line: &str) -> bool {
     let last = line.rsplit(" | ").next().unwrap_or(line);
     PROGRAMS.iter().any(|program| last.starts_with(program))

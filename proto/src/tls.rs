@@ -132,8 +132,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Describes why a certificate and private key cannot be used together. The text is a sentence
-/// fragment that is displayed after the certificate's path.
+/// Describes why a certificate and private key cannot be used together. Error messages print the
+/// returned text after the certificate's path.
 pub fn mismatch(error: &Error) -> String {
     match error {
         Error::InconsistentKeys(_) => "does not match the private key".into(),
@@ -156,7 +156,8 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
     }
 }
 
-/// Reads the private key in a PEM file. `cert` is used only in error messages.
+/// Reads the private key from the PEM file `file`. `cert` is the path of the matching certificate
+/// and is used only in error messages.
 ///
 /// # Errors
 ///
@@ -196,10 +197,11 @@ fn read_tls_file(file: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(file).map_err(|error| TlsError::Read(file.to_owned(), error))
 }
 
-/// A summary of a certificate's fields.
+/// The subject names, issuer and validity period of an X.509 certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Facts {
-    /// The subject's common name, or its first alternative name if it has no common name.
+    /// The subject's common name (CN). Falls back to the first subject alternative name if the
+    /// certificate has no CN.
     pub name: String,
     /// The DNS names and IP addresses that the certificate is valid for.
     pub names: Vec<String>,
@@ -209,8 +211,8 @@ pub struct Facts {
     pub not_before: i64,
     /// End of the validity period, in Unix seconds.
     pub not_after: i64,
-    /// The key usages that the certificate's extendedKeyUsage extension does not permit. Only
-    /// `clientAuth` and `serverAuth` are checked.
+    /// The extended key usages, out of `clientAuth` and `serverAuth`, that the certificate does not
+    /// permit.
     pub ruled_out: Vec<&'static str>,
     /// Whether this is a CA certificate.
     pub is_ca: bool,
@@ -270,8 +272,7 @@ fn format_general_name(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Describes a connection error for display. The text is a sentence fragment that is displayed
-/// after the remote address.
+/// Describes a connection error. Error messages print the returned text after the remote address.
 pub fn words(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {

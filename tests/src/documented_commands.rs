@@ -1,5 +1,5 @@
-//! Extracts the commands that the programs and the documentation tell users to type. Each program
-//! includes this file in its unit tests and checks the commands against its argument parser.
+//! Extracts example commands from program messages and from the documentation. Each program
+//! includes this file in its unit tests to verify that its argument parser accepts the examples.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -22,8 +22,8 @@ pub(crate) struct DocumentedCommand {
     pub(crate) is_inline: bool,
 }
 
-/// Finds every `program` command in the string literals and help text of all programs, and in the
-/// documentation.
+/// Finds every example invocation of `program` in the documentation, and in the string literals and
+/// help text of all programs.
 pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates are in the workspace");
     let mut texts = Vec::new();

@@ -1,7 +1,8 @@
 //! Injects faults into real nodes: full disks, I/O errors, torn writes, power loss, ignored syncs
 //! and clock skew. Every fault is reverted when its handle is dropped.
 //!
-//! A test must declare the corresponding [`crate::requirements`].
+//! A test that injects a fault must declare the host capabilities that the fault needs. See
+//! [`crate::requirements`].
 
 use crate::eventually;
 use crate::requirements::{
@@ -22,10 +23,12 @@ use tempfile::TempDir;
 /// Additional environment variables for a node, such as those that configure a [`Shim`].
 pub type Environment = Vec<(&'static str, String)>;
 
-/// Runs a command that the kernel or a sandbox may deny.
+/// Runs a command that needs elevated privileges. Returns `UnmetRequirement` if the kernel or a
+/// sandbox denies the operation.
 ///
 /// # Panics
-/// If the command fails for any other reason.
+///
+/// Panics if the command fails for any other reason.
 pub(crate) fn run_privileged(command: &mut Command) -> Result<(), UnmetRequirement> {
     const REFUSALS: [&str; 6] = [
         "permission denied",
@@ -95,8 +98,8 @@ impl Drop for DiskFiller {
 /// A private file system that is unmounted on drop.
 pub struct Mount {
     mount_point: TempDir,
-    /// The directory that holds the disk image, and the tool that simulates power loss. Set only
-    /// for a loop device.
+    /// The directory that contains the disk image, paired with the power-loss simulation tool.
+    /// `None` unless the file system is on a loop device.
     image: Option<(TempDir, PowerCutTool)>,
 }
 
@@ -197,14 +200,14 @@ fn compile_c_source(dir: &Path, name: &str, source: &str, flags: &[&str]) -> Pat
 
 // === system call faults ===
 
-/// A preloaded library that injects disk and clock faults into a node, controlled by environment
-/// variables.
+/// An `LD_PRELOAD` library that injects disk and clock faults into a node. Environment variables
+/// select the faults.
 pub struct Shim {
     library: PathBuf,
 }
 
 impl Shim {
-    /// Compiles the library into `dir`.
+    /// Compiles the fault injection library into `dir`.
     pub fn build(dir: &Path) -> Self {
         PRELOAD.assert_declared();
         let library =
@@ -248,14 +251,15 @@ pub struct SyscallFault {
 }
 
 impl SyscallFault {
-    /// Makes every later `call` (such as `fdatasync`) by process `pid` fail with `error` (such as
-    /// `EIO`). If `file` is given, only calls on that file fail.
+    /// Makes the system call `call` (such as `fdatasync`) fail with `error` (such as `EIO`) every
+    /// time process `pid` invokes it. If `file` is given, only calls on that file fail.
     pub fn fail_calls(pid: u32, call: &str, error: &str, file: Option<&Path>) -> Self {
         STRACE.assert_declared();
         Self::inject(pid, call, &format!("error={error}"), file).expect("failed to attach strace")
     }
 
-    /// Delays each thread's next `call` on `file` by `seconds`. The call then succeeds.
+    /// Delays the system call `call` on `file` by `seconds`, once per thread of process `pid`. The
+    /// call succeeds after the delay.
     pub fn delay_once(pid: u32, call: &str, seconds: u32, file: &Path) -> Self {
         STRACE.assert_declared();
         let fault = format!("delay_enter={seconds}s:when=1");

@@ -12,10 +12,11 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// The maximum number of operations in a history. The load stops when it reaches this limit.
+/// The maximum number of operations in a history. The load generator stops when it reaches this
+/// limit.
 pub const OPS_MAX: usize = 2_000_000;
 
-/// The operations of one run on one keyspace.
+/// The client operations recorded during one test run against one keyspace.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct History {
     /// The parameters of the run.
@@ -27,17 +28,19 @@ pub struct History {
 /// The parameters of the run that produced a history.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct RunInfo {
-    /// The seed of the load.
+    /// The RNG seed of the load generator.
     pub seed: u64,
     /// The name of the keyspace under load.
     pub keyspace: String,
-    /// Whether the keyspace uses strict quorums with R + W > N. If so, the C2 checker applies.
+    /// Whether the keyspace uses strict quorums with R + W > N. The regular register checker (C2)
+    /// requires strict quorums.
     pub strict: bool,
-    /// Whether any get may read from half of the replicas or fewer. If so, the C4 checker does not
-    /// apply.
+    /// Whether any get may read from less than a majority of the replicas. If true, the monotonic
+    /// reads checker (C4) is skipped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_few: bool,
-    /// Whether the keyspace is last-write-wins, in which case C10 applies instead of C1, C2 and C4.
+    /// Whether the keyspace is last-write-wins (LWW). If true, the LWW checker (C10) runs instead
+    /// of the checkers for lost writes (C1), regular registers (C2) and monotonic reads (C4).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub newest_wins: bool,
 }
@@ -54,8 +57,8 @@ pub struct Op {
     pub action: Action,
     /// The invocation time, relative to the start of the load.
     pub invoked_ns: u64,
-    /// The time at which the client received the response or gave up. An indeterminate write may
-    /// still take effect later.
+    /// The time at which the client received the response or stopped waiting. A write with an
+    /// unknown outcome may still take effect after this time.
     pub ended_ns: Option<u64>,
     /// The nodes that were tried, in order.
     pub nodes: Vec<String>,
@@ -73,19 +76,19 @@ pub enum Action {
     Final,
     /// A put. Its value is unique within the history.
     Put {
-        /// The name of the value, which also identifies the write.
+        /// The unique name of the written value. The name also identifies the put.
         value: String,
         /// The versions that the put's causal context covered.
         covers: Vec<Version>,
-        /// A short identifier of the context, or empty if no context was sent.
+        /// A short identifier for the put's causal context, or empty if no context was sent.
         context: String,
     },
-    /// A delete. The load always sends a context with a delete, because the client could not
-    /// otherwise determine which versions are deleted.
+    /// A delete. The load generator always sends a causal context with a delete, so that it knows
+    /// which versions were deleted.
     Delete {
         /// The versions that the delete's causal context covered.
         covers: Vec<Version>,
-        /// A short identifier of the context.
+        /// A short identifier for the delete's causal context.
         context: String,
     },
 }
@@ -95,10 +98,11 @@ pub enum Action {
 pub enum Outcome {
     /// The operation succeeded.
     Ok(OpResponse),
-    /// The operation failed, and nothing was stored or sent to a replica. All failed reads have
-    /// this outcome.
+    /// The operation failed without side effects: nothing was stored or sent to a replica. All
+    /// failed reads have this outcome.
     DefiniteFail(String),
-    /// The write may have been stored, or may still be stored later.
+    /// The outcome of the write is unknown. It may already have been stored, or may be stored
+    /// later.
     Indeterminate(String),
 }
 
@@ -111,7 +115,7 @@ pub struct OpResponse {
     /// The dot assigned to a write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dot: Option<Dot>,
-    /// A short identifier of the context in the response.
+    /// A short identifier for the causal context in the response.
     pub context: String,
 }
 
@@ -132,7 +136,7 @@ pub struct Dot {
 pub struct Version {
     /// The value's name.
     pub value: String,
-    /// The dot under which the value was read.
+    /// The dot (actor and counter) that the read reported for this value.
     pub dot: Dot,
 }
 
@@ -150,7 +154,7 @@ impl Op {
         }
     }
 
-    /// Returns the versions that a write's context covered.
+    /// Returns the versions that this write supersedes, as given by its causal context.
     pub fn covers(&self) -> &[Version] {
         match &self.action {
             Action::Put { covers, .. } | Action::Delete { covers, .. } => covers,
@@ -171,7 +175,8 @@ impl Op {
         self.response().and(self.ended_ns)
     }
 
-    /// Returns whether the write succeeded or is indeterminate.
+    /// Returns whether the write may have been stored, meaning that it succeeded or its outcome is
+    /// unknown.
     pub fn may_have_been_stored(&self) -> bool {
         !matches!(self.outcome, Outcome::DefiniteFail(_))
     }
@@ -257,7 +262,8 @@ impl TryFrom<String> for Version {
 
 // === recording ===
 
-/// Records a history. All sessions of a load share one recorder.
+/// A recorder for the history of client operations. All sessions of a load generator share one
+/// recorder.
 pub struct Recorder {
     started: Instant,
     history: Mutex<History>,

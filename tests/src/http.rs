@@ -103,8 +103,8 @@ pub fn send_raw(stream: &mut (impl Read + Write), bytes: &[u8], is_head: bool) -
 /// A keep-alive connection, like those in an application's connection pool.
 pub struct Connection {
     address: String,
-    /// The socket, or `None` while a request is in flight. A cancelled request therefore closes the
-    /// socket, so the next caller cannot receive a stale response.
+    /// The socket, or `None` while an in-flight request owns it. Cancelling the request drops the
+    /// socket, so the next request cannot receive a stale response.
     stream: Option<tokio::net::TcpStream>,
 }
 

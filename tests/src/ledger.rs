@@ -35,7 +35,8 @@ struct Writer {
 /// The expected state of one key.
 #[derive(Default)]
 struct KeyState {
-    /// The latest acknowledged write and the context that it returned.
+    /// The sequence number of the latest acknowledged write, and the causal context returned for
+    /// that write.
     acknowledged: Option<(u64, Bytes)>,
     /// The sequence number of a write whose outcome is unknown. Once this field is set, the key is
     /// not written again.
@@ -57,10 +58,11 @@ impl Ledger {
     }
 
     /// Writes through `client` until `target_count` additional writes are acknowledged or every
-    /// writer has failed once. Returns the errors.
+    /// writer has failed once. Returns the write errors.
     ///
     /// # Panics
-    /// Panics if neither happens within [`WAIT_TIMEOUT`].
+    ///
+    /// Panics if neither condition is met within [`WAIT_TIMEOUT`].
     pub async fn write(
         &mut self,
         client: &Client,
@@ -84,12 +86,14 @@ impl Ledger {
         join_all(writers).await.into_iter().filter_map(Result::err).collect()
     }
 
-    /// Reads every key through `client` from `r` replicas, and returns a message for each key that
-    /// lost an acknowledged write. Failed reads are retried, because a restarted replica may not be
+    /// Reads every key with read quorum `r`, and returns a message for each key that lost an
+    /// acknowledged write. Failed reads are retried, because a restarted replica may not be
     /// connected yet.
     ///
     /// # Panics
-    /// If a key has a value that was never written, or cannot be read within [`WAIT_TIMEOUT`].
+    ///
+    /// Panics if a key has a value that was never written, or cannot be read within
+    /// [`WAIT_TIMEOUT`].
     pub async fn find_lost_writes(&self, client: &Client, r: Option<u32>) -> Vec<String> {
         let mut lost = Vec::new();
         for (key, key_state) in self.writers.iter().flat_map(|writer| &writer.keys) {

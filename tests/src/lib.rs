@@ -74,18 +74,19 @@ pub fn assert_throughout(period: Duration, mut check: impl FnMut()) {
     }
 }
 
-/// Returns `full` if `KVD_FULL_SIZE` is set, as it is in `.ci/release`, and `default` otherwise.
-/// Tests use this function to scale their workloads.
+/// Selects a test's workload size. Returns `full` if the environment variable `KVD_FULL_SIZE` is
+/// set, and `default` otherwise. `.ci/release` sets the variable.
 pub fn select_size<T>(default: T, full: T) -> T {
     let is_full = std::env::var_os("KVD_FULL_SIZE").is_some_and(|value| !value.is_empty());
     if is_full { full } else { default }
 }
 
-/// Runs a timing-sensitive step up to three times. A machine stall fails one attempt, whereas a
-/// real bug fails all three. Each attempt must undo its own changes.
+/// Runs a timing-sensitive test step, making up to three attempts. Retrying tolerates a transient
+/// machine stall, whereas a real bug fails every attempt. Each attempt must undo its own changes.
 ///
 /// # Panics
-/// If all attempts fail. The message includes each attempt's error.
+///
+/// Panics if all attempts fail. The message includes each attempt's error.
 pub fn try_three_times<T>(description: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
     let mut errors = Vec::new();
     while errors.len() < 3 {

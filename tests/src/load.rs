@@ -1,7 +1,7 @@
 //! Generates realistic client load on a running cluster and records every operation.
 //!
-//! Sessions run concurrently. Each runs one operation at a time, on a key and through a node chosen
-//! by a seeded RNG. If a node is down, the attempt fails and the session retries on another node
+//! Client sessions run concurrently, and each session runs one operation at a time. A seeded RNG
+//! selects the key and the target node. If the node is down, the session retries on another node
 //! with the same request ID.
 
 pub mod transport;
@@ -22,8 +22,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use transport::{Reply, Request, Transport};
 
-/// The divisor that determines how much of an attempt's timeout is reserved for the response. The
-/// margin makes the node time out before the client does, which produces a more detailed error.
+/// Divisor for the response margin. The server-side timeout is shorter than the client's timeout by
+/// the fraction `1 / RESPONSE_MARGIN_DIVISOR`. The node therefore times out first and can return a
+/// more detailed error.
 const RESPONSE_MARGIN_DIVISOR: u32 = 10;
 
 /// The delay after a failed operation, which prevents a busy loop when the whole cluster is down.
@@ -57,12 +58,13 @@ pub struct LoadOptions {
     pub per_second: Option<u32>,
     /// The percentage of operations that are gets.
     pub get_percent: u8,
-    /// The percentage of writes that are deletes. If the session has no context for the key, it
+    /// The percentage of writes that are deletes. A session that has no causal context for the key
     /// sends a get instead of the delete.
     pub delete_percent: u8,
-    /// The percentage of puts that are sent without a context.
+    /// The percentage of puts that are blind writes, sent without a causal context.
     pub blind_percent: u8,
-    /// The size of each value, in bytes. A value is extended if its unique name does not fit.
+    /// The size of each value, in bytes. Every value contains a unique name, and exceeds this size
+    /// if the name does not fit.
     pub value_bytes: usize,
     /// The timeout of one operation, including all attempts.
     pub deadline: Duration,
@@ -70,8 +72,9 @@ pub struct LoadOptions {
     pub tries: u32,
     /// The clients' connection settings.
     pub dial: Dial,
-    /// The number of sessions that use plaintext HTTP. HTTP responses contain no dots, so such a
-    /// history is useful for statistics but not for the checkers.
+    /// The number of sessions that use plaintext HTTP instead of gRPC. HTTP responses omit dots, so
+    /// a history that includes HTTP sessions can be used for statistics but not for consistency
+    /// checks.
     pub http_sessions: u32,
     /// Whether odd-numbered sessions send their gets and puts through the batch API.
     pub in_batches: bool,
@@ -105,7 +108,8 @@ impl Default for LoadOptions {
 pub struct Load {
     shared: Arc<SharedLoadState>,
     sessions: Vec<JoinHandle<()>>,
-    /// A dedicated runtime, so that the load continues while the test manipulates the cluster.
+    /// A dedicated Tokio runtime, so that requests continue while the test thread manipulates the
+    /// cluster.
     runtime: Runtime,
 }
 
@@ -120,10 +124,11 @@ struct SharedLoadState {
 }
 
 impl Load {
-    /// Starts the load on the given nodes, which need not all be up.
+    /// Starts generating load on `nodes`. Some of the nodes may be down.
     ///
     /// # Panics
-    /// If the runtime's thread cannot be created.
+    ///
+    /// Panics if the runtime's thread cannot be created.
     pub fn start(nodes: &[Node], options: LoadOptions) -> Self {
         let named = nodes.iter().map(|node| (node.name.clone(), node.address.clone()));
         let LoadOptions {
@@ -165,14 +170,14 @@ impl Load {
         self.shared.recorder.len()
     }
 
-    /// Multiplies the request rate by `BOOST_FACTOR`, or restores the normal rate. Tests use the
-    /// boost to shorten phases that only need to accumulate operations.
+    /// Multiplies the request rate by `BOOST_FACTOR` if `is_boosted` is true, and restores the
+    /// normal rate otherwise. Tests raise the rate to reach a required operation count sooner.
     pub fn set_boost(&self, is_boosted: bool) {
         self.shared.is_boosted.store(is_boosted, Ordering::Relaxed);
     }
 
-    /// Returns whether more than `count` gets and more than `count` puts have succeeded. If the
-    /// load includes deletes, the same applies to them.
+    /// Returns whether each operation type has succeeded more than `count` times. The types are
+    /// get, put and, if the workload includes them, delete.
     pub fn has_successes_of_each_kind(&self, count: usize) -> bool {
         let summary = Summary::from_history(&self.shared.recorder.history());
         let deletes = (self.shared.options.delete_percent > 0).then_some("delete");
@@ -188,13 +193,15 @@ impl Load {
         self.shared.recorder.history()
     }
 
-    /// Stops the load, reads every key from all `n` replicas, and returns the history.
+    /// Stops the load generator, performs a final read of every key from all `n` replicas, and
+    /// returns the history.
     ///
-    /// All nodes should be up. A key that cannot be read within 30 s gets no final read, which C1
-    /// reports.
+    /// All nodes should be up. If a key cannot be read within 30 s, the history has no final read
+    /// for it, and the lost-write checker (C1) reports a violation.
     ///
     /// # Panics
-    /// If a session panicked.
+    ///
+    /// Panics if a session panicked.
     pub fn stop_and_read_all(mut self, n: u32) -> History {
         self.drain();
         let reader = Session::new(Arc::clone(&self.shared), self.shared.options.sessions);
@@ -216,7 +223,7 @@ impl Load {
 
 // === a session ===
 
-/// A session's latest context for a key, and the versions that it covers.
+/// A session's latest causal context for a key, and the versions that the context covers.
 #[derive(Clone, Default)]
 struct KeyContext {
     context: Bytes,
@@ -232,7 +239,7 @@ struct Session {
     contexts: BTreeMap<String, KeyContext>,
 }
 
-/// A failed attempt.
+/// The error from one attempt to send a request to a node.
 struct AttemptError {
     reason: String,
     /// Whether the write may have been stored despite the error.
@@ -365,9 +372,10 @@ impl Session {
         }
     }
 
-    /// Sends the request to successive nodes until one succeeds or the attempts are exhausted. The
-    /// overall failure is indeterminate if any attempt was indeterminate. A connection failure does
-    /// not count as an attempt, because no request was sent.
+    /// Sends the request to one node after another until an attempt succeeds or the attempt limit
+    /// is reached. If all attempts fail and any of them had an unknown outcome, the operation is
+    /// reported as indeterminate. A failure to connect does not count as an attempt, because no
+    /// request was sent.
     async fn send_with_retries(
         &mut self,
         request: &mut Request,
@@ -455,7 +463,8 @@ impl Session {
 }
 
 impl AttemptError {
-    /// Returns whether the attempt failed because the node refused a reconnection.
+    /// Returns whether the attempt failed with a "connection refused" error while reconnecting to
+    /// the node.
     fn is_connection_refused(&self) -> bool {
         self.reason == "Connection refused"
     }
@@ -562,8 +571,8 @@ pub struct OpStats {
     pub indeterminate: usize,
     /// The error messages of the first few unsuccessful operations.
     error_samples: Vec<String>,
-    /// The sorted latencies of all operations, measured until the response or until the client gave
-    /// up.
+    /// The latencies of all operations, in microseconds and in ascending order. Each latency ends
+    /// when the client received a response or stopped waiting.
     latencies_us: Vec<u64>,
 }
 

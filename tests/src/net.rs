@@ -1,13 +1,15 @@
-//! A private network for a test cluster, in which links can be cut and packets dropped. It does not
-//! affect the host's network, and no traffic leaves it.
+//! A private network for a test cluster, in which tests can cut links and drop packets. The private
+//! network is isolated from the host's network.
 //!
 //! [`with_private_network`] runs a test on a thread in a new network namespace. Threads and
-//! processes that the test starts inherit the namespace, and the kernel removes it when the last of
-//! them exits. Node n1 uses 127.0.0.2, n2 uses 127.0.0.3 and so on, for both listening and
-//! connecting, so firewall rules can match on sender and receiver. Clients and `kvctl` connect from
-//! 127.0.0.1, which no rule matches.
+//! processes that the test starts inherit the namespace, and the kernel removes the namespace when
+//! the last of them exits.
 //!
-//! A test has to declare [`NETWORK`].
+//! Node n1 uses 127.0.0.2, n2 uses 127.0.0.3, and so on. Each node uses its address for both
+//! listening and connecting, so firewall rules can match on sender and receiver. Clients and
+//! `kvctl` connect from 127.0.0.1, which no rule matches.
+//!
+//! Tests that use this module must declare the [`NETWORK`] requirement.
 
 use crate::faults::{run_checked, run_privileged};
 use crate::process::{Cluster, Node};
@@ -20,7 +22,8 @@ use std::sync::{Mutex, PoisonError};
 /// The port on which every node listens.
 const PORT: u16 = 7400;
 
-/// The maximum number of nodes, limited by the last byte of their addresses.
+/// The maximum number of nodes. Node IP addresses differ only in the last octet, which limits their
+/// number.
 const NODES_MAX: usize = 250;
 
 /// A private network and its current faults. Faults accumulate until [`Self::heal`] is called.
@@ -72,7 +75,8 @@ impl Net {
         self.start_cluster_with(count, |_| {})
     }
 
-    /// Like [`Self::start_cluster`], but calls `prepare` on each node before its first start.
+    /// Starts a cluster of `count` nodes in this network, calling `prepare` to configure each node
+    /// before it is started.
     pub fn start_cluster_with(&self, count: usize, mut prepare: impl FnMut(&mut Node)) -> Cluster {
         assert!(count <= NODES_MAX);
         let mut position = 0;
@@ -150,8 +154,8 @@ fn format_drop_rule(from: usize, to: usize) -> String {
     format!("ip saddr {} ip daddr {} drop", node_ip(from), node_ip(to))
 }
 
-/// Atomically replaces all firewall rules. The rules use the input hook, because dropping a packet
-/// in the output hook would report an error to the sender.
+/// Atomically replaces all firewall rules. The rules are installed on the netfilter input hook,
+/// because dropping a packet on the output hook would report an error to the sender.
 fn apply_rules(rules: &[String]) {
     let mut script = "delete table inet kvd\ntable inet kvd {\n chain input {\n".to_owned();
     script += "  type filter hook input priority 0; policy accept;\n";
@@ -167,7 +171,8 @@ fn apply_rules(rules: &[String]) {
     assert!(done.status.success(), "nft: {}\n{script}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// A process that keeps a new network namespace alive until this thread has entered it.
+/// A helper process that keeps a new network namespace alive until the test thread has entered the
+/// namespace.
 struct NamespaceHolder(Child);
 
 impl NamespaceHolder {

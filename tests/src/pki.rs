@@ -13,7 +13,8 @@ use std::time::{Duration, SystemTime};
 pub struct Ca {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
-    /// The intermediate certificates between this CA's leaves and the trusted root, in PEM form.
+    /// The PEM-encoded intermediate certificates that link certificates issued by this CA to the
+    /// trusted root.
     chain_pem: String,
 }
 
@@ -98,7 +99,8 @@ impl Ca {
         &self.pem
     }
 
-    /// Issues a certificate and writes `FILE.pem` and `FILE-key.pem` to `dir`.
+    /// Issues the certificate described by `leaf`. Writes the certificate to `{file}.pem` and its
+    /// private key to `{file}-key.pem` in `dir`, and returns both paths.
     pub fn issue_certificate(&self, dir: &Path, file: &str, leaf: &CertSpec) -> (PathBuf, PathBuf) {
         let pair = KeyPair::generate().expect("failed to generate a key");
         let made = leaf

@@ -1,5 +1,5 @@
-//! Runs real processes: `kvd` nodes on loopback addresses, each with its own data directory, and
-//! `kvctl`.
+//! Runs `kvd` and `kvctl` as child processes. Each `kvd` node listens on a loopback address and has
+//! its own data directory.
 
 use crate::{eventually, random_bytes};
 use proto::client::Client;
@@ -56,7 +56,8 @@ pub struct Node {
     pub may_fail: bool,
     log: PathBuf,
     child: Option<Child>,
-    /// Whether the test has waited for the current process to exit.
+    /// Whether the exit of the node's current process is expected because the test explicitly
+    /// waited for it.
     is_exit_expected: bool,
     unexpected_exit: Option<ExitStatus>,
 }
@@ -80,7 +81,8 @@ impl Node {
         }
     }
 
-    /// Enables TLS, using the certificate in `certs` that is named after the node.
+    /// Enables TLS, using the node's own certificate from the directory `certs`. The certificate
+    /// file is named after the node.
     pub fn enable_tls(&mut self, certs: &Path) {
         let own = client_tls_files(certs, &self.name);
         self.env.retain(|(name, _)| !name.starts_with("KVD_TLS_"));
@@ -105,8 +107,8 @@ impl Node {
         }
     }
 
-    /// Starts the process and waits until it has opened its store and accepts connections. Returns
-    /// false if it exits instead.
+    /// Starts the node's process and waits until it has opened its store and accepts connections.
+    /// Returns `false` if the process exits during startup.
     pub fn try_start(&mut self) -> bool {
         let log_offset = self.log().len();
         self.spawn();
@@ -194,8 +196,8 @@ impl Node {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Returns a description of any panic or unexpected exit of this node, including those before a
-    /// restart.
+    /// Describes any panic or unexpected exit of this node, including failures of earlier processes
+    /// if the node was restarted. Returns `None` if there were no failures.
     pub fn describe_failure(&mut self) -> Option<String> {
         self.record_exit();
         let log = self.log();
@@ -252,7 +254,8 @@ impl Cluster {
         Self::start_with(count, |_| {})
     }
 
-    /// Like [`Self::start`], but calls `prepare` on each node before its first start.
+    /// Starts `count` nodes and forms a cluster. Calls `prepare` to configure each node before it
+    /// is started.
     pub fn start_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
         Self::start_blank_with(count, prepare).init()
     }
@@ -278,7 +281,8 @@ impl Cluster {
         Self::start_blank_with(count, |_| {})
     }
 
-    /// Like [`Self::start_blank`], but calls `prepare` on each node before its first start.
+    /// Starts `count` nodes without forming a cluster. Calls `prepare` to configure each node
+    /// before it is started.
     pub fn start_blank_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         Self::start_blank_in(dir, ClientFiles::default(), count, prepare)
@@ -375,11 +379,12 @@ impl Cluster {
         });
     }
 
-    /// Asserts that no peer connection has fallen back to gRPC. Nodes of the same release never
-    /// need the fallback. An accidental fallback would otherwise go unnoticed, because it affects
-    /// only the log and CPU usage.
+    /// Asserts that no peer connection has fallen back from the native peer protocol to gRPC. Nodes
+    /// of the same release never need to fall back. Other tests would not detect an accidental
+    /// fallback, because it affects only log output and CPU usage.
     ///
     /// # Panics
+    ///
     /// Panics if any peer connection uses gRPC.
     pub fn assert_no_grpc_links(&self) {
         for node in &self.nodes {
@@ -391,16 +396,18 @@ impl Cluster {
         }
     }
 
-    /// Reads the local copy of a key in the `default` keyspace from the node named `node_name`. The
-    /// request is sent through the node at index `via`.
+    /// Reads the replica of `key` that the node named `node_name` stores in the `default` keyspace.
+    /// The request is sent through the node at index `via`.
     pub fn read_copy(&self, via: usize, node_name: &str, key: &[u8]) -> ReadCopyReply {
         self.read_copy_in("default", via, node_name, key)
     }
 
-    /// Reads the local copy of a key in `keyspace` from the node named `node_name`. The request is
-    /// sent through the node at index `via`, and is retried while the target node is unreachable.
+    /// Reads the replica of a key that the node named `node_name` stores in `keyspace`. The request
+    /// is sent through the node at index `via`, and is retried while the target node is
+    /// unreachable.
     ///
     /// # Panics
+    ///
     /// Panics if the request fails for any other reason.
     pub fn read_copy_in(
         &self,
@@ -580,9 +587,9 @@ pub fn reserve_address() -> String {
 
 /// Reserves `count` consecutive ports for the lifetime of this process, and returns the first port.
 ///
-/// The ports are below the ephemeral range. Each reservation is held by a UDP socket that is bound
-/// to the same port number. Concurrent tests therefore cannot take a node's TCP port while the node
-/// is down.
+/// The ports are below the ephemeral range. A port is reserved by binding a UDP socket to the same
+/// port number, which acts as a lock between test processes. The lock prevents concurrent tests
+/// from reusing a node's TCP port while the node is down.
 pub fn reserve_ports(count: u16) -> u16 {
     static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let reserve = |port: u16| {

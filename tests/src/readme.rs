@@ -23,7 +23,8 @@ pub fn parse_code_blocks(markdown: &str) -> Vec<(&str, Vec<&str>)> {
     blocks
 }
 
-/// Returns the steps in the `console` blocks of a Markdown text, in order.
+/// Extracts the commands and their expected output from the `console` blocks of a Markdown
+/// document, in order.
 pub fn parse_steps(markdown: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let consoles =

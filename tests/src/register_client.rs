@@ -11,10 +11,11 @@ use proto::v1::{DeleteRequest, ErrorCode, GetRequest, OnlyIf, Outcome, PutReques
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Sends random operations through random nodes, without retries. Returns each operation together
-/// with the index of its key.
+/// Sends random operations to randomly chosen nodes, without retries. Returns the recorded
+/// operations, each paired with the index of its key.
 ///
 /// # Panics
+///
 /// Panics if a read returns a value that no test client could have written.
 pub async fn run_client(
     (client_id, keys): (u64, usize),

@@ -1,9 +1,9 @@
 //! Test prerequisites other than Rust, a C compiler and a shell.
 //!
-//! A test declares its requirements with `#[test(needs(...))]`. The runner probes them in every
-//! run, and reports the test as ignored if one is not met. If `CI` is set and the missing tool is
-//! one that `.ci/run` installs, the test fails instead. A permission denied by the kernel or a
-//! sandbox never fails a test.
+//! A test declares its requirements with `#[test(needs(...))]`. The runner probes the requirements
+//! on every run, and reports the test as ignored if any is not met. The exception is a missing tool
+//! that `.ci/run` installs: if `CI` is set, the test fails instead. If the kernel or a sandbox
+//! denies a required permission, the test is always ignored rather than failed.
 
 use crate::faults::{Mount, SyscallFault};
 use std::collections::BTreeMap;
@@ -24,14 +24,15 @@ pub struct Requirement {
 #[derive(Clone, Debug)]
 pub struct UnmetRequirement {
     reason: String,
-    /// The environment variable that `.ci/run` sets if it could not install the tool. `None` if the
-    /// requirement is optional in CI.
+    /// The name of the environment variable that waives this requirement in CI. `.ci/run` sets the
+    /// variable if it cannot install the required tool. `None` if the requirement is optional in
+    /// CI.
     ci_waiver: Option<&'static str>,
 }
 
 impl UnmetRequirement {
-    /// Creates an unmet requirement that skips the test even in CI, for example because a
-    /// permission was denied or an optional input is missing.
+    /// Creates an `UnmetRequirement` that causes the test to be skipped, even in CI. Use it when a
+    /// permission is denied or an optional input is missing.
     pub fn new(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), ci_waiver: None }
     }
@@ -100,10 +101,11 @@ pub const OLD_RELEASE: Requirement = Requirement {
 static DECLARED: OnceLock<&[Requirement]> = OnceLock::new();
 
 impl Requirement {
-    /// Asserts that the running test has declared this requirement. A missing declaration then
-    /// fails on every machine, and not only on machines that lack the tool.
+    /// Asserts that the running test has declared this requirement. The assertion exposes a missing
+    /// declaration on every machine, not only on machines that lack the required tool.
     ///
     /// # Panics
+    ///
     /// Panics if the requirement has not been declared.
     #[track_caller]
     pub fn assert_declared(&self) {
@@ -120,8 +122,9 @@ pub(crate) fn declare_requirements(needs: &'static [Requirement]) {
     );
 }
 
-/// Returns a description of the first unmet requirement, or `None` if all are met. The description
-/// is returned as an error if the requirement is mandatory in CI.
+/// Checks the requirements in `needs`. Returns `Ok(None)` if all are met, and otherwise describes
+/// the first unmet one. The description is `Ok(Some(_))` if the test should be skipped, or `Err` if
+/// the test must fail because the requirement is mandatory in CI.
 pub(crate) fn find_skip_reason(needs: &[Requirement]) -> Result<Option<String>, String> {
     static PROBED: Mutex<BTreeMap<&str, Result<(), UnmetRequirement>>> =
         Mutex::new(BTreeMap::new());
@@ -139,9 +142,11 @@ pub(crate) fn find_skip_reason(needs: &[Requirement]) -> Result<Option<String>, 
     Ok(None)
 }
 
-/// Checks that the given programs, which are mandatory in CI, are installed.
+/// Checks that all programs in `names` are installed. In CI, a missing program fails the test
+/// instead of skipping it.
 ///
 /// # Errors
+///
 /// Returns an error if a program is missing.
 pub fn require_tools(names: &[&str]) -> Result<(), UnmetRequirement> {
     let ci_waiver = Some("KVD_CI_NO_REAL_FAULTS");
@@ -151,9 +156,10 @@ pub fn require_tools(names: &[&str]) -> Result<(), UnmetRequirement> {
         .map_err(|it| UnmetRequirement { ci_waiver, ..it })
 }
 
-/// Checks that a program, which is optional in CI, is installed.
+/// Checks that the program `name` is installed. If it is missing, the test is skipped, even in CI.
 ///
 /// # Errors
+///
 /// Returns an error if the program is missing.
 pub fn require_optional_tool(name: &str) -> Result<(), UnmetRequirement> {
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A seeded random number generator, and the seed of a test run.
+//! A deterministic random number generator, and seed selection for test runs.
 
 use crate::random_bytes;
 

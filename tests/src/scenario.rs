@@ -1,9 +1,9 @@
-//! Runs load against a sloppy and a strict keyspace while a test injects faults or changes the
-//! topology.
+//! Runs client load against a sloppy-quorum keyspace and a strict-quorum keyspace while a test
+//! injects faults or changes the topology.
 //!
-//! Afterwards, the cluster must converge without read repair: no hints may be pending, all replicas
-//! must be identical, and anti-entropy must find nothing to repair. Every acknowledged value must
-//! then be present, and no deleted value may reappear.
+//! After the load stops, the cluster must converge without read repair. The cluster has converged
+//! when no hints are pending, all replicas are identical, and anti-entropy finds nothing to repair.
+//! Every acknowledged value must then be present, and no deleted value may reappear.
 
 use crate::check;
 use crate::eventually;
@@ -17,7 +17,7 @@ use proto::v1::{
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The default N, R and W of the sloppy and the strict keyspace.
+/// The default (N, R, W) for both test keyspaces.
 const QUORUM: (u32, u32, u32) = (3, 2, 2);
 
 /// The client timeout for one operation, including its retry. It is long enough that a machine
@@ -29,8 +29,8 @@ const DEADLINE: Duration = Duration::from_secs(8);
 /// in flight.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "3s"), ("KVD_GC_AFTER", "12s")];
 
-/// The number of successful gets, puts and deletes that a history must each exceed before it is
-/// checked.
+/// Threshold that ensures a history is large enough to check. Successful gets, puts and deletes
+/// must each exceed this count.
 const OPERATIONS_OF_EACH_KIND: usize = 20;
 
 /// A cluster together with its load generators.
@@ -47,9 +47,9 @@ pub struct Scenario {
 pub struct ScenarioReport {
     /// The time from the end of the load until no hints or repairs remained.
     pub convergence_time: Duration,
-    /// Client statistics for the sloppy keyspace.
+    /// Client request statistics for the sloppy-quorum keyspace.
     pub sloppy: Summary,
-    /// Client statistics for the strict keyspace.
+    /// Client request statistics for the strict-quorum keyspace.
     pub strict: Summary,
 }
 
@@ -62,7 +62,7 @@ impl fmt::Display for ScenarioReport {
 }
 
 impl Scenario {
-    /// Starts a cluster of the given size and the default load.
+    /// Starts a cluster of `nodes` nodes and runs the default workload against it.
     pub fn start(nodes: usize) -> Self {
         Self::start_with(nodes, |options| options)
     }
@@ -72,8 +72,8 @@ impl Scenario {
         Self::from_cluster(Cluster::start_with(nodes, configure_fast_repair), change)
     }
 
-    /// Starts the load on an existing cluster whose nodes were set up with
-    /// [`configure_fast_repair`].
+    /// Starts the workload on an existing cluster. The cluster's nodes must have been configured
+    /// with [`configure_fast_repair`].
     pub fn from_cluster(cluster: Cluster, change: impl Fn(LoadOptions) -> LoadOptions) -> Self {
         Self::with_quorum(cluster, QUORUM, change)
     }
@@ -111,8 +111,9 @@ impl Scenario {
         scenario
     }
 
-    /// Registers a key that the test itself writes to the sloppy keyspace, so that the final record
-    /// count includes it.
+    /// Registers a key that the test writes directly to the sloppy-quorum keyspace, bypassing the
+    /// load generator. Registered keys are included in the expected record count at the end of the
+    /// scenario.
     pub fn add_extra_key(&mut self, key: &str) {
         self.extra_keys.push(key.to_owned());
     }
@@ -247,8 +248,8 @@ impl Scenario {
         });
     }
 
-    /// Waits until the primary replicas of every key agree, and returns the total number of copies
-    /// that they store.
+    /// Waits until the primary replicas of every key agree. Returns the number of records stored on
+    /// primary replicas, summed over all keys.
     fn count_primary_copies(&self, client: &Client) -> u64 {
         let mut held = 0;
         for load in &self.loads {
@@ -264,7 +265,8 @@ impl Scenario {
             .sum::<u64>()
     }
 
-    /// Waits until a key's primary replicas agree, and returns how many of them store a copy.
+    /// Waits until the primary replicas of `key` agree, and returns how many of them store a record
+    /// for the key.
     fn count_copies(&self, client: &Client, keyspace: &str, key: &str) -> u64 {
         let bytes: bytes::Bytes = key.as_bytes().to_vec().into();
         let request = LocateRequest { keyspace: keyspace.to_owned(), key: bytes.clone() };
@@ -308,8 +310,8 @@ pub fn configure_fast_repair(node: &mut Node) {
     node.env.extend(SETTINGS.map(|(name, value)| (name, value.to_owned())));
 }
 
-/// Waits until no node has pending hints. While hints are pending, even a read of all replicas in a
-/// sloppy keyspace can miss writes.
+/// Waits until no node has pending hints. In a sloppy-quorum keyspace, even a read of all replicas
+/// can miss writes while hints are pending.
 pub fn wait_until_no_hints(cluster: &Cluster) {
     let client = cluster.client(0);
     eventually("all hints to be delivered", || {

@@ -83,10 +83,12 @@ pub fn encode_http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> V
 type Recording = Arc<Mutex<Vec<u8>>>;
 
 /// Records plaintext client traffic to the cluster's first node, with one recording per connection.
-/// Returns two lists of recordings: requests for small values, which attackers corrupt, and gets of
-/// large values, which slow readers replay.
+/// Returns two lists of recordings. The first contains requests for small values, which the attacks
+/// corrupt before replaying. The second contains gets of large values, which the slow-reader attack
+/// replays.
 ///
 /// # Panics
+///
 /// Panics if a request fails.
 pub fn record_traffic(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let large = vec![7; 1024 * 1024];
@@ -166,7 +168,7 @@ fn forward_bytes(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<Vec
     let _ = to.shutdown(Shutdown::Both); // the connection may already be closed
 }
 
-/// A set of running attacker threads, which stop when it is dropped.
+/// A set of running attacker threads. Dropping the `Siege` stops the threads.
 pub struct Siege {
     stop: Arc<AtomicBool>,
     connections: Arc<AtomicU64>,

@@ -11,10 +11,11 @@ pub fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Reads a file, given its path relative to the workspace root.
+/// Reads the file at `path`, which is relative to the workspace root.
 ///
 /// # Panics
-/// Panics if the file cannot be read, as do the other functions in this module.
+///
+/// Panics if the file cannot be read.
 pub fn read_workspace_file(path: &str) -> String {
     fs::read_to_string(workspace_root().join(path))
         .unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -60,9 +61,9 @@ pub fn list_workspace_files(folder: &str, extension: &str) -> Vec<String> {
     found
 }
 
-/// Returns the lines of a source file with their line numbers, excluding comments and
-/// `#[cfg(test)]` items. Assumes rustfmt formatting, in which such an item ends with an unindented
-/// line that starts with `}` or ends with `;`.
+/// Returns the numbered lines of a source file, excluding comments and `#[cfg(test)]` items. The
+/// file must be formatted with rustfmt. A `#[cfg(test)]` item is assumed to end at the first
+/// unindented line that starts with `}` or ends with `;`.
 pub fn extract_production_lines(text: &str) -> Vec<(usize, &str)> {
     let mut lines = text.lines().enumerate();
     let mut kept = Vec::new();

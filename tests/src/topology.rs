@@ -1,5 +1,5 @@
-//! Helpers that plan, apply and wait for cluster changes as an operator would, and check what
-//! clients observe.
+//! Test helpers for planning and applying topology changes, waiting for them to complete, and
+//! verifying the results as a client.
 
 use crate::eventually;
 use crate::load::LoadOptions;
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// The time limit for an operation on a small test cluster.
+/// The maximum time to wait for a cluster operation, such as adding a node, to complete.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A per-node transfer rate, in bytes per second. It is low enough that transferring a few hundred
@@ -124,7 +124,7 @@ pub fn try_apply_plan(
     try_apply_plan_with_op_id("", cluster, client, plan, force)
 }
 
-/// Applies a plan under an operation ID chosen by the caller.
+/// Applies a plan with a caller-supplied operation ID.
 pub fn try_apply_plan_with_op_id(
     op_id: &str,
     cluster: &Cluster,
@@ -155,7 +155,7 @@ pub fn fetch_op_status(cluster: &Cluster, client: &Client, id: &str) -> Option<O
     reply.into_inner().ops.into_iter().next()
 }
 
-/// Pauses or resumes transfers.
+/// Pauses or resumes partition transfers.
 pub fn control_transfers(cluster: &Cluster, client: &Client, action: OpsAction) {
     let request = OpsRequest { action: action.into(), ..OpsRequest::default() };
     cluster
@@ -191,7 +191,7 @@ pub fn wait_until_op_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
     }
 }
 
-/// Waits until the given percentage of an operation's copies has been transferred.
+/// Waits until an operation has completed `percent` percent of its partition replica transfers.
 pub fn wait_until_transfer_percent(cluster: &Cluster, client: &Client, id: &str, percent: u64) {
     eventually(&format!("{id} to reach {percent}%"), || {
         let op = fetch_op_status(cluster, client, id)?;
@@ -308,7 +308,8 @@ pub fn wait_until_all_up(cluster: &Cluster) {
     (0..cluster.nodes.len()).for_each(|via| cluster.wait_until_up(via, &names));
 }
 
-/// Waits until every node has activated the highest protocol level that any member advertises.
+/// Waits until every node has activated the highest cluster protocol version (protocol level) that
+/// any member advertises.
 pub fn wait_until_protocol_level_active(cluster: &Cluster) {
     for client in (0..cluster.nodes.len()).map(|via| cluster.client(via)) {
         eventually("the protocol level to be activated", || {
@@ -345,7 +346,8 @@ pub fn has_member(layout: &LayoutView, node: &str) -> bool {
     layout.members.iter().any(|member| member.name == node)
 }
 
-/// Returns the replica names of every partition in the table for replication factor `n`.
+/// Returns, for each partition, the names of the nodes that hold its replicas at replication factor
+/// `n`.
 pub fn list_partition_replicas(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
     let table = layout
         .tables
@@ -368,7 +370,7 @@ pub fn min_zones_per_partition(layout: &LayoutView, n: u32) -> usize {
         .expect("the table is not empty")
 }
 
-/// Puts a value. If `w` is `None`, the keyspace's W applies.
+/// Writes a value with write quorum `w`, or with the keyspace's write quorum if `w` is `None`.
 pub fn put(
     cluster: &Cluster,
     client: &Client,
@@ -381,7 +383,8 @@ pub fn put(
     cluster.block_on(async { client.kv().put(request).await }).map(|_| ())
 }
 
-/// Returns the values of a key. If `r` is `None`, the keyspace's R applies.
+/// Reads the values of a key with read quorum `r`, or with the keyspace's read quorum if `r` is
+/// `None`.
 pub fn get(
     cluster: &Cluster,
     client: &Client,
@@ -439,7 +442,7 @@ pub fn parse_json_output(bytes: &[u8]) -> Value {
         .unwrap_or_else(|_| panic!("invalid JSON: {}", to_string_lossy(bytes)))
 }
 
-/// Asserts that a command exited with this code.
+/// Asserts that a command exited with status `code`.
 pub fn assert_exit_code(output: &Output, code: i32) {
     let printed =
         || format!("{}\n{}", to_string_lossy(&output.stdout), to_string_lossy(&output.stderr));

@@ -43,7 +43,8 @@ impl Workload {
     }
 }
 
-/// The shared state of a run. Puts write new keys, and gets cycle through the keys written so far.
+/// Load generator state shared by all workers. Puts write new keys, and gets cycle through the keys
+/// written so far.
 struct Load {
     workload: Workload,
     until: Instant,

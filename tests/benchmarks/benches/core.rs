@@ -174,9 +174,9 @@ fn merkle_digest(bencher: Bencher<'_, '_>, siblings: u64) {
         .bench(|| Digest::from_object(black_box(b"user:0000000000000000000"), black_box(&object)));
 }
 
-/// Measures the CPU cost of an anti-entropy round between two replicas with a million keys, of
-/// which `divergent_keys` diverge. The round descends the Merkle tree from the shared partitions to
-/// the leaves.
+/// Measures the CPU cost of an anti-entropy round between two replicas that store a million keys.
+/// `divergent_keys` is the number of keys that differ between the replicas. The round descends the
+/// Merkle tree from the partition level to the leaves.
 #[divan::bench(args = [0, 10, 10_000])]
 fn merkle_compare_million_keys(bencher: Bencher<'_, '_>, divergent_keys: u32) {
     const KEYS: u32 = 1_000_000;

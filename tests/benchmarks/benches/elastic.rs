@@ -1,15 +1,15 @@
-//! Measures the cost of adding a node, its effect on client latency, and how load follows node
-//! weights, on real nodes at N=3 R=2 W=2.
+//! Measures the cost of adding a node, the effect of the join on client latency, and how node
+//! weights affect load distribution. Runs real nodes at N=3 R=2 W=2.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench elastic [-- SECTION]`
 //!
-//! The sections are `bench_adding_node` and `weight`. These environment variables configure them:
+//! `SECTION` is `grow` or `weight`. These environment variables configure the benchmark:
 //!
 //! | Variable | Meaning | Default |
 //! |---|---|---|
-//! | `KVD_BENCH_MIB` | MiB of values stored on three nodes before the fourth joins | 1024 |
+//! | `KVD_BENCH_MIB` | Total size, in MiB, of the values written before the fourth node joins | 1024 |
 //! | `KVD_BENCH_RATE`, `KVD_BENCH_CLIENTS` | Requests per second during the join, and the number of clients | 500, 8 |
-//! | `KVD_BENCH_THROTTLE_MIB` | If set, repeats `bench_adding_node` with this per-node transfer limit in MiB/s | Unset |
+//! | `KVD_BENCH_THROTTLE_MIB` | If set, repeats `grow` with this per-node transfer limit in MiB/s | Unset |
 //! | `KVD_BENCH_OPS` | Number of requests per routing strategy | 50000 |
 //!
 //! Throughput and latency are specific to the run and the machine. Compare figures only within one
@@ -185,7 +185,7 @@ fn measure_adding_node(throttle_mib: Option<u64>) {
     print_failures(&requests);
 }
 
-/// A timestamp, and the cumulative CPU time at that instant.
+/// A timestamped sample of the cumulative CPU time used by the nodes and by unrelated processes.
 struct CpuSample {
     at: Instant,
     nodes_us: u64,
@@ -199,8 +199,8 @@ impl CpuSample {
         Self { at: Instant::now(), nodes_us, others_us: machine_cpu_us().saturating_sub(ours_us) }
     }
 
-    /// Formats the elapsed seconds, and the average number of cores used by the nodes and by other
-    /// processes.
+    /// Formats the interval from this sample to `to` as three columns: elapsed seconds, average CPU
+    /// cores used by the nodes, and average CPU cores used by unrelated processes.
     fn format_interval(&self, to: &Self) -> String {
         let seconds = (to.at - self.at).as_secs_f64();
         let cores = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e6 / seconds;
@@ -212,8 +212,8 @@ impl CpuSample {
 
 /// The timeline and size of a completed transfer.
 struct TransferResult {
-    /// The sample taken when all copies had been transferred. The `settled` sample is taken later,
-    /// when the old layout becomes inactive.
+    /// The CPU sample taken when all partition replicas had been transferred. This precedes the
+    /// `settled` sample, which is taken when the old layout becomes inactive.
     copied: CpuSample,
     settled: CpuSample,
     copies: u64,
@@ -275,7 +275,8 @@ struct RequestSample {
     failed: Option<String>,
 }
 
-/// A fixed-rate load on dedicated threads, which continues regardless of errors.
+/// A load generator that sends requests at a fixed rate from dedicated threads, and keeps running
+/// if requests fail.
 struct Load {
     runtime: tokio::runtime::Runtime,
     stop: Arc<AtomicBool>,
@@ -283,8 +284,8 @@ struct Load {
     sleeper: std::thread::JoinHandle<Vec<WakeupDelay>>,
 }
 
-/// The scheduled wake-up time of an idle thread, and how late it woke up. This measures the
-/// scheduling latency of the machine itself.
+/// An idle thread's scheduled wake-up time and its wake-up delay. The delay indicates the OS
+/// scheduling latency.
 type WakeupDelay = (Instant, Duration);
 
 fn measure_wakeup_delays(stop: &AtomicBool) -> Vec<WakeupDelay> {
@@ -310,7 +311,7 @@ impl Load {
         (number("KVD_BENCH_RATE", 500), number("KVD_BENCH_CLIENTS", 8))
     }
 
-    /// Starts the load, and returns once every client has written its keys.
+    /// Starts the load generator and waits until every client has written its initial keys.
     fn start(addresses: Vec<String>) -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build().unwrap();
@@ -337,8 +338,8 @@ impl Load {
         Self { runtime, stop, workers, sleeper }
     }
 
-    /// Stops the load, waits for in-flight requests, and returns the request samples and the
-    /// wake-up delays.
+    /// Stops the load generator and waits for in-flight requests. Returns the recorded request
+    /// latencies and thread wake-up delays.
     fn stop(self) -> (Vec<RequestSample>, Vec<WakeupDelay>) {
         self.stop.store(true, Ordering::Relaxed);
         let workers = self.workers.into_iter();
@@ -347,7 +348,7 @@ impl Load {
     }
 }
 
-/// A load client with its own private set of keys.
+/// A load-generating client whose keys are not shared with other clients.
 struct LoadClient {
     number: u32,
     client: Client,
@@ -441,7 +442,7 @@ impl LoadClient {
     }
 }
 
-/// Latency and failure statistics for one kind of request in one phase.
+/// Latency and failure statistics for one request type during one phase of the benchmark.
 struct PhaseStats {
     sorted_us: Vec<u64>,
     failed: usize,
@@ -501,7 +502,7 @@ enum Routing {
     First,
     /// Uses round robin, like a load balancer that ignores weights.
     RoundRobin,
-    /// Uses the key's first replica in the layout.
+    /// Sends each request to the first replica in the key's preference list.
     Replica,
 }
 
@@ -698,7 +699,8 @@ fn run_requests(
     tally
 }
 
-/// Sends one request, and returns its coordinator and the result at each replica.
+/// Sends one request with explain enabled. Returns the coordinator of the request and the
+/// per-replica results.
 async fn send_explained_request(
     client: &Client,
     kind: RequestKind,

@@ -26,10 +26,11 @@ use tests::rng::Rng;
 const CONCURRENCY: u64 = 64;
 const VALUE_BYTES: usize = 1024;
 
-/// A long timeout, so that a delayed put is measured instead of failing.
+/// The request timeout, in milliseconds. It is long enough that a slow put is recorded as high
+/// latency instead of failing.
 const TIMEOUT_MS: u32 = 60_000;
 
-/// The number of gets per table row.
+/// The number of gets performed for each row of the results table.
 const GETS: u64 = 200_000;
 
 const ROUNDS: u64 = 20;
@@ -44,7 +45,7 @@ enum Op {
     Get(u64),
 }
 
-/// The number of existing keys, and the latest context of each.
+/// The keys written by the benchmark: their count and each key's latest causal context.
 struct KeySet {
     count: AtomicU64,
     /// The next RNG seed. Each client gets a new seed in every round. Otherwise, a round would read
@@ -113,8 +114,8 @@ impl Bench {
     }
 }
 
-/// Measures the small and the large cluster in alternating rounds, and prints both results and
-/// their ratio.
+/// Measures the cluster with the small data set and the cluster with the large data set in
+/// alternating rounds. Prints both results and their ratio.
 fn compare_cluster_sizes(label: &str, both: [(&Bench, Op, u64); 2]) {
     let mut lines = Measurement::start_both(both.map(|(bench, ..)| &bench.cluster));
     for _ in 0..ROUNDS {

@@ -2,8 +2,8 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench healing [-- SECTION]`
 //!
-//! The sections are `bench_paused_replica`, `bench_overload`, `hints`, `bench_convergence` and `bench_anti_entropy_round`. Throughput and latency
-//! are specific to the run and the machine. Compare figures only within one run.
+//! `SECTION` is `pause`, `overload`, `hints`, `converge` or `compare`. Throughput and latency are
+//! specific to the run and the machine. Compare figures only within one run.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -27,7 +27,8 @@ const WINDOW: Duration = Duration::from_secs(10);
 const WORKERS: usize = 16;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(8);
 
-/// Starts a cluster without periodic anti-entropy, so that the benchmark controls when it runs.
+/// Starts a cluster with periodic anti-entropy disabled, so that the benchmark can trigger each
+/// round explicitly.
 fn start_cluster() -> Cluster {
     Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())])
 }
@@ -105,7 +106,7 @@ struct ClosedLoopStats {
     failed: u64,
 }
 
-/// Runs a closed loop of half gets and half puts with the given number of workers.
+/// Runs a closed-loop workload of 50% gets and 50% puts with `workers` concurrent workers.
 fn run_closed_loop(cluster: &Cluster, workers: usize, time: Duration, run: u64) -> ClosedLoopStats {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
@@ -241,7 +242,7 @@ fn bench_anti_entropy_round() {
     }
 }
 
-/// Starts anti-entropy on n1, and returns the result of its round with n3.
+/// Starts anti-entropy on node n1, and returns the result of the round between n1 and n3.
 fn run_repair_round(cluster: &Cluster, client: &Client) -> PairView {
     let pair = || {
         fetch_repair_pairs(cluster, client).into_iter().find(|(n, p)| n == "n1" && p.peer == "n3")
@@ -256,7 +257,7 @@ fn run_repair_round(cluster: &Cluster, client: &Client) -> PairView {
 
 // === shared helpers ===
 
-/// Writes keys while n3 is down, and drops their hints.
+/// Writes keys while node n3 is down, and then drops the hints stored for n3.
 fn write_while_n3_is_down(
     cluster: &mut Cluster,
     clients: &[Client],
@@ -328,7 +329,7 @@ fn cluster_cpu_us(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| cpu_us(node.pid())).sum()
 }
 
-/// The client latencies and failures during one period.
+/// Client latency and failure statistics for one measurement window.
 struct LatencyStats {
     ended: Instant,
     latencies_us: Vec<u64>,
@@ -357,9 +358,9 @@ impl LatencyStats {
     }
 }
 
-/// Measures client latency at 2,000 requests per second, for [`WINDOW`] or until `background_work`
-/// returns, whichever takes longer. Half of the requests read one of the first `keys` keys, and the
-/// other half write new keys.
+/// Measures client latency at 2,000 requests per second while `background_work` runs. The
+/// measurement lasts at least [`WINDOW`]. Half of the requests read an existing key with an index
+/// below `keys`, and the other half write new keys.
 fn measure_latency(
     clients: &[Client],
     keys: u64,

@@ -30,16 +30,17 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
-/// The number of keys, which exceeds the maximum number of in-flight requests.
+/// The number of keys in the workload. It is larger than the limit on in-flight requests.
 const KEYS: u64 = 10_000;
 const CONCURRENCY: usize = 64;
 /// The default ratio of offered load to peak throughput. `KVD_BENCH_TIMES` overrides it.
 const OVERLOAD_FACTOR: u64 = 4;
-/// The warm-up period, during which files grow to their final size and checkpoints reach a steady
-/// state.
+/// The warm-up period, which lets the data files reach their final size and checkpointing reach a
+/// steady state.
 const WARM_UP: Duration = Duration::from_secs(40);
 const OVERLOAD: Duration = Duration::from_secs(60);
-/// How long one cluster is measured before switching to the other.
+/// The duration of one measurement round. Rounds alternate between the overloaded cluster and the
+/// control cluster.
 const ROUND_DURATION: Duration = Duration::from_secs(10);
 const ROUNDS_BEFORE: u64 = 2;
 const ROUNDS_AFTER: u64 = 3;
@@ -52,7 +53,7 @@ const CONNECTIONS_PER_NODE: usize = 8;
 /// connection, and a node accepts at most 1,024 connections from one client address.
 const HTTP_CONNECTIONS_PER_NODE: usize = 900;
 
-/// A memory cgroup for this run, which is removed on drop.
+/// A memory cgroup created for the benchmark. Dropping this value removes the cgroup.
 struct Cgroup(PathBuf);
 
 impl Cgroup {
@@ -123,8 +124,8 @@ impl RequestStats {
     }
 }
 
-/// The latest context of each key. Each key has at most one request in flight, so a put can replace
-/// the current value without reading it first.
+/// The latest causal context of each key. Each key has at most one request in flight, so a put can
+/// replace the current value without reading it first.
 type Contexts = Arc<Vec<tokio::sync::Mutex<Bytes>>>;
 
 /// An HTTP connection pool for one node, modelled on the pool of a typical application.
@@ -218,7 +219,8 @@ async fn send_next_request(requests: &RequestGenerator, counts: &RequestStats) {
     }
 }
 
-/// Runs a closed loop, in which each worker sends its next request as soon as it has a response.
+/// Runs a closed-loop workload, in which each worker sends its next request as soon as it receives
+/// a response.
 async fn run_closed_loop(requests: &RequestGenerator, time: Duration) -> (RequestStats, Duration) {
     let counts = Arc::new(RequestStats::default());
     let (started, cpu_before) = (Instant::now(), requests.cpu_us());
@@ -238,7 +240,7 @@ async fn run_closed_loop(requests: &RequestGenerator, time: Duration) -> (Reques
     (Arc::into_inner(counts).unwrap(), took)
 }
 
-/// Runs an open loop at `rate` requests per second, regardless of the responses.
+/// Runs an open-loop workload that sends `rate` requests per second without waiting for responses.
 async fn run_open_loop(
     requests: &RequestGenerator,
     rate: f64,

@@ -1,16 +1,18 @@
-//! Measures the planner's balance, data movement and running time: `cargo bench -p benchmarks
-//! --bench plan`.
+//! Measures the planner's load balance, data movement and running time.
 //!
-//! The arguments are cluster sizes (default 12 50 200 1000 10000). There is one row for each kind
-//! of change, applied to the initial table, and one for twenty consecutive changes. The columns
-//! are:
+//! `cargo bench -p benchmarks --bench plan`
 //!
-//! - `max` and `min`: load divided by fair share, for the fullest and the emptiest node.
-//! - `moved/LB`: replicas placed on nodes that did not have them, divided by the lower bound for a
-//!   plan without rounding, which is the sum of max(0, fair share after - fair share before).
+//! The arguments are cluster sizes (default 12 50 200 1000 10000). The output has one row for each
+//! kind of cluster change, applied to the initial partition table, and one row for twenty
+//! consecutive changes. The columns are:
+//!
+//! - `max` and `min`: load divided by fair share, for the most and least loaded nodes.
+//! - `moved/LB`: the number of replicas moved, divided by the theoretical lower bound. The bound
+//!   ignores rounding and is the sum over all nodes of max(0, fair share after - fair share
+//!   before).
 //! - `ms`: the median planning time.
-//! - `table` and `encode_delta`: the size in bytes of the table as u16 slots, and of its changes as
-//!   varint(gap), varint(slot) pairs.
+//! - `table` and `delta`: the size in bytes of the partition table encoded as u16 slots, and of its
+//!   changes encoded as varint(gap), varint(slot) pairs.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use kvd_core::id::Uid;
@@ -20,7 +22,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 const N: u8 = 3;
-/// The zone spread, which is large enough to use every zone.
+/// The number of zones to spread each partition's replicas across. The value is large enough to use
+/// every zone.
 const SPREAD: u8 = 7;
 
 fn main() {
@@ -82,9 +85,9 @@ fn measure_cluster_shape(nodes: usize, zones: usize, max_weight: u32) {
     measure_sequence(&label, first, &members, bits, |i| make_member(i, zones, max_weight));
 }
 
-/// Plans twenty consecutive changes, of which half are joins, a quarter removals and a quarter
-/// weight changes. Prints the total data movement, the worst movement ratio of any step, and the
-/// maximum and minimum load.
+/// Plans twenty consecutive cluster changes: 50% joins, 25% removals and 25% weight changes. Prints
+/// the total data movement, the worst ratio of movement to its lower bound in any step, and the
+/// maximum and minimum node load.
 fn measure_sequence(
     label: &str,
     mut table: Table,
@@ -229,7 +232,7 @@ fn sort_by_uid(mut members: Vec<Member>) -> Vec<Member> {
     members
 }
 
-/// Returns each member's fair share, in replicas.
+/// Returns the number of replicas that each member would hold in a perfectly balanced layout.
 fn compute_fair_replica_counts(members: &[Member], bits: u32) -> Vec<f64> {
     let fair = compute_fair_shares(members, N, bits, SPREAD).unwrap();
     fair.iter().map(|share| share.num as f64 / share.den as f64).collect()
@@ -255,8 +258,8 @@ fn count_moved_replicas(before: Option<&Table>, after: &Table) -> usize {
     pairs.map(|(old, new)| new.iter().filter(|slot| !old.contains(slot)).count()).sum()
 }
 
-/// Encodes the slots that differ between two tables, to estimate the size of an incremental layout
-/// update.
+/// Encodes the entries that differ between two partition tables, to estimate the size of an
+/// incremental layout update.
 fn encode_delta(before: Option<&Table>, after: &Table) -> Vec<u8> {
     let mut out = Vec::new();
     let mut gap = 0;

@@ -1,5 +1,6 @@
-//! Measures the cost of linearizability by comparing a linearizable keyspace with a strict one:
-//! three nodes and 1 KiB values, with 64 concurrent requests and with a single client.
+//! Measures the cost of linearizability by comparing a linearizable keyspace with a strict-quorum
+//! keyspace. Uses three nodes and 1 KiB values, and runs with 64 concurrent requests and with a
+//! single client.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench registers`
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]

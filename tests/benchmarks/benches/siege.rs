@@ -4,10 +4,10 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench siege`
 //!
-//! Attacker threads run at the lowest priority. Like remote attackers, they then affect the nodes
-//! through their traffic and not by competing for CPU time. With `KVD_BENCH_APART=1`, the nodes are
-//! pinned to one core and all other threads to the remaining cores, so the nodes compete with each
-//! other when that core is saturated. Compare figures only within one run.
+//! Attacker threads run at the lowest scheduling priority so that, like remote attackers, they do
+//! not compete with the nodes for CPU time. `KVD_BENCH_APART=1` pins the nodes to one core and all
+//! other threads to the remaining cores. In that mode, the nodes compete with each other once their
+//! core is saturated. Compare figures only within one run.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;

@@ -86,8 +86,8 @@ impl Bench {
     }
 }
 
-/// Measures the small and the large node in alternating rounds, and prints both results and their
-/// ratio.
+/// Measures the node with the small data set and the node with the large data set in alternating
+/// rounds. Prints both results and their ratio.
 fn compare_data_set_sizes(
     label: &str,
     both: [&Bench; 2],

@@ -33,7 +33,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The jemalloc allocator, which the daemon also uses when built with this feature.
+/// The global allocator, jemalloc. The daemon also uses jemalloc when it is built with the
+/// `jemalloc` feature.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -42,7 +43,7 @@ const KEYS: u64 = 200_000;
 const CACHE_BYTES: usize = 64 << 20;
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("records");
 
-/// A storage engine that supports durable group writes and point reads.
+/// A storage engine under test, with durable batch writes and point reads.
 trait Engine {
     fn put(&mut self, keys: &[u64], version: u64);
     fn get(&self, key: u64) -> bool;
@@ -449,8 +450,9 @@ fn measure_overwrites(engine: &mut KvdEngine, all: u64, length: usize) {
     );
 }
 
-/// Grows the store through several key counts by inserting keys in groups. At each count, prints
-/// the cost of an insert (measured over the last tenth of the keys), a get and an overwrite.
+/// Measures how per-operation cost changes as the store grows. Inserts keys in batches up to each
+/// of several target key counts. At each target, prints the cost of an insert, a get and an
+/// overwrite. The insert cost is measured over the last 10% of the keys.
 fn measure_growth(path: &Path, length: usize) {
     const GROUP: u64 = 64;
     let mut engine = KvdEngine::open(path);

@@ -3,8 +3,8 @@
 use super::linearizability::{Observation, State, Step, check_linearizable};
 use crate::rng::Rng;
 
-/// Returns whether any permutation of the steps is a valid linearization. Steps that received no
-/// response may be omitted from the permutation.
+/// Returns whether any permutation of `steps` is a valid linearization. An operation that received
+/// no response may be omitted from the permutation.
 fn is_linearizable_by_brute_force(steps: &[Step], left: &[usize], state: State) -> bool {
     let is_over = |at: &usize| steps[*at].completed_at.is_none();
     left.iter().all(is_over)

@@ -23,8 +23,9 @@ pub fn check_last_write_wins(history: &History) -> Vec<Violation> {
     KeyGraph::from_history(history).iter().flat_map(of_key).collect()
 }
 
-/// Returns one entry per acknowledged write, sorted by acknowledgement time. Each entry holds that
-/// time and the most recently invoked write that had been acknowledged by then.
+/// Builds an index for finding the latest acknowledged write at a given time. Returns one `(time,
+/// write)` pair per acknowledgement, sorted by time. `write` is the most recently invoked of all
+/// writes acknowledged by `time`.
 fn index_latest_acknowledged_writes<'a>(graph: &KeyGraph<'a>) -> Vec<(u64, &'a Op)> {
     let acked = graph.writes.iter().filter_map(|write| Some((write.succeeded_at_ns()?, *write)));
     let mut acked: Vec<(u64, &Op)> = acked.collect();

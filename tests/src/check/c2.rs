@@ -1,17 +1,18 @@
-//! C2: a key behaves as a regular register with siblings. Applies to strict keyspaces, where R +
-//! W > N.
+//! Checker for property C2: in a strict keyspace (R + W > N), each key behaves as a regular
+//! register with siblings.
 //!
-//! A read that begins after a write was acknowledged returns that write or a write that superseded
-//! it, and none of the values that it covered. See `sweep.rs` for the running time.
+//! If a write is acknowledged before a read begins, the read must return that write or a write that
+//! superseded it. The read must not return any value that the acknowledged write superseded. See
+//! `sweep.rs` for the time complexity.
 
 use super::graph::KeyGraph;
 use super::sweep::{Finding, SettledWrite, sweep_reads};
 use super::{Violation, format_versions};
 use crate::history::History;
 
-/// Finds reads that miss a previously acknowledged write, or that return a value which such a write
-/// superseded. Values that were never written are reported by
-/// [`find_phantoms`](super::c9::find_phantoms) instead.
+/// Finds stale reads. A read is stale if it misses a previously acknowledged write, or returns a
+/// value that a previously acknowledged write superseded. Values that were never written are
+/// reported by [`find_phantoms`](super::c9::find_phantoms) instead.
 pub fn check_regular_register(history: &History) -> Vec<Violation> {
     KeyGraph::from_history(history).iter().flat_map(check_key).collect()
 }

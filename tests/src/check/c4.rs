@@ -1,9 +1,10 @@
-//! C4: monotonic reads. A value that a completed read returned is not missing from later reads.
+//! Checker for property C4, monotonic reads: once a read has returned a value, later reads must not
+//! return an older state.
 //!
-//! The property holds across clients in strict keyspaces, where read repair completes before the
-//! response. Where session guarantees apply, it holds within one session and includes the session's
-//! own writes. The running time is that of `sweep.rs`, plus time proportional to the total size of
-//! all read results.
+//! In strict keyspaces, the property holds across all clients, because read repair completes before
+//! the response is sent. With session guarantees, it holds within one session and also covers the
+//! session's own writes. The time complexity is that of `sweep.rs`, plus time proportional to the
+//! total size of all read results.
 
 use super::graph::{KeyGraph, read_versions};
 use super::sweep::{Finding, SettledWrite, sweep_reads};
@@ -11,7 +12,7 @@ use super::{Violation, format_versions};
 use crate::history::{History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The set of reads that are compared with each other.
+/// The scope within which reads must be monotonic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadScope {
     /// Compares the reads of all clients: no read may miss a value that an earlier read returned.
@@ -48,7 +49,8 @@ fn check_session(graph: &KeyGraph<'_>, session: u32) -> Vec<Violation> {
     check_reads(graph, &gets, written)
 }
 
-/// Checks that `reads` are monotonic and that they reflect the writes in `settled`.
+/// Checks that `reads` are monotonic, and that each read reflects the writes in `settled` that were
+/// acknowledged before it began.
 fn check_reads<'a>(
     graph: &KeyGraph<'a>,
     reads: &[&'a Op],

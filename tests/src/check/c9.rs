@@ -8,8 +8,8 @@ use super::graph::read_versions;
 use crate::history::{Dot, History, Op, Outcome};
 use std::collections::BTreeMap;
 
-/// Finds phantom values, which a read returned although they were never written to the key or their
-/// put was rejected. Also finds dots that were assigned to two different writes.
+/// Finds phantom reads, which return a value that was never written to the key or whose put was
+/// rejected. Also finds dots that were assigned to two different writes.
 pub fn find_phantoms(history: &History) -> Vec<Violation> {
     let puts = history.ops.iter().filter_map(|op| Some(((&op.key[..], op.value()?), op)));
     let puts: BTreeMap<(&str, &str), &Op> = puts.collect();

@@ -1,4 +1,4 @@
-//! The operations on one key, and the graph of which write covered which value.
+//! Groups a history's operations by key and records which writes superseded which values.
 
 use crate::history::{Action, History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,8 @@ pub(super) struct KeyGraph<'a> {
     /// All puts and deletes, in invocation order.
     pub(super) writes: Vec<&'a Op>,
     puts: BTreeMap<&'a str, &'a Op>,
-    /// For each value, the writes whose context covered the value. Rejected writes are excluded.
+    /// Maps each value to the writes that superseded it, meaning that their causal context included
+    /// the value. Rejected writes are excluded.
     covering: BTreeMap<&'a str, Vec<&'a Op>>,
 }
 

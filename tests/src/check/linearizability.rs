@@ -8,7 +8,8 @@
 
 use std::collections::HashSet;
 
-/// The state of a key: the number of the write that set its value, or `None` if it is absent.
+/// The state of a key in the register model: the ID of the write that set the current value, or
+/// `None` if the key is absent.
 pub type State = Option<u64>;
 
 /// The constraint that an operation's result places on the preceding state of the key.
@@ -16,13 +17,13 @@ pub type State = Option<u64>;
 pub enum Observation {
     /// The operation did not observe the key, so any state is possible.
     Any,
-    /// The step observed exactly this state.
+    /// The operation observed exactly this state.
     Exactly(State),
-    /// The step observed a state other than this one.
+    /// The operation observed any state except this one.
     Not(State),
 }
 
-/// One operation on the key, completed or indeterminate.
+/// One operation in a key's history. The operation either completed or has an unknown outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     /// The time at which the operation was invoked.
@@ -46,11 +47,13 @@ impl Step {
     }
 }
 
-/// Checks that the steps on an initially absent key are linearizable.
+/// Checks that `steps`, the operations on one key, are linearizable. The key is assumed to be
+/// absent initially.
 ///
 /// # Errors
-/// If no linearization exists. The error lists the steps that cannot extend the longest valid
-/// prefix.
+///
+/// Fails if no linearization exists. The error lists the operations that cannot extend the longest
+/// valid prefix.
 pub fn check_linearizable(steps: &[Step]) -> Result<(), Vec<Step>> {
     let mut steps: Vec<&Step> = steps.iter().filter(|step| is_relevant(step, steps)).collect();
     steps.sort_by_key(|step| step.invoked_at);
@@ -86,8 +89,9 @@ pub fn check_linearizable(steps: &[Step]) -> Result<(), Vec<Step>> {
     Err(furthest.1.into_iter().map(|at| steps[at].clone()).collect())
 }
 
-/// Returns whether a step constrains the search. A write that got no response and was never
-/// observed can be assumed not to have happened.
+/// Returns whether the linearizability search must consider `step`. A write that received no
+/// response and was never observed is irrelevant, because it can be assumed not to have taken
+/// effect.
 fn is_relevant(step: &Step, steps: &[Step]) -> bool {
     let is_seen = || {
         steps

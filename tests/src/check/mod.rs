@@ -4,14 +4,16 @@
 //! causal context covers. A value may therefore be absent only if a chain of superseding writes
 //! ends in a value that is present, or in a delete.
 //!
-//! An indeterminate put is not enough to explain a missing value. If the put had superseded the
-//! value, then the put or its successor would be visible. An indeterminate delete does explain a
-//! missing value, because a client cannot observe whether the delete was applied.
+//! A put with an unknown outcome is not enough to explain a missing value. If the put had
+//! superseded the value, then the put or its successor would be visible. A delete with an unknown
+//! outcome does explain a missing value, because a client cannot observe whether the delete was
+//! applied.
 //!
-//! Every put writes a unique value. A context covers the values returned by the get or put that
-//! produced the context. The checkers track coverage by value name, but they track resurrection by
-//! dot. The reason is that a retried write may be stored twice, and its value may legitimately
-//! reappear if only one copy was superseded.
+//! Every put writes a unique value, and a causal context covers the values returned by the get or
+//! put that produced it. The checkers therefore identify superseded versions by value. To detect
+//! resurrection, they identify versions by dot instead, because a retried write may be stored twice
+//! with different dots. Its value may legitimately reappear if only one of the two versions was
+//! superseded.
 
 #[cfg(test)]
 mod brute_force;
@@ -49,11 +51,14 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Runs every checker that applies to the history's keyspace.
+/// Runs every checker that applies to the history's keyspace:
 ///
-/// C9 applies to all keyspaces. C10 applies to last-write-wins keyspaces, and C1 to all others. For
-/// a strict keyspace with siblings, C2 also applies, and so does C4 if every get reads a majority
-/// of the replicas.
+/// - C9 (no phantom values) applies to all keyspaces.
+/// - C10 (last write wins) applies to LWW keyspaces.
+/// - C1 (no lost writes) applies to all other keyspaces.
+/// - C2 (regular register) applies to strict keyspaces with siblings.
+/// - C4 (monotonic reads) applies to strict keyspaces with siblings if every get reads a majority
+///   of the replicas.
 pub fn run_all(history: &History) -> Vec<Violation> {
     let mut found = c9::find_phantoms(history);
     if history.run.newest_wins {

@@ -1,9 +1,14 @@
-//! A compact notation for the histories in the checkers' own tests.
+//! A compact text notation for writing histories in the checkers' unit tests.
 //!
-//! A line is `FROM-TO sSESSION put VALUE`, `… put VALUE over VALUES`, `… delete over VALUES`, `…
-//! get VALUES` or `… final VALUES`. Times are in microseconds. `TO` may be `?` (no response), or
-//! end in `?` (the client gave up; indeterminate) or `!` (rejected). A value is a letter and has
-//! its own dot. A trailing `'` denotes the same value under a different dot.
+//! Each line has the form `FROM-TO sSESSION OPERATION`. `OPERATION` is `put VALUE`, `put VALUE over
+//! VALUES`, `delete over VALUES`, `get VALUES` or `final VALUES`.
+//!
+//! `FROM` and `TO` are times in microseconds. A `TO` of `?` means that there was no response. A `?`
+//! suffix on `TO` means that the client gave up and the outcome is unknown. A `!` suffix means that
+//! the request was rejected.
+//!
+//! Each value is a single letter and has its own dot. A trailing `'` denotes the same value with a
+//! different dot.
 
 use super::Violation;
 use crate::history::{Action, Dot, History, Op, OpResponse, Outcome, RunInfo, Version};

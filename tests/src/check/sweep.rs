@@ -25,9 +25,10 @@ pub(super) struct SettledWrite<'a> {
 
 /// A violation found in a read.
 pub(super) enum Finding<'a> {
-    /// The read returned neither this write nor a write that superseded it.
+    /// The read missed a settled write: it returned neither the write nor any write that superseded
+    /// it.
     Missing(&'a Op, SettledWrite<'a>),
-    /// The read returned a version that this write had superseded.
+    /// The read returned a stale version that a settled write had already superseded.
     Replaced(&'a Op, &'a Version, SettledWrite<'a>),
 }
 
@@ -52,11 +53,14 @@ pub(super) fn sweep_reads<'a>(
 
 #[derive(Default)]
 struct SweepState<'a> {
-    /// The settled values that no settled write has superseded.
+    /// The values that every later read must reflect. Each was acknowledged or returned by a read
+    /// ("settled"), and no other settled write has superseded it.
     open: BTreeMap<&'a str, SettledWrite<'a>>,
-    /// The values that a settled write has superseded, directly or transitively.
+    /// The values superseded, directly or transitively, by a write that was acknowledged or
+    /// returned by a read.
     covered: BTreeSet<&'a str>,
-    /// The versions that a settled write has directly superseded. No later read may return them.
+    /// The versions directly superseded by a write that was acknowledged or returned by a read. No
+    /// later read may return these versions.
     replaced: BTreeMap<&'a Version, SettledWrite<'a>>,
 }
 

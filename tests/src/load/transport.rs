@@ -1,4 +1,5 @@
-//! Sends one request to one node over gRPC or HTTP, and returns the response in a common form.
+//! Sends a request to a node over gRPC or HTTP, and converts the response to a
+//! transport-independent type.
 
 use crate::http::{Connection, HttpResponse};
 use base64::Engine;
@@ -98,8 +99,8 @@ impl Transport {
         }
     }
 
-    /// Sends a request and returns the response. On failure, the status contains an error detail if
-    /// the node returned the error, but not if the transport failed.
+    /// Sends a request and returns the response. An error returned by the node includes kvd's error
+    /// detail in the `Status`. A transport error has no error detail.
     pub async fn send(&mut self, request: &Request) -> Result<Reply, Status> {
         match self {
             Self::Grpc(client) => send_grpc(client, request).await,

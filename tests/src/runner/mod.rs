@@ -1,11 +1,12 @@
 //! The test runner of the system test suite.
 //!
-//! It differs from the built-in runner in three ways:
+//! It differs from Rust's built-in runner in three ways:
 //!
 //! - A test whose [`Requirement`]s are not met is reported as ignored, with the reason.
-//! - Most tests spend their time waiting for timers, so the runner starts more of them while the
-//!   machine has idle CPU time.
-//! - Each test runs in its own process, and so has its own output and file descriptor limit.
+//! - The runner increases test concurrency while the machine has idle CPU time, because most tests
+//!   spend their time waiting for timers.
+//! - Each test runs in its own process, which gives it separate output and its own file descriptor
+//!   limit.
 
 mod scheduler;
 
@@ -25,7 +26,7 @@ pub use inventory::submit;
 /// this flag to its child processes.
 const IN_PROCESS_FLAG: &str = "--in-process";
 
-/// The options of [`Arguments`] whose value is passed as a separate argument.
+/// The command-line options of [`Arguments`] that take a value in the following argument.
 const OPTIONS_WITH_VALUE: [&str; 6] =
     ["--skip", "--test-threads", "--logfile", "--color", "--format", "-Z"];
 
@@ -52,8 +53,8 @@ impl Test {
         Self { needs, ..self }
     }
 
-    /// Marks the test as long-running. Long tests start first, so that they do not prolong the end
-    /// of the run.
+    /// Marks the test as long-running. Long tests are scheduled first to minimize the total run
+    /// time.
     pub const fn long(self) -> Self {
         Self { is_long: true, ..self }
     }
@@ -179,8 +180,8 @@ pub fn main() -> ExitCode {
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }
 
-/// Splits the command line into two lists: the program name with the options, and the positional
-/// test filters.
+/// Splits the command line into two lists. The first contains the program name and options, and the
+/// second contains the test name filters.
 fn split_filters(words: Vec<String>) -> (Vec<String>, Vec<String>) {
     let (mut options, mut filters, mut is_value) = (Vec::new(), Vec::new(), true);
     for word in words {

@@ -33,8 +33,8 @@ pub(super) struct Scheduler {
 
 #[derive(Default)]
 struct SchedulerState {
-    /// The number of tickets issued so far. Each test takes a ticket, so that tests are admitted in
-    /// FIFO order.
+    /// The number of queue tickets issued so far. Each waiting test receives the next ticket
+    /// number, so that tests are admitted in FIFO order.
     tickets: usize,
     admitted: usize,
     running: usize,

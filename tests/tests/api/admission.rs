@@ -78,10 +78,12 @@ fn abusive_traffic_does_not_fail_normal_requests_or_leak_resources() {
     assert!(status.contains("agreed by 3 of 3"), "{status}");
 }
 
-/// The amount by which the nice value of client threads exceeds the nice value of peer threads.
+/// The expected difference in nice value between a node's client-serving threads and its
+/// peer-serving threads. The client-serving threads have the higher value, and thus the lower
+/// priority.
 const CLIENT_NICE_INCREMENT: i32 = 5;
 
-/// Splits a `/proc` `stat` line after the command name. Returns the prefix that ends with the name,
+/// Splits a `/proc/PID/stat` line into two parts: the text up to and including the command name,
 /// and the remaining fields.
 fn split_proc_stat(stat: &str) -> (&str, Vec<&str>) {
     let (name, rest) = stat.rsplit_once(')').unwrap();

@@ -38,8 +38,8 @@ fn list_data_files(backup: &Path) -> Vec<PathBuf> {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// The tolerance for comparing expiry times. Restoring or loading a value delays its expiry by the
-/// latency of one request.
+/// The tolerance, in milliseconds, for comparing expiry times. `kvctl restore` and `kvctl load` can
+/// shift a value's expiry later by the latency of one request.
 const EXPIRY_TOLERANCE_MS: u64 = 30_000;
 
 fn now_ms() -> u64 {
@@ -403,7 +403,8 @@ fn restored_counter_keeps_its_sum_and_expiry_and_accepts_increments() {
     assert_stored_values(&cluster, "lww", "hits", &[("30", expiry)]);
 }
 
-/// A partial reset changes a counter's sum without changing its causal context or its expiry.
+/// An incremental backup must detect a partial counter reset, even though the reset changes only
+/// the counter's sum and not its causal context or expiry.
 #[test]
 fn incremental_backup_detects_a_partial_counter_reset() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
@@ -738,9 +739,9 @@ fn load_backup_and_restore_work_for_every_keyspace_kind() {
     }
 }
 
-/// The fixtures were written by release 6581be9 from a keyspace with `--ttl 1h`. The backup fixture
-/// is incremental: `s/deleted` was removed and `s/added` was created after its base backup was
-/// taken.
+/// Restores fixture files that the previous release (commit 6581be9) wrote from a keyspace with
+/// `--ttl 1h`. The backup fixture is incremental: after its base backup was taken, the key
+/// `s/deleted` was removed and the key `s/added` was created.
 #[test]
 fn dumps_and_backups_from_the_previous_release_can_be_restored() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/api/backup/format-1");

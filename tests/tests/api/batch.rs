@@ -168,9 +168,8 @@ fn batches_behave_the_same_through_every_node() {
     }
 }
 
-/// Runs `batch` while one node is paused, and asserts that the batch completes before the
-/// coordinator drops its connection to the paused node. The connection is dropped after 3 seconds
-/// of silence.
+/// Runs `batch` while one node is paused. Asserts that the batch completes before the coordinator's
+/// connection to the paused node times out, which happens after 3 seconds without traffic.
 fn assert_batch_does_not_wait_for_paused_node(
     nodes: usize,
     batch: impl Fn(&Cluster, usize, &[String]),
@@ -216,8 +215,9 @@ fn batch_put_with_replace_does_not_wait_for_a_paused_node() {
     }
 }
 
-/// A put that is forwarded to a paused node is retried on another replica, and is applied again
-/// when the paused node resumes. The two attempts must count as a single write.
+/// If a put is forwarded to a paused node, the coordinator retries it on another replica. The
+/// paused node also applies the put when it resumes. The two attempts must result in a single
+/// write.
 #[test(long)]
 fn batch_forwarded_to_a_paused_or_killed_node_is_written_once() {
     let mut cluster = Cluster::start(5);
@@ -359,7 +359,8 @@ fn batch_preserves_put_order_across_default_keyspace_aliases() {
     );
 }
 
-/// With N=1, a put needs only one fallback, so the coordinator alone can accept it.
+/// Uses N=1, so that the coordinator, acting as a fallback, can satisfy the write quorum on its
+/// own.
 #[test]
 fn batch_put_accepted_by_a_fallback_is_handed_off_to_the_replica() {
     let mut cluster = Cluster::start(2);

@@ -9,8 +9,8 @@ use std::path::Path;
 use tests::process::{Cluster, run_ok, to_string_lossy};
 use tests::{eventually, random_bytes};
 
-/// The test keyspaces, one per compression setting. Each name is paired with the codec ID that is
-/// stored with the keyspace's compressed values.
+/// The name and on-disk codec ID of each test keyspace. There is one keyspace per compression
+/// setting.
 const KEYSPACES: [(&str, Option<u8>); 3] = [("off", None), ("lz4", Some(1)), ("zstd", Some(2))];
 
 /// Starts a three-node cluster and creates the keyspaces in `KEYSPACES`.
@@ -67,7 +67,7 @@ fn write_sample_values(cluster: &Cluster) -> Vec<StoredValue> {
     all
 }
 
-/// Reads a value through node `via`.
+/// Reads a value through the node at index `via`.
 fn read_value(cluster: &Cluster, via: usize, stored: &StoredValue) -> Vec<u8> {
     let (keyspace, key) = (stored.keyspace.into(), stored.key.clone().into());
     let request = GetRequest { keyspace, key, ..Default::default() };
@@ -77,11 +77,11 @@ fn read_value(cluster: &Cluster, via: usize, stored: &StoredValue) -> Vec<u8> {
     reply.siblings[0].value.to_vec()
 }
 
-/// Returns the offset, codec and stored length of each copy of a value in `file`. See
-/// docs/internals/storage-format.md for the encoding.
+/// Searches the raw bytes of a data file for a stored value, and returns the offset, codec ID and
+/// stored length of each occurrence. See docs/internals/storage-format.md for the encoding.
 ///
-/// A match requires both the request ID and the value's length, because the database also stores
-/// the request ID of a large value, without the length.
+/// An occurrence must match both the request ID and the value's length. The request ID alone is
+/// ambiguous, because for a large value the database also stores the request ID without the length.
 fn locate_value(file: &[u8], stored: &StoredValue) -> Vec<(usize, u8, usize)> {
     let u32_at = |at: usize| {
         let bytes = file.get(at..at + 4).map_or([0; 4], |bytes| bytes.try_into().unwrap());

@@ -7,7 +7,8 @@ use tests::http::send_request;
 use tests::net;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
 
-/// Settings for frequent anti-entropy rounds and prompt collection of expired values.
+/// Environment variables that shorten the anti-entropy interval and the grace period for
+/// garbage-collecting expired values.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "1s"), ("KVD_GC_AFTER", "1s")];
 
 fn start_cluster() -> Cluster {

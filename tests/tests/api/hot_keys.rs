@@ -10,7 +10,7 @@ use tests::eventually;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::topology::parse_json_output;
 
-/// Returns the test keys, most of which belong to one key group.
+/// Returns the keys that the hot key tests read. Most of them belong to a single key group.
 fn sample_keys() -> Vec<Bytes> {
     let key = |i| if i % 4 == 0 { format!("user{i}/x") } else { format!("ann/{i}") };
     (0..200).map(|i| key(i).into()).collect()

@@ -9,8 +9,8 @@ use tests::process::{Cluster, Node, binary_path, run, run_ok, to_string_lossy};
 use tests::topology::parse_json_output;
 
 /// The `kvctl` commands to run, one per line. They are ordered so that every command produces
-/// output. A leading number is the expected exit code, which defaults to 0. `$n4` and `$n5` stand
-/// for the addresses of two uninitialized nodes.
+/// output. A line may start with the expected exit code, which otherwise defaults to 0. `$n4` and
+/// `$n5` are placeholders for the addresses of two uninitialized nodes.
 const COMMANDS: &str = "
     version
     schema

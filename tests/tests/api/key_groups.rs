@@ -221,8 +221,8 @@ fn listing_with_small_pages_finds_live_keys_among_expired_ones() {
     }
 }
 
-/// The coordinator must fail over when its request to the paused replica times out, which happens
-/// before the failure detector suspects that replica.
+/// The coordinator must fail over as soon as its request to the paused replica times out, without
+/// waiting for the failure detector to suspect the replica.
 #[test]
 fn group_listing_fails_over_from_a_paused_replica() {
     let cluster = Cluster::start(3);

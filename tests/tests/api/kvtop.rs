@@ -196,7 +196,8 @@ fn terminal_is_restored_on_sigterm_during_a_command() {
     assert!(line.is_empty(), "kvctl must exit with kvtop: {}", to_string_lossy(&line));
 }
 
-/// Returns the PIDs of the children of process `pid`, whichever of its threads spawned them.
+/// Returns the PIDs of all child processes of process `pid`, including those spawned by any of its
+/// threads.
 fn list_child_pids(pid: &str) -> Vec<String> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let started = threads.map(|thread| {

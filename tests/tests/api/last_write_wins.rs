@@ -35,7 +35,7 @@ fn repeated_puts_without_a_context_leave_one_value() {
     );
 }
 
-/// The last replica's acknowledgement of a batch arrives after the coordinator has already
+/// Covers the case in which the last replica acknowledges a batch after the coordinator has already
 /// responded to the client.
 #[test]
 fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
@@ -53,9 +53,9 @@ fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
     }
 }
 
-/// One node's clock runs ten days ahead, and another node's clock runs ten days behind. Retries are
-/// disabled, because the timestamp of a retried write depends on the clocks of both nodes that
-/// received it.
+/// Runs one node with its clock ten days ahead and another with its clock ten days behind. Client
+/// retries are disabled, because the timestamp of a retried write depends on the clocks of both
+/// nodes that received it.
 #[test(needs(PRELOAD))]
 fn last_acknowledged_put_wins_despite_clock_skew() {
     let mut cluster = Cluster::start(3);

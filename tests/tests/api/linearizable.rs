@@ -162,7 +162,7 @@ fn every_increment_counts_once_despite_node_crashes() {
 
 const LIST_COUNT: u64 = 6;
 
-/// One observation of a list: the invocation time, the response time and the list's contents.
+/// One observed state of a list value, as `(invocation time, response time, list contents)`.
 type ListObservation = (Duration, Duration, Vec<u8>);
 
 /// Checks that compare-and-swap appends to lists are linearizable while `inject_faults` runs.
@@ -267,8 +267,9 @@ fn check_list_history(mut observed: Vec<ListObservation>) {
     }
 }
 
-/// Runs random register operations from `clients` clients on `keys` keys while `inject_faults`
-/// runs, and checks that each key's history is linearizable. Returns the number of operations.
+/// Runs random register operations while `inject_faults` runs, and checks that each key's history
+/// is linearizable. `clients` is the number of concurrent clients, and `keys` is the number of
+/// distinct keys. Returns the number of operations performed.
 fn check_registers_are_linearizable(
     cluster: &mut Cluster,
     (clients, keys): (u64, usize),
@@ -328,7 +329,7 @@ fn random_operations_are_linearizable_under_crashes_and_pauses() {
     });
 }
 
-/// A long-running linearizability test that `.ci/release` runs.
+/// A long-running linearizability test for release validation. It is run by `.ci/release`.
 #[test]
 #[ignore = "takes 15 minutes; KVD_STEPS overrides the default of one million steps"]
 fn one_million_operations_are_linearizable() {
@@ -357,7 +358,8 @@ fn one_million_operations_are_linearizable() {
     eprintln!("{count} steps");
 }
 
-/// Sleeps for 700 ms while the clients run. Does not check that their requests succeed.
+/// Sleeps for 700 ms to let the background clients issue requests. Does not check that the requests
+/// succeed.
 fn let_clients_run() {
     std::thread::sleep(Duration::from_millis(700));
 }
@@ -511,7 +513,8 @@ fn lock_is_released_after_its_ttl_and_not_before() {
     );
 }
 
-/// Increments a counter by 1 over HTTP. Returns the new sum, or `None` if the request failed.
+/// Increments a counter by 1 over HTTP. Returns the counter's new value, or `None` if the request
+/// failed.
 fn increment(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> Option<i64> {
     let path = format!("/v1/kv/{path}?add=1");
     let answer = send_request(&cluster.nodes[via].address, ("POST", &path), headers, b"");

@@ -1,5 +1,4 @@
-//! Tests for the listener behavior that is common to all request paths, run against real kvd
-//! processes.
+//! End-to-end tests of the TCP listener and of the request handling that all endpoints share.
 
 use prost::Message;
 use proto::v1::PutRequest;
@@ -132,8 +131,8 @@ fn grpc_paths_require_the_grpc_content_type() {
     assert_eq!(unimplemented.header("grpc-status"), "12");
 }
 
-/// Sends one HTTP/2 request, and returns whether the response has no body, that is, whether its
-/// HEADERS frame ends the stream.
+/// Sends one HTTP/2 request and returns whether the response has no body. A response has no body if
+/// its HEADERS frame has the END_STREAM flag.
 fn has_bodiless_http2_response(address: &str, method: &str, path: &str) -> bool {
     const HEADERS: u8 = 1;
     const SETTINGS: u8 = 4;

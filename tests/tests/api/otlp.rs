@@ -86,8 +86,8 @@ impl UnaryService<ExportRequest> for Collector {
     }
 }
 
-/// The requirement that kvd was built with the `otlp` feature. If `KVD_OTLP` is set and the feature
-/// is missing, the test fails instead of being skipped.
+/// Requires a kvd binary built with the `otlp` feature. If the feature is missing, the test is
+/// skipped, or fails if `KVD_OTLP` is set.
 const OTLP: Requirement = Requirement {
     name: "the otlp feature",
     probe: || {

@@ -304,7 +304,8 @@ fn kvctl_put_succeeds_when_all_replicas_are_down() {
     assert_eq!(kvctl(&["get", &key]).stdout, b"v");
 }
 
-/// A listing that simply returned the newest copy could expose a proposal that was never committed.
+/// If a key's replicas disagree, a list request must run consensus on the key. Returning the newest
+/// replica's value instead could expose a proposal that was never committed.
 #[test]
 fn list_runs_consensus_on_a_key_whose_replicas_disagree() {
     let mut cluster = start_with_locks_keyspace();

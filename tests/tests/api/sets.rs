@@ -88,8 +88,8 @@ fn members_may_be_arbitrary_bytes_and_round_trip_through_a_file() {
     assert_eq!(run_kvctl_in_sets(&cluster, 0, &["smembers", "many"]), "");
 }
 
-/// Two groups of nodes run at different times, so each group modifies the same set members without
-/// seeing the other group's changes.
+/// Makes an add and a remove of the same set member concurrent by running two groups of nodes at
+/// different times, so that neither group sees the other's changes.
 #[test]
 fn add_wins_over_a_concurrent_remove() {
     let mut cluster = start_cluster(3, &["--r", "1", "--w", "1"]);

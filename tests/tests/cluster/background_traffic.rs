@@ -22,8 +22,9 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// before the connection does.
 const REQUEST_TIMEOUT_MS: u32 = 20_000;
 
-/// A TCP proxy in front of a node. Connections that are accepted while `is_stalling` is set stall
-/// after forwarding a small amount of data.
+/// A TCP proxy that simulates stalled connections to a node. If `is_stalling` is set when a
+/// connection is accepted, the proxy forwards a small amount of data on that connection and then
+/// stops.
 struct StallingProxy {
     address: String,
     is_stalling: Arc<AtomicBool>,

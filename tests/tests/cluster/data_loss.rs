@@ -9,8 +9,8 @@ use tests::process::{Cluster, run, run_ok, to_string_lossy};
 
 const KEY_COUNT: usize = 40;
 
-/// Starts a three-node cluster with a strict keyspace, and writes its latest values to n1 and n2
-/// only. On return, n1 and n3 are down.
+/// Starts a three-node cluster with a strict-quorum keyspace, and writes values so that only n1 and
+/// n2 have the latest versions. When the function returns, n1 and n3 are down.
 fn start_with_values_on_two_nodes() -> Cluster {
     // Periodic anti-entropy is off, so only data-loss recovery makes n2 synchronize.
     let mut cluster = start_without_anti_entropy();
@@ -173,8 +173,8 @@ fn node_with_a_corrupt_wal_is_excluded_from_reads_until_in_sync() {
     assert_no_stale_reads_until_recovered(&mut cluster);
 }
 
-/// Wipes n2's data and stops all other nodes. On return, n2 has received the cluster layout but has
-/// not yet recovered the key `k`.
+/// Wipes n2's data and stops all other nodes. When the function returns, n2 has received the
+/// cluster layout but has not yet recovered the key `k`.
 fn wipe_and_isolate_n2(cluster: &mut Cluster) {
     for node in [0, 2] {
         assert!(cluster.nodes[node].stop().success());
@@ -235,8 +235,8 @@ fn wiped_coordinator_does_not_reuse_dots() {
     }
 }
 
-/// A coordinator loses a key's tombstone and then recreates the key. The copies of the tombstone on
-/// the other replicas must not delete the new value.
+/// A coordinator loses a key's tombstone and then recreates the key. The tombstone still exists on
+/// the other replicas, and must not delete the new value.
 #[test]
 fn old_tombstone_does_not_delete_a_recreated_key() {
     let mut cluster = start_without_anti_entropy();
@@ -250,8 +250,8 @@ fn old_tombstone_does_not_delete_a_recreated_key() {
     }
 }
 
-/// The sibling limit must be checked against a complete copy of the key. A replica that has lost
-/// data must not accept a put that an up-to-date replica would reject.
+/// A replica that has lost data sees too few siblings to enforce the sibling limit. It must not
+/// accept a put that an up-to-date replica would reject.
 #[test]
 fn replica_that_lost_data_does_not_bypass_the_sibling_limit() {
     let mut cluster = start_without_anti_entropy();

@@ -89,8 +89,8 @@ fn run_shell(dir: &Path, command: &str) -> Output {
     bash.env("PATH", format!("{path}:/usr/bin:/bin")).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Extracts the commands that kvctl suggested on standard error. A suggestion appears either on a
-/// `try` line or after a colon.
+/// Extracts the commands that kvctl suggested on standard error. kvctl prints a suggested command
+/// either on a line labelled `try` or after a colon in a message.
 fn extract_suggested_commands(output: &Output) -> Vec<String> {
     let command = |line: &str| {
         let tried = line.strip_prefix("  try    ").map(str::to_owned);
@@ -241,8 +241,8 @@ fn rebalance_is_a_no_op_when_balanced_and_changes_can_be_undone() {
 
 // === safety checks ===
 
-/// Checks the safe-to-stop and quorum availability reports in two ways: against values computed
-/// from the replica table, and against the results of real requests.
+/// Verifies the reported safe-to-stop status and quorum availability. The reports are compared both
+/// with values computed from the partition table and with the results of real requests.
 #[test]
 fn safe_to_stop_and_quorum_predictions_match_actual_behavior() {
     let mut cluster = Cluster::start(5);
@@ -354,8 +354,8 @@ fn read_documented_restart_script() -> String {
     blocks.find(|block| block.contains("systemctl restart kvd")).unwrap().to_owned()
 }
 
-/// A fake `ssh` script that asks the test to restart the given node. The script fails if any node
-/// is already down.
+/// A mock `ssh` executable that signals the test to restart the node named in its arguments. The
+/// script fails if any node is already down.
 const FAKE_SSH: &str = r#"#!/bin/bash
 for at in ${KVCTL_ENDPOINTS//,/ }; do (exec 3<>"/dev/tcp/${at/://}") || exit 1; done
 echo "$1" > asked && read -r _ < answered

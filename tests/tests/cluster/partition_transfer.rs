@@ -1,4 +1,5 @@
-//! Tests that a partition transfer resumes after its source or target is killed between two pages.
+//! Tests that a partition transfer resumes after its source or target node is killed midway. Data
+//! is transferred in pages, and the node is killed between two pages.
 
 use proto::client::Client;
 use proto::token::Token;
@@ -10,7 +11,8 @@ use tests::topology::{
 };
 use tests::{eventually, random_bytes};
 
-/// The size of a transfer page. A page ends once its values reach this many bytes.
+/// The size, in bytes, of one page of a partition transfer. A page is complete once the total size
+/// of its values reaches this limit.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The number of test keys. All of them belong to one partition, and together they fill six
@@ -19,7 +21,8 @@ const KEY_COUNT: usize = 60;
 const VALUE_BYTES: usize = 200_000;
 
 /// A throttled transfer rate, in bytes per second, at which one page takes about 4 seconds.
-/// Progress is persisted every 2 seconds, so only the most recent page can be unrecorded.
+/// Transfer progress is persisted every 2 seconds, so a crash loses at most the most recent page of
+/// progress.
 const SLOW_TRANSFER_RATE: u64 = PAGE_BYTES / 4;
 
 /// Returns `KEY_COUNT` keys that belong to `partition`.

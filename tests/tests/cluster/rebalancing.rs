@@ -75,8 +75,8 @@ fn dead_node_can_be_replaced_under_load() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// The node that is being replaced is drained. Clients keep sending requests to it, and succeed
-/// when they retry on the next node.
+/// Replacing a live node drains it. Clients that still send requests to the drained node succeed by
+/// retrying on another node.
 #[test(long)]
 fn live_node_exits_after_being_replaced() {
     let mut scenario = Scenario::start(4);
@@ -262,8 +262,8 @@ fn operation_can_be_paused_and_cancelled() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// The node needs no operator action. It connects to its peers, whose addresses have not changed,
-/// and the peers learn its new address from those connections.
+/// A node that restarts with a new address rejoins without operator action. It connects to its
+/// peers at their unchanged addresses, and the peers learn the new address from those connections.
 #[test(long)]
 fn peers_learn_the_new_address_of_a_restarted_node() {
     let mut cluster = Cluster::start(3);

@@ -22,7 +22,7 @@ use tests::requirements::{Requirement, UnmetRequirement, old_release_path};
 use tests::topology::{assert_exit_code, parse_json_output};
 use tests::{check, eventually};
 
-/// The requirement that the old release supports protocol level 2 or higher. Level 1 supports
+/// Requires that the old release supports protocol level 2 or higher. Protocol level 1 supports
 /// neither counters nor TTLs.
 const LEVEL_2: Requirement = Requirement {
     name: "a release with counters",
@@ -219,8 +219,8 @@ impl Build<'_> {
         node.start();
     }
 
-    /// Starts an uninitialized node with this build, and returns its `NAME=ADDRESS` argument for
-    /// kvctl.
+    /// Starts an uninitialized node that runs this build. Returns the `NAME=ADDRESS` string that
+    /// identifies the node in kvctl commands.
     fn start_blank(self, cluster: &mut Cluster, name: &str) -> String {
         let mut node = Node::new(cluster.dir(), name);
         self.install(&mut node);
@@ -438,8 +438,8 @@ fn every_program_reports_its_protocol_level() {
     }
 }
 
-/// Creates counters, touched values and causal contexts on the `older` build, and checks that they
-/// keep working at every stage of a rolling upgrade.
+/// Creates counters, values with refreshed TTLs, and causal contexts on the `older` build. Checks
+/// that all of them keep working at every stage of a rolling upgrade.
 fn check_data_types_survive_upgrade(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
     let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
@@ -572,8 +572,8 @@ fn unpack_sample_data_dir(from: &Path, to: &Path) {
     }
 }
 
-/// The fixture comes from a node that was killed. Keys with the `flushed` prefix are in its
-/// database, and keys with the `logged` prefix are only in its WAL.
+/// The fixture is the data directory of a killed node that ran at protocol level 2. Keys with the
+/// `flushed` prefix are in the database, and keys with the `logged` prefix are only in the WAL.
 #[test]
 fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
     let sample = tests::sources::workspace_root().join("kvd/tests/released/keyspaces");
@@ -651,8 +651,9 @@ fn released_protobuf_definitions_are_preserved() {
     assert!(missing.is_empty(), "released protobuf definitions are missing: {missing:#?}");
 }
 
-/// Collects the wire signature of each field of a message, such as `GetRequest 2 bytes`. Field
-/// names are omitted because they are not part of the wire format.
+/// Collects a signature for each field of a protobuf message. A signature consists of the message
+/// name, field number and field type, such as `GetRequest 2 bytes`. Field names are omitted because
+/// they are not part of the wire format.
 fn collect_field_signatures(
     found: &mut BTreeSet<String>,
     name_prefix: &str,

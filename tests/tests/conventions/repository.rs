@@ -37,8 +37,9 @@ fn no_file_has_a_generic_name() {
     assert_no_offenders("files with a generic name", named);
 }
 
-/// Checks only that the lint attribute is present, because Clippy enforces the lints. An async
-/// runtime needs no check, because the core crate does not depend on one.
+/// Checks only that each side-effect-free module has the `#![deny(...)]` attribute, because Clippy
+/// enforces the lints themselves. The test does not check for use of an async runtime, because the
+/// core crate does not depend on one.
 #[test]
 fn pure_modules_enable_the_lints_against_side_effects() {
     for path in ["kvd/crates/core/src/lib.rs", "kvtop/src/state.rs"] {
@@ -319,8 +320,8 @@ fn has_heading(file: &Path, name: &str) -> bool {
         })
 }
 
-/// Extracts the `kvd` flags from a code span. A flag belongs to `kvd` if it follows the word `kvd`
-/// or appears without any command.
+/// Extracts the `kvd` flags from a Markdown code span. A flag is attributed to `kvd` if it follows
+/// the word `kvd` or if no command precedes it.
 fn extract_kvd_flags(code: &str) -> Vec<&str> {
     let mut program = "kvd";
     let mut flags = Vec::new();
@@ -345,8 +346,8 @@ fn extract_flag(word: &str) -> Option<&str> {
     (start <= 1 && end > 0).then(|| &word[start..start + 2 + end])
 }
 
-/// Returns an error message for each package or target, such as `--test vote`, that a cargo command
-/// refers to but that does not exist in the workspace.
+/// Checks that the packages and targets (such as `--test vote`) named in a cargo command exist in
+/// the workspace. Returns an error message for each missing one.
 fn find_missing_cargo_targets(path: &str, line: &str) -> Vec<String> {
     let command = line.split('#').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
@@ -454,7 +455,7 @@ fn evaluate_const_expr(expression: &str) -> Option<f64> {
     Some(product * factor)
 }
 
-/// Fails the test with a list of all offenders, if there are any.
+/// Fails the test if `offenders` is not empty, listing every entry in the failure message.
 fn assert_no_offenders(description: &str, offenders: impl IntoIterator<Item = String>) {
     let offenders: Vec<String> = offenders.into_iter().collect();
     assert!(offenders.is_empty(), "{description}:\n  {}", offenders.join("\n  "));

@@ -1,6 +1,6 @@
-//! Builds the Debian packages from the current binaries, and installs, runs, upgrades, removes and
-//! purges them. The test uses a private overlay of the root file system and a private network, both
-//! of which disappear when it ends.
+//! Builds the Debian packages from the current binaries, and tests installing, running, upgrading,
+//! removing and purging them. The test runs in a private network and on a private overlay of the
+//! root file system. Both are discarded when the test ends.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};

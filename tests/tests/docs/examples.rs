@@ -8,7 +8,8 @@ use tests::process::{binary_path, reserve_ports};
 use tests::requirements::{CURL, Requirement, python_interpreter, require_optional_tool};
 use tests::{eventually, readme};
 
-/// A running `kvd dev` process. Dropping it sends SIGINT, which also stops its nodes.
+/// A running `kvd dev` process. Dropping this value sends SIGINT to the process, which then stops
+/// its nodes.
 struct DevCluster {
     child: Child,
     log: PathBuf,
@@ -56,8 +57,8 @@ impl Drop for DevCluster {
     }
 }
 
-/// A guard that, on drop, stops the nodes that documented commands started manually in this
-/// directory.
+/// A guard that cleans up nodes started directly by documentation examples. Dropping the guard
+/// stops every such node that was started in the given directory.
 struct ManualNodesGuard(PathBuf);
 
 impl Drop for ManualNodesGuard {
@@ -75,8 +76,8 @@ fn reserve_base_port() -> String {
     reserve_ports(4).to_string()
 }
 
-/// Runs a shell command in `dir` with this build's binaries and the cluster at `port`, and returns
-/// its output.
+/// Runs a shell command in `dir` and returns its output. The command uses the binaries from the
+/// current build and connects to the cluster at `port`.
 fn run_shell(dir: &Path, port: &str, command: &str) -> String {
     let path = binary_path("kvctl").parent().unwrap().display().to_string();
     let output = Command::new("bash")
@@ -208,7 +209,7 @@ fn check_example_programs(
     assert!(ran > 0, "the page has no {language} program");
 }
 
-/// Runs the commands of a page in order, and checks their output.
+/// Runs the example commands on the documentation page at `path` in order, and checks their output.
 fn check_page_commands(path: &str) {
     let steps = readme::parse_steps(&read_page(path));
     assert!(!steps.is_empty(), "{path} has no commands");

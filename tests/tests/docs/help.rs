@@ -48,8 +48,8 @@ siblings cart:7
 siblings list:7
 "#;
 
-/// Setup commands for individual examples. Each entry holds the prefix of an example and the
-/// commands to run before that example.
+/// Setup commands for individual help examples, as `(example prefix, commands)` pairs. The commands
+/// run before the example that starts with the prefix.
 const SETUP: &[(&str, &str)] = &[
     ("kvctl delete user:42 user:43", "kvctl put user:42 v; kvctl put user:43 v"),
     ("kvctl -k sets exists", "kvctl -k sets sadd tags red"),
@@ -159,8 +159,8 @@ impl ShellOutcome {
     }
 }
 
-/// A shell for running examples. Its commands can reach only the test's nodes and write only to the
-/// test's directory.
+/// A shell environment for running the help examples. Commands in it can connect only to the test's
+/// nodes and write only to the test's directory.
 struct Shell {
     blank_nodes: Vec<Node>,
     cluster: Cluster,

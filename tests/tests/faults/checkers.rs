@@ -29,10 +29,11 @@ enum Fault {
     AcknowledgesWithoutStoring,
     /// A merge keeps only one of two concurrent values.
     MergeDropsASibling,
-    /// A put returns a context that also covers values that the client has never read.
+    /// A put returns a causal context that incorrectly covers values that the client has never
+    /// read.
     ContextCoversUnseenValues,
-    /// A put removes every value on its coordinator, including values that its context does not
-    /// cover.
+    /// A put overwrites every value stored on its coordinator, even values that its causal context
+    /// does not cover.
     PutReplacesAll,
     /// A read queries only one replica.
     ReadQueriesOneReplica,
@@ -40,24 +41,24 @@ enum Fault {
     ReadSkipsRepair,
     /// A read returns a value that was never written.
     ReadReturnsPhantom,
-    /// A rejected put is stored anyway.
+    /// A put is reported as rejected but is stored anyway.
     RejectedPutIsStored,
     /// A put that timed out is reported as a definite failure.
     TimeoutReportedAsFailure,
-    /// A replica collects a tombstone while other replicas still store values for the key.
+    /// A replica garbage-collects a tombstone while other replicas still store values for the key.
     TombstoneCollectedEarly,
-    /// A replica loses its copy and its counter, and then reuses dots.
+    /// A replica loses its data for the key, including its dot counter, and then reuses dots.
     DotsAreReused,
 }
 
 type Clock = BTreeSet<Dot>;
 
-/// A replica's copy of the key. Its clock is the explicit set of all dots that the replica has
-/// seen.
+/// The state of the key on one replica in the model. The clock is represented as the explicit set
+/// of all dots that the replica has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Object {
     clock: Clock,
-    /// The siblings by dot. A tombstone is `None`.
+    /// The sibling values, keyed by dot. `None` represents a tombstone.
     siblings: BTreeMap<Dot, Option<String>>,
 }
 
@@ -73,8 +74,8 @@ impl Object {
         self.clock.extend(&other.clock);
     }
 
-    /// Returns the values that are not tombstones. If a write was stored twice, only its first copy
-    /// is returned.
+    /// Returns the live (non-tombstone) versions. If a retried write was stored twice, only its
+    /// first version is returned.
     fn live_versions(&self) -> Vec<Version> {
         let mut names = BTreeSet::new();
         let live = self.siblings.iter().filter_map(|(dot, value)| Some((*dot, value.clone()?)));
@@ -449,9 +450,10 @@ fn removing_an_acknowledged_value_from_a_final_read_is_detected() {
     assert!(taken > 50, "only {taken} histories had an acknowledged value to remove");
 }
 
-/// Runs the model with a fault, and asserts that each checker in `expected_rates` reports a
-/// violation in at least the given percentage of runs. No other checker may report a violation. The
-/// thresholds are half of the measured detection rates.
+/// Runs the model with `fault` injected, and asserts that the expected checkers detect it. Each
+/// entry in `expected_rates` is a checker name and the minimum percentage of runs in which that
+/// checker must report a violation. No other checker may report a violation. The minimums are set
+/// to half of the measured detection rates.
 fn assert_detected(fault: Fault, expected_rates: &[(&str, u64)]) {
     let mut found_in: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 0..FAULTY_RUNS {

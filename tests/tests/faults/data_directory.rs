@@ -15,8 +15,8 @@ fn make_marker_value(i: usize) -> String {
     format!("needle-{i:04}-{}", "hay".repeat(50))
 }
 
-/// Returns whether a store file is a WAL segment or a database file. The other files are large and
-/// contain no records.
+/// Returns whether `path` is a WAL segment or a database file. Other files in the store directory
+/// are large and contain no records.
 fn has_records(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy();
     name.starts_with("log-") || name.ends_with(".redb")
@@ -99,8 +99,8 @@ fn corrupt_value_is_never_served_and_scrub_repairs_it_from_a_replica() {
     assert!(shown.contains("bad records"), "{shown}");
 }
 
-/// Writes the test keys, stops a node, corrupts some of its copies on disk, and restarts it.
-/// Returns the number of corrupted copies.
+/// Writes the test keys, stops a node, corrupts some of its records on disk, and restarts it.
+/// Returns the number of corrupted records.
 fn restart_with_corrupt_copies(cluster: &mut Cluster, node: usize) -> usize {
     for i in 0..KEYS {
         let all = cluster.nodes.len().min(3).to_string();
@@ -148,9 +148,9 @@ fn corrupt_copy_is_repaired_by_a_full_read_or_by_the_leaving_replica() {
     }
 }
 
-/// A delete without a context removes the values that are stored on its coordinator. A node with a
-/// corrupt copy cannot coordinate such a delete: it does not know which values it had, and one
-/// other replica is not enough to repair the copy.
+/// A delete without a causal context removes the values stored on its coordinator. A node whose
+/// record for the key is corrupt cannot coordinate such a delete, because it does not know which
+/// values it stored. A single other replica is not enough to repair the record.
 #[test]
 fn delete_sent_to_a_corrupt_replica_is_coordinated_by_another() {
     let mut cluster = Cluster::start(3);

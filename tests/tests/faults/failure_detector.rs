@@ -11,8 +11,8 @@ use tests::{assert_throughout, eventually, try_three_times};
 /// The time within which every node must report a failed node as down.
 const DOWN_WITHIN: Duration = Duration::from_secs(5);
 
-/// The time within which a node must stop sending requests to an unresponsive peer. It consists of
-/// the one-second limit and a half-second margin for this test's polling.
+/// The time within which a node must stop sending requests to an unresponsive peer. This is the
+/// failure detector's one-second limit plus a half-second margin for the test's polling.
 const SKIPPED_WITHIN: Duration = Duration::from_millis(1_500);
 
 /// The time within which every node must report a recovered node as up.
@@ -40,8 +40,8 @@ fn reports_state(cluster: &Cluster, via: usize, subject: usize, state: NodeState
         .any(|node| node.name == *name && node.state() == state)
 }
 
-/// Waits until every node in `observers` reports every other node in `subject` as being in `state`.
-/// Returns the elapsed time.
+/// Waits until each node in `observers` reports each node in `subject`, other than itself, as being
+/// in `state`. Returns the elapsed time.
 fn wait_until_reported_in_state(
     cluster: &Cluster,
     observers: &[usize],
@@ -56,8 +56,8 @@ fn wait_until_reported_in_state(
     since.elapsed()
 }
 
-/// Returns every pair of distinct nodes whose first element is in `observers` and whose second
-/// element is in `subject`.
+/// Returns the Cartesian product of `observers` and `subject`, excluding pairs of a node with
+/// itself.
 fn list_distinct_pairs(observers: &[usize], subject: &[usize]) -> Vec<(usize, usize)> {
     let all = observers.iter().flat_map(|via| subject.iter().map(move |subject| (*via, *subject)));
     all.filter(|(via, subject)| via != subject).collect()
@@ -110,14 +110,15 @@ fn assert_no_flapping(cluster: &Cluster, before: &[((usize, usize), usize)]) {
     }
 }
 
-/// Returns the output of `kvctl nodes show` through node `via`.
+/// Runs `kvctl nodes show` for the node `name` against the node at index `via`, and returns the
+/// parsed output.
 fn show_node(cluster: &Cluster, via: usize, name: &str) -> Value {
     let shown = run_ok(cluster.kvctl_via(via, &["nodes", "show", name, "-o", "json"]));
     serde_json::from_slice::<Value>(&shown).unwrap()["data"].clone()
 }
 
-/// Waits until `kvctl nodes show`, sent through node `via`, reports the expected liveness of node
-/// `name` as seen by its peers.
+/// Waits until the peers of node `name` report the `expected` liveness states for it. Polls `kvctl
+/// nodes show` on the node at index `via`.
 fn wait_for_views(cluster: &Cluster, via: usize, name: &str, expected: &Value) {
     let mut last = Value::Null;
     eventually(&format!("n{} to show {name} as {expected}", via + 1), || {

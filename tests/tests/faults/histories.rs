@@ -1,4 +1,5 @@
-//! Records histories of real clusters under load and faults, and runs the checkers on them.
+//! Records client operation histories on real clusters under load and faults, and runs the
+//! consistency checkers on the histories.
 
 use std::path::Path;
 use tests::check;
@@ -91,8 +92,10 @@ fn weak_quorum_allows_stale_reads_but_loses_no_writes() {
     );
 }
 
-/// Rechecks a saved history: `KVD_HISTORY=FILE cargo test --workspace --test suite -- --ignored
-/// --nocapture kept_history`
+/// Runs the consistency checkers on a history file saved by an earlier test run.
+///
+/// Usage: `KVD_HISTORY=FILE cargo test --workspace --test suite -- --ignored --nocapture
+/// kept_history`
 #[test]
 #[ignore = "requires the path of a saved history in KVD_HISTORY"]
 fn kept_history_passes_consistency_checks() {

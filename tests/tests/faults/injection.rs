@@ -244,7 +244,8 @@ fn acknowledged_writes_survive_a_torn_write_at_any_point() {
     }
 }
 
-/// Removes the recycled WAL segments, so that the next segment has to be created.
+/// Deletes the spare WAL segments kept for reuse, which forces the node to create a new file for
+/// its next segment.
 fn remove_spare_wal_segments(store: &Path) {
     for entry in fs::read_dir(store).unwrap() {
         let path = entry.unwrap().path();
@@ -254,7 +255,7 @@ fn remove_spare_wal_segments(store: &Path) {
     }
 }
 
-/// Starts a single-node cluster on a disk whose power can be cut.
+/// Starts a single-node cluster on a disk that supports simulated power loss.
 fn start_cluster_on_disk(disk: &Mount) -> Cluster {
     Cluster::start_with(1, |node| {
         disk.path().clone_into(&mut node.data_dir); // the directory already contains lost+found
@@ -295,7 +296,8 @@ fn acknowledged_writes_survive_a_power_loss() {
     }
 }
 
-/// Verifies that the power loss test can fail, by running it on a disk that ignores syncs.
+/// A negative control for the power loss test: on a disk that ignores syncs, the test must detect
+/// lost writes.
 #[test(needs(LOOP_DEVICE, PRELOAD))]
 fn power_loss_with_ignored_syncs_is_detected_as_data_loss() {
     let disk = Mount::disk(256);

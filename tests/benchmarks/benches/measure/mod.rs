@@ -57,7 +57,7 @@ pub fn fill(cluster: &Cluster, clients: &[Client], keys: Range<u64>, bytes: usiz
     });
 }
 
-/// The total resources that the nodes' processes have used so far.
+/// Cumulative CPU and disk usage, summed over all node processes.
 #[derive(Clone, Copy, Default)]
 pub struct ResourceUsage {
     /// CPU time, in microseconds.
@@ -91,11 +91,11 @@ impl ResourceUsage {
     }
 }
 
-/// An in-progress measurement that produces one row of a benchmark table.
+/// An in-progress measurement that produces one row of a benchmark's results table.
 ///
-/// When two measurements are compared, they alternate in short rounds, because the speed of a
-/// shared machine can vary by a third within seconds. Background work that the nodes do between
-/// rounds is included, after subtracting the baseline usage of idle nodes.
+/// Measurements that are compared with each other run in short alternating rounds, because the
+/// speed of a shared machine can vary by a third within seconds. The reported cost includes
+/// background work that the nodes perform between rounds, minus the baseline usage of idle nodes.
 pub struct Measurement<'a> {
     cluster: &'a Cluster,
     before: ResourceUsage,
@@ -138,8 +138,8 @@ impl<'a> Measurement<'a> {
         both.map(|cluster| Self { idle_us_per_second: idle_us_a_second, ..Self::start(cluster) })
     }
 
-    /// Prints the rows for the small and the large data set, and the ratio of their CPU time.
-    /// Pending background work is completed first, and its cost is included.
+    /// Prints one result row each for the small and large data sets, followed by the ratio of their
+    /// CPU times. Waits for pending background work first, so that its cost is included.
     pub fn print_both([few, many]: [Self; 2], label: &str) {
         [few.cluster, many.cluster].into_iter().for_each(settle);
         let few = few.print(&format!("{label}, 10% of the keys"));
@@ -155,7 +155,8 @@ impl<'a> Measurement<'a> {
         self.keys += keys;
     }
 
-    /// Prints the row, and returns the CPU time per key in microseconds.
+    /// Prints this measurement as a row of the results table. Returns the CPU time per key, in
+    /// microseconds.
     pub fn print(mut self, label: &str) -> f64 {
         let (before, after, keys) =
             (self.before, ResourceUsage::from_cluster(self.cluster), self.keys);
@@ -176,8 +177,8 @@ impl<'a> Measurement<'a> {
     }
 }
 
-/// Triggers the nodes' pending background work, and waits up to two minutes until they have been
-/// nearly idle for one second.
+/// Triggers a checkpoint and compaction on the nodes, and then waits until the nodes are nearly
+/// idle for one second. Gives up after two minutes.
 pub fn settle(cluster: &Cluster) {
     const QUIET_US: u64 = 50_000;
     run_ok(cluster.kvctl(&["gc", "run"])); // triggers a checkpoint and merges all sorted runs
@@ -227,7 +228,8 @@ fn open_store_files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = Fil
     files.filter_map(|file| File::open(file.path()).ok())
 }
 
-/// Returns the paths of this build of kvd and of the builds listed in `KVD_BENCH_BESIDE`.
+/// Returns the paths of the kvd binaries to benchmark: the current build, followed by any listed in
+/// `KVD_BENCH_BESIDE`.
 pub fn programs() -> Vec<PathBuf> {
     let beside = std::env::var_os("KVD_BENCH_BESIDE");
     [binary_path("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths)).collect()
@@ -253,9 +255,9 @@ pub fn number_from_env(name: &str, default: u64) -> u64 {
     })
 }
 
-/// Pins the nodes to the first core and this process to the remaining cores, and prints whether
-/// that succeeded. Without pinning, the load generator would compete with the nodes for CPU time,
-/// and its own delays would distort the results.
+/// Pins the node processes to the first CPU core and the benchmark process to the remaining cores.
+/// Prints whether pinning succeeded. Without pinning, the load generator would compete with the
+/// nodes for CPU time, which would distort the results.
 pub fn pin_to_separate_cores(nodes: &[u32]) {
     let pin = |cores: &str, pid: u32| {
         let pinned = Command::new("taskset").args(["-acp", cores, &pid.to_string()]).output();

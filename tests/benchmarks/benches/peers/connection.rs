@@ -1,4 +1,5 @@
-//! A client connection to one of the compared stores, with puts and gets in that store's protocol.
+//! A client for the benchmarked stores (kvd, etcd and Redis Cluster) that sends puts and gets in
+//! each store's native protocol.
 
 use bytes::Bytes;
 use proto::v1::{GetRequest, PutRequest};
@@ -12,9 +13,9 @@ use tonic_prost::ProstCodec;
 
 /// A persistent connection to a store.
 pub(crate) enum Connection {
-    /// kvd, over gRPC or HTTP.
+    /// A connection to kvd over gRPC or HTTP.
     Kvd(Box<Transport>),
-    /// etcd, over gRPC.
+    /// A gRPC connection to etcd.
     Etcd(Grpc<Channel>),
     /// Connections to the three masters of a Redis Cluster, in hash slot order.
     Redis([TcpStream; 3]),
@@ -51,7 +52,8 @@ pub(crate) async fn open_grpc_channel(address: &str) -> Channel {
 }
 
 impl Connection {
-    /// Creates a client that shares a channel to an etcd member.
+    /// Creates an etcd client from an existing gRPC channel, which may be shared with other
+    /// clients.
     pub(crate) fn from_etcd_channel(shared: &Channel) -> Self {
         Self::Etcd(Grpc::new(shared.clone()))
     }
@@ -67,8 +69,9 @@ impl Connection {
         Self::Redis([connect(0).await, connect(1).await, connect(2).await])
     }
 
-    /// Overwrites the value that `context` covers. With kvd and etcd, waits until two copies are on
-    /// disk. With Redis, waits until the master has synced the value and a replica has received it.
+    /// Writes `value` to `key`. Only kvd uses the causal context `context`. For kvd and etcd, the
+    /// call returns once two replicas have the write on disk. For Redis, it returns once the master
+    /// has synced the write and a replica has received it.
     pub(crate) async fn put(&mut self, key: &str, value: &Bytes, context: &mut Bytes) {
         match self {
             Self::Kvd(transport) => {

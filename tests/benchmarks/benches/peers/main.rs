@@ -1,20 +1,22 @@
 //! Compares kvd with etcd and Redis Cluster, if they are installed. Each store runs three servers
-//! on this machine, and gets the same closed-loop load with 1 KiB values. Clients share one
-//! connection per server if the protocol allows it (gRPC).
+//! on this machine and receives the same closed-loop load with 1 KiB values. gRPC clients share one
+//! connection per server.
 //!
 //! `cargo build --profile dist --workspace --features kvd/jemalloc && cargo bench --profile dist -p
 //! benchmarks --bench peers`
 //!
 //! The stores give different guarantees. kvd acknowledges a put once two of three nodes have synced
-//! it, and reads from two. etcd does the same, with a single order across all keys. Redis
-//! acknowledges a put once a master has synced it and its replica has received it, and reads from
-//! the master alone. The last column is the most reliable on a shared machine: the CPU time of all
-//! servers per operation, relative to etcd's in the same run.
+//! it, and reads from two nodes. etcd does the same, and also totally orders operations across all
+//! keys. Redis acknowledges a put once a master has synced it and its replica has received it, and
+//! reads from the master alone.
 //!
-//! The stores alternate in one-second rounds, for `KVD_BENCH_SECONDS` each, because the speed of a
-//! shared machine varies within seconds. kvd's clients use a different IP address than its nodes,
-//! as they would on separate machines. `KVD_BENCH_BESIDE` lists other kvd builds to include,
-//! separated by colons.
+//! The last output column is the total server CPU time per operation, relative to etcd in the same
+//! run. It is the most reliable figure on a shared machine.
+//!
+//! Each store is measured for `KVD_BENCH_SECONDS` in total. The stores alternate in one-second
+//! rounds, because the speed of a shared machine varies within seconds. The kvd clients and nodes
+//! use different IP addresses, as they would on separate machines. `KVD_BENCH_BESIDE` is a
+//! colon-separated list of additional kvd binaries to measure.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod connection;

@@ -77,8 +77,9 @@ pub(crate) fn start_etcd() -> Option<Servers> {
     Some(Servers { addresses, processes, _dir: dir })
 }
 
-/// Starts three Redis masters with one replica each, syncing every write to disk. Returns `None` if
-/// Redis is not installed. The masters' addresses come first, in slot order.
+/// Starts three Redis masters with one replica each, configured to sync every write to disk.
+/// Returns `None` if Redis is not installed. The returned address list begins with the masters, in
+/// hash slot order.
 pub(crate) fn start_redis() -> Option<Servers> {
     if !is_installed("redis-server") || !is_installed("redis-cli") {
         return None;

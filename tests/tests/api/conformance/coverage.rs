@@ -1,5 +1,5 @@
-//! Coverage tracking for the conformance test. Records which cells of the specification's tables,
-//! and which pairs of features, have not been tested yet.
+//! Coverage tracking for the conformance test. Tracks the untested entries of the API support
+//! matrix (operation, transport, keyspace kind and option) and the untested pairs of features.
 
 use super::spec::Spec;
 use super::step::{Keyspace, KeyspaceKind, Op, RequestOption, Step, Transport, TtlPolicy};
@@ -18,15 +18,15 @@ enum Feature {
     Option(RequestOption),
 }
 
-/// A cell of the specification's tables: a combination of operation, transport, keyspace kind and
-/// at most one option.
+/// One cell of the API support matrix: a combination of operation, transport, keyspace kind and at
+/// most one request option.
 type Cell = (Op, Transport, KeyspaceKind, Option<RequestOption>);
 
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Coverage {
     pairs: BTreeSet<(Feature, Feature)>,
-    /// The cells that have not been tested yet. The value is true if the specification supports the
-    /// combination.
+    /// The untested cells of the API support matrix. Each cell maps to `true` if the specification
+    /// supports that combination.
     cells: BTreeMap<Cell, bool>,
 }
 
@@ -66,8 +66,8 @@ impl Coverage {
             + cells.iter().filter(|cell| self.is_covered_by(cell, step, None)).count()
     }
 
-    /// Marks the combinations in `step` as tested. `has_succeeded` is `None` if the step is only
-    /// planned and has not run yet.
+    /// Marks the feature combinations that `step` exercises as tested. `has_succeeded` is `None` if
+    /// the step is planned but has not run yet.
     pub(crate) fn record(&mut self, keyspace: &Keyspace, step: &Step, has_succeeded: Option<bool>) {
         let (pairs, cells) = list_combinations(keyspace, step);
         pairs.iter().for_each(|pair| _ = self.pairs.remove(pair));
@@ -78,10 +78,11 @@ impl Coverage {
         }
     }
 
-    /// Returns whether `step` covers `cell`.
+    /// Returns whether running `step` counts as testing the feature combination `cell`.
     ///
-    /// If the specification supports the cell, the request must succeed. Otherwise, the request
-    /// must have no other option, because another option could be the reason for the rejection.
+    /// A supported combination counts only if the request succeeded. An unsupported combination
+    /// counts only if the request has no additional options, because an additional option could
+    /// have caused the rejection.
     fn is_covered_by(&self, cell: &Cell, step: &Step, has_succeeded: Option<bool>) -> bool {
         self.cells.get(cell).is_some_and(|is_supported| match is_supported {
             true => has_succeeded != Some(false),

@@ -1,8 +1,10 @@
-//! Checks a real five-node cluster against docs/reference/semantics.md.
+//! Conformance tests that check a real five-node cluster against the specification in
+//! docs/reference/semantics.md.
 //!
-//! - `sequential` compares whole responses with a reference model, one request at a time.
-//! - `faults` runs concurrent clients while nodes pause, lose links and restart, and checks their
-//!   histories.
+//! - `sequential` sends one request at a time and compares each full response with a reference
+//!   model.
+//! - `faults` runs concurrent clients while nodes are paused, disconnected and restarted, and then
+//!   checks the recorded client histories.
 
 mod client;
 mod coverage;

@@ -38,11 +38,12 @@ struct Version {
     request: Option<RequestId>,
     /// The value's dot, which is unknown until the cluster first reports it.
     dot: Option<(u64, u64)>,
-    /// Whether a bulk command may have skipped this write because the key already held an equal
-    /// value.
+    /// Whether a bulk command may have kept the key's existing, equal value instead of writing this
+    /// one.
     may_be_kept: bool,
-    /// The parts of a counter in a siblings keyspace: its increments, and any numeric values that
-    /// were merged into it. Empty if the value is not such a counter.
+    /// The components that sum to a counter's value in a siblings keyspace: increments, and any
+    /// numeric values that were merged into the counter. Empty if this value is not a counter in a
+    /// siblings keyspace.
     parts: Vec<CounterPart>,
 }
 
@@ -50,8 +51,8 @@ struct Version {
 struct CounterPart {
     write: WriteId,
     amount: i64,
-    /// The request ID of the put that wrote this part, if the part was a numeric value before it
-    /// was merged into the counter.
+    /// The request ID of the put that wrote this component. Set only for a plain numeric value that
+    /// was later merged into the counter.
     request: Option<RequestId>,
 }
 
@@ -60,8 +61,8 @@ impl Version {
         !self.parts.is_empty()
     }
 
-    /// Returns the parts that this value would contribute to a counter, or `None` if the value is
-    /// not a number.
+    /// Returns the components that this value would contribute if it were merged into a counter, or
+    /// `None` if the value is not numeric.
     fn as_parts(&self) -> Option<Vec<CounterPart>> {
         match self.is_counter() {
             true => Some(self.parts.clone()),
@@ -73,13 +74,14 @@ impl Version {
         }
     }
 
-    /// Returns a counter that consists of `parts` and has the same expiry as this value.
+    /// Returns a counter value that is the sum of `parts` and has the same expiry as `self`.
     fn with_parts(&self, parts: Vec<CounterPart>) -> Self {
         let bytes = parts.iter().map(|part| part.amount).sum::<i64>().to_string().into();
         Self { bytes, parts, dot: None, request: None, ..self.clone() }
     }
 
-    /// Returns the writes that a client observes when it reads the value.
+    /// Returns the IDs of the writes that produced this value. A client that reads the value
+    /// observes these writes.
     fn writes(&self) -> Vec<WriteId> {
         match self.is_counter() {
             true => self.parts.iter().map(|part| part.write).collect(),
@@ -87,8 +89,8 @@ impl Version {
         }
     }
 
-    /// Returns what remains of this value after a write whose context covers `seen`, or `None` if
-    /// the write replaces the whole value.
+    /// Returns the portion of this value that survives an overwrite whose causal context covers the
+    /// writes in `seen`. Returns `None` if the overwrite replaces the whole value.
     fn remainder_after(&self, seen: &ObservedWrites) -> Option<Self> {
         if !self.writes().iter().any(|write| seen.values.contains(write)) {
             return Some(self.clone());
@@ -125,7 +127,8 @@ pub(crate) struct KeyState {
     revision: Option<u64>,
     revision_max: u64,
     history: Vec<(RequestId, WriteOutcome)>,
-    /// Whether the key has never been written or its tombstone has been collected.
+    /// Whether the key has no stored record, either because it was never written or because its
+    /// tombstone was garbage-collected.
     is_blank: bool,
     has_collected_writes: bool,
     last_write_ms: u64,
@@ -141,7 +144,8 @@ pub(crate) struct ExpectedResponse {
     is_read: bool,
     sum: Option<i64>,
     revision: ExpectedRevision,
-    /// The writes that the response's context covers, or `None` if the model does not track them.
+    /// The writes covered by the causal context in the response, or `None` if the model does not
+    /// track them.
     pub(crate) seen: Option<ObservedWrites>,
 }
 
@@ -175,8 +179,8 @@ impl ExecutedItem<'_> {
         self.request.condition.as_ref().filter(|_| self.index == 0)
     }
 
-    /// Returns the context that applies to this item. A condition takes precedence over the
-    /// context.
+    /// Returns the causal context for this request item. If the request has a write condition, the
+    /// condition takes precedence over the request's context.
     fn context(&self) -> Option<&Context> {
         self.request.context.as_ref().filter(|_| self.index == 0 && self.condition().is_none())
     }
@@ -251,7 +255,8 @@ impl KeyState {
         self.values.iter().any(|version| *version.ttl_ms.end() == SHORT_TTL_MS)
     }
 
-    /// Returns the values that a read returns. Concurrent empty values count as one.
+    /// Returns the values that a get of this key would return. Concurrent empty values are
+    /// collapsed into one.
     fn visible_values(&self) -> Vec<Version> {
         let (empty, others): (Vec<_>, Vec<_>) =
             self.values.iter().cloned().partition(|version| version.bytes.is_empty());
@@ -382,7 +387,8 @@ impl KeyState {
         }
     }
 
-    /// Models a touch. A touch changes only the expiry, so earlier contexts still cover the value.
+    /// Models a touch (TTL refresh). A touch changes only the expiry time, so a causal context
+    /// obtained before the touch still covers the value.
     fn touch(&self, call: &ExecutedItem) -> Transition {
         let Version { expires_at_ms, ttl_ms, .. } =
             call.build_version(&Bytes::new(), call.ttl_ms());
@@ -595,8 +601,9 @@ impl KeyState {
         )
     }
 
-    /// Returns whether `actual` matches `expected`, and records details that the server chooses,
-    /// such as the revision. `self` must be the state after the transition.
+    /// Returns whether the response `actual` matches `expected`. Also records server-assigned
+    /// details from the response, such as the revision. Call this method on the key state that
+    /// results from the transition.
     pub(crate) fn accepts(
         &mut self,
         kind: KeyspaceKind,
@@ -657,8 +664,8 @@ impl KeyState {
         revisions.all(is_right).then_some(order)
     }
 
-    /// Returns whether this state matches `actual`, a read from all replicas. On a match, records
-    /// the exact expiry times and dots.
+    /// Returns whether this key state matches `actual`, the result of reading all replicas. If they
+    /// match, updates the state with the exact expiry times and dots.
     pub(crate) fn verify_against_replicas(
         &mut self,
         kind: KeyspaceKind,

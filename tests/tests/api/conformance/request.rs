@@ -19,8 +19,8 @@ pub(crate) struct Context {
 pub(crate) struct ObservedWrites {
     /// The IDs of the values and increments that the client observed.
     pub(crate) values: BTreeSet<WriteId>,
-    /// The ID of the last write in a linearizable keyspace, or 0 if the key has never been written.
-    /// `None` does not match any version.
+    /// For a linearizable keyspace, the ID of the last write that the client observed, or 0 if the
+    /// key had never been written. `None` represents a context that matches no version of the key.
     pub(crate) version: Option<WriteId>,
 }
 
@@ -42,7 +42,7 @@ pub(crate) enum Action {
     Add(i64),
     AddMember,
     RemoveMember,
-    /// Loads a row that has no expiry time of its own.
+    /// Imports a value with `kvctl load`. The input row does not specify an expiry time.
     Load(Bytes),
     /// Restores values and their expiry times from a dump or a backup.
     Restore(Vec<(Bytes, u64)>),
@@ -64,7 +64,8 @@ pub(crate) struct Request {
     pub(crate) group: String,
     pub(crate) items: Vec<RequestItem>,
     pub(crate) options: Vec<RequestOption>,
-    /// The causal context. Like `condition`, it applies only to the first item.
+    /// The causal context to send. In a multi-item request, the context applies only to the first
+    /// item.
     pub(crate) context: Option<Context>,
     pub(crate) condition: Option<Condition>,
     pub(crate) ttl_ms: Option<u64>,
@@ -116,8 +117,8 @@ pub(crate) enum Status {
     #[default]
     Ok,
     NotModified,
-    /// The request was rejected and had no effect. Holds several candidate error codes if the
-    /// response carried only a status.
+    /// The request was rejected and had no effect. The list holds the error code. If the response
+    /// carried only a status code, the list holds every error code that maps to that status.
     Rejected(Vec<&'static str>),
     Unknown,
 }
@@ -139,12 +140,12 @@ pub(crate) struct Value {
 pub(crate) struct Response {
     pub(crate) status: Status,
     pub(crate) values: Vec<Value>,
-    /// Whether the response gives only a lower bound on the number of values.
+    /// Whether the key may have more values than the response reports.
     pub(crate) is_lower_bound: bool,
     pub(crate) sum: Option<i64>,
     pub(crate) revision: Option<u64>,
-    /// The number of values that the key holds after a write. HTTP reports 1 if the key has no
-    /// values.
+    /// The number of siblings that the key has after a write. Over HTTP, the count is 1 even if the
+    /// key has no values.
     pub(crate) siblings: Option<u64>,
     pub(crate) context: Option<Bytes>,
     #[expect(dead_code, reason = "the failure report prints it through Debug")]

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use std::time::{Duration, Instant, SystemTime};
 use tests::{eventually, random_bytes};
 
-/// The time limit for shrinking. At the limit, the shortest failing sequence found so far is
-/// reported.
+/// The time limit for shrinking a failing sequence. When the limit is reached, the runner reports
+/// the shortest failing sequence found so far.
 const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// The number of write IDs reserved for each request item. A restore needs one ID per restored
@@ -32,8 +32,8 @@ pub(crate) struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    /// Runs `steps` on fresh keys. The result has one entry per step: whether its request
-    /// succeeded, or `None` if the step sent no request.
+    /// Runs `steps` on previously unused keys. Returns one entry per step: `Some(true)` if the
+    /// request succeeded, `Some(false)` if it did not, and `None` if the step sent no request.
     pub(crate) fn run(&mut self, steps: &[Step]) -> Result<Vec<Option<bool>>, (usize, String)> {
         let mut sequence = SequenceRun::new(self.spec, self.keyspace, self.clients);
         let run = |(at, step)| sequence.run_step(step).map_err(|reason| (at, reason));
@@ -226,7 +226,8 @@ impl<'a> SequenceRun<'a> {
         Ok(())
     }
 
-    /// Waits until a value with the short TTL has expired, and checks that it did not expire early.
+    /// Waits until a value written with `SHORT_TTL_MS` has expired, and checks that it did not
+    /// expire early.
     fn wait_for_expiry(
         &mut self,
         key: usize,
@@ -255,8 +256,9 @@ impl<'a> SequenceRun<'a> {
 
     /// Reads a key from all replicas until they agree, and compares the result with the model.
     ///
-    /// This verifies the effect of a write, and that a rejected write had no effect. It also makes
-    /// the next step deterministic regardless of its quorum.
+    /// The comparison verifies that a successful write took effect and that a rejected write did
+    /// not. Waiting for the replicas to agree also makes the next step's result independent of its
+    /// quorum size.
     fn verify_replicas(&mut self, index: usize, before: &KeyState) -> Result<(), String> {
         let actual = self
             .clients

@@ -12,8 +12,8 @@ use std::sync::Mutex;
 use tests::process::{Cluster, run_ok};
 use tests::rng::{Rng, choose_test_seed};
 
-/// The maximum number of operations to run beyond the configured count in order to complete
-/// coverage. The test fails if coverage is still incomplete.
+/// The maximum number of extra operations to run, beyond the configured count, to cover the
+/// remaining feature combinations. The test fails if any combination is still untested after that.
 const EXTRA_OPERATIONS_MAX: usize = 50_000;
 
 struct RunProgress {

@@ -3,18 +3,18 @@
 //! A step refers to earlier steps only by relative position, so every subsequence of a valid
 //! sequence is also valid. Shrinking relies on this property.
 
-/// The number of keys in one sequence. It is small so that keys are reused after deletion and
-/// expiry.
+/// The number of distinct keys that a test sequence uses. The number is small so that keys are
+/// reused after deletion and expiry.
 pub(crate) const KEYS: usize = 3;
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub(crate) const MAX_TTL_MS: u64 = 2 * HOUR_MS;
 
-/// The only TTL that is short enough to expire during a run. The runner waits for the value to
-/// expire before it runs the next step.
+/// The TTL, in milliseconds, used to test expiry. All other TTLs outlast the test run. After a
+/// write with this TTL, the runner waits for the value to expire before the next step.
 pub(crate) const SHORT_TTL_MS: u64 = 150;
 
-/// The cluster's `--gc-after` setting.
+/// The tombstone grace period (`--gc-after`) of the test cluster, in milliseconds.
 pub(crate) const GC_AFTER_MS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -124,7 +124,7 @@ pub(crate) enum Op {
 }
 
 impl Op {
-    /// The operations that have a row in the specification.
+    /// The operations listed in the tables of docs/reference/semantics.md.
     pub(crate) const SPECIFIED: [Self; 15] = {
         use Op::*;
         [
@@ -196,8 +196,8 @@ impl RequestOption {
     }
 }
 
-/// A request option and its value. In the context and condition variants, the number selects one of
-/// the key's earlier contexts, where 0 is the most recent.
+/// A request option and its value. In the context and condition variants, the number is an index
+/// into the causal contexts previously returned for the key, where 0 is the most recent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Setting {
     Context(usize),
@@ -240,12 +240,13 @@ impl Setting {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestIdFormat {
     Random,
-    /// UUIDv7 values from the same millisecond, in descending order.
+    /// Request IDs are UUIDv7 values that share one millisecond timestamp and are issued in
+    /// descending order.
     UuidV7,
-    /// A client ID followed by the next sequence number.
+    /// The request ID consists of a client ID and that client's next sequence number.
     Sequence,
-    /// A client ID followed by an unused sequence number that is lower than earlier ones, which
-    /// simulates a delayed request.
+    /// The request ID consists of a client ID and an unused sequence number that is lower than
+    /// those already sent. This simulates a delayed request.
     Delayed,
 }
 

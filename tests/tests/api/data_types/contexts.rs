@@ -1,4 +1,4 @@
-//! Tests that causal contexts and stored clocks stay small without compromising safety.
+//! Tests that causal contexts and stored vector clocks stay small, and that pruning them is safe.
 
 use super::fixture::{
     CheckedResponse, EMPTY_CONTEXT_HEADER, KeyHandle, configure_node, create_keyspace,
@@ -10,7 +10,8 @@ use tests::process::{Cluster, Node, run_ok, start_all};
 use tests::select_size;
 use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_protocol_level_active};
 
-/// The number of clock entries above which old actors become eligible for retirement.
+/// The threshold for pruning a key's vector clock. If the clock has more entries than this, entries
+/// for old actors may be removed.
 const CLOCK_ENTRIES_MAX: usize = 12;
 
 fn wait_for_actor_retirement(cluster: &Cluster, key: &KeyHandle) {
@@ -89,8 +90,8 @@ fn headers_and_clocks_stay_small_after_writes_to_fallbacks() {
     chained.get_from_all_replicas(1).expect_status(404);
 }
 
-/// After each crash, every replica uses a new actor for each key, so repeated crashes make the
-/// clocks grow.
+/// Repeated crashes would otherwise grow each key's vector clock, because a replica writes under a
+/// new actor ID after every crash.
 #[test]
 fn contexts_clocks_and_counters_stay_small_after_crashes() {
     let mut cluster = wait_until_ready(Cluster::start_with(3, |node| {

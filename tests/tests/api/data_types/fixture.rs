@@ -13,20 +13,23 @@ use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_protocol_
 /// size.
 const HEADER_BYTES_MAX: usize = 4096;
 
-/// The documented limit on the length of the causal context of a key that has a single value.
+/// The documented maximum length, in characters, of the causal context for a key with a single
+/// value.
 const CONTEXT_CHARS_MAX: usize = 512;
 
 /// The `kvctl` flags for a keyspace with R = W = 1, in which even an isolated replica can serve
 /// reads and writes.
 pub(crate) const SINGLE_REPLICA_QUORUM: &str = "--mode strict --r 1 --w 1";
 
-/// The empty `Kvd-Context` header, which makes a write blind.
+/// A `Kvd-Context` header with an empty causal context. A write that sends this header is a blind
+/// write and supersedes no existing values.
 pub(crate) const EMPTY_CONTEXT_HEADER: (&str, &str) = ("kvd-context", "kvc1.");
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 
-/// Configures a node for these tests. A short grace period lets tombstone collection run during a
-/// test, and a high connection rate limit prevents throttling.
+/// Configures a node for the data type tests. Shortens the tombstone grace period so that
+/// tombstones are collected during a test, and raises the connection rate limit to avoid
+/// throttling.
 pub(crate) fn configure_node(node: &mut Node) {
     node.env.push(("KVD_GC_AFTER", "1s".into()));
     node.env.push(("KVD_CONNECTS_PER_SECOND_MAX", "1000000".into()));
@@ -101,7 +104,7 @@ pub(crate) fn run_concurrently<A: Send, B>(
     })
 }
 
-/// An HTTP response with checked accessors, which panic if the response has an unexpected status.
+/// An HTTP response wrapper whose accessors panic if the status code is unexpected.
 #[derive(Debug)]
 pub(crate) struct CheckedResponse(pub(crate) HttpResponse);
 
@@ -261,7 +264,7 @@ impl KeyHandle {
         cluster.block_on(async { client.kv().get(request).await }).unwrap().into_inner().siblings
     }
 
-    /// Returns the number of entries in the largest clock that any node stores for the key.
+    /// Returns the maximum number of entries in the key's vector clock across all nodes.
     pub(crate) fn max_clock_entries(&self, cluster: &Cluster) -> usize {
         let entries = |node: &Node| {
             let copy = cluster.read_copy_in(&self.keyspace, 0, &node.name, self.name.as_bytes());

@@ -1,4 +1,4 @@
-//! Tests that a touch changes only the expiry of a value.
+//! Tests that a touch (TTL refresh) changes a value's expiry time and nothing else.
 
 use super::fixture::{
     EMPTY_CONTEXT_HEADER, HOUR_MS, KeyHandle, SINGLE_REPLICA_QUORUM, configure_node,
@@ -219,8 +219,9 @@ fn touch_requires_a_majority_in_a_max_ttl_keyspace() {
     assert_eq!(key.get(replicas[0]).expiry_ms(), expiry_ms);
 }
 
-/// In a keyspace with `--ttl-max`, each replica removes an expired record without consulting the
-/// others once the maximum TTL plus one minute has passed.
+/// In a keyspace with `--ttl-max`, each replica deletes an expired record on its own once the
+/// maximum TTL plus one minute has passed. This cleanup must neither lose nor resurrect a value
+/// whose TTL was refreshed by a touch.
 #[test(needs(NETWORK))]
 #[ignore = "waits for more than a minute; .ci/release runs it"]
 fn max_ttl_cleanup_neither_loses_nor_resurrects_a_touched_value() {

@@ -56,8 +56,8 @@ fn keyspace_can_be_dropped_during_rebalancing() {
     });
 }
 
-/// The leaving node still stores data from the dropped keyspace. That data must not prevent the
-/// node from leaving.
+/// A node that is leaving the cluster still stores data from a dropped keyspace. The leftover data
+/// must not block the node's removal.
 #[test]
 fn node_can_leave_while_a_keyspace_is_dropped() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);

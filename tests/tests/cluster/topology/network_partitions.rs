@@ -105,8 +105,8 @@ fn try_apply_via_address(address: &str, op_id: &str, plan: &Plan) -> bool {
     })
 }
 
-/// The two sides of a network partition each apply a plan. Some of the changes in the two plans
-/// conflict.
+/// Each side of a network partition applies its own topology change plan, and the two plans partly
+/// conflict. The cluster must converge after the partition heals.
 #[test(needs(NETWORK))]
 fn conflicting_changes_across_a_partition_converge() {
     net::with_private_network(|net| {

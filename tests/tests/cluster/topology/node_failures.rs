@@ -92,8 +92,8 @@ fn permanently_failed_leaving_node_can_be_removed() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// In an idle cluster, no in-flight requests delay the node's exit, so it must notify its peers
-/// before it shuts down.
+/// A leaving node must notify its peers before it shuts down. The test uses an idle cluster, where
+/// no in-flight requests delay the node's exit.
 #[test(long)]
 fn node_leaving_an_idle_cluster_notifies_peers_before_it_exits() {
     let mut cluster = Cluster::start_with(5, configure_fast_repair);
@@ -214,7 +214,8 @@ fn join_survives_a_replica_crash_with_n2_r2_w1() {
     restart_replica_during_join(3, (2, 2, 1));
 }
 
-/// With W = N, a failed replica delays the join but does not otherwise affect it.
+/// With W = N, a crashed replica delays the addition of a new node, but the join must still
+/// complete.
 #[test(long)]
 fn join_survives_a_replica_crash_with_n3_r1_w3() {
     restart_replica_during_join(3, (3, 1, 3));

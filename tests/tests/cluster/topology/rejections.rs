@@ -73,8 +73,9 @@ fn active_layout_limit_rejects_changes_but_allows_removals() {
     assert_all_present(&cluster, "default", 30, "v", 3);
 }
 
-/// A dead node prevents pending layout transitions from completing. Removing the node must be
-/// allowed at the limit, and unblocks the transitions.
+/// A dead node prevents pending layout transitions from completing. Removing the dead node must be
+/// allowed even when the maximum number of active layouts has been reached, because the removal
+/// unblocks those transitions.
 #[test(long)]
 fn dead_node_can_be_removed_at_the_active_layout_limit() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
@@ -217,7 +218,8 @@ fn invalid_plans_are_rejected_and_repeated_applies_are_idempotent() {
     );
 }
 
-/// Planning reports impossible or ambiguous changes before any data is transferred.
+/// Impossible or ambiguous changes must be rejected at planning time, before any data is
+/// transferred.
 #[test]
 fn plans_are_validated_before_any_data_is_transferred() {
     let mut cluster = Cluster::start_with(3, configure_fast_repair);

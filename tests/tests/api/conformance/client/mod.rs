@@ -43,7 +43,7 @@ pub(crate) struct Clients {
     grpc: Vec<Client>,
     http: Vec<Connection>,
     runtime: Runtime,
-    /// The directory used as kvctl's home and for backups.
+    /// A temporary directory that serves as kvctl's home directory and stores backups.
     dir: TempDir,
     last_output: Bytes,
     foreign_context: Bytes,
@@ -91,7 +91,8 @@ impl Clients {
         self.last_output.clone()
     }
 
-    /// Returns a valid causal context from a key that is not under test.
+    /// Returns a well-formed causal context that belongs to a different key than the keys under
+    /// test.
     pub(crate) fn foreign_context(&self) -> Bytes {
         self.foreign_context.clone()
     }
@@ -158,8 +159,9 @@ impl Clients {
         eventually("the tombstone to be collected", || replicas.iter().all(is_gone).then_some(()));
     }
 
-    /// Deletes the keys and backups that a test sequence created. Errors are ignored so that they
-    /// cannot mask a failure of this sequence; the next sequence will report them.
+    /// Deletes the keys and backups that a test sequence created. Cleanup errors are ignored so
+    /// that they cannot mask a failure of the sequence. A persistent error will surface in the next
+    /// sequence.
     pub(crate) fn clean_up(&self, keyspace: &str, group: &str) {
         for key in 0..KEYS {
             let delete = DeleteRequest {
@@ -176,8 +178,9 @@ impl Clients {
     }
 }
 
-/// Converts an error code and outcome into a `Response`. `has_status` checks the transport-level
-/// status against the expected one in [`ERRORS`].
+/// Converts an error code and write outcome into a `Response`. The callback `has_status` must
+/// verify that the actual HTTP status, gRPC code or exit code matches the expected value from
+/// [`ERRORS`].
 fn build_error_response(
     (code, outcome): (&str, &str),
     message: String,
@@ -195,8 +198,8 @@ fn build_error_response(
     Ok(Response { status, message, ..Response::default() })
 }
 
-/// Decodes the JSON field `field`, which is stored either as plain text or as base64 under the name
-/// `<field>_b64`.
+/// Decodes a byte string from a JSON object. The bytes are either plain text in `<field>` or base64
+/// in `<field>_b64`.
 fn parse_json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
     use base64::Engine;
     match document[format!("{field}_b64")].as_str() {

@@ -1,5 +1,5 @@
-//! Counter and session workloads for siblings and LWW keyspaces. The results are checked after the
-//! cluster has recovered from all faults.
+//! Workloads that simulate counters and user sessions in siblings keyspaces and LWW keyspaces. The
+//! results are checked after the cluster has recovered from all faults.
 
 use super::{Client, RequestRecord, parse_counter_value, response_status};
 use std::sync::Mutex;
@@ -13,7 +13,8 @@ use tests::process::to_string_lossy;
 /// strict quorums, and an LWW keyspace.
 const KEYSPACES: [&str; 3] = ["default", "strict", "newest"];
 
-/// The documented limit on the length of the causal context of a key that has a single value.
+/// The documented maximum length, in characters, of the causal context for a key with a single
+/// value.
 const CONTEXT_CHARS_MAX: usize = 512;
 
 /// The delay before each request. The delay limits the request rate and is not used for
@@ -22,10 +23,11 @@ const THINK_TIME: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Workload {
-    /// The number of the session that is currently being written and touched.
+    /// The index of the simulated user session that is currently being written and having its TTL
+    /// refreshed.
     current_session: AtomicUsize,
-    /// The path and the expected final value of each session. A session is omitted if any of its
-    /// writes had an unknown outcome.
+    /// The key path and expected final value of each simulated user session. A session is omitted
+    /// if any write to it had an unknown outcome.
     sessions: Mutex<Vec<(String, Option<String>)>>,
     counters: [Counter; 2],
     touches: AtomicUsize,
@@ -91,8 +93,8 @@ impl Workload {
         }
     }
 
-    /// Repeatedly refreshes the TTL of the current session, the previous session or a counter,
-    /// until the run ends.
+    /// Sends touch requests in a loop until the test run ends. Each request refreshes the TTL of
+    /// the current user session, the previous user session or a counter.
     fn run_touch_loop(&self, mut client: Client) {
         loop {
             let current = self.current_session.load(Ordering::Relaxed);
@@ -116,8 +118,9 @@ impl Workload {
         }
     }
 
-    /// Writes each session as a series of puts, each with the context of the previous put. Deletes
-    /// about half of the sessions afterwards.
+    /// Writes simulated user sessions. Each session is a series of puts to one key, where each put
+    /// sends the causal context returned by the previous put. About half of the sessions are then
+    /// deleted.
     fn write_sessions(&self, mut client: Client) {
         'sessions: loop {
             let path = session_path(self.current_session.fetch_add(1, Ordering::Relaxed) + 1);
@@ -146,8 +149,8 @@ impl Workload {
         }
     }
 
-    /// Checks that each counter's sum is within its permitted range, and that each session holds
-    /// the result of its last write.
+    /// Checks that each counter's value is within the expected range, and that each simulated user
+    /// session reflects its last write.
     pub(super) fn check(&self, observer: &mut Client) {
         for (counter, keyspace) in self.counters.iter().zip(KEYSPACES) {
             let acknowledged = counter.acknowledged.load(Ordering::Relaxed);

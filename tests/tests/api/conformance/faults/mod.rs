@@ -27,16 +27,18 @@ const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 /// per-key histories keep the linearizability check fast.
 const REQUESTS_PER_KEY: usize = 60;
 
-/// The number of linearizable requests in one phase of the test. At least one phase runs during
-/// each fault, and one after it.
+/// The number of requests to the linearizable keyspace in one test phase. At least one phase runs
+/// while each fault is active, and one after the fault is removed.
 const REQUESTS_PER_PHASE: usize = 120;
 
-/// The documented maximum size of a response's headers. The limit also applies during faults.
+/// The documented maximum size, in bytes, of a response's headers. The test enforces the limit even
+/// while faults are active.
 const HEADER_BYTES_MAX: usize = 4096;
 
 const LOCK_TTL: Duration = Duration::from_millis(400);
 
-/// The documented maximum delay between the end of a TTL and the expiry of the value, for N = 3.
+/// The documented maximum delay between a value's TTL elapsing and the value being treated as
+/// expired, for N = 3.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +71,7 @@ impl Drop for StopOnDrop<'_> {
 struct RequestRecord {
     sent_at: Duration,
     completed_at: Duration,
-    /// The final response, or `None` if no attempt received a definitive one.
+    /// The final response, or `None` if no attempt received a definitive response.
     response: Option<HttpResponse>,
     /// The number of attempts with an unknown outcome.
     unknown_attempts: usize,
@@ -378,8 +380,9 @@ fn check_registers(steps: &[(usize, Step)]) {
     }
 }
 
-/// Checks that every acknowledged increment returned a distinct sum, that the sums are consistent
-/// with real-time order, and that no increment was applied more than once.
+/// Checks the increments of linearizable counters. Each acknowledged increment must return a
+/// distinct counter value, the values must be consistent with real-time order, and no increment may
+/// be applied more than once.
 fn check_counters(adds: &[(usize, RequestRecord)], observer: &mut Client) {
     assert!(
         adds.iter().filter(|(_, add)| add.response.is_some()).count() >= 20,

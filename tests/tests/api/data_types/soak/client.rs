@@ -25,8 +25,9 @@ pub(super) struct RequestRecord {
     pub(super) completed_ms: u64,
     /// The response, or `None` if the cluster was unavailable.
     pub(super) reply: Option<CheckedResponse>,
-    /// Whether an attempt may have reached a node without receiving a definitive response. This
-    /// includes the first attempt of a put or delete that nginx retried.
+    /// Whether the request may have been applied by an attempt that received no definitive
+    /// response. This is also true if nginx retried a put or delete, because the first attempt may
+    /// have reached a node.
     pub(super) is_in_doubt: bool,
 }
 

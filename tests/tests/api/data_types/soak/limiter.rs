@@ -9,13 +9,14 @@ use std::ops::RangeInclusive;
 const WINDOW: &str = "1s";
 const WINDOW_MS: u64 = 1000;
 
-/// The period during which an increment with an unknown outcome can affect results. It is the sum
-/// of the request timeout and two windows: the increment's own window and the window that it may
-/// merge with.
+/// How long, in milliseconds, an increment with an unknown outcome can affect later results. This
+/// is the request timeout plus two rate-limit windows: the increment's own window and one that it
+/// may be merged with.
 const INDETERMINATE_WINDOW_MS: u64 = 2000 + 2 * WINDOW_MS;
 
-/// The maximum delay before a window expires in a linearizable keyspace. Each of the key's three
-/// replicas can add N + 2 seconds after it restarts, plus one more TTL.
+/// The maximum delay, in milliseconds, in the expiry of a rate-limit window in a linearizable
+/// keyspace. A restart of each of the key's three replicas can delay expiry by N + 2 seconds
+/// (N = 3) plus one TTL.
 const EXPIRY_DELAY_MS: u64 = 3 * (5000 + WINDOW_MS);
 
 /// One call to the rate limiter: an increment, followed by a get that reads the window's expiry
@@ -73,19 +74,20 @@ impl IncrementLog {
         sent.filter(move |add| add.to_ms >= from_ms)
     }
 
-    /// Returns an upper bound on the sum at `now_ms`, for a window that started at or after
-    /// `start_ms`.
+    /// Returns an upper bound on the counter's value at `now_ms`, for a rate-limit window that
+    /// started at or after `start_ms`.
     ///
-    /// The bound includes increments that were concurrent with the window's first increment. They
-    /// may have started a separate window that was later merged with this one.
+    /// The bound includes increments that were concurrent with the window's first increment,
+    /// because each could have started a separate window that was later merged into this one.
     fn max_sum(&self, start_ms: u64, now_ms: u64) -> i64 {
         let creators = self.find_overlapping(start_ms..=start_ms);
         let first_ms = creators.map(|add| add.from_ms).min().unwrap_or(start_ms);
         self.find_overlapping(first_ms..=now_ms).count() as i64
     }
 
-    /// Returns a lower bound on the sum at `now_ms`, for the window that started at `start_ms`.
-    /// Returns `None` if no increment could have started a window at that time.
+    /// Returns a lower bound on the counter's value at `now_ms`, for the rate-limit window that
+    /// started at `start_ms`. Returns `None` if no increment could have started a window at
+    /// `start_ms`.
     fn min_sum(&self, start_ms: u64, now_ms: u64) -> Option<i64> {
         let created_ms = self.find_overlapping(start_ms..=start_ms).map(|add| add.to_ms).max()?;
         let is_inside = |add: &&Increment| add.from_ms > created_ms && add.to_ms < now_ms;
@@ -94,8 +96,8 @@ impl IncrementLog {
     }
 }
 
-/// Checks that every observed sum and expiry time is within its bounds, and returns a summary of
-/// the history.
+/// Checks that every observed counter value and expiry time is within the bounds implied by the
+/// recorded increments. Returns a summary of the history.
 pub(super) fn check_history(clients: &[Vec<LimiterCall>], is_linearizable: bool) -> String {
     let adds = IncrementLog::from_calls(clients);
     let delay_ms = if is_linearizable { EXPIRY_DELAY_MS } else { 0 };

@@ -24,9 +24,9 @@ const SESSION_KEYSPACES: [(&str, &str); 3] = [
 const LIMITER_KEYSPACES: [(&str, &str); 2] =
     [("limits", "--mode strict"), ("limits-exact", "--mode linearizable")];
 
-/// The duration of each phase of the fault cycle, in which one node is down and then all nodes are
-/// up. nginx avoids a failed node for 10 seconds, so a faster cycle would leave it with no
-/// available upstream.
+/// The duration of each phase of the fault cycle. The cycle alternates between a phase with one
+/// node down and a phase with all nodes up. nginx avoids a failed node for 10 seconds, so a faster
+/// cycle would leave nginx with no available upstream.
 const PHASE_DURATION: Duration = Duration::from_secs(2);
 
 #[test(long, needs(NGINX))]

@@ -10,7 +10,8 @@ use tests::rng::Rng;
 const TTL: &str = "1500ms";
 const TTL_MS: u64 = 1500;
 
-/// The statistics and deleted sessions that one session store client has recorded.
+/// The state of one client in the session store workload: its statistics and the sessions it has
+/// deleted.
 #[derive(Default)]
 pub(super) struct SessionStore {
     sessions: usize,
@@ -130,8 +131,8 @@ impl SessionStore {
         true
     }
 
-    /// Checks that no deleted session was resurrected and that at least one touch succeeded.
-    /// Returns a summary.
+    /// Checks, after the cluster has recovered, that no deleted session was resurrected and that at
+    /// least one touch succeeded. Returns a summary of the workload.
     pub(super) fn check_after_healing(&self, cluster: &Cluster, keyspace: &str) -> String {
         for name in &self.signed_out {
             KeyHandle::new(cluster, keyspace, name).get_from_all_replicas(0).expect_status(404);
@@ -192,7 +193,8 @@ impl Session {
         assert!(is_right, "unexpected response to a touch of {self:?}: {touch:?}");
     }
 
-    /// Widens the range of possible expiry times to include those that a touch may have set.
+    /// Widens the session's range of possible expiry times to include any expiry time that `touch`
+    /// may have set.
     fn widen_expiry_range(&mut self, touch: &RequestRecord) {
         let (earliest_ms, mut latest_ms) = (touch.sent_ms + TTL_MS, touch.completed_ms + TTL_MS);
         if touch.is_in_doubt {
