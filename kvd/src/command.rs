@@ -1,4 +1,4 @@
-//! Dispatches the command line to a subcommand, or runs a node.
+//! The entry point of the `kvd` command, which either runs a subcommand or starts a node.
 
 use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, inspect};
 use crate::{certs, dev, server};
@@ -6,8 +6,8 @@ use kvd_runtime::threads::worker_count;
 use kvd_runtime::{logging, preemption, stderr};
 use std::process::ExitCode;
 
-/// Runs the selected command. Returns exit code 0 after a clean stop, 2 for invalid flags or
-/// configuration, and 1 for any other failure.
+/// Parses the command line and runs the selected command. Returns exit code 0 on success or clean
+/// shutdown, 2 for invalid flags or configuration, and 1 for any other failure.
 pub fn run() -> ExitCode {
     let cli = Cli::parse_or_exit();
     let _end = stderr::start();

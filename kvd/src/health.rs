@@ -14,7 +14,8 @@ use tonic_health::server::{HealthReporter, health_reporter};
 /// empty name stands for the whole server.
 const CLIENT_SERVICES: [&str; 2] = ["", kv_server::SERVICE_NAME];
 
-/// Returns `Ok` if the node accepts client requests, or the reason why it does not.
+/// Checks that the node is ready to accept client requests. If it is not, the error gives the
+/// reason.
 pub fn check_ready(node: &Node) -> Result<(), Failure> {
     node.cluster()?;
     node.admission.check_accepting()
@@ -38,7 +39,8 @@ impl HealthPublisher {
         (health, service)
     }
 
-    /// Publishes every readiness change until the node stops.
+    /// Updates the gRPC health status whenever the node's readiness changes. Runs until the node
+    /// stops.
     pub async fn publish_changes(self: Arc<Self>) {
         loop {
             self.node.admission.changed.notified().await;
@@ -57,8 +59,8 @@ impl HealthPublisher {
         }
     }
 
-    /// Clears all statuses, which ends open watch streams. Otherwise shutdown would wait for those
-    /// streams.
+    /// Clears all health statuses to end any open watch streams, which would otherwise block
+    /// shutdown.
     pub async fn close(&self) {
         let mut reporter = self.reporter.clone();
         for service in CLIENT_SERVICES.into_iter().chain([admin_server::SERVICE_NAME]) {

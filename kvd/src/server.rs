@@ -74,7 +74,7 @@ const METRICS_LIMITS: Limits = Limits {
     age: Duration::ZERO,
 };
 
-/// Minimum interval between node events about logging failures or recoveries.
+/// Minimum interval between node events that report that log output has failed or recovered.
 const LOG_FAILURE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The request handler for either the main port or the metrics port. Both ports use this one type,
@@ -83,7 +83,7 @@ type PortHandler = Either<<MemoryLayer as Layer<HttpHandler>>::Service, HttpHand
 
 type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 
-/// Runs one node until it is asked to stop.
+/// Runs a node until shutdown is requested.
 pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Load the TLS and access files first, so that errors in them are reported before anything is
     // opened.
@@ -290,8 +290,8 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     })
 }
 
-/// Returns the source IP address for outgoing peer connections. This is the listen address if it
-/// equals the advertised address, and `None` otherwise. A fixed source address lets firewalls
+/// Returns the source IP address to bind for outgoing peer connections. Returns the listen address
+/// if it equals the advertised address, and `None` otherwise. A fixed source address lets firewalls
 /// identify the node that opened a connection.
 fn select_source_address(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
     let advertised: SocketAddr = advertised.parse().ok()?;
@@ -318,8 +318,8 @@ fn raise_open_file_limit(connections: usize) {
     }
 }
 
-/// Records logging failures and recoveries as node events, which operators can still read while log
-/// output is being dropped.
+/// Records a node event when log output fails or recovers. Operators can read node events even
+/// while log lines are being dropped.
 async fn report_log_failures(node: Arc<Node>) {
     let mut trouble = stderr::subscribe_to_drop_reason();
     trouble.mark_changed(); // logging may have failed before this task started
@@ -339,8 +339,8 @@ async fn report_log_failures(node: Arc<Node>) {
     }
 }
 
-/// Logs a warning if the configured memory budgets exceed the process's memory limit, because the
-/// process would be killed when it reached the limit.
+/// Logs a warning if the configured memory budgets exceed the process's memory limit. Such a
+/// configuration risks an out-of-memory kill.
 fn warn_if_over_memory_limit(config: &Config) {
     let (needed, limit) = (config.estimate_peak_memory_bytes(), platform::memory_limit_bytes());
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
@@ -353,7 +353,7 @@ fn warn_if_over_memory_limit(config: &Config) {
     }
 }
 
-/// Logs at startup that TLS is enabled, or warns if the node listens on a non-loopback address
+/// Logs the TLS status at startup. Logs a warning if the node listens on a non-loopback address
 /// without TLS.
 fn log_security_status(config: &Config, tls: Option<&Tls>) {
     match tls {
@@ -371,7 +371,7 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
     }
 }
 
-/// Reloads the certificates and the access file on every SIGHUP.
+/// Reloads the TLS certificates and the access control file on every SIGHUP.
 async fn reload_on_sighup(node: Arc<Node>, mut hangup: Signal) {
     while hangup.recv().await.is_some() {
         // `reload` reports both success and failure in the node's event list.
@@ -414,7 +414,8 @@ fn build_grpc_routes(
     Ok(services.routes().prepare())
 }
 
-/// Serves only metrics and health probes, until the node stops.
+/// Runs the HTTP server for the metrics port until the node stops. This port serves only metrics
+/// and health probes.
 async fn serve_metrics(server: Server<impl Handler>, accepted: AcceptedConnections) {
     let AcceptedConnections { nodes, clients, links } = accepted;
     drop(links); // peer connections to the metrics port are closed
@@ -443,8 +444,8 @@ async fn wait_for_storage_failure(store: &Store) -> String {
     why.ok().flatten().unwrap_or_else(|| "the writer thread exited".into())
 }
 
-/// Waits for SIGTERM, SIGINT or, if `with_stdin` is set, the end of standard input. Returns the
-/// reason for the shutdown.
+/// Waits for a shutdown request and returns its cause. SIGTERM and SIGINT always request a
+/// shutdown. If `with_stdin` is set, EOF on standard input also does.
 async fn wait_for_shutdown_request(
     (mut terminate, mut interrupt): (Signal, Signal),
     with_stdin: bool,

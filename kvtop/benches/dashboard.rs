@@ -30,7 +30,7 @@ const VIEWS: [(&str, Action); 8] = [
 /// Number of frames rendered per view. The median and maximum times are reported.
 const FRAMES: u64 = 31;
 
-/// How long CPU time is measured for each view.
+/// The duration of the CPU usage measurement for each view.
 const MEASUREMENT_TIME: Duration = Duration::from_secs(30);
 
 fn main() {

@@ -62,7 +62,7 @@ fn replay_recording(path: &str) -> Result<App> {
     Ok(app)
 }
 
-/// The resolved colors and weight of a terminal cell.
+/// The resolved colors and font weight of a terminal cell.
 #[derive(Clone, Copy, PartialEq)]
 struct CellStyle {
     fg: Rgb,
@@ -100,8 +100,8 @@ fn frame_to_svg(frame: &Buffer, background: Background) -> String {
     out + "</svg>\n"
 }
 
-/// Draws a run of adjacent cells that share a style and a glyph kind. The background is drawn
-/// first, then the content.
+/// Draws a horizontal sequence of cells that have the same style and glyph kind. Draws the
+/// background first, then the content.
 fn draw_run(
     out: &mut String,
     cells: &[Cell],
@@ -149,7 +149,8 @@ fn draw_run(
     );
 }
 
-/// Draws box-drawing characters as one path, because font glyphs would leave gaps between cells.
+/// Draws box-drawing characters as a single SVG path, because font glyphs would leave gaps between
+/// cells.
 fn draw_borders(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize)) {
     let mut path = String::new();
     for (at, cell) in cells.iter().enumerate() {

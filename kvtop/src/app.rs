@@ -21,7 +21,7 @@ use crate::state::{
 };
 use std::collections::BTreeMap;
 
-/// The minimum sampling interval. It and [`INTERVAL_MAX`] match the bounds that the server
+/// The minimum sampling interval. This value and [`INTERVAL_MAX`] match the limits that the server
 /// enforces.
 pub const INTERVAL_MIN: Millis = 250;
 pub const INTERVAL_MAX: Millis = 60_000;
@@ -50,7 +50,8 @@ pub enum Effect {
     Copy(String),
     /// Send an admin request to the cluster. The first field is the request ID.
     Send(u64, AdminRequest),
-    /// Run kvctl, replacing any running command. The fields are the run ID and the arguments.
+    /// Run a kvctl command, replacing any command that is still running. The fields are an ID for
+    /// this invocation and the command-line arguments.
     Run(u64, Vec<String>),
     /// Stop the running kvctl command.
     Stop,
@@ -66,9 +67,9 @@ pub enum Permissions {
     None,
     /// Only read-only commands are allowed.
     Read,
-    /// All commands are allowed, but only on the cluster whose ID starts with `cluster_id`. If the
-    /// profile is protected, `protected` holds the profile name, which the user must type to
-    /// confirm a change.
+    /// All commands are allowed, but only against the cluster whose ID starts with `cluster_id`. If
+    /// the connection profile is protected, `protected` holds its name. The user must type that
+    /// name to confirm a change.
     Admin { cluster_id: String, protected: Option<String> },
 }
 
@@ -88,8 +89,8 @@ pub enum Screen {
 }
 
 impl Screen {
-    /// Returns the extra data that must be polled for this screen, in addition to the periodic
-    /// cluster samples.
+    /// Returns a query for the additional data that this screen needs beyond the periodic cluster
+    /// samples.
     fn required_details(self) -> DetailQuery {
         let none = DetailQuery::default();
         match self {
@@ -141,7 +142,7 @@ pub struct App {
     pub selected: Option<Uid>,
     /// Scroll offset of the help screen, or `None` if it is closed.
     pub help: Option<u16>,
-    /// Scroll offset of the transfer list in the moves view.
+    /// Scroll offset of the list of data transfers in the Moves view.
     pub moves_scroll: usize,
     /// Scroll offset of the log view.
     pub log_scroll: usize,
@@ -166,12 +167,12 @@ pub struct App {
     pub reversed: bool,
     /// Whether mouse reporting is enabled.
     pub mouse: bool,
-    /// Index into [`SPANS`] of the current chart span.
+    /// The time span that charts currently display, as an index into [`SPANS`].
     span: usize,
-    /// The time range that charts are zoomed to, if any. It takes precedence over `span`.
+    /// The time range that charts are zoomed to, if any. When set, it overrides `span`.
     range: Option<(Millis, Millis)>,
-    /// The mouse drag in progress on a chart, as the timestamps under its start position and its
-    /// current position.
+    /// The chart selection that the user is currently dragging with the mouse, if any. The values
+    /// are the timestamps at the start of the drag and at the current pointer position.
     dragged: Option<(Millis, Millis)>,
     /// The latest notice shown in the footer, and the time it was posted.
     notice: Option<(String, Millis)>,
@@ -274,19 +275,21 @@ impl App {
         }
     }
 
-    /// Returns the displayed cluster state: the frozen state while paused, otherwise the latest.
+    /// Returns the cluster state to display. This is the frozen snapshot if updates are paused, and
+    /// the latest state otherwise.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.frozen.as_ref().map(|(cluster, _)| cluster).or(self.live.as_ref())
     }
 
-    /// Returns the time at which the display is frozen, or `None` if it is not paused.
+    /// Returns the timestamp of the frozen snapshot being displayed, or `None` if updates are not
+    /// paused.
     pub fn paused_since(&self) -> Option<Millis> {
         self.frozen.as_ref().map(|(_, since)| *since)
     }
 
-    /// Returns the timestamp that the display represents. This is the time of the pause while
-    /// updates are paused, the time of the last sample while disconnected, and the current time
-    /// otherwise.
+    /// Returns the point in time that the dashboard is showing. If updates are paused, this is the
+    /// time of the pause. If the connection is lost, it is the time of the last sample. Otherwise,
+    /// it is the current time.
     pub fn displayed_time(&self) -> Millis {
         let last =
             self.live.as_ref().filter(|_| self.is_stale()).map(|cluster| cluster.received_at);
@@ -316,9 +319,9 @@ impl App {
         self.reset_order();
     }
 
-    /// Returns the extra data that must be polled for the current screen, in addition to the
-    /// periodic cluster samples. The layout is large, so it is requested only when the cluster's
-    /// layout ID differs from the cached one.
+    /// Returns a query for the additional data that the current screen needs beyond the periodic
+    /// cluster samples. The cluster layout is large, so it is requested only if its ID differs from
+    /// that of the cached layout.
     pub fn required_details(&self) -> DetailQuery {
         let details = self.screen.required_details();
         let layout = details.layout && self.is_ring_outdated();
@@ -326,8 +329,8 @@ impl App {
         DetailQuery { layout, keyspace: keyspace.map(str::to_owned), ..details }
     }
 
-    /// Returns a query for the extra data of every screen, so that a recording can be replayed in
-    /// any view.
+    /// Returns a query for the additional data that any screen may need. Used while recording, so
+    /// that every view works during replay.
     pub fn all_details(&self) -> DetailQuery {
         DetailQuery {
             partitions: true,
@@ -354,7 +357,7 @@ impl App {
         self.order.iter().filter_map(|uid| by_uid.get(uid).copied()).collect()
     }
 
-    /// Returns the index of the selected node in [`Self::nodes`].
+    /// Returns the index of the selected node in [`Self::visible_nodes`].
     pub fn selected_row(&self) -> Option<usize> {
         let selected = self.selected.as_ref()?;
         self.visible_nodes().iter().position(|node| node.uid == *selected)

@@ -10,9 +10,10 @@ use proto::v1::{NewMember, Plan, RemoveNode, ReplaceNode, SetKeyspace, SetNode};
 pub enum AdminAction {
     /// A change that the cluster must plan before it is applied.
     Change(ChangeKind),
-    /// Undrains a node if `on` is true, otherwise drains it.
+    /// Undrains `node` if `on` is `true`, or drains it if `on` is `false`.
     SetServing { node: String, on: bool },
-    /// Resumes an operation's transfers if `on` is true, otherwise pauses them.
+    /// Resumes the data transfers of operation `op` if `on` is `true`, or pauses them if `on` is
+    /// `false`.
     SetTransferring { op: String, on: bool },
     /// Starts anti-entropy between a node and its peers.
     Repair { node: String },
@@ -31,8 +32,8 @@ impl AdminAction {
         }
     }
 
-    /// Returns the lines that describe the action's effects in the confirmation dialog. The list is
-    /// empty for planned changes, because the plan is shown instead.
+    /// Returns the lines that describe the action's effects in the confirmation dialog. Returns an
+    /// empty list for actions that require a plan, because the dialog shows the plan instead.
     pub fn effects(&self) -> &'static [&'static str] {
         match self {
             Self::Change(_) => &[],

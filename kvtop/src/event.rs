@@ -11,7 +11,7 @@ use proto::v1::{
 /// An input to the dashboard's event loop.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A bound key was pressed.
+    /// The user pressed a key that is bound to an action.
     Key(Action),
     /// A key was pressed during text input.
     Typed(Edit),
@@ -23,15 +23,16 @@ pub enum Event {
     MouseReleased,
     /// A timer fired or the terminal was resized.
     Tick,
-    /// An update from the network.
+    /// An update from the network task that monitors the cluster.
     Feed(FeedEvent),
-    /// An update from a recording, with the time at which it was recorded.
+    /// An update replayed from a recording, with its original timestamp.
     Replayed(FeedEvent, Millis),
     /// The response to an admin request. The first field is the request ID.
     AdminResponse(u64, AdminResponse),
-    /// Output lines from a kvctl command. The first field is the run ID.
+    /// Output lines from a kvctl command. The first field identifies the kvctl invocation.
     CommandOutput(u64, Vec<String>),
-    /// A kvctl command exited. The fields are the run ID and a description of the exit status.
+    /// A kvctl command exited. The fields are the ID of the invocation and a description of its
+    /// exit status.
     CommandExited(u64, String),
     /// The result of a tab completion. The fields are the typed words and the candidates for the
     /// last word.
@@ -55,7 +56,7 @@ impl Event {
 pub enum ClickTarget {
     /// Performs the given action, as if its key had been pressed.
     Key(Action),
-    /// Selects a node, or opens it if it is already selected.
+    /// Selects a node, or opens its detail view if it is already selected.
     Node(Uid),
     /// Sorts by the given column, or reverses the order if the table is already sorted by that
     /// column.
@@ -69,12 +70,12 @@ pub enum ClickTarget {
 /// An update from the network task.
 #[derive(Clone, Debug)]
 pub enum FeedEvent {
-    /// A connection attempt has started. `position` is the endpoint's one-based position among the
-    /// `total` endpoints to try.
+    /// A connection attempt has started. `position` is the one-based index of the endpoint, and
+    /// `total` is the number of endpoints to try.
     Trying { endpoint: String, position: usize, total: usize },
     /// A connection attempt failed.
     Failed { endpoint: String, reason: String },
-    /// The connection attempts to all endpoints failed. The feed retries after a delay.
+    /// Connection attempts to all endpoints have failed. The network task retries after a delay.
     Exhausted,
     /// The cluster state as seen by the connected node.
     Sample(Box<ClusterView>),

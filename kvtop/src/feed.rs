@@ -1,8 +1,8 @@
-//! The network task, which supplies the dashboard with cluster data.
+//! The network task (the "feed"), which supplies the dashboard with cluster data.
 //!
 //! The task connects to a responsive node, streams that node's view of the cluster, and fails over
-//! to another node when the stream ends. It runs concurrently with the input loop and reports to it
-//! only through events.
+//! to another node when the stream ends. The task runs concurrently with the UI event loop and
+//! sends its results to that loop as events.
 
 mod change;
 mod details;
@@ -26,11 +26,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Capacity of the event channel to the input loop. The network task blocks while the channel is
-/// full.
+/// Capacity of the channel that carries events to the UI event loop. The network task blocks while
+/// the channel is full.
 const EVENTS_MAX: usize = 16;
 
-/// Timeout for connecting to a node. The same timeout applies separately to the node's response.
+/// Timeout for connecting to a node and, separately, for receiving its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay between starting connection attempts to successive endpoints. Earlier attempts continue
@@ -44,11 +44,12 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// intervals, whichever is longer.
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// The largest cluster size, in nodes, for which the full event logs are requested. For larger
-/// clusters, only the last 30 minutes of events are requested.
+/// The maximum number of nodes for which kvtop fetches complete event logs. In larger clusters, it
+/// fetches only the last 30 minutes of events.
 const ALL_EVENTS_NODES_MAX: usize = 50;
 
-/// The input loop's handle to the feed. Dropping it stops the network task.
+/// A handle for controlling the network task from the UI event loop. Dropping the handle stops the
+/// task.
 #[derive(Debug)]
 pub struct FeedHandle {
     pub events: mpsc::Receiver<Event>,
@@ -56,14 +57,14 @@ pub struct FeedHandle {
     details: watch::Sender<DetailQuery>,
     /// A client for the connected node, if there is one.
     node: watch::Receiver<Option<Client>>,
-    /// The sender for admin responses. It is a weak sender, so it does not keep the event channel
-    /// open after the feed ends.
+    /// The channel on which admin responses are sent to the UI. The sender is weak so that it does
+    /// not keep the channel open after the network task exits.
     responses: mpsc::WeakSender<Event>,
 }
 
 impl FeedHandle {
-    /// Sends an admin request to the currently connected node. Requests are never queued for a
-    /// later connection.
+    /// Sends an admin request to the currently connected node. If no node is connected, the request
+    /// fails instead of being queued.
     pub fn send_request(&self, request_id: u64, request: AdminRequest) {
         let Some(responses) = self.responses.upgrade() else { return };
         let client = self.node.borrow().clone();
@@ -79,7 +80,7 @@ impl FeedHandle {
         self.interval.send_replace(interval);
     }
 
-    /// Sets the extra data that the feed polls in addition to the cluster samples.
+    /// Selects the additional data that the network task polls beyond the periodic cluster samples.
     pub fn set_details(&self, requested: DetailQuery) {
         self.details.send_if_modified(|now| {
             let changes = *now != requested;
@@ -124,7 +125,7 @@ struct ClusterWatcher {
     events: mpsc::Sender<Event>,
 }
 
-/// A connection to a node, with the first sample that it returned.
+/// A connection to a node, together with the first cluster sample received from that node.
 struct NodeConnection {
     endpoint: String,
     client: Client,
@@ -165,8 +166,8 @@ impl ClusterWatcher {
         }
     }
 
-    /// Connects to the first node that responds. A node that belongs to another cluster or to no
-    /// cluster is used only if no member of the monitored cluster responds.
+    /// Connects to the first member of the monitored cluster that responds. If no member responds,
+    /// falls back to a responding node that belongs to a different cluster or has not joined one.
     async fn connect_to_any(&self, lost: Option<&str>) -> Option<NodeConnection> {
         let endpoints = self.ordered_endpoints(lost);
         let total = endpoints.len();
@@ -202,8 +203,8 @@ impl ClusterWatcher {
         }
     }
 
-    /// Forwards the node's cluster samples to the input loop until the stream ends. Returns the
-    /// number of samples forwarded and the reason that the stream ended.
+    /// Forwards the node's cluster samples to the UI event loop until the stream ends. Returns the
+    /// number of samples forwarded and the reason why the stream ended.
     async fn stream_samples(&mut self, found: NodeConnection) -> (usize, String) {
         let mut admin = found.client.admin();
         // Dropping the set aborts the polling task when this connection ends.
@@ -246,8 +247,8 @@ impl ClusterWatcher {
         }
     }
 
-    /// Forwards a cluster sample to the input loop. Returns the highest sequence number among the
-    /// sample's log events.
+    /// Forwards a cluster sample to the UI event loop. Returns the highest sequence number among
+    /// the sample's log events.
     async fn forward_sample(&mut self, view: ClusterView) -> u64 {
         self.discover_members(&view);
         let last_event = view.events.iter().map(|event| event.seq).max().unwrap_or(0);
@@ -272,9 +273,9 @@ impl ClusterWatcher {
         !view.id.is_empty() && self.cluster.as_ref().is_none_or(|id| *id == view.id)
     }
 
-    /// Returns the deduplicated endpoints in the order in which to try them: members that are up,
-    /// then the other members, then the configured endpoints. The endpoint `lost`, whose connection
-    /// just failed, is moved to the end.
+    /// Returns the endpoints to try, without duplicates. Members that are up come first, followed
+    /// by the other members and then the configured endpoints. `lost` is the endpoint whose
+    /// connection just failed, and is tried last.
     fn ordered_endpoints(&self, lost: Option<&str>) -> Vec<String> {
         let mut endpoints: Vec<String> = Vec::new();
         for endpoint in self.discovered.iter().chain(&self.configured) {
@@ -292,8 +293,8 @@ impl ClusterWatcher {
     }
 }
 
-/// Returns the timestamp from which to fetch log events. In a large cluster only recent events are
-/// fetched, because the nodes together retain more events than a user could read.
+/// Returns the start time for fetching log events. In a large cluster, only recent events are
+/// fetched, because the combined logs of all nodes would be too long to read.
 fn choose_events_start_time(view: &ClusterView) -> events::StartTime {
     let all = view.nodes.len() <= ALL_EVENTS_NODES_MAX;
     events::StartTime(if all { 0 } else { view.observed_at_ms.saturating_sub(HISTORY_SPAN) })

@@ -1,4 +1,5 @@
-//! Key bindings. The help screen is generated from the same table, so the two always agree.
+//! The key binding table. The help screen is generated from this table, so it always matches the
+//! actual bindings.
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
@@ -63,7 +64,7 @@ pub enum Edit {
 }
 
 impl Edit {
-    /// Applies the edit to `text`. Edits that only navigate or submit leave it unchanged.
+    /// Applies the edit to `text`. Navigation and submit operations do not modify the text.
     pub fn apply(self, text: &mut String) {
         match self {
             Self::Insert(c) => text.push(c),

@@ -1,10 +1,9 @@
-//! Splits kvctl command lines into words and classifies commands as read-only or not.
+//! Splits kvctl command lines into words and classifies commands as read-only or mutating.
 
 pub use proto::shell::split as words;
 
-/// The kvctl commands that change neither the cluster nor its data. Any command that is not listed
-/// is assumed to make changes, because a newer kvctl may have commands that were added after this
-/// version of kvtop.
+/// The allowlist of read-only kvctl commands. Any other command is treated as mutating, because a
+/// newer kvctl may have commands that this version of kvtop does not know about.
 pub const READ_ONLY_COMMANDS: [&str; 30] = [
     "certs list",
     "check",

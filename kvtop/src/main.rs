@@ -167,8 +167,8 @@ async fn run_event_loop(
     }
 }
 
-/// The source of feed events, which is either the network or a recording, together with an optional
-/// recorder that saves the events.
+/// The source of cluster updates, which is either a live cluster or a recording. It can optionally
+/// save the updates to a new recording.
 struct EventSource {
     feed: feed::FeedHandle,
     /// The playback clock, when replaying a recording.
@@ -203,8 +203,8 @@ impl EventSource {
         current_time(self.clock)
     }
 
-    /// Tells the feed which details to poll for the current view. While recording, the details of
-    /// every view are polled, so that any view can be opened during replay.
+    /// Selects the additional data that the network task polls for the current view. While
+    /// recording, selects the data for all views, so that any view can be opened during replay.
     fn request_details(&self, app: &App) {
         self.feed.set_details(if self.recorder.is_some() {
             app.all_details()
@@ -248,7 +248,8 @@ fn translate_input(event: &TerminalEvent, typing: bool, click_map: &ClickMap) ->
     }
 }
 
-/// The signals that terminate the dashboard, each with its conventional exit code.
+/// Handlers for the Unix signals that terminate the dashboard. Each signal maps to its conventional
+/// exit code.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,

@@ -16,11 +16,11 @@ use std::fmt::Write;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Timeout for the first sample.
+/// Maximum time to wait for the first cluster sample.
 const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum additional time to wait after the sampling period if data is still missing. The frame
-/// needs the view's details, and at least two samples to compute rates.
+/// Maximum additional time to wait for missing data after the sampling period ends. Printing a
+/// frame requires the view-specific data and at least two samples, from which rates are computed.
 const EXTRA_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Collects cluster samples for the duration given by `sampling`. Returns an error message if no
@@ -154,8 +154,8 @@ pub fn render_json(app: &App) -> Value {
     })
 }
 
-/// Returns whether enough data has arrived to print the frame: request rates, and all details that
-/// the view needs.
+/// Returns whether enough data has arrived to print the frame. This requires the request rates and
+/// all view-specific data.
 fn has_all_frame_data(app: &App) -> bool {
     let needed = app.required_details();
     app.cluster().is_some_and(|cluster| {
@@ -191,7 +191,8 @@ fn buffer_rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui_core::buffer::Cel
     buf.content.chunks(usize::from(buf.area.width.max(1)))
 }
 
-/// Returns the parameters of an SGR escape sequence, each preceded by `;`.
+/// Formats colors and text attributes as the parameters of an ANSI SGR escape sequence. Each
+/// parameter is preceded by `;`.
 fn format_sgr_parameters(fg: Color, bg: Color, modifier: Modifier) -> String {
     let modifiers = [(Modifier::BOLD, ";1"), (Modifier::DIM, ";2"), (Modifier::REVERSED, ";7")];
     let mut codes: String = modifiers
@@ -237,7 +238,7 @@ fn keyspace_to_json(view: &KeyspaceView) -> Value {
     })
 }
 
-/// Converts the summary of a running operation, which is part of every cluster sample, to JSON.
+/// Converts the summary of a running operation to JSON.
 fn op_summary_to_json(op: &OpSummary) -> Value {
     json!({
         "op": op.id,

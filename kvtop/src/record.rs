@@ -15,8 +15,8 @@ use std::io::{self, ErrorKind, Read, Write};
 /// The file signature, including the format version.
 const MAGIC: &[u8; 8] = b"kvtop\0\0\x01";
 
-/// Maximum length of a record body. No message that kvtop receives is larger, so a longer record
-/// indicates corruption.
+/// Maximum length of a record body, in bytes. It equals the maximum gRPC message size, so a longer
+/// body indicates a corrupt recording.
 const RECORD_BYTES_MAX: u32 = proto::MESSAGE_BYTES_MAX as u32;
 
 /// A writer that appends feed events to a recording.
@@ -47,7 +47,7 @@ impl<W: Write> Recorder<W> {
     }
 }
 
-/// Reads a recording one record at a time.
+/// A streaming reader for recording files.
 #[derive(Debug)]
 pub struct RecordingReader<R> {
     input: R,

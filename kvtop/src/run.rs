@@ -12,8 +12,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Capacity of the event channel to the input loop. While the channel is full, the command's output
-/// is not read, so the command blocks.
+/// Capacity of the channel that carries command output to the UI event loop. While the channel is
+/// full, kvtop stops reading the output, which applies backpressure to kvctl.
 const EVENTS_MAX: usize = 16;
 
 /// Size of the buffer for reading the command's output.
@@ -23,13 +23,13 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// can be several megabytes long.
 const LINE_BYTES_MAX: usize = 4 * 1024;
 
-/// Maximum number of endpoints passed to a command.
+/// Maximum number of node endpoints to pass to kvctl.
 const ENDPOINTS_MAX: usize = 8;
 
 /// Timeout for tab completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs kvctl commands and reports their output as events.
+/// A runner that executes kvctl commands and reports their output as events.
 #[derive(Debug)]
 pub struct CommandRunner {
     pub events: mpsc::Receiver<Event>,
@@ -69,15 +69,16 @@ impl CommandRunner {
         }));
     }
 
-    /// Kills the running command. Operations that it has already submitted continue in the cluster.
+    /// Kills the running kvctl process. Any cluster operations that it has already submitted keep
+    /// running.
     pub fn stop(&mut self) {
         if let Some(running) = self.running.take() {
             running.abort();
         }
     }
 
-    /// Kills the running command and waits for its task to end, so that no command outlives the
-    /// dashboard.
+    /// Kills the running kvctl process and waits for its task to finish, so that no child process
+    /// outlives the dashboard.
     pub async fn shutdown(mut self) {
         if let Some(running) = self.running.take() {
             running.abort();
@@ -116,8 +117,8 @@ impl CommandRunner {
     }
 }
 
-/// Returns the path of the kvctl binary. Prefers the binary in the same directory as kvtop, because
-/// the two are installed together, and otherwise relies on a `PATH` lookup.
+/// Returns the path of the kvctl binary. Looks in the directory that contains kvtop first, because
+/// the two are installed together. Falls back to a `PATH` lookup.
 fn find_kvctl_path() -> PathBuf {
     let own = std::env::current_exe().ok();
     let beside = own.and_then(|own| Some(own.parent()?.join("kvctl")));
@@ -173,7 +174,7 @@ async fn forward_output(
     }
 }
 
-/// Splits a byte stream into lines incrementally.
+/// An incremental splitter that divides a byte stream into lines.
 #[derive(Debug, Default)]
 struct LineSplitter {
     partial: Vec<u8>,

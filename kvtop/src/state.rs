@@ -1,7 +1,8 @@
-//! The data model: the current cluster state, the changes between samples, and history.
+//! The dashboard's data model: the current cluster state, the changes between samples and the
+//! sample history.
 //!
-//! This module does not depend on the terminal or the network, and takes the current time as an
-//! argument.
+//! This module does not depend on the terminal or the network. It never reads the clock; callers
+//! pass in the current time.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod details;
@@ -41,21 +42,22 @@ use proto::v1::{ClusterView, KeyspaceView, Membership, NodeState, NodeView};
 use rates::CounterTracker;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Unix milliseconds.
+/// A Unix timestamp or a duration, in milliseconds.
 pub type Millis = u64;
 
 /// A node's unique ID, which stays the same when its name or address changes.
 pub type Uid = Vec<u8>;
 
-/// Node statistics older than this are considered stale.
+/// The age, in milliseconds, after which a node's statistics are considered stale.
 pub const STATS_AGE_MAX: Millis = 5_000;
 
-/// The disk usage, in percent, at which a node is shown with a warning. It matches kvd's default
-/// warning threshold. kvtop does not use it to infer that a node rejects writes, because the node
-/// reports that state itself.
+/// The disk usage percentage at which kvtop shows a warning for a node. The value matches kvd's
+/// default warning threshold. It affects only the display, because each node reports for itself
+/// whether it is rejecting writes.
 pub const DISK_WARN_PERCENT: u64 = 85;
 
-/// The warning and critical thresholds for a node's deviation from its fair share.
+/// The warning and critical thresholds for data imbalance, as a relative deviation from a node's
+/// fair share.
 pub const SHARE_THRESHOLDS: (f64, f64) = (0.10, 0.25);
 
 /// The severity of a condition, ordered from least to most severe.
@@ -68,7 +70,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// Converts from the protobuf enum.
+    /// Converts a protobuf `Level` to a severity.
     pub fn from_proto(level: proto::v1::Level) -> Self {
         match level {
             proto::v1::Level::Unspecified => Self::Unknown,
@@ -92,9 +94,11 @@ impl Severity {
 /// The cluster as seen by the connected node, with data derived from earlier samples.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// The latest cluster sample. Its node list has been moved into [`Self::nodes`] to avoid a
-    /// copy: each node carries a liveness state for every peer, so in a large cluster copying the
-    /// list would take longer than drawing a frame.
+    /// The latest cluster sample, without its node list.
+    ///
+    /// The node list is moved into [`Self::nodes`] instead of being copied. Each node carries a
+    /// liveness state for every peer, so copying the list of a large cluster would take longer than
+    /// drawing a frame.
     pub view: ClusterView,
     /// The local time at which the latest sample was received.
     pub received_at: Millis,
@@ -116,9 +120,10 @@ pub struct Node {
     /// The node's request rates and latencies, or `None` until two consecutive up-to-date
     /// statistics reports have been received.
     pub load: Option<Load>,
-    /// Whether the node's layout differs from that of the connected node.
+    /// Whether this node reports a different cluster layout than the node that kvtop is connected
+    /// to.
     pub ring_differs: bool,
-    /// Whether this is the connected node.
+    /// Whether kvtop is connected to this node.
     pub is_connected: bool,
 }
 
@@ -185,7 +190,7 @@ impl Cluster {
         self.view.observed_at_ms.saturating_add(now.saturating_sub(self.received_at))
     }
 
-    /// Returns the recent lag history of a node.
+    /// Returns the recent history of a node's replication lag.
     pub fn lag_history(&self, node: &Node) -> Option<&LagHistory> {
         self.lags.get(&node.uid)
     }
@@ -208,7 +213,8 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.state() == NodeState::Up).count()
     }
 
-    /// Returns the sum of the request rates of all reporting nodes, and the number of those nodes.
+    /// Returns the total request rates across all nodes that report statistics, and the number of
+    /// nodes included in the total.
     pub fn total_rates(&self) -> (Option<Rates>, usize) {
         let known: Vec<Rates> =
             self.nodes.iter().filter_map(|n| n.load.as_ref()).map(|l| l.rates).collect();
@@ -301,9 +307,9 @@ impl Node {
         state.max(ring).max(records).max(self.share_severity()).max(self.disk_severity())
     }
 
-    /// Returns the relative deviation of the node's share of the data from its fair share. For
-    /// example, -0.12 means 12% below the fair share. Returns `None` if the fair share is zero or
-    /// undefined.
+    /// Returns how far the node's share of the data deviates from its fair share, as a fraction of
+    /// the fair share. For example, -0.12 means 12% below the fair share. Returns `None` if the
+    /// fair share is zero or undefined.
     pub fn share_deviation(&self) -> Option<f64> {
         let fair = self.view.fair_ratio;
         (fair > 0.0 && fair.is_finite()).then(|| self.view.share_ratio / fair - 1.0)
@@ -336,7 +342,7 @@ impl Node {
         (total > 0).then(|| total.saturating_sub(stats.disk_free_bytes) as f64 / total as f64)
     }
 
-    /// Returns the disk usage in percent, computed in the same way as by `df`.
+    /// Returns the node's disk usage as a percentage, using the same formula as `df`.
     pub fn disk_percent(&self) -> Option<u64> {
         let stats = self.view.stats.as_ref()?;
         proto::disk_used_percent(stats.disk_total_bytes, stats.disk_free_bytes)
@@ -386,7 +392,7 @@ impl LiveReplicas {
         self.count.iter().sum()
     }
 
-    /// Returns the severity of a partition that has `live` live replicas.
+    /// Returns the health severity for a partition, given its number of live replicas (`live`).
     pub fn severity(&self, live: usize) -> Severity {
         if live >= self.n {
             Severity::Ok

@@ -76,7 +76,8 @@ impl TerminalSession {
         stdout().flush()
     }
 
-    /// Enables or disables mouse reporting. While it is disabled, the user can select text.
+    /// Enables or disables mouse reporting. Disabling it lets the user select text with the
+    /// terminal's native selection.
     pub fn set_mouse_capture(&mut self, on: bool) -> io::Result<()> {
         execute!(stdout(), Print(if on { MOUSE_ON } else { MOUSE_OFF }))
     }
@@ -88,9 +89,9 @@ fn encode_clipboard_sequence(text: &str) -> String {
     format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))
 }
 
-/// Returns the terminal size in columns and rows. Some terminals, such as serial consoles, report
-/// no size. In that case the `COLUMNS` and `LINES` environment variables are used, or 80x24 if they
-/// are not set.
+/// Returns the terminal size in columns and rows. If the terminal does not report a size, as with
+/// some serial consoles, falls back to the `COLUMNS` and `LINES` environment variables and then to
+/// 80x24.
 pub fn detect_size() -> (u16, u16) {
     let reported = crossterm::terminal::size().unwrap_or((0, 0));
     let variable = |name: &str| std::env::var(name).ok();

@@ -1,4 +1,4 @@
-//! A client that connects to any node of a cluster.
+//! A gRPC client that connects to the first reachable node in a list of endpoints.
 
 use crate::MESSAGE_BYTES_MAX;
 use crate::dial::{Dial, DialError};
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// How long a connection attempt may be pending before the next endpoint is tried in parallel.
+/// The time to wait for a pending connection attempt before also trying the next endpoint.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// A connection to one node.
@@ -54,9 +54,9 @@ impl Client {
         Self::connect_where(dial, endpoints, timeout, any).await
     }
 
-    /// Connects like [`Self::connect_by`], but skips endpoints that the `accept` callback rejects.
-    /// The callback receives a connected client. If no endpoint is accepted, its errors are
-    /// reported together with the connection errors.
+    /// Connects like [`Self::connect_by`], but passes each connected client to the `accept`
+    /// callback and skips the endpoint if the callback returns an error. If no endpoint is
+    /// accepted, the returned error includes both the connection errors and the callback's errors.
     pub async fn connect_where<F, R>(
         dial: &Dial,
         endpoints: &[String],
@@ -168,7 +168,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
-    /// An empty HTTP/2 SETTINGS frame, which a server sends first.
+    /// An empty HTTP/2 SETTINGS frame, as sent by a server at the start of a connection.
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
     /// Starts a test listener and returns its address. If `sends_settings` is set, the listener

@@ -1,6 +1,8 @@
-//! Opens a connection to one node. A connection is established only after the TCP handshake, the
-//! optional TLS handshake and the server's first HTTP/2 frame. Waiting for that frame is necessary
-//! because a port that accepts connections may belong to a suspended process or use another
+//! Opens a connection to one node.
+//!
+//! A connection counts as established only after the TCP handshake and the optional TLS handshake
+//! have completed and the server's first HTTP/2 frame has arrived. A TCP handshake alone is not
+//! enough, because the port may belong to a suspended process or to a server that uses another
 //! protocol.
 
 use crate::client::root_cause;
@@ -21,8 +23,8 @@ use tonic::transport::{Channel, Endpoint};
 /// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Size of the buffer that holds the server's first bytes (its greeting) for validation. Later
-/// bytes are passed through without inspection.
+/// Size, in bytes, of the buffer used to validate the first data that the server sends. Later data
+/// is passed through without inspection.
 const GREETING_BYTES: usize = 512;
 
 const FRAME_HEADER_BYTES: usize = 9;
@@ -32,7 +34,7 @@ const FRAME_GOAWAY: u8 = 7;
 /// The content type of a TLS alert record, which a TLS server sends when it receives plaintext.
 const TLS_ALERT: u8 = 21;
 
-/// The HTTP/2 error code with which a server rejects a client that does not use TLS.
+/// The HTTP/2 error code that a server sends to reject a client that does not use TLS.
 const INADEQUATE_SECURITY: u8 = 12;
 
 /// Settings for connecting to a node.
@@ -68,8 +70,8 @@ impl From<String> for DialError {
 }
 
 impl Dial {
-    /// Opens a channel to the node at `address` (`host:port`) within `timeout`. The channel
-    /// reconnects automatically. `tune` can set further endpoint options.
+    /// Opens a gRPC channel to the node at `address` (`host:port`), waiting at most `timeout`. The
+    /// channel reconnects automatically. The `tune` callback can set additional endpoint options.
     ///
     /// # Errors
     ///
@@ -183,7 +185,7 @@ fn parse_server_name(address: &str) -> Result<ServerName<'static>, DialError> {
     })
 }
 
-/// Sends the HTTP/2 preface, then reads and validates the server's greeting.
+/// Sends the HTTP/2 client preface, then reads and validates the server's initial response.
 async fn exchange_greetings(
     mut stream: Box<dyn Stream>,
     uses_tls: bool,
@@ -231,8 +233,9 @@ async fn exchange_greetings(
     Ok(Connection { stream, unread_greeting: greeting.into(), preface_bytes_skipped: 0 })
 }
 
-/// Returns whether enough of the server's first bytes have arrived to identify its protocol. A
-/// SETTINGS or GOAWAY frame must have arrived in full.
+/// Returns whether `greeting`, the data received from the server so far, is long enough to identify
+/// the server's protocol. If the data starts with a SETTINGS or GOAWAY frame, the entire frame is
+/// required.
 fn is_greeting_complete(greeting: &[u8]) -> bool {
     match greeting {
         [TLS_ALERT, ..] => true,
@@ -249,8 +252,8 @@ fn decode_payload_length(frame: &[u8]) -> usize {
     frame.iter().take(3).fold(0, |length, byte| length << 8 | usize::from(*byte))
 }
 
-/// Encodes the HTTP/2 frames that a server sends to reject a plaintext client. They are an empty
-/// SETTINGS frame, followed by a GOAWAY frame whose debug data is `message`.
+/// Encodes the HTTP/2 frames that a server sends to reject a plaintext client. The result is an
+/// empty SETTINGS frame followed by a GOAWAY frame that carries `message` as its debug data.
 pub fn sending_away(message: &str) -> Vec<u8> {
     let message = &message.as_bytes()[..message.len().min(GREETING_BYTES / 2)];
     let length = (8 + message.len()) as u16;
@@ -278,9 +281,11 @@ fn goaway_to_error(goaway: &[u8]) -> DialError {
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A connection whose HTTP/2 preface has already been sent, and whose first server bytes have
-/// already been read. The connection replays those bytes to the reader, and discards the duplicate
-/// preface that the HTTP/2 client writes.
+/// A stream wrapper that hands an already validated connection to the HTTP/2 client.
+///
+/// Validation has sent the client preface and consumed the server's first bytes. The wrapper
+/// therefore replays those bytes on read, and discards the duplicate preface that the HTTP/2 client
+/// writes.
 struct Connection {
     stream: Box<dyn Stream>,
     unread_greeting: Bytes,

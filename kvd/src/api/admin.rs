@@ -112,8 +112,9 @@ impl AdminService {
         work.await.unwrap_or_else(|_| Err(proto::error::status(&errors::interrupted_by_shutdown())))
     }
 
-    /// Runs the request through [`Self::run_audited`] if `is_mutation` is set. A read-only request
-    /// is not audited, and requires only permission to view cluster status.
+    /// Runs an admin request that may or may not modify the cluster. If `is_mutation` is set,
+    /// delegates to [`Self::run_audited`]. Otherwise, the request is not audited and requires only
+    /// permission to view cluster status.
     async fn run_audited_if<T, R, F>(
         &self,
         is_mutation: bool,

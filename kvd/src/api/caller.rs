@@ -20,7 +20,7 @@ fn failure_to_status(failure: Failure) -> Status {
     proto::error::status(&failure)
 }
 
-/// Checks that the client has `right` on `keyspace`.
+/// Checks that the client has the permission `right` on `keyspace`.
 pub(super) fn check_keyspace_right<T>(
     node: &Node,
     request: &Request<T>,
@@ -34,7 +34,7 @@ pub(super) fn check_keyspace_right<T>(
         .map_err(failure_to_status)
 }
 
-/// Checks that the client of an HTTP request has `right` on `keyspace`.
+/// Checks that the client that sent an HTTP request has the permission `right` on `keyspace`.
 pub(super) fn check_http_right(
     node: &Node,
     extensions: &Extensions,

@@ -1,8 +1,8 @@
-//! Client request handling that is shared by the gRPC and HTTP APIs. This module applies admission
-//! control and timeouts, and ensures that writes run to completion.
+//! Client request handling shared by the gRPC and HTTP APIs. This module applies admission control
+//! and timeouts, and ensures that writes run to completion.
 //!
-//! Each request future is boxed once. Without the box, every enclosing future would embed it, and
-//! all requests would be as large as the largest request type.
+//! Each request future is boxed once to keep the enclosing futures small. If they were stored
+//! inline, every request would use as much memory as the largest request type.
 
 use super::caller::get_session;
 use super::daemon::Daemon;
@@ -196,7 +196,7 @@ fn record_key_access(node: &Node, keyspace: &str, key: &Bytes) {
     hot::record_access(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
 }
 
-/// A tracker that records the outcome and latency of a single-key request or scan in the request
+/// Records the outcome and latency of a single-key request or a scan in the node's request
 /// statistics.
 struct RequestTracker<'a> {
     node: &'a Node,
@@ -239,14 +239,14 @@ impl<'a> RequestTracker<'a> {
     }
 }
 
-/// The permits and memory lease that a request holds while it is in flight.
+/// The admission permits and memory reservation that a request holds while it is in flight.
 struct RequestPermits<'a> {
     admitted: AdmissionPermit<'a>,
     _connection_permit: Option<OwnedSemaphorePermit>,
     _memory: Option<Arc<MemoryLease>>,
 }
 
-/// Checks that the client has `right` on `keyspace`.
+/// Checks that the client has the permission `right` on `keyspace`.
 fn check_right(
     node: &Node,
     extensions: &Extensions,

@@ -29,7 +29,7 @@ pub struct Daemon {
     pub scrub: Arc<Scrubber>,
     /// The tombstone collector.
     pub gc: Arc<TombstoneCollector>,
-    /// The planner for cluster changes. It also provides access to the rebalancer and the repair
-    /// scheduler.
+    /// The planner for cluster layout changes. The rebalancer and the repair scheduler are also
+    /// accessed through this field.
     pub planner: Planner,
 }

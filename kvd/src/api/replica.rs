@@ -1,4 +1,4 @@
-//! The replica service, which handles calls from other nodes.
+//! The replica gRPC service, which handles RPCs from other nodes.
 
 use super::caller::get_session;
 use super::daemon::Daemon;
@@ -39,7 +39,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Implementation of the `kvd.v1.Replica` gRPC service.
 pub struct ReplicaService {
-    /// The node that handles the calls.
+    /// The local node, which handles the RPCs.
     pub daemon: Arc<Daemon>,
 }
 
@@ -165,8 +165,8 @@ impl Daemon {
         link.spawn_calls(calls, Duration::from_millis(timeout_ms.into()), part, work).await;
     }
 
-    /// Reads the local copy of a key without spawning a task. Returns `None` if the read must take
-    /// the slow path, for example because the copy is corrupt.
+    /// Reads a key from the local replica without spawning a task. Returns `None` if the read must
+    /// take the slow path, for example because the record is corrupt.
     fn try_read_inline(
         &self,
         link: &InboundConnection,
@@ -213,8 +213,8 @@ impl Daemon {
         link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
     }
 
-    /// Handles one call from a peer. Fast calls are handled inline, and calls that wait for disk
-    /// I/O or another node run in their own task.
+    /// Handles one RPC from a peer. RPCs that complete quickly are handled inline. RPCs that wait
+    /// for disk I/O or for another node run in their own task.
     async fn handle_call(
         &self,
         link: &InboundConnection,
@@ -432,8 +432,8 @@ fn describe_read(request: &ReadCall, received_at: Instant) -> PeerCallSummary {
     }
 }
 
-/// Describes a call for the slow request log. Returns `None` if the call is not part of a client
-/// request.
+/// Returns a description of a peer RPC for the slow request log, or `None` if the RPC is not part
+/// of a client request.
 fn describe_call(
     cluster: &Cluster,
     call: &call::Body,
@@ -473,8 +473,8 @@ fn describe_call(
     }
 }
 
-/// Records the keys that a peer call accesses, for hot-key tracking. Calls on the bulk connection
-/// are ignored, because they are background traffic.
+/// Records the keys that a peer RPC accesses, for hot-key tracking. Ignores RPCs on the bulk
+/// connection, which carries background traffic.
 fn record_key_accesses(call: &Call, is_bulk: bool) {
     use call::Body::{Decide, Merge, MergeMany, Read, ReadMany, Scan};
     let note = |keyspace: u64, key: &Bytes| {

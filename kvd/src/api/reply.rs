@@ -10,9 +10,9 @@ pub(super) fn respond<T>(outcome: Result<T, Failure>) -> Result<Response<T>, Sta
     outcome.map(Response::new).map_err(|failure| proto::error::status(&failure))
 }
 
-/// Converts the result of a read-only request to a gRPC response, like [`respond`]. The reply
-/// counts against the client memory budget, and the request is rejected if the budget would be
-/// exceeded.
+/// Converts the result of a read-only request to a gRPC response, like [`respond`]. Also charges
+/// the reply to the client memory budget, and rejects the request if the reply would exceed the
+/// budget.
 pub(super) fn respond_to_read<T: Message>(
     outcome: Result<T, Failure>,
 ) -> Result<Response<T>, Status> {

@@ -1,4 +1,5 @@
-//! Validates or prints the effective configuration and the source of each setting.
+//! The `kvd config` subcommands, which validate the effective configuration or print it with the
+//! source of each setting.
 
 use super::{Cli, Config, ConfigCommand, ConfigFile, Flags};
 use anyhow::Context;
@@ -10,11 +11,11 @@ use kvd_runtime::platform;
 use std::fmt::Write;
 use std::path::Path;
 
-/// Runs a configuration subcommand and prints the result.
+/// Runs a `kvd config` subcommand, which validates or prints the effective configuration.
 ///
 /// # Errors
 ///
-/// Returns the error that starting a node with this configuration would produce.
+/// If the configuration is invalid, returns the same error that the node would report at startup.
 pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
     match subcommand {
         ConfigCommand::Check(flags) => check_referenced_files(&Config::resolve(*flags)?),
@@ -30,7 +31,7 @@ pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
     }
 }
 
-/// Checks that the TLS and access files named in the configuration can be loaded.
+/// Checks that the TLS files and the access control file named in the configuration can be loaded.
 fn check_referenced_files(config: &Config) -> anyhow::Result<()> {
     config.tls.clone().map(Tls::load).transpose()?;
     config.access.as_deref().map(Access::load).transpose()?;

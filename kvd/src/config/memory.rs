@@ -4,12 +4,12 @@ use super::{Config, ConfigFile};
 
 const MIB: u64 = 1 << 20;
 
-/// Memory that a node uses in addition to its configured budgets.
+/// The baseline memory overhead of a node in bytes, in addition to its configured memory budgets.
 const BASE_BYTES: u64 = 64 * MIB;
 
 impl ConfigFile {
-    /// Fills in each unset memory budget with a reduced default if the process's memory limit is
-    /// too low for the normal default.
+    /// Scales down the default memory budgets if they would not fit within the process's memory
+    /// limit, `limit_bytes`. Explicitly configured budgets are not changed.
     pub(super) fn with_memory_limit(self, limit_bytes: Option<u64>) -> Self {
         let Some(limit_bytes) = limit_bytes else { return self };
         let share = |divisor: u64, min_mib: u64, default_mib: u64| {

@@ -108,9 +108,9 @@ fn assert_systemd_notifications(systemd: &UnixDatagram, name: &OsStr) {
     assert!(node.wait().unwrap().success());
 }
 
-/// Reserves a loopback port, and returns the reserving socket and its address. The socket does not
-/// listen, so a node can still bind the address. While the socket is open, the kernel does not
-/// assign the port to any other socket.
+/// Reserves a loopback port by binding a socket to it, and returns the socket and its address. The
+/// socket does not listen, so a node can still bind the same address. While the socket is open, the
+/// kernel does not hand out the port as an ephemeral port.
 fn reserve_port() -> (TcpSocket, String) {
     let held = TcpSocket::new_v4().unwrap();
     held.set_reuseaddr(true).unwrap();
@@ -258,7 +258,7 @@ impl RunningDaemon {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Sends a signal and returns the resulting exit code.
+    /// Sends `signal` to the daemon, waits for it to exit and returns its exit code.
     fn stop(&mut self, signal: Signal) -> Option<i32> {
         self.send_signal(signal);
         poll_until("the process to exit", || self.child.try_wait().unwrap()).code()
@@ -283,8 +283,8 @@ fn poll_until<T>(expected: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Creates a named pipe with the `mkfifo` command, because rustix does not provide this call on
-/// macOS.
+/// Creates a named pipe by running the `mkfifo` command, because rustix has no equivalent function
+/// on macOS.
 fn mkfifo(path: &Path) {
     assert!(Command::new("mkfifo").arg(path).status().unwrap().success());
 }

@@ -1,6 +1,6 @@
-//! Seeded mutation fuzzing of the daemon's decoders. Each must reject an input or produce a value that
-//! can be used without a panic. Checksums and seals are recomputed after a mutation, because the
-//! parsers behind them would otherwise never run.
+//! Seeded mutation fuzzing of the daemon's decoders. Each decoder must either reject an input or
+//! produce a value that can be used without a panic. Checksums and integrity tags are recomputed
+//! after each mutation, because the input would otherwise be rejected before it reached the parser.
 
 use bytes::Bytes;
 use foca::Codec;
@@ -107,9 +107,9 @@ fn decoders_do_not_panic_on_random_or_mismatched_input() {
     outcome.unwrap();
 }
 
-/// Runs `decode` on many mutations of a sample, and asserts that a minimum share of them is
-/// accepted. Accepted inputs show that the mutations pass any checksum and reach the code that uses
-/// the decoded value.
+/// Runs `decode` on many mutations of `sample`, and asserts that it accepts a minimum fraction of
+/// them. This confirms that mutated inputs get past checksum validation and reach the code that
+/// uses the decoded value.
 fn fuzz_decoder(name: &str, sample: &[u8], decode: impl Fn(&[u8]) -> bool) {
     assert!(decode(sample), "{name} is rejected");
     let accepted = Cell::new(0);
@@ -130,8 +130,8 @@ fn make_test_runner(cases: u32) -> TestRunner {
     TestRunner::new_with_rng(config, TestRunner::deterministic().new_rng())
 }
 
-/// Generates variants of a sample with one to three random edits. An edit changes a byte,
-/// overwrites a run with extreme values, truncates the sample or repeats its tail.
+/// Generates variants of `sample` with one to three random edits each. An edit changes one byte,
+/// overwrites a byte range with extreme values, truncates the sample or repeats its tail.
 fn arbitrary_mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     let edit = (0..12_u8, any::<prop::sample::Index>(), any::<u8>());
     prop::collection::vec(edit, 1..4).prop_map(move |edits| {
@@ -167,7 +167,7 @@ fn load_samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
     samples
 }
 
-/// The key that all samples were written for.
+/// The key that was used to encode all sample files.
 static KEY: LazyLock<Key> =
     LazyLock::new(|| Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap());
 
@@ -213,8 +213,8 @@ fn decodes_as_outline(bytes: &[u8], original: &Object) -> bool {
     true
 }
 
-/// Returns whether `bytes` decodes as a record or a value pointer, after the CRC in bytes 1 to 4
-/// has been recomputed.
+/// Recomputes the CRC in bytes 1 to 4 of the input, and returns whether the result decodes as a
+/// record or a value pointer.
 fn decodes_as_record(bytes: &[u8]) -> bool {
     let (stored_key, mut bytes) = (record::build_stored_key(&KEY), bytes.to_vec());
     if let Some(covered) = bytes.get(5..) {
@@ -234,8 +234,9 @@ fn decodes_as_record(bytes: &[u8]) -> bool {
     !record::summarize(&stored_key, &bytes).is_corrupt
 }
 
-/// Returns whether `bytes` decodes as a causal context, after the seal in the last 16 bytes has
-/// been recomputed. A valid context is also used in a delete.
+/// Recomputes the integrity tag in the last 16 bytes of the input, and returns whether the result
+/// decodes as a causal context. If it does, the context is also passed to a delete operation to
+/// check for panics.
 fn decodes_as_context(bytes: &[u8]) -> bool {
     let mut bytes = bytes.to_vec();
     if let Some((body, seal)) = bytes.split_last_chunk_mut() {
@@ -267,8 +268,8 @@ fn decodes_as_layout(bytes: &[u8]) -> bool {
     true
 }
 
-/// Runs the decoders of the message types that have no sample file, to check that they do not
-/// panic.
+/// Passes `bytes` to the decoder of each message type that has no sample file, to check that none
+/// of the decoders panics.
 fn exercise_message_decoders(bytes: &[u8]) {
     let shared = Bytes::copy_from_slice(bytes);
     for bits in [0, 8, 20, u32::MAX] {

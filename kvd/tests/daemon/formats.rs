@@ -1,7 +1,10 @@
-//! Golden samples of every version of every persistent or wire format. The current code must decode
-//! each sample to its original value and encode that value to the same bytes. Never modify a
-//! sample: an incompatible change needs a new format version with its own sample. Two formats are
-//! private to the storage crate and have equivalent tests in its `wal/tests.rs` and `identity.rs`.
+//! Golden-file tests for every version of every on-disk and wire format. The current code must
+//! decode each sample to its original value, and re-encode that value to the same bytes.
+//!
+//! Never modify a sample. An incompatible change needs a new format version with its own sample.
+//!
+//! Two formats are private to the storage crate and are tested there, in `wal/tests.rs` and
+//! `identity.rs`.
 
 use bytes::Bytes;
 use kvd_coordinator::value;
@@ -44,8 +47,8 @@ fn sample_plain_value() -> Option<Value> {
     Some(Value::Plain("value".into()))
 }
 
-/// Builds a version vector that covers all writes by actor 5 up to 9 ms, and a single write by
-/// actor 6.
+/// Builds a version vector that covers all of actor 5's writes up to timestamp 9 ms, plus a single
+/// write by actor 6.
 fn sample_clock() -> Clock {
     let mut clock = Clock::from_dots([make_dot(6, 20)]);
     clock.advance(make_dot(5, 9));
@@ -65,9 +68,9 @@ fn object_v1_matches_golden_file() {
     );
 }
 
-/// Returns a value of 100 `a` bytes, compressed with `codec`. The LZ4 block was constructed
-/// manually, and the Zstandard frame was produced by version 1.5.4. Current compressors may produce
-/// different bytes, but these samples must still decompress.
+/// Returns a value that consists of 100 `a` bytes compressed with `codec`. The LZ4 block was
+/// constructed manually, and the Zstandard frame was produced by Zstandard 1.5.4. Newer compressors
+/// may produce different bytes, but kvd must still be able to decompress these samples.
 fn sample_compressed_value(codec: Codec) -> Option<Value> {
     let bytes: &[u8] = match codec {
         Codec::Lz4 => b"\x1fa\x01\x00\x4b\x50aaaaa",
@@ -111,8 +114,8 @@ fn object_v3_matches_golden_file() {
     );
 }
 
-/// Checks the encoding of a linearizable register whose history records one increment that was
-/// committed by a retry.
+/// Checks that a linearizable register encodes to the version 4 golden file. The register's history
+/// contains one increment, which was committed by a retry.
 #[test]
 fn object_v4_matches_golden_file() {
     let (attempt, increment) =
@@ -130,8 +133,8 @@ fn object_v4_matches_golden_file() {
     assert_eq!((retried.outcome, retried.effect), (added.outcome, change::Effect::None));
 }
 
-/// Checks the encoding of a linearizable register whose history identifies the increment that
-/// started its TTL.
+/// Checks that a linearizable register with a TTL encodes to its version 4 golden file. The
+/// register's history records which increment set the TTL.
 #[test]
 fn object_v4_with_ttl_origin_matches_golden_file() {
     let add = |current: &Register, time: u64| {
@@ -175,7 +178,8 @@ fn record_v1_matches_golden_file() {
     assert_eq!(record::decode(&stored_key, sample), Ok(object));
 }
 
-/// Checks the encoding of a partial copy; see `kvd/crates/core/src/repair/heal.rs`.
+/// Checks that a record marked as partial encodes to the version 2 golden file. A partial record
+/// results from writing to a corrupt record, and does not count toward read quorums.
 #[test]
 fn record_v2_matches_golden_file() {
     let stored_key = record::build_stored_key(&sample_key());
@@ -210,8 +214,8 @@ fn record_v3_matches_golden_file() {
     assert_eq!(record::summarize(&stored_key, &sample), record::summarize(&stored_key, &whole));
 }
 
-/// Builds a counter that exercises all counter metadata. The counter starts from a plain value, and
-/// is then incremented, touched, partly reset and marked for actor retirement.
+/// Builds a counter that uses every kind of counter metadata. The counter starts as a plain value.
+/// It is then incremented, given a new TTL, partially reset and marked for actor retirement.
 fn sample_counter() -> Object {
     let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), RecentIncrements::default());
     let number = Some(Value::Plain("-300".into()));
@@ -341,8 +345,8 @@ fn sample_layout() -> Layout {
     first.with_changes(&[logs], Vec::new(), None).unwrap()
 }
 
-/// Asserts that a layout sample that predates the zone spread setting decodes correctly and
-/// re-encodes to the same bytes.
+/// Asserts that a layout sample in the old format decodes correctly and re-encodes to the same
+/// bytes. The old format has no zone spread setting.
 fn assert_old_layout_round_trips(name: &str, depth: u64, keyspaces: &[&str]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
     let sample = std::fs::read(path).unwrap();

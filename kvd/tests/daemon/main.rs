@@ -1,4 +1,4 @@
-//! Tests of the daemon that need no cluster: its command line and its stored formats.
+//! Tests of the daemon's command line and storage formats. These tests do not need a cluster.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cli;

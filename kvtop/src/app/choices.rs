@@ -16,7 +16,7 @@ pub struct Choice {
     pub next: NextStep,
 }
 
-/// The step that follows when a menu entry is chosen.
+/// The next step of the admin dialog after the user chooses a menu entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NextStep {
     Perform(AdminAction),

@@ -5,7 +5,7 @@ use super::{App, Effect, Screen};
 use crate::state::Millis;
 use proto::shell::quoted;
 
-/// How long a notice stays on screen.
+/// The time for which a notice is displayed in the footer, in milliseconds.
 const NOTICE_DURATION: Millis = 8_000;
 
 impl App {

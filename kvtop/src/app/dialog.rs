@@ -11,7 +11,7 @@ use proto::v1::Plan;
 /// The state of an open admin dialog.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Dialog {
-    /// A description of the selected item, used as the title.
+    /// The dialog's title, which describes the item being acted on.
     pub subject: String,
     pub step: DialogStep,
     /// Scroll offset, in lines.
@@ -54,13 +54,13 @@ pub struct Confirmation {
     pub action: AdminAction,
     /// The plan computed by the cluster, or `None` if the action needs no plan.
     pub plan: Option<Box<Plan>>,
-    /// Whether the user already confirmed an earlier plan that turned out to be stale, so that this
-    /// plan is its replacement.
+    /// Whether this plan replaces an earlier plan that the user confirmed but that turned out to be
+    /// stale.
     pub replanned: bool,
     /// The text that the user must type to confirm. Empty if no typing is required.
     pub required_text: String,
     pub typed: String,
-    /// Whether the Apply button has the focus. If false, the Cancel button has it.
+    /// Whether the Apply button has focus. If `false`, the Cancel button has focus.
     pub apply_focused: bool,
 }
 
@@ -124,7 +124,8 @@ impl App {
         }
     }
 
-    /// Handles a key press in the dialog. Drops `dialog` if the key closes it.
+    /// Handles a key press in the admin dialog. The dialog stays open unless the key closes it, in
+    /// which case `dialog` is dropped.
     pub(super) fn handle_dialog_key(&mut self, mut dialog: Dialog, action: Action) -> Effect {
         let page = super::PAGE_ROWS;
         match action {
@@ -235,8 +236,8 @@ impl App {
         effect
     }
 
-    /// Advances the dialog after an action has been chosen. Returns a planning request if the
-    /// action needs a plan, and otherwise moves directly to the confirmation step.
+    /// Advances the dialog after the user has chosen an action. If the action needs a plan, returns
+    /// the planning request to send. Otherwise, moves directly to the confirmation step.
     fn plan_or_confirm(&self, dialog: &mut Dialog, action: AdminAction) -> Option<AdminRequest> {
         if let AdminAction::Change(change) = &action {
             let request = AdminRequest::Plan(change.clone());
@@ -247,9 +248,9 @@ impl App {
         None
     }
 
-    /// Builds the confirmation step, with the focus on the Cancel button. For a protected profile,
-    /// the user must type the profile name. If the plan would cause data loss, the user must type
-    /// the name of the affected node or keyspace.
+    /// Builds the confirmation step, with the Cancel button focused. If the connection profile is
+    /// protected, the user must type the profile name to confirm. If the plan would cause data
+    /// loss, the user must type the name of the affected node or keyspace.
     fn build_confirmation_step(
         &self,
         action: AdminAction,

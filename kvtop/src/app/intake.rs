@@ -1,4 +1,4 @@
-//! Applies feed events to the dashboard state.
+//! Updates the dashboard state from incoming cluster samples and connection events.
 
 use super::{App, ConnectAttempt, ConnectionState};
 use crate::event::FeedEvent;

@@ -30,7 +30,8 @@ impl App {
         self.reset_order();
     }
 
-    /// Sorts by the next column. After the last column, restores the view's default order.
+    /// Switches the node table to the next sort column. After the last column, restores the view's
+    /// default order.
     pub(super) fn sort_by_next_column(&mut self) {
         let next = match self.sort {
             None => Some(SortColumn::ALL[0]),
@@ -90,9 +91,9 @@ impl App {
         }
     }
 
-    /// Returns the nodes sorted by the column that the user chose. If no column is chosen,
-    /// unhealthy, lagging or unbalanced nodes come first, depending on the view. Ties are broken by
-    /// name.
+    /// Returns the nodes sorted by the user's chosen column, with ties broken by name. If no column
+    /// is chosen, the view's default order applies, which lists unhealthy, lagging or unbalanced
+    /// nodes first.
     fn sorted_nodes<'a>(&self, cluster: &'a Cluster) -> Vec<&'a Node> {
         let now = cluster.view.observed_at_ms;
         let order_of = if self.screen == Screen::Node { self.previous_screen } else { self.screen };

@@ -43,8 +43,8 @@ impl App {
         self.select_node(Some(uid));
     }
 
-    /// Returns the number of source and destination node pairs in the running operation. The moves
-    /// view has one row per pair.
+    /// Returns the number of (source node, destination node) pairs that transfer data in the
+    /// running operation. The Moves view shows one row per pair.
     fn transfer_pair_count(&self) -> usize {
         let moves = self.cluster().and_then(|cluster| cluster.operations(self.displayed_time()));
         moves.and_then(|moves| moves.in_progress().next()).map_or(0, |op| op.pairs.len())
@@ -68,7 +68,7 @@ impl App {
         self.keyspace_names().get(self.selected_keyspace_row()).copied()
     }
 
-    /// Opens the node detail view and remembers the screen to return to.
+    /// Opens the node detail view and saves the current screen so that the user can return to it.
     pub(super) fn open_node_details(&mut self) {
         let elsewhere = [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log];
         if self.help.is_some() || elsewhere.contains(&self.screen) {

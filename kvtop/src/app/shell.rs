@@ -47,8 +47,8 @@ pub struct CommandOutput {
     run_command_line: u64,
 }
 
-/// The vertical scroll position of the output pane. It is measured from the top or from the bottom
-/// of the output, depending on which of the two the user last jumped to.
+/// The vertical scroll position of the output pane. The position is anchored to either the top or
+/// the bottom of the output, whichever the user jumped to last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScrollPosition {
     /// An offset from the top: the number of lines above the visible area.
@@ -73,8 +73,8 @@ impl ScrollPosition {
         }
     }
 
-    /// Returns the index of the first visible line, for an output of `lines` lines in a pane that
-    /// is `height` lines high.
+    /// Returns the index of the first visible line. `lines` is the total number of output lines,
+    /// and `height` is the height of the pane.
     pub fn first_visible_line(self, lines: usize, height: usize) -> usize {
         match self {
             Self::Top(above) => above.min(lines.saturating_sub(1)),
@@ -119,8 +119,9 @@ impl App {
         Effect::None
     }
 
-    /// Completes the last word at the prompt to the longest common prefix of `candidates`. Does
-    /// nothing if the prompt no longer contains `words`.
+    /// Extends the last word at the prompt to the longest common prefix of `candidates`. `words` is
+    /// the input for which completions were requested. Does nothing if the input has changed since
+    /// then.
     pub(super) fn apply_completions(&mut self, words: &[String], candidates: Vec<String>) {
         let shell = &mut self.shell;
         let Some(line) = shell.line.as_mut() else { return };
@@ -187,7 +188,8 @@ impl App {
         effect
     }
 
-    /// Handles a key press in the output pane. Drops `output` if the key closes the pane.
+    /// Handles a key press in the output pane. The pane stays open unless the key closes it, in
+    /// which case `output` is dropped.
     pub(super) fn handle_output_key(
         &mut self,
         mut output: CommandOutput,
@@ -225,7 +227,8 @@ impl App {
         Effect::None
     }
 
-    /// Appends output lines from the command with ID `run`.
+    /// Appends `lines` to the output pane. `run` identifies the kvctl invocation that produced
+    /// them.
     pub(super) fn append_output(&mut self, run: u64, lines: Vec<String>) {
         if let Some(output) =
             self.shell.output.as_mut().filter(|output| output.run_command_line == run)
@@ -239,7 +242,7 @@ impl App {
         }
     }
 
-    /// Records the exit status of the command with ID `run`.
+    /// Records the exit status of the kvctl invocation identified by `run`.
     pub(super) fn record_exit(&mut self, run: u64, status: String) {
         if let Some(output) =
             self.shell.output.as_mut().filter(|output| output.run_command_line == run)

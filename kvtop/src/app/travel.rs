@@ -11,13 +11,13 @@ const STEP: Millis = 10_000;
 const RANGE_MIN: Millis = 5_000;
 
 impl App {
-    /// Returns the duration that charts cover. It is always at least 30 sampling intervals.
+    /// Returns the time span that charts cover. The span is at least 30 sampling intervals.
     pub fn chart_span(&self) -> Millis {
         SPANS[self.span].max(self.interval * 30)
     }
 
-    /// Returns the time window that charts display. This is the zoomed range if there is one, and
-    /// otherwise the selected span, ending at `end`.
+    /// Returns the time window that charts display. If the charts are zoomed in, this is the zoomed
+    /// range. Otherwise, it is the selected chart span, ending at `end`.
     pub fn chart_window(&self, end: Millis) -> Window {
         match self.range {
             Some((from, to)) => Window { end: to, span: to - from },
@@ -30,8 +30,8 @@ impl App {
         self.range
     }
 
-    /// Returns the time range to highlight in charts. This is the range selected by the mouse drag
-    /// in progress, or the time of the displayed sample if there is no drag.
+    /// Returns the time range to highlight in charts. During a mouse drag, this is the range being
+    /// selected. Otherwise, it covers only the timestamp of the displayed sample.
     pub fn highlighted_range(&self, cluster: &Cluster) -> (Millis, Millis) {
         let moment = cluster.received_at;
         self.dragged.map_or((moment, moment), |(a, b)| (a.min(b), a.max(b)))
@@ -44,14 +44,14 @@ impl App {
         }
     }
 
-    /// Handles a click on a timestamp by showing the cluster as of that time. In every view but the
-    /// log, the click also starts a drag selection.
+    /// Handles a click on a timestamp by showing the cluster state at that time. Except in the log
+    /// view, the click also starts a drag selection.
     pub(super) fn handle_time_click(&mut self, moment: Millis) {
         self.jump_to(moment);
         self.dragged = (self.screen != Screen::Log).then_some((moment, moment));
     }
 
-    /// Extends the range selection to `moment`.
+    /// Extends the time range being selected with the mouse to the timestamp `moment`.
     pub(super) fn drag_to(&mut self, moment: Millis) {
         if let Some((_, to)) = &mut self.dragged {
             *to = moment;
@@ -82,7 +82,8 @@ impl App {
         self.jump_to(self.displayed_sample_time().saturating_sub(STEP));
     }
 
-    /// Steps forward in time, and resumes live updates on reaching the present.
+    /// Moves the display one step forward in history. Resumes live updates if the step reaches the
+    /// present.
     pub(super) fn step_forward(&mut self) {
         let timestamp = self.displayed_sample_time() + STEP;
         let last = self.live.as_ref().map_or(0, |cluster| cluster.received_at);

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-/// Timeout for admin requests. It is generous because planning is slow in large clusters, and
-/// because the nodes must agree on a change before the response is sent.
+/// Timeout for admin requests. The timeout is long because planning is slow in large clusters, and
+/// because the nodes must agree on a change before the server responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum length of the operator name, in bytes. This matches the limit that the cluster enforces.
@@ -130,8 +130,8 @@ async fn call_with_timeout<R: Rpc>(client: &Client, request: R) -> Result<R::Rep
     }
 }
 
-/// Converts a gRPC error status into a failure response. `state` describes the resulting state of
-/// the cluster, and is used only if the error carries no such description.
+/// Converts a gRPC error status into a failure response. `state` is a fallback description of the
+/// cluster's state after the failure, used if the error does not include one.
 fn build_failure_response(status: &Status, state: Option<&str>) -> AdminResponse {
     let Some(error) = detail(status) else {
         let message = match status.code() {

@@ -15,12 +15,13 @@ use tokio::time::{sleep, timeout};
 /// Delay between the end of one polling round and the start of the next.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout for a single request. It allows for the connected node having to query all its peers,
-/// one of which may be unresponsive.
+/// Timeout for a single request. The timeout must be long enough for the connected node to query
+/// all of its peers, even if one is unresponsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Polls the connected node for the requested details until the dashboard closes the channel. If a
-/// request fails, the dashboard keeps showing the previous response until that response expires.
+/// Polls the connected node for the additional data that the current view needs. Runs until the
+/// dashboard closes the channel. If a request fails, the dashboard keeps showing the previous
+/// response until it expires.
 pub(super) async fn poll_details(
     client: Client,
     mut details: watch::Receiver<DetailQuery>,

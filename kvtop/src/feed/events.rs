@@ -7,25 +7,26 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Code;
 
-/// Timeout for a single request. It allows for the connected node having to query all its peers,
-/// one of which may be unresponsive.
+/// Timeout for a single request. The timeout must be long enough for the connected node to query
+/// all of its peers, even if one is unresponsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum expected clock skew between nodes. The time ranges of successive requests overlap by
 /// this amount, so that events from a node with a slow clock are not missed.
 const CLOCK_SKEW_MS: u64 = 60_000;
 
-/// The timestamp from which the first request fetches events, in Unix milliseconds.
+/// The start of the time range for the first event log request, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StartTime(pub(super) u64);
 
-/// Tracks which events have already been fetched through the connected node.
+/// An incremental poller for the cluster's event logs. It tracks which events have already been
+/// fetched.
 #[derive(Debug)]
 pub(super) struct EventPoller {
     first: u64,
-    /// A high-water mark for each node: all of the node's events before this timestamp have been
-    /// fetched. It is the timestamp of the newest event in the cluster as of the node's last
-    /// response.
+    /// The fetch watermark of each node. All of a node's events that are older than its watermark
+    /// have been fetched. Whenever a node responds, its watermark advances to the timestamp of the
+    /// newest event in the cluster.
     fetched_until: BTreeMap<String, u64>,
     latest: u64,
     /// Whether the connected node runs a kvd version that does not support the events RPC.

@@ -1,4 +1,4 @@
-//! Replays a recording in place of the network feed.
+//! Replays a recorded session instead of fetching data from a live cluster.
 
 use super::FeedHandle;
 use crate::event::Event;
@@ -21,7 +21,7 @@ pub struct ReplayClock {
 }
 
 impl ReplayClock {
-    /// Returns the recording time that corresponds to `at`.
+    /// Converts the wall-clock instant `at` to the corresponding timestamp in the recording.
     pub fn now(&self, at: Instant) -> Millis {
         let passed = at.saturating_duration_since(self.started_at).mul_f64(self.speed);
         self.first.saturating_add(passed.as_millis() as Millis)

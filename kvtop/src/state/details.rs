@@ -1,14 +1,16 @@
-//! Data that is not part of the periodic cluster samples and is fetched only while a view needs it,
-//! such as partition status, anti-entropy status, the layout and operations.
+//! On-demand cluster data, such as partition status, anti-entropy status, the layout and
+//! operations. This data is not part of the periodic cluster samples, and is fetched only while a
+//! view needs it.
 
 use super::{Cluster, Lag, Millis, Operations, QuorumOptions, Ring};
 use proto::v1::{NodeSafety, PairView, PartitionView, PartitionsReply, RepairReply, SafetyReply};
 use std::collections::BTreeMap;
 
-/// Responses older than this are considered stale and are not shown.
+/// The age, in milliseconds, after which a cached response is considered stale and is no longer
+/// shown.
 const AGE_MAX: Millis = 10_000;
 
-/// The set of extra data to poll for a view, in addition to the periodic cluster samples.
+/// A selection of the additional data to poll for a view, beyond the periodic cluster samples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DetailQuery {
     pub partitions: bool,
@@ -22,13 +24,13 @@ pub struct DetailQuery {
 }
 
 impl DetailQuery {
-    /// Returns whether any detail is requested.
+    /// Returns whether the query requests any additional data.
     pub fn is_any_requested(&self) -> bool {
         *self != Self::default()
     }
 }
 
-/// The latest response to each detail query, with the time at which it was received.
+/// The latest response for each kind of on-demand data, with the time at which it was received.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Details {
     /// The partitions, with the worst replica lag of each.
@@ -67,7 +69,8 @@ impl Cluster {
         response_if_fresh(self.details.safety.as_ref(), now)?.get(name)
     }
 
-    /// Returns whether an up-to-date report of which nodes can be stopped safely is available.
+    /// Returns whether kvtop has an up-to-date stop-safety report, which lists the nodes that can
+    /// be stopped safely.
     pub fn has_stop_safety(&self, now: Millis) -> bool {
         response_if_fresh(self.details.safety.as_ref(), now).is_some()
     }
@@ -93,15 +96,15 @@ pub(super) fn response_if_fresh<T>(response: Option<&(T, Millis)>, now: Millis) 
     response.filter(|(_, at)| now.saturating_sub(*at) <= AGE_MAX).map(|(response, _)| response)
 }
 
-/// Returns the worst lag among a partition's replicas, and the name of that replica's node.
+/// Finds the partition's most lagging replica. Returns its lag and the name of its node.
 pub fn find_worst_replica_lag(partition: &PartitionView, now: Millis) -> Option<(Lag, &str)> {
     let lags = partition.replicas.iter().map(|it| (Lag::from_replica(it), it.node.as_str()));
     lags.max_by_key(|(lag, _)| lag.rank(now))
 }
 
-/// Counts the partitions that `node` replicates, grouped by how many live replicas they have on
-/// other nodes. Element `i` of the result is the number of partitions with `i` other live replicas.
-/// The length of the result equals the replication factor.
+/// Computes a histogram of how many live replicas each of `node`'s partitions would have without
+/// `node`. Element `i` is the number of partitions with `i` live replicas on other nodes. The
+/// length of the result equals the replication factor.
 pub fn count_by_other_live_replicas(reply: &PartitionsReply, node: &str) -> Vec<usize> {
     let mut count = vec![0; (reply.n as usize).clamp(1, 255)];
     for partition in &reply.partitions {
@@ -116,8 +119,8 @@ pub fn count_by_other_live_replicas(reply: &PartitionsReply, node: &str) -> Vec<
     count
 }
 
-/// Returns the partitions that would have fewer than `quorum` live replicas if `node` stopped, in
-/// ring order.
+/// Returns, in ring order, the partitions that would drop below quorum if `node` stopped. `quorum`
+/// is the required number of live replicas.
 pub fn partitions_below_quorum_if_stopped(
     reply: &PartitionsReply,
     node: &str,
@@ -136,14 +139,14 @@ pub fn partitions_below_quorum_if_stopped(
 pub struct RepairSummary {
     /// The node pairs that are currently running an anti-entropy round. Each pair is listed once.
     pub running: Vec<(String, String)>,
-    /// Number of keys repaired in the most recent round, summed over all node pairs. The `repaired`
-    /// field is the total for all rounds.
+    /// Number of keys repaired in each node pair's most recent anti-entropy round, summed over all
+    /// pairs.
     pub repaired_last: u64,
     pub repaired: u64,
     /// Number of completed anti-entropy rounds, summed over all node pairs.
     pub completed: u64,
-    /// The first failure in the reply, as the name of the unreachable node or failed node pair and
-    /// the error message.
+    /// The first anti-entropy failure, if any. The first element names the unreachable node or the
+    /// failed node pair, and the second is the error message.
     pub failed: Option<(String, String)>,
 }
 

@@ -26,9 +26,9 @@ pub struct Filter {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Term {
-    /// Matches if the text contains this substring (`zone:a`, `n7`).
+    /// Matches items whose text contains the given substring. Examples: `zone:a`, `n7`.
     Contains(String),
-    /// Matches if the text does not contain this substring (`state!=up`, `!n7`).
+    /// Matches items whose text does not contain the given substring. Examples: `state!=up`, `!n7`.
     Excludes(String),
     Above(String, f64),
     Below(String, f64),

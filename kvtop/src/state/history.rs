@@ -5,7 +5,7 @@ use super::timeline::{MeasuredInterval, Slices, Timeline};
 use super::{Load, Millis, Rates};
 use proto::histogram::{BUCKETS, quantile};
 
-/// How long samples are kept at full resolution.
+/// The retention period for full-resolution samples, in milliseconds.
 const FINE_SPAN: Millis = 5 * 60_000;
 
 /// Cluster-wide gauges. Each is either a sum over all nodes or the value of the worst node.
@@ -21,7 +21,8 @@ pub struct Gauges {
     pub transfer_progress: Option<f64>,
 }
 
-/// The metrics for the interval between two samples, or for several merged intervals.
+/// A data point in the metric history. It covers the interval between two consecutive samples, or
+/// several such intervals after downsampling.
 #[derive(Clone, Debug)]
 pub struct Point {
     from: Millis,
@@ -39,8 +40,9 @@ impl Point {
         Self { from, to, rates: None, gets: none(), puts: none(), gauges }
     }
 
-    /// Adds a node's load to this point. The latency histograms are added only if `is_new_report`
-    /// is true, because a repeated report has already been counted in the previous point.
+    /// Adds a node's request load to this data point. Latency histograms are added only if
+    /// `is_new_report` is `true`, because the histograms of a repeated report were already counted
+    /// in the previous data point.
     pub(super) fn add_load(&mut self, load: &Load, is_new_report: bool) {
         self.rates = Some(self.rates.unwrap_or_default() + load.rates);
         if is_new_report {
@@ -86,8 +88,8 @@ impl MeasuredInterval for Point {
     }
 }
 
-/// The cluster-wide metric history, as a chronological sequence of points. A period that no point
-/// covers is a gap with no data.
+/// The history of cluster-wide metrics, as a chronological sequence of data points. The sequence
+/// has gaps for periods without data.
 #[derive(Clone, Debug)]
 pub struct History(Timeline<Point>);
 
@@ -102,7 +104,7 @@ impl History {
         self.0.push(point);
     }
 
-    /// Returns the number of points that contain request rates.
+    /// Returns the number of data points that contain request rates.
     pub fn count_points_with_rates(&self) -> usize {
         self.0.iter().filter(|point| point.rates.is_some()).count()
     }
@@ -125,7 +127,7 @@ impl History {
         slices.time_ranges().map(worst).collect()
     }
 
-    /// Returns one latency series for each quantile in `q`. Each series has one value per time
+    /// Computes a latency time series for each quantile in `q`. Each series has one value per time
     /// slice, in microseconds.
     pub fn latencies<const N: usize>(
         &self,
@@ -140,8 +142,8 @@ impl History {
         q.map(one)
     }
 
-    /// Returns the latency histogram of each time slice, for puts if `puts` is true and for gets
-    /// otherwise.
+    /// Returns the latency histogram of each time slice. `puts` selects put latency if `true`, and
+    /// get latency if `false`.
     pub fn histograms(&self, slices: Slices, puts: bool) -> Vec<[u64; BUCKETS]> {
         let source: fn(&Point) -> &LatencyHistogram =
             if puts { |point| &point.puts } else { |point| &point.gets };

@@ -1,4 +1,5 @@
-//! Replica lag: how far a node is behind, its recent history, and whether it is catching up.
+//! Tracks each node's replication lag, including its recent history and whether the node is
+//! catching up.
 
 use super::{Millis, Node, Severity};
 use std::collections::VecDeque;
@@ -6,8 +7,8 @@ use std::collections::VecDeque;
 /// The warning and critical thresholds for replica lag.
 pub const LAG_THRESHOLDS: (Millis, Millis) = (10_000, 60_000);
 
-/// The time since a node was last verified in sync with a peer, after which the node is shown with
-/// a warning.
+/// The warning threshold, in milliseconds, for the time since anti-entropy last verified that a
+/// node is in sync with a peer.
 pub const CHECKED_WARN_AGE: Millis = 20 * 60_000;
 
 /// The time span of the lag history.
@@ -16,22 +17,23 @@ pub const LAG_SPAN: Millis = 15 * 60_000;
 /// The resolution of the lag history.
 const STEP: Millis = 10_000;
 
-/// Maximum number of steps in the history. The oldest step is dropped first.
+/// Maximum number of entries in the lag history. The oldest entry is dropped first.
 const STEPS_MAX: usize = (LAG_SPAN / STEP) as usize + 1;
 
-/// The window over which the backlog drain rate is computed. The window is short so that the rate
-/// reacts quickly when the backlog starts to grow or shrink. The last two samples are used even if
-/// they are further apart than this.
+/// The time window for computing the rate at which a node's backlog drains. The window is short so
+/// that the rate reacts quickly when the backlog starts to grow or shrink. The last two samples are
+/// always used, even if the interval between them exceeds the window.
 const DRAIN_SPAN: Millis = 4_000;
 
-/// The minimum time span needed to compute a drain rate. Nodes report only once per second, so a
-/// shorter span would give an unreliable rate.
+/// The minimum time that the samples must cover before a backlog drain rate is computed. Nodes
+/// report only once per second, so a shorter span would give an unreliable rate.
 const DRAIN_SPAN_MIN: Millis = 2_000;
 
-/// Samples older than this are not used for the drain rate.
+/// The maximum age, in milliseconds, of a sample that is used to compute the backlog drain rate.
 const DRAIN_GAP_MAX: Millis = 180_000;
 
-/// Maximum number of samples kept for the drain rate. The oldest sample is dropped first.
+/// Maximum number of samples kept for computing the backlog drain rate. The oldest sample is
+/// dropped first.
 const SAMPLES_MAX: usize = 64;
 
 /// A node's replica lag, measured by the oldest write that the node is known to be missing.
@@ -42,8 +44,9 @@ pub enum Lag {
     Unknown,
     /// The node is not missing any writes, and every node that could hold hints for it responded.
     InSync,
-    /// The oldest known missing write was made at `at_ms`, on the connected node's clock. If `more`
-    /// is true, the information is incomplete and older writes may be missing too.
+    /// The node is missing writes. `at_ms` is the timestamp of the oldest write known to be
+    /// missing, on the connected node's clock. If `more` is `true`, the information is incomplete
+    /// and older writes may also be missing.
     Since { at_ms: Millis, more: bool },
 }
 
@@ -86,8 +89,8 @@ impl Lag {
         }
     }
 
-    /// Returns a key for sorting by severity. A known lag ranks highest, and longer lags rank above
-    /// shorter ones. An unknown lag ranks next, and being in sync ranks lowest.
+    /// Returns a key for sorting by lag severity. Lagging nodes rank highest, ordered by the length
+    /// of their lag. Nodes with unknown lag rank next, and nodes that are in sync rank lowest.
     pub fn rank(self, now: Millis) -> (u8, Millis) {
         match self {
             Self::Since { .. } => (2, self.age(now).unwrap_or(0)),
@@ -103,14 +106,16 @@ pub struct LagHistory {
     /// One entry per [`STEP`] interval, holding the interval's start time and worst lag. The lag is
     /// `None` if it was unknown.
     steps: VecDeque<(Millis, Option<Millis>)>,
-    /// Recent samples for the drain rate, each a timestamp and a count of missing keys. The samples
-    /// are discarded when the set of responding nodes changes.
+    /// Recent samples for computing the backlog drain rate. Each sample is a timestamp and the
+    /// number of keys that the node is missing. All samples are discarded when the set of
+    /// responding nodes changes.
     samples: VecDeque<(Millis, u64)>,
     unresponsive: Vec<String>,
 }
 
 impl LagHistory {
-    /// Records the lag observed at `now` on the connected node's clock.
+    /// Records a lag observation. `now` is the time of the observation on the connected node's
+    /// clock.
     pub(super) fn record(&mut self, seen: Option<&proto::v1::Lag>, now: Millis) {
         let age = Lag::from_proto(seen).age(now);
         let step = now / STEP * STEP;
@@ -149,8 +154,8 @@ impl LagHistory {
             .then(|| (*after as f64 - *before as f64) / (passed as f64 / 1000.0))
     }
 
-    /// Divides the [`LAG_SPAN`] that ends at `end` into `columns` equal time slices and returns the
-    /// worst lag in each, oldest first. The value is `None` for a slice without data.
+    /// Returns the worst lag in each of `columns` equal time slices, oldest first. The slices cover
+    /// a period of length [`LAG_SPAN`] that ends at `end`. A slice without data yields `None`.
     pub fn worst_lag_per_slice(&self, end: Millis, columns: usize) -> Vec<Option<f64>> {
         let edge = |column: usize| {
             let back = LAG_SPAN * (columns - column) as u64 / columns.max(1) as u64;
@@ -172,7 +177,8 @@ impl Node {
     }
 
     /// Returns the time at which anti-entropy last verified that the node was in sync, if known.
-    /// Each peer has its own verification time, and this is the oldest of them.
+    /// The node is verified against each peer separately, so this returns the oldest of the
+    /// per-peer times.
     pub fn last_verified_at(&self) -> Option<Millis> {
         self.view.lag.as_ref().map(|lag| lag.checked_at_ms).filter(|at| *at > 0)
     }

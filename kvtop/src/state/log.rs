@@ -1,5 +1,6 @@
-//! The event log, including which nodes reported each event. Every sample contains the connected
-//! node's own events. The events of all nodes are fetched only for the log view.
+//! The cluster event log, which also tracks the nodes that reported each event. Every cluster
+//! sample includes the events of the connected node. Events from the other nodes are fetched only
+//! for the log view.
 
 use super::{Millis, Severity};
 use proto::natural;
@@ -10,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 /// limit, the oldest entry is dropped.
 const ENTRIES_MAX: usize = 1024;
 
-/// Identical events from different nodes within this window are merged. The window also allows for
-/// clock skew.
+/// The time window, in milliseconds, within which identical events from different nodes are merged
+/// into one entry. The window includes a margin for clock skew.
 const MERGE_WINDOW: Millis = 10_000;
 
 /// An event in the log.
@@ -59,8 +60,8 @@ pub struct LogCoverage {
 }
 
 impl Log {
-    /// Adds the log events contained in a cluster sample. `previous_node` is the name of the node
-    /// that sent the previous sample.
+    /// Adds the log events contained in a cluster sample. `before` is the name of the node that
+    /// sent the previous sample.
     pub(super) fn add_sample(&mut self, view: &ClusterView, before: &str) {
         self.add_node_events(&view.viewpoint, &view.events);
         if !before.is_empty() && before != view.viewpoint {
@@ -75,7 +76,7 @@ impl Log {
         }
     }
 
-    /// Adds the events reported by all nodes.
+    /// Adds the events from a cluster-wide event log response.
     pub fn add_reply(&mut self, reply: EventsReply) {
         let mut coverage = LogCoverage::default();
         for node in reply.nodes {
@@ -121,8 +122,8 @@ impl Log {
         }
     }
 
-    /// Inserts an entry in chronological order. If other nodes reported the same event within
-    /// [`MERGE_WINDOW`], the entry is merged into the existing one instead.
+    /// Inserts a log entry in chronological order. If another node reported the same event within
+    /// [`MERGE_WINDOW`], merges the new entry into that node's entry instead.
     fn insert_or_merge(&mut self, new: LogEntry) {
         let place = self.entries.partition_point(|entry| entry.at_ms <= new.at_ms);
         let near = |entry: &LogEntry| entry.at_ms.abs_diff(new.at_ms) <= MERGE_WINDOW;

@@ -1,12 +1,12 @@
-//! The progress of operations, the nodes that they affect, and their transfer rates.
+//! Tracks the progress, affected nodes and transfer rates of rebalancing operations.
 
 use super::{Cluster, Millis};
 use proto::op::is_over;
 use proto::v1::{MoveNode, MovePair, Op, OpsReply};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The window over which a transfer rate is computed. The last two responses are used even if they
-/// are further apart than this.
+/// The time window for computing a transfer rate, in milliseconds. The last two responses are
+/// always used, even if the interval between them exceeds the window.
 const RATE_SPAN: Millis = 10_000;
 
 /// Maximum number of node pairs whose transfer rate is tracked.
@@ -19,7 +19,8 @@ const SHARE_EPSILON: f64 = 1e-6;
 #[derive(Clone, Debug, Default)]
 pub struct Operations {
     pub make_ops_reply: OpsReply,
-    /// The nodes that gain or lose replicas in the newest running operation.
+    /// The nodes that gain or lose replicas in the most recently started operation that is still
+    /// running.
     nodes: BTreeMap<String, MoveNode>,
     progress: BTreeMap<(String, String), ProgressSamples>,
 }
@@ -82,7 +83,8 @@ fn record_progress(samples: &mut ProgressSamples, now: Millis, bytes: u64) {
     }
 }
 
-/// Returns whether all replicas between a pair of nodes have been transferred.
+/// Returns whether the source node of `pair` has finished transferring all replicas to the
+/// destination node.
 pub fn is_transfer_complete(pair: &MovePair) -> bool {
     pair.copies_done >= pair.copies_total
 }
@@ -99,7 +101,7 @@ pub fn is_affected_by_operation(node: &MoveNode) -> bool {
 }
 
 impl Cluster {
-    /// Stores the current and past operations.
+    /// Stores the list of running and finished cluster operations.
     pub fn set_ops(&mut self, reply: OpsReply, now: Millis) {
         let (mut moves, _) = self.details.moves.take().unwrap_or_default();
         moves.update(reply);
@@ -111,14 +113,14 @@ impl Cluster {
         super::details::response_if_fresh(self.details.moves.as_ref(), now)
     }
 
-    /// Returns a node's share of the data before, during and after the most recently started
-    /// operation that is still running.
+    /// Returns how the latest running operation changes the named node's share of the data. The
+    /// result includes the initial, current and final shares.
     pub fn share_change(&self, name: &str, now: Millis) -> Option<&MoveNode> {
         self.operations(now)?.nodes.get(name)
     }
 
-    /// Returns the former members that are still handing off data as part of the most recently
-    /// started operation.
+    /// Returns the nodes that have left the cluster but are still handing off data in the most
+    /// recently started operation.
     pub fn departing_nodes(&self, now: Millis) -> Vec<&MoveNode> {
         let members: BTreeSet<&str> = self.nodes.iter().map(|it| it.view.name.as_str()).collect();
         let named = self.operations(now).into_iter().flat_map(|moves| moves.nodes.values());

@@ -4,7 +4,7 @@
 use super::timeline::{MeasuredInterval, Timeline};
 use super::{Load, Millis, Node, Slices};
 
-/// How long samples are kept at full resolution.
+/// The retention period for full-resolution samples, in milliseconds.
 const FINE_SPAN: Millis = 2 * 60_000;
 
 /// A per-node metric.

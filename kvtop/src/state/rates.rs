@@ -1,12 +1,12 @@
-//! Request rates, computed from the difference between two reports of a node's counters.
+//! Computes request rates from the change in a node's counters between two statistics reports.
 
 use super::Millis;
 use proto::histogram::{BUCKETS, dense, quantile};
 use proto::v1::{Histogram, NodeStats};
 use std::ops::{Add, Mul};
 
-/// The minimum interval between two reports from which a rate is computed. Over a shorter interval,
-/// the counter difference would be mostly noise.
+/// The minimum interval between two statistics reports that is required to compute a rate. Over a
+/// shorter interval, the change in the counters would be mostly noise.
 const REPORT_GAP_MIN: Millis = 200;
 
 /// Request and event rates, per second.
@@ -81,7 +81,8 @@ impl Load {
     }
 }
 
-/// A node's last reported counters, used as the baseline for the next report.
+/// A node's most recently reported counters, which are the baseline for computing rates from its
+/// next report.
 #[derive(Clone, Debug)]
 pub(super) struct CounterTracker {
     base: NodeStats,
@@ -94,9 +95,11 @@ impl CounterTracker {
         Self { base: stats.clone(), base_at: at, load: None }
     }
 
-    /// Processes a statistics report taken at time `at`, and returns whether the load was
-    /// recomputed. If the node has restarted or more than `gap_max` has elapsed since the previous
-    /// report, the report only serves as the new baseline.
+    /// Updates the node's request rates from a statistics report taken at time `at`. Returns
+    /// whether the rates were recomputed.
+    ///
+    /// If the node has restarted, or if more than `gap_max` has elapsed since the previous report,
+    /// the new report is only stored as the baseline for the next one.
     pub(super) fn update(&mut self, stats: &NodeStats, at: Millis, gap_max: Millis) -> bool {
         let passed = at.saturating_sub(self.base_at);
         if has_restarted(&self.base, stats) || passed > gap_max {

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 /// considered corrupt.
 const BITS_MAX: u32 = 24;
 
-/// A cluster member, which the partition table refers to by slot number.
+/// A cluster member. The partition table refers to each member by its slot, which is its index in
+/// the member list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub uid: Uid,
@@ -73,7 +74,7 @@ impl Ring {
         1 << self.bits
     }
 
-    /// Returns the member slots of a partition's replicas, in preference order.
+    /// Returns the indexes of the members that replicate a partition, in preference list order.
     pub fn replica_slots(&self, partition: usize) -> &[usize] {
         &self.slots[partition * self.n..(partition + 1) * self.n]
     }
@@ -82,16 +83,15 @@ impl Ring {
         self.members.iter().position(|member| member.uid == uid)
     }
 
-    /// Returns, for each partition, the zero-based position of the member `slot` in the preference
-    /// list. The entry is `None` if the member does not replicate that partition.
+    /// Returns a member's zero-based position in the preference list of each partition. `slot` is
+    /// the member's index. An entry is `None` if the member does not replicate that partition.
     pub fn replica_positions(&self, slot: usize) -> Vec<Option<usize>> {
         let rows = self.slots.chunks(self.n);
         rows.map(|row| row.iter().position(|holder| *holder == slot)).collect()
     }
 
-    /// Returns the name of every other member that shares partitions with the member `slot`,
-    /// together with the number of shared partitions. The list is sorted by that number, highest
-    /// first.
+    /// Counts the partitions that the member at index `slot` shares with each other member. Returns
+    /// (member name, count) pairs in descending order of count, omitting members that share none.
     pub fn shared_partition_counts(&self, slot: usize) -> Vec<(&str, usize)> {
         let mut count = vec![0; self.members.len()];
         for row in self.slots.chunks(self.n).filter(|row| row.contains(&slot)) {
@@ -127,12 +127,12 @@ impl Ring {
 }
 
 impl Cluster {
-    /// Stores the layout. An invalid layout is ignored, which causes it to be requested again.
+    /// Caches the cluster layout. An invalid layout is discarded, so kvtop requests it again.
     pub fn set_layout(&mut self, view: &LayoutView) {
         self.details.ring = Ring::from_layout(view).or(self.details.ring.take());
     }
 
-    /// Returns the last fetched ring, which may be outdated.
+    /// Returns the most recently fetched partition table, which may be outdated.
     pub fn ring(&self) -> Option<&Ring> {
         self.details.ring.as_ref()
     }

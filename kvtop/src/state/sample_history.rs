@@ -1,4 +1,4 @@
-//! The raw samples of the last 30 minutes, kept for navigating back in time.
+//! The last 30 minutes of raw cluster samples, which let the user view earlier cluster states.
 
 use super::{Cluster, HISTORY_SPAN, Millis};
 use prost::Message;
@@ -6,17 +6,18 @@ use proto::v1::{ClusterView, NodeView};
 use std::collections::VecDeque;
 use std::mem::take;
 
-/// How long samples are kept at full resolution. Older samples are downsampled to one per ten
-/// seconds.
+/// The retention period for full-resolution samples, in milliseconds. Older samples are downsampled
+/// to one every ten seconds.
 const FINE_SPAN: Millis = 5 * 60_000;
 const STEP: Millis = 10_000;
 
-/// Maximum total size of the stored samples, in bytes. At the limit the oldest sample is dropped,
-/// so the history of a 1,000-node cluster covers less time.
+/// Maximum total size of the stored samples, in bytes. The oldest samples are evicted to stay
+/// within this limit, so a very large cluster (such as 1,000 nodes) retains less than 30 minutes of
+/// history.
 const BYTES_MAX: usize = 32 << 20;
 
-/// The largest cluster size, in nodes, for which per-peer liveness states are stored. In larger
-/// clusters they would account for almost the entire size of a sample.
+/// The maximum number of nodes for which the history stores per-peer liveness states. In larger
+/// clusters, these states would make up almost all of each sample.
 const LIVENESS_NODES_MAX: usize = 100;
 
 /// The history of cluster samples, in chronological order. Samples are stored protobuf-encoded,
@@ -49,8 +50,9 @@ impl SampleHistory {
         }
     }
 
-    /// Drops the sample that has just aged out of the full-resolution window, if an earlier sample
-    /// exists in the same ten-second interval.
+    /// Downsamples the history to one sample every ten seconds outside the full-resolution window.
+    /// The sample that has just left the window is dropped if its ten-second interval already has
+    /// an earlier sample.
     fn downsample(&mut self, now: Millis) {
         let fine = self.samples.partition_point(|sample| sample.at + FINE_SPAN < now);
         if let [Some(before), Some(old)] = [2, 1].map(|back| fine.checked_sub(back))
@@ -64,15 +66,15 @@ impl SampleHistory {
         self.bytes -= self.samples.remove(index).map_or(0, |sample| sample.view.len());
     }
 
-    /// Returns the time of the last sample taken at or before `then`. If every sample is newer,
-    /// returns the time of the oldest one.
+    /// Returns the timestamp of the latest sample at or before the time `then`. If all samples are
+    /// newer, returns the timestamp of the oldest sample.
     pub fn sample_time_at(&self, then: Millis) -> Option<Millis> {
         let index = self.samples.partition_point(|sample| sample.at <= then);
         self.samples.get(index.saturating_sub(1)).map(|sample| sample.at)
     }
 
-    /// Reconstructs the cluster state as of `moment`. The metric histories, the log and the layout
-    /// are not stored in samples, so they are copied from the current state, `now`.
+    /// Reconstructs the cluster state at the time `moment`. `now` is the current cluster state. It
+    /// supplies the metric histories, event log and layout, which are not stored in samples.
     pub fn cluster_at(&self, moment: Millis, now: &Cluster) -> Option<Cluster> {
         let index = self.samples.partition_point(|sample| sample.at < moment);
         let view = |index: usize| {
@@ -116,8 +118,8 @@ fn encode_sample(view: &mut ClusterView) -> Vec<u8> {
 }
 
 impl Cluster {
-    /// Copies the metric histories, the log and the layout from the current state `now`, because
-    /// individual samples do not contain them.
+    /// Copies the metric histories, event log and layout from another cluster state, `now`.
+    /// Individual samples do not contain this data.
     fn copy_history_from(&mut self, now: &Self) {
         self.history.clone_from(&now.history);
         self.lags.clone_from(&now.lags);

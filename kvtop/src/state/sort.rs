@@ -66,8 +66,8 @@ impl SortColumn {
         Self::ALL.into_iter().find(|sort| sort.header() == header.trim())
     }
 
-    /// Compares two nodes by this column. Text is sorted in ascending order and numbers in
-    /// descending order, with unknown numbers last.
+    /// Compares two nodes by this column. Text columns sort in ascending order. Numeric columns
+    /// sort in descending order, with unknown values last.
     pub fn compare(self, a: &Node, b: &Node, now: Millis) -> Ordering {
         match self {
             Self::Name => Ordering::Equal, // The caller breaks ties by name.

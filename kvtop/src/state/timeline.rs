@@ -9,8 +9,8 @@ pub const HISTORY_SPAN: Millis = 30 * 60_000;
 /// The resolution of downsampled data.
 const STEP: Millis = 10_000;
 
-/// Maximum number of intervals kept at each resolution. It bounds memory use when samples arrive as
-/// often as four times per second. The oldest interval is evicted first.
+/// Maximum number of intervals kept at each resolution. This limit bounds memory use even at the
+/// fastest sampling rate of four per second. The oldest interval is evicted first.
 pub(super) const INTERVALS_MAX: usize = 1_300;
 
 /// A measurement that covers a time interval.
@@ -21,8 +21,8 @@ pub(super) trait MeasuredInterval {
     fn merge(&mut self, next: &Self);
 }
 
-/// A chronological sequence of measured intervals. A period that no interval covers is a gap with
-/// no data.
+/// A chronological sequence of measurement intervals. The sequence has gaps for periods without
+/// data.
 #[derive(Clone, Debug)]
 pub(super) struct Timeline<S> {
     fine_span: Millis,

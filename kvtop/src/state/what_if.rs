@@ -1,4 +1,5 @@
-//! The effects of alternative R, W and mode settings on a keyspace, given the current node states.
+//! What-if analysis of how different quorum settings (R, W and mode) would affect a keyspace, given
+//! the current node states.
 
 use super::{Cluster, Millis};
 use proto::v1::{Mode, QuorumMeaning};
@@ -12,9 +13,16 @@ pub struct QuorumOptions {
     pub all: Vec<QuorumMeaning>,
 }
 
-/// Returns the alternative (R, W, mode) settings to compare with the current setting. The
-/// candidates are majority quorums, R=1 with W=N, R=N with W=1, R=W=1, and the current R and W with
-/// strict and sloppy mode swapped. Duplicates and the current setting are omitted.
+/// Returns the alternative (R, W, mode) quorum settings to compare with the current setting. The
+/// candidates are:
+///
+/// - majority quorums
+/// - R=1, W=N
+/// - R=N, W=1
+/// - R=1, W=1
+/// - the current R and W with the opposite mode (strict or sloppy)
+///
+/// Duplicates and the current setting are omitted.
 pub fn alternative_quorum_settings(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
     let (n, majority) = (now.n.max(1), now.n / 2 + 1);
     let other = if now.mode() == Mode::Strict { Mode::Sloppy } else { Mode::Strict };

@@ -36,7 +36,7 @@ impl<'a> Canvas<'a> {
         }
     }
 
-    /// Returns the clickable node regions that lie within `area`.
+    /// Returns the clickable regions within `area` that select a node, each with the node's UID.
     pub(super) fn node_regions_in(&self, area: Rect) -> Vec<(Rect, Uid)> {
         let here = self.click_map.0.iter().filter(|(spot, _)| area.union(*spot) == area);
         here.filter_map(|(spot, target)| match target {

@@ -1,4 +1,4 @@
-//! Renders the application state without modifying it.
+//! Dashboard rendering. The code in this module reads the application state but never modifies it.
 
 mod canvas;
 pub mod number;

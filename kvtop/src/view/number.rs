@@ -9,7 +9,7 @@ pub use proto::format::{clock, count, latency, rate, size_compact as bytes};
 /// The placeholder for an unknown value. Unknown values are never shown as 0.
 pub const UNKNOWN: &str = "?";
 
-/// Formats a rate per second, or `?` if it is unknown.
+/// Formats a per-second rate. Returns `?` if the rate is unknown.
 pub fn format_rate_per_s(per_second: Option<f64>) -> String {
     per_second.map_or_else(|| UNKNOWN.into(), |r| format!("{}/s", rate(r)))
 }

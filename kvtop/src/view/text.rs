@@ -27,8 +27,8 @@ pub(super) fn width(text: &str) -> usize {
     text.width()
 }
 
-/// Truncates `text` to `max_width` columns, and ends it with `…` if it was truncated. Do not use
-/// this function for numbers.
+/// Truncates `text` to `max_width` columns, ending it with `…` if anything was removed. Do not use
+/// this function for numbers, because a truncated number would be misleading.
 pub(super) fn truncate_to_width(text: &str, max_width: usize) -> String {
     if width(text) <= max_width {
         return text.to_owned();

@@ -8,9 +8,10 @@ use ratatui_core::style::{Color, Modifier, Style};
 /// The color capability of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Palette {
-    /// No color: cells are given neither a foreground nor a background color. Colors cannot simply
-    /// be filtered out at output time, because under `NO_COLOR` crossterm replaces them with a full
-    /// reset that also clears text attributes.
+    /// Monochrome output, in which cells have no foreground or background color.
+    ///
+    /// A separate palette is needed because crossterm cannot be relied on to strip colors. Under
+    /// `NO_COLOR`, it replaces each color with a full reset, which also clears text attributes.
     Mono,
     Ansi16,
     Indexed,
@@ -72,8 +73,8 @@ impl Theme {
         )
     }
 
-    /// Returns the style of a chart, dimmed unless `bright` is set. Warning and critical charts use
-    /// the color of their severity.
+    /// Returns the style for drawing a chart. The style is dimmed unless `bright` is set. If
+    /// `level` is warning or critical, the chart uses that severity's color.
     pub fn chart_style(&self, level: Severity, bright: bool) -> Style {
         let style =
             if level > Severity::Unknown { self.severity_style(level) } else { self.note_style() };

@@ -1,4 +1,4 @@
-//! Tests of the kvtop binary, run from scripts and in a terminal.
+//! End-to-end tests of the kvtop binary, in both non-interactive and terminal mode.
 
 use crate::fixture::Scene;
 use crate::fixture::server::{FakeNode, cluster};

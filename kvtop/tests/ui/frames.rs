@@ -22,8 +22,8 @@ fn make_overview_apps() -> Vec<(&'static str, App)> {
     ]
 }
 
-/// Named dashboards for every view other than the overview. They are built once and shared, because
-/// several tests render them.
+/// Named dashboard fixtures that cover every view except the overview. They are built once and
+/// shared by several tests.
 static VIEWS: LazyLock<Vec<(String, App)>> = LazyLock::new(make_view_apps);
 
 fn make_view_apps() -> Vec<(String, App)> {
@@ -56,8 +56,8 @@ fn make_view_apps() -> Vec<(String, App)> {
     views
 }
 
-/// Builds named dashboards that show the ring and moves views, for clusters that are rebalancing,
-/// idle or not yet connected.
+/// Builds named dashboard fixtures for the Ring and Moves views. The fixtures cover a rebalancing
+/// cluster, an idle cluster and a dashboard that has not connected yet.
 fn make_ring_and_moves_apps() -> Vec<(String, App)> {
     let scenes = [
         ("healthy-3", app_with_details(&Scene::new(3, &[]), 75)),

@@ -36,7 +36,7 @@ enum FuzzStep {
     Lost,
     Trying(usize),
     Failed,
-    /// A response to the latest admin request, together with command output.
+    /// Delivers a response to the latest admin request, as well as some kvctl output.
     AdminResponse(u8),
 }
 
@@ -65,9 +65,9 @@ fn arbitrary_step() -> impl Strategy<Value = FuzzStep> {
     ]
 }
 
-/// Corrupts a cluster view with missing fields, unusual names and out-of-range numbers, because
-/// kvtop must tolerate any response from a node. Each bit of `corruption_mask` enables a different
-/// corruption.
+/// Corrupts a cluster view with missing fields, unusual names and out-of-range numbers, to test
+/// that kvtop tolerates any response from a node. Each bit of `corruption_mask` enables a different
+/// kind of corruption.
 fn corrupt_cluster_view(
     mut view: proto::v1::ClusterView,
     corruption_mask: u8,

@@ -8,7 +8,8 @@ use kvtop::keymap::Action;
 use kvtop::record::{Recorder, RecordingReader};
 use kvtop::view::theme::Theme;
 
-/// Generates feed events that cover `seconds` seconds. One node fails in the last second.
+/// Generates the feed events of a session that lasts `seconds` seconds. One node fails during the
+/// last second.
 fn make_feed_events(seconds: u64) -> Vec<(u64, FeedEvent)> {
     let sample = |second: u64| {
         let down: &[usize] = if second + 1 == seconds { &[7] } else { &[] };

@@ -1,4 +1,4 @@
-//! The bucket layout of a latency histogram. Each power of two is divided into four buckets.
+//! The bucket layout of a latency histogram. Each power-of-two range is divided into four buckets.
 
 /// Number of buckets. The last bucket holds all latencies of about 67 s or more.
 pub const BUCKETS: usize = 104;

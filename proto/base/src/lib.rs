@@ -1,6 +1,7 @@
 //! The parts of the kvd API that do not depend on gRPC. The `proto` crate re-exports them.
 //!
-//! They are a separate crate so that the daemon's core and storage engine compile without tonic.
+//! Keeping them in a separate crate lets the daemon's core and storage engine compile without
+//! tonic.
 
 pub mod buckets;
 pub mod context;
@@ -19,7 +20,7 @@ pub const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
 
 /// The maximum size of a message between nodes, in bytes.
 ///
-/// The largest valid object fits within this limit. Client writes cannot grow a replica's copy of a
-/// key beyond 32 MiB (uncompressed), and a merge combines at most seven copies, because the
-/// replication factor is at most 7.
+/// The limit is large enough for any valid object. Client writes cannot grow an object beyond 32
+/// MiB (uncompressed) on a single replica. A merged object combines at most seven such objects,
+/// because the maximum replication factor is 7.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;

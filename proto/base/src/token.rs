@@ -17,7 +17,7 @@ impl Token {
     }
 
     /// Returns the partition that contains this token in a ring of 2^`bits` partitions. The
-    /// partition number is the top `bits` bits of the token.
+    /// partition number is taken from the token's most significant bits.
     pub fn partition(self, bits: u32) -> u32 {
         assert!((1..=20).contains(&bits), "a ring must have between 2 and 2^20 partitions");
         (self.0 >> (128 - bits)) as u32

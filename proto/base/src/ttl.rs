@@ -2,8 +2,7 @@
 
 use crate::duration;
 
-/// The maximum TTL in milliseconds, which is 100 years. Values that must live longer should have no
-/// expiry.
+/// The maximum TTL in milliseconds (100 years). To keep a value longer, store it without a TTL.
 pub const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 
 /// A description of the accepted TTL syntax, for use in error messages.

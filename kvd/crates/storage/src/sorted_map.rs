@@ -1,7 +1,8 @@
-//! The in-memory sorted map behind a memtable.
+//! The in-memory sorted map that backs a memtable.
 //!
-//! The map stores the first 16 bytes of each key inline. They are usually the token, so most comparisons
-//! finish without following a pointer. A bitmap rejects most lookups of absent keys.
+//! The map stores the first 16 bytes of each key inline. These bytes are usually the key's ring
+//! token, so most comparisons finish without following a pointer. A bitmap filter rejects most
+//! lookups of absent keys.
 
 use bytes::Bytes;
 use std::borrow::Borrow;
@@ -12,14 +13,14 @@ use std::ops::Bound;
 /// A key with its first 16 bytes stored inline.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct PrefixedKey {
-    /// The first 16 bytes of the key, padded with zeros. The full keys are compared only if these
-    /// are equal.
+    /// The first 16 bytes of the key, padded with zeros. Full keys are compared only if their
+    /// prefixes are equal.
     prefix: u128,
     key: Bytes,
 }
 
-/// Returns the first 16 bytes of a key as a zero-padded integer. If two keys have different
-/// prefixes, the prefixes sort in the same order as the keys.
+/// Returns the first 16 bytes of a key as a zero-padded integer. The encoding preserves order: a
+/// smaller prefix implies a smaller key.
 pub fn key_prefix(key: &[u8]) -> u128 {
     let mut prefix = [0; 16];
     let length = key.len().min(prefix.len());
@@ -49,7 +50,7 @@ impl PartialOrd for PrefixedKey {
     }
 }
 
-/// Access to the prefix and bytes of a key. The trait allows map lookups with a borrowed key.
+/// Provides access to a key's prefix and bytes, so that the map can be queried with a borrowed key.
 trait KeyParts {
     fn parts(&self) -> (u128, &[u8]);
 }
@@ -95,8 +96,8 @@ impl Eq for dyn KeyParts + '_ {}
 /// The minimum number of bitmap bits per key, which limits the false positive rate to 1/16.
 const BITS_PER_KEY: usize = 16;
 
-/// A bitmap with one bit set per key. The bit is selected by the low bits of the key's prefix,
-/// which are effectively random for a token.
+/// A membership filter that sets one bit per key. The low bits of the key's prefix select the bit.
+/// They are effectively random, because the prefix is usually a ring token.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct KeyBitmap(Vec<u64>);
 
@@ -146,7 +147,7 @@ impl SortedMap {
         before
     }
 
-    /// Returns the record of a key.
+    /// Returns the record stored under `key`, if any.
     pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
         let prefix = key_prefix(key);
         if self.records.is_empty() || !self.bitmap.may_contain(prefix) {

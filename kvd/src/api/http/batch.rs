@@ -29,11 +29,11 @@ use tonic::body::Body;
 /// Maximum size of a batch request body, in bytes.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Response header with the number of documents in the batch that failed.
+/// Response header that reports how many operations in the batch failed.
 const FAILED_HEADER: HeaderName = HeaderName::from_static("kvd-failed");
 
-/// One JSON document in a batch request. The document is a put if it has a value, and a get
-/// otherwise.
+/// One operation in a batch request, encoded as a JSON document. The operation is a put if the
+/// document contains a value, and a get otherwise.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BatchDocument {
@@ -45,8 +45,8 @@ struct BatchDocument {
     ttl: Option<String>,
 }
 
-/// The summary text of the error for an oversized batch. The handler matches on this text to
-/// respond with HTTP status 413.
+/// The error summary for an oversized batch. The batch handler matches on this string to select
+/// HTTP status 413.
 const TOO_LARGE: &str = "the batch is too large";
 
 enum BatchOperation {
@@ -71,8 +71,8 @@ pub(super) async fn handle_batch_request(
     }
 }
 
-/// Executes a batch request. The whole request is validated before the first put runs; later errors
-/// are reported separately for each document.
+/// Executes a batch request. The entire request is validated before any put runs. Errors that occur
+/// during execution are reported per document.
 async fn execute_batch(
     daemon: &Arc<Daemon>,
     head: Parts,
@@ -189,8 +189,8 @@ async fn execute_batch(
     Ok(response)
 }
 
-/// Derives a deterministic request ID for the document at `index` from the batch's request ID, so
-/// that a retry of the batch uses the same IDs.
+/// Derives the request ID of the document at `index` from the batch's request ID. The derivation is
+/// deterministic, so a retried batch uses the same IDs.
 fn derive_request_id(batch: &Bytes, index: usize) -> Bytes {
     if batch.is_empty() {
         return Bytes::new();

@@ -1,5 +1,5 @@
-//! Parsing of the request options that are passed in HTTP headers. A request is rejected, before it
-//! has any effect, if it has an option that its operation does not support.
+//! Parses request options from HTTP headers. If a request sets an option that its operation does
+//! not support, the request is rejected before it has any effect.
 
 use bytes::Bytes;
 use http::header::{CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
@@ -8,7 +8,8 @@ use kvd_net::errors::{self, Failure};
 use kvd_net::listener::protocol::{CONTEXT, REQUEST_ID};
 use proto::{context, ttl};
 
-/// Request header that marks a write as the retry of an attempt whose outcome is unknown.
+/// Request header that marks a write as a retry of an earlier attempt that may or may not have been
+/// applied.
 const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
 
 /// Request header that sets the TTL of a value.
@@ -172,9 +173,9 @@ fn parse_context_header(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
         .transpose()
 }
 
-/// Parses the entity tags in the header `name`. Weak tags are treated as strong tags. This is safe
-/// because a tag identifies a version of the value, not its encoding, and a compressing proxy only
-/// marks the tag as weak.
+/// Parses the entity tags in the header `name`, treating weak tags as strong. This is safe because
+/// kvd's tags identify a version of the value regardless of its encoding. A proxy that compresses
+/// the response marks the tag as weak but does not otherwise change it.
 fn parse_entity_tags(headers: &HeaderMap, name: &HeaderName) -> Option<EntityTags> {
     headers.get(name)?;
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
@@ -186,7 +187,8 @@ fn parse_entity_tags(headers: &HeaderMap, name: &HeaderName) -> Option<EntityTag
     Some(EntityTags::Contexts(tags.iter().filter_map(parse).collect()))
 }
 
-/// Parses `Kvd-Request-Id`, which is 16 bytes in hex, with or without dashes.
+/// Parses the `Kvd-Request-Id` header, which contains a 16-byte ID in hexadecimal. Dashes are
+/// optional.
 fn parse_request_id_header(headers: &HeaderMap) -> Result<Bytes, Failure> {
     let Some(text) = get_single_header_value(headers, &REQUEST_ID)? else {
         return Ok(Bytes::new());

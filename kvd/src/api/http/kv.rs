@@ -39,12 +39,12 @@ const NEXT: HeaderName = HeaderName::from_static("kvd-next");
 /// Response header that lists the nodes whose data is missing from a scan page.
 const MISSING: HeaderName = HeaderName::from_static("kvd-missing");
 
-/// Response header with the number of siblings that the key has after a write. It is set only if
-/// there are at least two.
+/// Response header that reports how many siblings the key has after a write. The header is omitted
+/// if the key has fewer than two.
 const VALUES: HeaderName = HeaderName::from_static("kvd-values");
 
-/// Response header with the key's revision, which increases with every write in a linearizable
-/// keyspace.
+/// Response header that contains the key's revision. In a linearizable keyspace, every write
+/// increases the revision.
 const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 
 /// Response header with the value's expiry time, in Unix milliseconds.
@@ -274,7 +274,8 @@ async fn handle_touch(
     ))
 }
 
-/// Responds with one page of a scan, as one JSON line per key.
+/// Handles a scan request. Responds with one page of results in JSON Lines format, with one line
+/// per key.
 async fn handle_scan(
     daemon: &Daemon,
     head: &Parts,
@@ -403,9 +404,10 @@ async fn require_no_body(head: &Parts, body: Body, reason: &str) -> Result<(), F
     read_body(head, body, 0, refused).await.map(drop)
 }
 
-/// Returns the precondition and the causal context for a put or a delete. `If-Match` and
-/// `If-None-Match` take precedence over `Kvd-Context`, because clients copy that header from a 504
-/// response into every retry.
+/// Returns the precondition and the causal context for a put or a delete.
+///
+/// `If-Match` and `If-None-Match` take precedence over `Kvd-Context`, because clients copy the
+/// `Kvd-Context` header of a 504 response into every retry.
 fn resolve_write_condition(
     daemon: &Daemon,
     head: &Parts,
@@ -442,11 +444,12 @@ fn resolve_write_condition(
     }
 }
 
-/// Returns the gRPC context that is equivalent to an empty HTTP context.
+/// Translates an empty causal context from the HTTP API into its gRPC equivalent.
 ///
-/// Over HTTP, an empty context means that the client has seen no value, so the write must not
-/// replace any. Over gRPC, it means that the client sent no context. This function ignores an
-/// invalid keyspace or key, because the write reports that error.
+/// Over HTTP, an empty context means that the client has not seen any value, so the write must not
+/// overwrite one. Over gRPC, an empty context means that the client did not send a context at all.
+///
+/// An invalid keyspace or key is ignored here, because the subsequent write reports the error.
 pub(super) fn translate_empty_context(
     node: &Node,
     keyspace: &str,
@@ -489,8 +492,8 @@ fn set_context_headers(response: &mut Response<Body>, context: &[u8]) {
     }
 }
 
-/// Builds a response whose body may be large. The body counts against the client memory budget, and
-/// the request is rejected if the budget would be exceeded.
+/// Builds an HTTP response and charges its body to the client memory budget. Rejects the request if
+/// the body would exceed the budget.
 pub(super) fn build_bytes_response(
     bytes: Bytes,
     content_type: &'static str,

@@ -23,8 +23,8 @@ use std::sync::Arc;
 /// Content type of the metrics response.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The base-2 exponents of the exported histogram's bucket bounds, in microseconds. The bounds
-/// range from 128 µs to 34 s.
+/// The exponents that define the exported histogram buckets. Exponent `n` gives an upper bound of
+/// 2^n microseconds, so the bounds range from 128 µs to 34 s.
 const EXPONENTS: std::ops::RangeInclusive<u32> = 7..=25;
 
 type EncodeResult = fmt::Result;
@@ -325,7 +325,7 @@ fn encode_process(writer: &mut MetricWriter<'_>) -> EncodeResult {
     )
 }
 
-/// A helper that encodes metrics into the response.
+/// An encoder that writes metrics in the OpenMetrics text format.
 struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
 impl MetricWriter<'_> {

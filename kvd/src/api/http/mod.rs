@@ -31,7 +31,7 @@ const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST 
 pub struct HttpLayer {
     /// The node that handles the requests.
     pub daemon: Arc<Daemon>,
-    /// The endpoints that this port exposes.
+    /// The set of HTTP endpoints to serve on this listener.
     pub endpoints: EndpointSet,
 }
 
@@ -120,8 +120,8 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
     }
 }
 
-/// Checks that the client may read metrics, which requires the same access as viewing cluster
-/// status.
+/// Checks that the client is allowed to read metrics. This requires the same permission as viewing
+/// cluster status.
 fn check_metrics_access(daemon: &Daemon, request: &Request<Body>) -> Result<(), Failure> {
     let name = get_session(request.extensions()).and_then(|session| session.name());
     daemon.node.security.access.load().check_status_access(name)

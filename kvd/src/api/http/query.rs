@@ -1,5 +1,5 @@
-//! URL parsing: the keyspace and key in the path, and the query parameters. Unknown or malformed
-//! input is rejected rather than ignored.
+//! Parses the keyspace, key and query parameters from a request URL. Unknown or malformed input is
+//! rejected rather than ignored.
 
 use bytes::Bytes;
 use kvd_net::errors::{self, Failure};
@@ -17,7 +17,8 @@ pub(super) struct PathTarget {
 }
 
 impl PathTarget {
-    /// Parses a path. The key may contain slashes, either literal or percent-encoded.
+    /// Parses the keyspace and key from a URL path. The key may contain slashes, either literal or
+    /// percent-encoded.
     pub(super) fn from_path(path: &str) -> Result<Self, Failure> {
         let (keyspace, key) = match path.split_once('/') {
             Some((keyspace, key)) => (keyspace, Some(key)),

@@ -151,7 +151,8 @@ fn get_write_participants(reply: &WriteReply) -> Participants<'_> {
     (&reply.replicas, &reply.coordinator)
 }
 
-/// Returns an empty participant list, for replies that do not report their replicas.
+/// Returns an empty list of participating replicas for the slow request log. Used for reply types
+/// that do not identify the replicas involved.
 pub(in crate::api) fn no_participants<T>(_: &T) -> Participants<'_> {
     (&[], "")
 }

@@ -1,4 +1,4 @@
-//! The dialog for cluster changes: choose an action, review its plan and confirm.
+//! Renders the admin dialog, in which the user chooses an action, reviews its plan and confirms it.
 
 use crate::app::{App, Confirmation, Dialog, DialogStep, NextStep};
 use crate::change::AdminAction;
@@ -124,8 +124,8 @@ fn build_body_lines(app: &App, dialog: &Dialog) -> TextLines {
     }
 }
 
-/// For a drain action, describes how stopping the node would affect requests. This is shown because
-/// a drain usually precedes a shutdown.
+/// Describes how stopping the node targeted by a drain action would affect requests. The dialog
+/// shows this because a drain usually precedes a shutdown. Returns `None` for other actions.
 fn describe_stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
     let AdminAction::SetServing { node, on: false } = action else { return None };
     let safety = app.cluster()?.stop_safety(node, app.displayed_time())?;

@@ -1,4 +1,4 @@
-//! The help screen: keys, symbols, columns and thresholds.
+//! The help screen, which explains the key bindings, symbols, table columns and warning thresholds.
 
 use crate::app::App;
 use crate::keymap::BINDINGS;
@@ -13,7 +13,8 @@ use crate::view::widgets::frame;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Draws the full-screen help, scrolled to line `from` if it is longer than the screen.
+/// Draws the full-screen help. If the text does not fit on the screen, `from` is the scroll offset
+/// in lines.
 pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let lines = build_help_lines(app);
     let framed = area.height >= 10 && area.width >= 30;

@@ -101,8 +101,9 @@ fn describe_replica_positions(ring: &Ring, positions: &[Option<usize>]) -> Strin
     format!("{held} of {}: {}", ring.partition_count(), by_order.join("  "))
 }
 
-/// Formats a node's share before, during and after an operation, such as `9.4% → 7.6% → 6.8%`,
-/// followed by the number of replicas that it has yet to receive.
+/// Describes how an operation changes a node's share of the data. The text shows the initial,
+/// current and final shares, such as `9.4% → 7.6% → 6.8%`, and the number of replicas that the node
+/// has yet to receive.
 fn describe_share_change(change: &MoveNode, context: &RenderContext<'_>) -> String {
     let waits = match change.waiting {
         0 => String::new(),

@@ -1,4 +1,5 @@
-//! The keyspaces screen: availability under the current and alternative values of N, R and W.
+//! The keyspaces screen, which shows each keyspace's availability under its current and alternative
+//! quorum settings.
 
 use crate::app::App;
 use crate::state::{Severity, mode_name};
@@ -215,8 +216,8 @@ fn format_mode_cell(view: &KeyspaceView, _: &RenderContext<'_>) -> (String, Seve
     (view.keyspace.as_ref().map_or(UNKNOWN, |it| mode_name(it.mode())).into(), Severity::Ok)
 }
 
-/// Formats a keyspace's availability as `ok`, or as the number of partitions in which requests
-/// fail.
+/// Formats a keyspace's availability for a table cell. Shows `ok` if all partitions are available,
+/// and otherwise the number of partitions in which requests fail.
 fn format_availability_cell(view: &KeyspaceView, partitions: u32) -> (String, Severity) {
     match partitions {
         0 => ("ok".into(), Severity::Ok),

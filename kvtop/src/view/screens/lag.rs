@@ -1,5 +1,5 @@
-//! The lag screen. It shows how many writes each node is missing, how old they are, whether the
-//! backlog is shrinking, and when anti-entropy last verified the node.
+//! The replication lag screen. For each node, it shows the number and age of missing writes,
+//! whether the backlog is shrinking, and when anti-entropy last verified that the node was in sync.
 
 use crate::app::App;
 use crate::state::{
@@ -206,8 +206,8 @@ fn describe_oldest_missing_write(node: &Node, now: Millis) -> Option<(String, Se
     Some((format!("oldest   {age}, {bytes} total"), level))
 }
 
-/// Builds the lines that describe the pending hints for `node`: which nodes hold them, how fast
-/// they are draining, and whether this information is incomplete.
+/// Builds a text summary of the hints awaiting delivery to `node`. The summary lists the nodes that
+/// store the hints and the delivery rate, and notes if the information is incomplete.
 pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> TextLines {
     let mut rows_of_text = Vec::new();
     let lag = node.lag();
@@ -252,8 +252,9 @@ pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) 
     rows_of_text
 }
 
-/// Formats one label, such as `n12 2.2k`, for each node that holds hints for `node`, sorted by
-/// descending hint count. If a holder is not up, its last known count is marked with `?`.
+/// Returns a label such as `n12 2.2k` for each node that stores hints for `node`, in descending
+/// order of hint count. If a node that stores hints is not up, its label shows the last known count
+/// and a `?`.
 fn format_hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
     let kept = |holder: &Node| -> Option<(u64, String)> {
         let stats = holder.view.stats.as_ref()?;
@@ -267,8 +268,8 @@ fn format_hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
     holders.into_iter().map(|(_, text)| text).collect()
 }
 
-/// Returns `label` followed by as many `items` as fit in `max_width` columns, and then the number
-/// of items omitted.
+/// Joins `label` and as many `items` as fit in `max_width` columns. If any items are omitted,
+/// appends their count.
 pub(crate) fn join_to_fit(label: &str, items: &[String], max_width: usize) -> String {
     let mut text = label.to_owned();
     for (at, item) in items.iter().enumerate() {
@@ -472,8 +473,8 @@ fn format_drain_rate(history: &LagHistory, lag: Lag) -> Option<String> {
     Some(if by == 0.0 { "0/s".into() } else { format!("{sign}{}/s", rate(by.abs())) })
 }
 
-/// Formats the estimated time until the node catches up at the current drain rate. Returns
-/// `growing` or `stalled` if the backlog is not shrinking.
+/// Formats the estimated time until the node catches up, based on the rate at which its backlog of
+/// missing writes is draining. Returns `growing` or `stalled` if the backlog is not shrinking.
 fn format_catch_up_eta(history: &LagHistory, node: &Node) -> Option<String> {
     let Lag::Since { .. } = node.lag() else { return None };
     let by = history.drain_rate()?;

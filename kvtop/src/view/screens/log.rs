@@ -79,7 +79,7 @@ fn build_tiny_lines(app: &App, context: &RenderContext<'_>) -> TextLines {
     app.visible_log_entries().iter().map(line).collect()
 }
 
-/// Draws as many entries as fit, starting at the scroll offset.
+/// Draws as many log entries as fit in the pane, starting at the current scroll offset.
 fn draw_entries(
     app: &App,
     context: &RenderContext<'_>,

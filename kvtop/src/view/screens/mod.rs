@@ -1,4 +1,5 @@
-//! Full-screen views and overlays, and the panels that depend on them.
+//! The dashboard's full-screen views and overlays, and the panels that are built from their
+//! components.
 
 mod compact;
 pub(super) mod dialog;

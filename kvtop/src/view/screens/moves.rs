@@ -1,5 +1,5 @@
-//! The moves screen. It shows the progress of running operations, including their active and stuck
-//! transfers, and lists finished operations.
+//! The Moves screen, which monitors rebalancing. It shows the progress of running operations,
+//! including their active and stuck transfers, and lists finished operations.
 
 use super::holdings::format_share_change;
 use crate::app::App;
@@ -27,8 +27,8 @@ const BAR_WIDTH: usize = 6;
 /// Maximum width of the state column. The queue pane shows the full reason for a stuck transfer.
 const STATE_WIDTH_MAX: usize = 25;
 
-/// Minimum width reserved for an operation's description. The name of the operator who started it
-/// is omitted if it would leave less space than this.
+/// Minimum width reserved for an operation's description, in columns. If necessary, the operator's
+/// name is omitted to keep this width available.
 const DESCRIPTION_WIDTH_MIN: usize = 16;
 
 const PAIR_COLUMNS: [Column<PairRow>; 6] = [
@@ -97,7 +97,7 @@ const FINISHED_COLUMNS: [Column<Op>; 6] = [
     },
 ];
 
-/// Draws the moves view.
+/// Draws the Moves view, which shows the progress of rebalancing operations.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match SizeClass::from_area(area) {
         SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
@@ -180,7 +180,8 @@ pub fn op_state_name(state: OpState) -> &'static str {
     }
 }
 
-/// Returns the summary lines for a tiny terminal.
+/// Builds a condensed summary of the operations, for terminals that are too small for the full
+/// Moves view.
 fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
     let Some(operations) = context.cluster.operations(context.local_now) else {
         return match context.cluster.view.ops.first() {
@@ -208,7 +209,7 @@ fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
     text_lines
 }
 
-/// Draws the view as plain lines, for terminals that are too small for panes.
+/// Draws the Moves view as plain text lines, for terminals that are too small for bordered panes.
 fn draw_compact(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some((operations, op)) = context
         .cluster
@@ -355,8 +356,8 @@ fn draw_running_operation(
     }
 }
 
-/// Divides the available height, which includes borders, among the transfer, share, queue and
-/// history panes.
+/// Divides the available height among the transfer, data share, queue and history panes. All
+/// heights include the pane borders.
 fn allocate_pane_heights(
     all: u16,
     pairs: usize,
@@ -462,7 +463,7 @@ fn format_percent_complete(op: &Op) -> String {
     format!("{}%", (progress(op) * 100.0) as u64)
 }
 
-/// Formats the progress counts, such as `48/77 replicas  57.1/91.6GiB`.
+/// Formats an operation's progress in replicas and bytes, such as `48/77 replicas  57.1/91.6GiB`.
 fn format_progress(op: &Op) -> String {
     match (op.copies_total, op.transitions_total) {
         (0, 0) => "nothing to transfer".into(),
@@ -542,8 +543,8 @@ fn build_share_lines(op: &Op, context: &RenderContext<'_>, max_width: usize) -> 
     cells.chunks(per_line).map(line).collect()
 }
 
-/// Truncates the list of share changes to `height` lines. If lines are omitted, the last line
-/// reports how many.
+/// Truncates the list of changes to the nodes' data shares to `height` lines. If any lines are
+/// omitted, the last line shows the number omitted.
 fn truncate_share_lines(mut shares: TextLines, height: u16) -> TextLines {
     let height = usize::from(height);
     if shares.len() > height && height > 1 {
@@ -619,13 +620,14 @@ fn describe_stuck_transfer(it: &Stuck, now: Millis) -> String {
 struct PairRow {
     pair: MovePair,
     rate: Option<f64>,
-    /// The time at which a transfer between the two nodes became stuck, if one is stuck.
+    /// The time at which a transfer between the two nodes became stuck, or `None` if no transfer is
+    /// stuck.
     stuck_since: Option<Millis>,
 }
 
 impl PairRow {
-    /// Returns whether the transfers between this pair of nodes have finished or not yet started.
-    /// An idle pair has no transfer rate.
+    /// Returns whether this node pair is idle, meaning that its transfers have either finished or
+    /// not yet started. An idle pair has no transfer rate.
     fn is_idle(&self) -> bool {
         is_transfer_complete(&self.pair) || self.pair.why.is_empty() && self.pair.moving.is_empty()
     }

@@ -1,4 +1,5 @@
-//! The node screen: state, liveness as seen by peers, load, lag and events.
+//! The node detail screen, which shows one node's state, load, lag and events, and its liveness as
+//! reported by its peers.
 
 use super::lag::{build_hint_lines, format_sparkline_cell, join_to_fit};
 use crate::app::App;
@@ -28,8 +29,8 @@ use ratatui_core::style::Style;
 /// Height of each row of panes, in lines.
 const PANE_HEIGHT: u16 = 5;
 
-/// Minimum terminal width at which charts are shown. [`LOG_LINES_MIN`] lines remain reserved for
-/// the log.
+/// Minimum terminal width, in columns, at which the node detail screen shows charts. Charts never
+/// use the [`LOG_LINES_MIN`] lines that are reserved for the event log.
 const CHARTS_WIDTH_MIN: u16 = 100;
 const LOG_LINES_MIN: u16 = 4;
 
@@ -79,7 +80,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-/// Returns one line for the node's state and one for its lag.
+/// Builds a two-line summary of the node's state and lag, for very small terminals.
 fn build_tiny_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
     let (state, level) = format_state_cell(node, at.now);
     let (lag, lag_level) = format_lag_cell(node.lag(), at.now);
@@ -138,8 +139,8 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     dim_if_stale(app, body, buf);
 }
 
-/// Builds the title line, which contains the node's name and as many of its address, zone, weight,
-/// version and ID as fit.
+/// Builds the title line of the node detail screen. The line starts with the node's name, followed
+/// by its address, zone, weight, version and ID as space permits.
 fn build_title_line(node: &Node, max_width: u16) -> TextLines {
     let seen = &node.view;
     let uid = proto::format::hex(node.uid.get(..4).unwrap_or(&node.uid));
@@ -159,8 +160,8 @@ fn build_title_line(node: &Node, max_width: u16) -> TextLines {
     vec![(text, Severity::Ok)]
 }
 
-/// Builds the line that shows the node's state, how long it has been in that state and why, and
-/// whether the node is excluded from read quorums.
+/// Builds the node's status line. The line shows the current state, its duration and its cause, and
+/// notes if the node is excluded from read quorums.
 fn build_state_line(node: &Node, now: Millis) -> TextLines {
     let (text, level) = format_state_cell(node, now);
     let since = match node.state() {
@@ -296,8 +297,8 @@ fn format_load_title(node: &Node, now: Millis) -> String {
     }
 }
 
-/// Builds the lines that describe the node's load. Outdated request rates are shown as unknown,
-/// whereas sizes always show the last reported value.
+/// Builds the lines that describe the node's load. If the node's statistics are stale, request
+/// rates are shown as unknown, but sizes keep their last reported values.
 fn build_load_lines(node: &Node, now: Millis) -> TextLines {
     let old = now.saturating_sub(node.view.stats_at_ms) > STATS_AGE_MAX;
     let p99 = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
@@ -348,8 +349,8 @@ fn format_replicas_title(node: &Node) -> String {
     format!("Replicas: {}, {} of total", node.view.copies, format_percentage(node.view.share_ratio))
 }
 
-/// Counts the node's partitions, grouped by how many live replicas they have on other nodes. The
-/// result is empty if the replica status has not been fetched.
+/// Computes a histogram of the node's partitions by the number of live replicas on other nodes.
+/// Returns an empty histogram if the replica status has not been fetched.
 fn count_partitions_by_other_replicas(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
     let reply_data = cluster.partitions(app.displayed_time());
     reply_data.map(|reply| count_by_other_live_replicas(reply, &node.view.name)).unwrap_or_default()

@@ -17,10 +17,10 @@ use crate::view::widgets::table::{self, Column, RenderContext};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 
-/// Maximum displayed length of a name. Longer names are truncated.
+/// Maximum displayed length of a name in the node table. Longer names are truncated.
 const NAME_MAX: usize = 20;
 
-/// Number of columns, counted from the start of [`COLUMNS`], that the overview screen shows.
+/// Number of leading entries of [`COLUMNS`] that the overview screen shows.
 const OVERVIEW_COLUMNS: usize = 18;
 
 const COLUMNS: [Column; 23] = [
@@ -274,8 +274,8 @@ fn format_stats_cell(node: &Node, text: fn(&proto::v1::NodeStats) -> String) -> 
     (fresh.map_or_else(|| UNKNOWN.into(), text), Severity::Ok)
 }
 
-/// Formats a latency, or returns `-` if there were no requests to measure. This differs from `?`,
-/// which marks an unknown value.
+/// Formats a latency given in microseconds. Returns `-` if there were no requests to measure, as
+/// opposed to the `?` that is used for unknown values.
 fn format_latency_or_dash(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }

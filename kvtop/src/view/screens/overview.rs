@@ -62,7 +62,7 @@ fn draw_single_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) 
     draw_summary_and_table(app, cluster, theme, false, body, buf);
 }
 
-/// Draws one line each for request rates and live replicas, followed by the node table.
+/// Draws a line of request rates and a line of live replica counts, followed by the node table.
 fn draw_summary_and_table(
     app: &App,
     cluster: &Cluster,

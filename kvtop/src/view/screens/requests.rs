@@ -184,7 +184,7 @@ fn format_put_p99(load: &Load) -> String {
     format_latency_or_dash(load.put_p99())
 }
 
-/// Formats a latency, or `-` if there were no requests to measure.
+/// Formats a latency given in microseconds. Returns `-` if there were no requests to measure.
 fn format_latency_or_dash(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }

@@ -21,21 +21,24 @@ use crate::view::widgets::table::{self, RenderContext};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// The largest cluster size, in nodes, for which the ring is drawn. Larger clusters use the
-/// [`shares`] layout, because a ring is not informative at that scale.
+/// The maximum number of nodes for which the ring diagram is drawn. The diagram is not informative
+/// for larger clusters, so they use the [`shares`] view instead.
 const NODES_MAX: usize = 24;
 
 /// Number of lines below the ring for its legend.
 const LEGEND_HEIGHT: u16 = 1;
 
-/// Minimum and maximum height of the ring. The minimum fits the summary drawn inside it.
+/// Minimum and maximum height of the ring diagram, in lines. The minimum leaves enough space for
+/// the node summary inside the ring.
 const RING_LINES: (u16, u16) = (8, 18);
 
-/// Minimum width and height for the wide layout, which adds table columns and the color diagram.
+/// Minimum terminal width, in columns, for the wide layout of the ring screen. The wide layout adds
+/// table columns and the color diagram.
 const WIDE: u16 = 110;
 const TALL: u16 = 24;
 
-/// Maximum number of cells in the ring. A finer resolution would not justify the additional width.
+/// Maximum number of terminal cells in the ring diagram. More cells would make the diagram wider
+/// while adding little useful detail.
 const CELLS_MAX: usize = 256;
 
 /// Draws the ring view.
@@ -171,7 +174,7 @@ fn draw_with_diagram(
     draw_text(buf, left, x, left.y + available.height, legend, theme.dim());
 }
 
-/// Draws a short, centered summary of the node inside the diagram.
+/// Draws a short summary of the focused node in the center of the ring diagram.
 fn draw_center_summary(
     node: &Node,
     ring: &Ring,
@@ -262,8 +265,8 @@ fn format_placement_summary(context: &RenderContext<'_>, available: usize) -> (S
     (text, level)
 }
 
-/// Draws the ring as a loop of cells that marks one node's replicas, with a summary of the node
-/// inside the loop.
+/// Draws the ring as a loop of terminal cells, marking the partitions that one node replicates. A
+/// summary of that node is drawn inside the loop.
 fn draw_replica_ring(
     node: &Node,
     ring: &Ring,
@@ -304,9 +307,9 @@ fn draw_replica_ring(
     draw_text(buf, area, area.x + 1, y, &truncate_to_width(&legend, available), theme.dim());
 }
 
-/// Returns the symbol for one ring cell. For a cell with a single partition, this is the node's
-/// position in the preference list. For a cell with several partitions, it is a bar whose height
-/// shows the fraction that the node replicates.
+/// Returns the symbol for one cell of the ring diagram. If the cell covers a single partition, the
+/// symbol is the node's position in the preference list. If it covers several, the symbol is a bar
+/// whose height shows the fraction of those partitions that the node replicates.
 fn select_replica_symbol(positions: &[Option<usize>]) -> &'static str {
     const DIGITS: [&str; 9] = ["1", "2", "3", "4", "5", "6", "7", "8", "9"];
     let held = positions.iter().flatten().count();
@@ -342,8 +345,8 @@ impl CellRing {
         (width >= 2 && height >= RING_LINES.0).then_some(Self { width, height, cells })
     }
 
-    /// Returns the area in which to draw the node summary. It is inside the ring, or next to the
-    /// ring if the ring is too narrow.
+    /// Returns the area in which to draw the node summary. The area is inside the ring diagram, or
+    /// beside it if the diagram is too narrow.
     fn summary_area(&self, area: Rect) -> Rect {
         let beside = area.width.saturating_sub(self.width + 2);
         match self.width >= beside {

@@ -1,5 +1,5 @@
-//! The table of each node's share of the data. It shows the deviation from the fair share, or the
-//! planned change while an operation is running.
+//! The table that shows each node's share of the data. It normally shows the deviation from the
+//! node's fair share. While an operation is running, it shows the planned change instead.
 
 use super::holdings::{NAME_MAX, format_share};
 use crate::app::App;
@@ -61,8 +61,8 @@ const COLUMNS: [Column; 9] = [
     Column { rank: 3, ..STOP_COLUMN },
 ];
 
-/// The columns of the share table during a layout transition. They show how each share changes,
-/// instead of how balanced the shares are.
+/// The columns of the data share table during rebalancing. They show how each node's share is
+/// changing, instead of its deviation from the fair share.
 const CHANGE_COLUMNS: [Column; 8] = [
     SWATCH,
     NAME,
@@ -129,7 +129,8 @@ const NAME: Column = Column {
     },
 };
 
-/// Draws the share table, with columns that depend on whether a change is in progress.
+/// Draws the table of each node's share of the data. The table uses a different set of columns
+/// during rebalancing.
 pub(crate) fn draw_share_table(
     app: &App,
     context: &RenderContext<'_>,
@@ -141,7 +142,8 @@ pub(crate) fn draw_share_table(
     table::render(app, context.cluster, columns, theme, area, buf);
 }
 
-/// Draws the share table, with a swatch of each node's diagram color before its name.
+/// Draws the table of each node's share of the data, adding a swatch before each node name that
+/// shows the node's color in the ring diagram.
 pub(crate) fn draw_share_table_with_colors(
     app: &App,
     context: &RenderContext<'_>,
@@ -175,7 +177,8 @@ fn format_zone_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
     (truncate_to_width(&node.view.zone, NAME_MAX), Severity::Ok)
 }
 
-/// Returns the symbol for a node's most important condition, or a space if there is none.
+/// Returns the status symbol for a node's most important condition, or a space if there is nothing
+/// to report.
 pub(crate) fn select_status_symbol(
     node: &Node,
     context: &RenderContext<'_>,

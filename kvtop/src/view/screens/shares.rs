@@ -1,5 +1,5 @@
-//! The ring screen's layout for large clusters. It shows a grid with one symbol per node, a
-//! histogram of the deviations from the fair share, and a table of the outliers.
+//! The variant of the ring screen for large clusters. It shows a grid with one symbol per node, a
+//! histogram of the nodes' deviations from their fair share of the data, and a table of outliers.
 
 use super::holdings::{build_node_summary, draw_partitions};
 use super::ring::{draw_layout_pending, focused_node, format_strip_title};
@@ -19,18 +19,20 @@ use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 use std::collections::BTreeMap;
 
-/// The bucket boundaries of the deviation histogram.
+/// The bucket boundaries of the data balance histogram, as relative deviations from a node's fair
+/// share.
 const BUCKET_EDGES: [f64; 6] = [-0.09, -0.06, -0.03, 0.03, 0.06, 0.09];
 const LABELS: [&str; 7] = ["< -9%", "-9..-6", "-6..-3", "-3..+3", "+3..+6", "+6..+9", "> +9%"];
 
 /// Height of the histogram, in lines.
 const HISTOGRAM_HEIGHT: u16 = LABELS.len() as u16;
 
-/// The deviation from the fair share below which a node is drawn as a dot, so that outliers stand
-/// out.
+/// The tolerance within which a node counts as balanced, as a relative deviation from its fair
+/// share. Balanced nodes are drawn as dots so that outliers stand out.
 const FAIR_TOLERANCE: f64 = 0.025;
 
-/// The deviation from the fair share that corresponds to one level of bar height.
+/// The scale of the bars in the node grid. Each level of bar height represents this much deviation
+/// from the node's fair share.
 const STEP: f64 = 0.05;
 
 /// Number of symbols in each space-separated group in the node grid.
@@ -95,8 +97,7 @@ struct NodeGrid<'a> {
 }
 
 impl<'a> NodeGrid<'a> {
-    /// Builds the most detailed grid that fits in `lines` lines, by putting as few nodes as
-    /// possible into each cell.
+    /// Builds a node grid that fits in `lines` lines, using as few nodes per cell as possible.
     fn fit(context: &RenderContext<'a>, max_width: usize, lines: usize) -> Self {
         let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
         for node in &context.cluster.nodes {
@@ -178,8 +179,8 @@ impl<'a> NodeGrid<'a> {
     }
 }
 
-/// Returns the symbol and style for a grid cell, based on the node in `nodes` with the worst
-/// condition. The style is reverse video if the cell contains the selected node.
+/// Returns the symbol and style for the grid cell that represents `nodes`. The least healthy node
+/// determines the symbol. The cell uses reverse video if it contains the selected node.
 fn select_cell_symbol(
     app: &App,
     nodes: &[&Node],

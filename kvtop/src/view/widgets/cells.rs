@@ -1,4 +1,4 @@
-//! Table cells for a node's state, share and lag.
+//! Table cell formatters for a node's state, share of the data and replication lag.
 
 use super::table::RenderContext;
 use crate::state::{Lag, Millis, Node, Severity};
@@ -6,8 +6,8 @@ use crate::view::number::{UNKNOWN, count, format_deviation, format_millis};
 use crate::view::theme::{MOVING, severity_symbol};
 use proto::v1::{Membership, NodeState};
 
-/// Width of each half of the deviation bar, in columns. A full half represents a deviation of 25%
-/// from the fair share.
+/// Width of each side of the deviation bar, in columns. A completely filled side represents a 25%
+/// deviation from the node's fair share.
 pub(crate) const BAR_HALF: usize = 4;
 
 /// Formats a node's state, including how long it has been down or suspect.
@@ -52,7 +52,9 @@ pub(crate) fn format_deviation_cell(node: &Node, _: &RenderContext<'_>) -> (Stri
     append_severity_symbol(text, node.share_severity())
 }
 
-/// Formats a lag as `0`, `3m12s`, `3m12s+` for a lower bound, or `?`.
+/// Formats replication lag for a table cell. The result is `0` if the node is in sync, a duration
+/// such as `3m12s` if it is behind, or `?` if the lag is unknown. A trailing `+` marks the duration
+/// as a lower bound.
 pub(crate) fn format_lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
     let text = match lag {
         Lag::Unknown => UNKNOWN.into(),
@@ -79,8 +81,8 @@ pub(crate) fn format_safe_to_stop_cell(
     }
 }
 
-/// Formats the time since anti-entropy last verified that the node was in sync, using the least
-/// recently verified peer.
+/// Formats the time since anti-entropy last verified that the node was in sync. Each peer is
+/// verified separately, and the cell shows the longest of these times.
 pub(crate) fn format_last_verified_cell(
     node: &Node,
     context: &RenderContext<'_>,

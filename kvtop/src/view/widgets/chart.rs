@@ -1,5 +1,5 @@
-//! A time series chart drawn with braille characters. Each terminal cell shows two data points with
-//! four height levels.
+//! A time series chart drawn with braille characters. Each terminal cell shows two data points,
+//! with a vertical resolution of four dots.
 
 use crate::app::App;
 use crate::event::ClickTarget;
@@ -15,20 +15,21 @@ use ratatui_core::layout::Rect;
 const VALUES_PER_CELL: usize = 2;
 const LEVELS_PER_CELL: usize = 4;
 
-/// The braille dot bits for the left and right column, from bottom to top.
+/// The bit mask of each dot in a braille character, indexed by column (left, right) and then by row
+/// (bottom to top).
 const DOTS: [[u32; LEVELS_PER_CELL]; VALUES_PER_CELL] =
     [[0x40, 0x04, 0x02, 0x01], [0x80, 0x20, 0x10, 0x08]];
 
-/// Factor by which the y-axis extends above the maximum value, so that a constant series does not
-/// fill the whole pane.
+/// The ratio of the y-axis maximum to the largest data value. The extra space keeps a constant
+/// series from filling the whole pane.
 const HEADROOM: f64 = 1.15;
 
 /// The data and style of one chart.
 pub(crate) struct Chart {
     /// The values, oldest first. `None` leaves a gap.
     pub(crate) values: Vec<Option<f64>>,
-    /// An optional second series whose values never exceed `values`. The area under this series is
-    /// drawn brighter.
+    /// An optional second series that is drawn inside the main series, `values`, and never exceeds
+    /// it. The area under the second series is drawn in a brighter color.
     pub(crate) inner_values: Vec<Option<f64>>,
     /// A fixed upper bound for the y-axis. If `None`, the axis is scaled to the data.
     pub(crate) y_max: Option<f64>,
@@ -40,7 +41,7 @@ pub(crate) fn slice_window(Window { end, span }: Window, columns: u16) -> Slices
     Slices { end, span, columns: usize::from(columns) * VALUES_PER_CELL }
 }
 
-/// Describes the time window that charts show.
+/// Formats a label for the time window that charts currently display.
 pub(crate) fn format_window_label(app: &App) -> String {
     match app.zoomed_range() {
         Some((from, to)) => format!("{} to {}", clock(from), clock(to)),
@@ -54,8 +55,8 @@ impl Chart {
         self.values.iter().flatten().copied().filter(|value| value.is_finite()).reduce(f64::max)
     }
 
-    /// Draws the chart into `area` and highlights the `marked` time range. Each column is
-    /// registered as a click target that shows the cluster as of the column's time.
+    /// Draws the chart into `area` and highlights the `marked` time range. Also makes each column
+    /// clickable, so that the user can view the cluster state at that column's timestamp.
     pub(crate) fn draw(
         &self,
         slices: Slices,
@@ -121,7 +122,8 @@ fn encode_braille(heights: [usize; VALUES_PER_CELL]) -> Option<char> {
     (dots > 0).then(|| char::from_u32(0x2800 + dots)).flatten()
 }
 
-/// Formats a chart title, such as `Gets  1.52k/s`, and appends the maximum if it fits.
+/// Formats a chart title, such as `Gets  1.52k/s`. Appends the chart's peak value if there is
+/// space.
 pub(crate) fn format_chart_title(
     name: &str,
     now: &str,

@@ -1,5 +1,5 @@
-//! The elements that all screens share: the header, tabs, health summary and key hints, and the
-//! layouts for small terminals.
+//! UI elements shared by all screens: the header, tabs, health summary and key hints. This module
+//! also provides the layouts for small terminals.
 
 use super::frame::{self, PaneRow};
 use super::table::RenderContext;
@@ -17,11 +17,11 @@ use ratatui_core::layout::Rect;
 /// The size class of the terminal, which determines the screen layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SizeClass {
-    /// The terminal fits only a few words, so only the most important status is shown.
+    /// The terminal has space for only a few words, so only the most important status is shown.
     Tiny,
-    /// The terminal fits plain lines of text, but no borders.
+    /// The terminal has space for plain lines of text, but not for borders.
     Brief,
-    /// The terminal fits a single bordered pane.
+    /// The terminal has space for a single bordered pane.
     Pane,
     Full,
 }
@@ -107,8 +107,8 @@ pub(crate) fn draw_single_pane(
     dim_if_stale(app, body, buf);
 }
 
-/// Returns the title of a node list, including its sort order and active filter. `default_order`
-/// describes the order used when the user has not chosen one.
+/// Formats the title of a node list, including its sort order and active filter. `default_order` is
+/// the label to show if the user has not chosen a sort column.
 pub(crate) fn format_list_title(app: &App, subject: &str, default_order: &str) -> String {
     let order = match (app.sort, app.reversed) {
         (None, false) => default_order.to_owned(),
@@ -221,7 +221,8 @@ pub(crate) fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'
     }
 }
 
-/// Dims the body if the data is stale. The header and the health summary stay undimmed.
+/// Dims the screen area `body` if the cluster data is stale. The header and the health summary are
+/// not dimmed.
 pub(crate) fn dim_if_stale(app: &App, body: Rect, buf: &mut Canvas<'_>) {
     if app.is_stale() {
         dim_area(body, buf);

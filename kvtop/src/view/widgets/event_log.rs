@@ -1,4 +1,4 @@
-//! The list of events, newest first.
+//! The widget that lists cluster events, newest first.
 
 use crate::state::{Cluster, LogEntry};
 use crate::view::canvas::Canvas;

@@ -1,4 +1,5 @@
-//! The header line: cluster name, connected node and age of the data.
+//! The header line, which shows the cluster name, the connected node and the age of the displayed
+//! data.
 
 use crate::app::{App, ConnectionState, Permissions};
 use crate::state::{Cluster, Severity};
@@ -154,8 +155,8 @@ fn total_width(left: &[Segment], right: &[Segment]) -> usize {
     segments_width(left) + gap + segments_width(right)
 }
 
-/// Removes the segments with the lowest priority from both sides of the header. Returns false if
-/// there were no segments to remove.
+/// Shortens the header by removing the lowest-priority segments from `left` and `right`. Returns
+/// `false` if there are no segments to remove.
 fn drop_lowest_priority(left: &mut Vec<Segment>, right: &mut Vec<Segment>) -> bool {
     let Some(worst) = left.iter().chain(right.iter()).map(|segment| segment.rank).max() else {
         return false;

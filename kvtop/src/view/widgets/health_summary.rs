@@ -1,4 +1,5 @@
-//! The health summary: the current state, its consequences and the suggested action.
+//! The health summary widget, which shows the cluster's current state, the impact of any problems
+//! and a suggested action.
 
 use crate::app::{App, ConnectionState};
 use crate::state::{Cluster, Node, Severity};
@@ -19,8 +20,9 @@ pub(crate) struct StyledLine {
     style: Style,
 }
 
-/// Builds the lines of the health summary, wrapped to `max_width` columns. `lines` holds the line
-/// limits for the headline, the impact and the suggested next step.
+/// Builds the lines of the health summary, wrapped to `max_width` columns. `lines` gives the
+/// maximum line count for each of its three parts: the headline, the impact and the suggested next
+/// step.
 pub(crate) fn build_lines(
     app: &App,
     theme: &Theme,
@@ -60,8 +62,9 @@ pub(crate) fn draw(lines: &[StyledLine], area: Rect, buf: &mut Canvas<'_>) -> u1
 struct HealthText {
     severity: Severity,
     headline: String,
-    /// The label of the second line. It is `impact` while connected, and `why` while disconnected,
-    /// when the line explains the connection failure.
+    /// The label of the health summary's second line. The label is `impact` while kvtop is
+    /// connected. While kvtop is disconnected, the label is `why` and the line explains the
+    /// connection failure.
     label: &'static str,
     impact: String,
     next: String,
@@ -90,8 +93,8 @@ fn build_connected_text(cluster: &Cluster) -> HealthText {
     }
 }
 
-/// Builds the health summary shown after the connection is lost. It presents the last known health
-/// as outdated.
+/// Builds the health summary to show after the connection is lost. The summary includes the last
+/// known health status and marks it as outdated.
 fn build_disconnected_text(
     app: &App,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! Lays out the text of a plan for the change dialog.
+//! Formats a cluster change plan for display in the admin dialog.
 
 use super::chrome::TextLines;
 use crate::state::Severity;
@@ -6,8 +6,8 @@ use crate::view::theme::severity_symbol;
 use proto::plan::{facts, losses, node_row, nodes_by_change};
 use proto::v1::Plan;
 
-/// Formats a plan as lines of text. They cover the changes, the data transfers, the safety checks,
-/// any data loss and the resulting shares.
+/// Formats a cluster change plan as lines of text. The output lists the changes, data transfers,
+/// safety checks, any data loss, and each node's resulting share of the data.
 pub(crate) fn format_plan_lines(plan: &Plan) -> TextLines {
     let plain = |text: String| (text, Severity::Ok);
     let mut text_lines: TextLines = plan.lines.iter().cloned().map(plain).collect();
@@ -29,8 +29,8 @@ pub(crate) fn format_plan_lines(plan: &Plan) -> TextLines {
     text_lines
 }
 
-/// Formats the plan's node table: a header, followed by one row per node with the largest change
-/// first.
+/// Formats the plan's node table as a header followed by one row per node. Rows are sorted by the
+/// size of the change, largest first.
 fn format_node_rows(plan: &Plan) -> Vec<String> {
     let head = ["node", "share", "copies", "data after", "disk after"].map(str::to_owned);
     let nodes = nodes_by_change(plan).into_iter().map(|node| node_row(node, false));

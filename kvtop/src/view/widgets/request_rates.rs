@@ -13,14 +13,14 @@ use ratatui_core::style::Style;
 /// The window over which latency percentiles are computed.
 const LATENCY_SPAN: Millis = 10_000;
 
-/// A function that selects one of the rates.
+/// A function that extracts one rate, such as gets per second, from [`Rates`].
 type RateSelector = fn(&Rates) -> f64;
 
 /// Width of a formatted rate.
 const RATE_WIDTH: usize = 7;
 
-/// Formats the pane title. If some nodes have not reported their rates, the title includes the
-/// number of nodes that have.
+/// Formats the title of the request rates pane. If only some nodes have reported their rates, the
+/// title shows the number of reporting nodes.
 pub(crate) fn format_title(app: &App, cluster: &Cluster) -> String {
     let (counted, nodes) = (cluster.total_rates().1, cluster.nodes.len());
     let when = format_window_label(app);
@@ -88,7 +88,8 @@ pub(crate) fn format_summary_line(app: &App, cluster: &Cluster, max_width: usize
     line
 }
 
-/// Formats latencies as `p50 0.9ms  p99 4.1ms`, or only the p99 in a narrow pane.
+/// Formats latency percentiles, such as `p50 0.9ms  p99 4.1ms`. If the pane is narrow, only the p99
+/// is included.
 fn format_latencies(app: &App, cluster: &Cluster, puts: bool, area: Rect) -> String {
     let p99 = format!("p99 {:>6}", format_latency_quantile(app, cluster, puts, 0.99));
     if area.width < 48 {

@@ -15,19 +15,19 @@ use std::f64::consts::TAU;
 /// leave no space for text in the center.
 const COLUMNS_MIN: u16 = 40;
 
-/// Maximum replication factor that is drawn. With more replicas, each circle would be one pixel
-/// wide.
+/// The highest replication factor for which the ring diagram is drawn. With more replicas, each
+/// concentric circle would be only one pixel thick.
 const REPLICAS_MAX: usize = 5;
 
-/// The radius of the central hole and the gap between circles, as fractions of the outer radius.
+/// The radius of the diagram's central hole, as a fraction of the outer radius.
 const HOLE: f64 = 0.47;
 const GAP: f64 = 0.045;
 
 /// The color intensity of unselected nodes, where 1 is full intensity.
 const DIMMED: f64 = 0.45;
 
-/// Maximum number of partitions that are examined for one pixel. A pixel that covers more
-/// partitions shows only the partition at its center.
+/// Maximum number of partitions to examine when choosing a pixel's color. If a pixel covers more
+/// partitions, only the partition at its center is used.
 const PARTITIONS_PER_PIXEL_MAX: usize = 4;
 
 /// Duration of one frame of the transfer animation.
@@ -38,11 +38,12 @@ const ANIMATION_STEP: Millis = 500;
 pub(crate) struct RingDiagram<'a> {
     ring: &'a Ring,
     theme: &'a Theme,
-    /// The node in each member slot of the layout. `colors` is also indexed by member slot.
+    /// The nodes, indexed by their position in the layout's member list. `colors` uses the same
+    /// indexes.
     nodes: Vec<Option<&'a Node>>,
     colors: Vec<Color>,
     selected: Option<usize>,
-    /// The transfers in progress, as pairs of destination slot and partition.
+    /// The replica transfers in progress, as (destination member index, partition) pairs.
     moving: BTreeSet<(usize, usize)>,
     area: Rect,
     animation_frame: u64,
@@ -138,8 +139,8 @@ impl<'a> RingDiagram<'a> {
         }
     }
 
-    /// Returns the color of a pixel and the member slot of the node that it represents, or `None`
-    /// if the pixel is outside the circles.
+    /// Returns the color of the pixel at (`x`, `y`) and the member index of the node that it
+    /// represents. Returns `None` if the pixel is not on any of the circles.
     fn compute_pixel(&self, x: u16, y: u16) -> Option<(Color, usize)> {
         let radius = f64::from(self.area.width) / 2.0;
         let (dx, dy) = (f64::from(x) + 0.5 - radius, f64::from(y) + 0.5 - radius);
@@ -157,11 +158,13 @@ impl<'a> RingDiagram<'a> {
         Some((self.replica_color(slot, partition, x + y), slot))
     }
 
-    /// Returns the member slot and the partition that a pixel represents.
+    /// Returns the member index and partition of the replica that a pixel represents.
     ///
-    /// The pixel covers the angles within `reach` of `turn`, both given as fractions of a full
-    /// circle. If it covers several partitions, a replica that is being transferred takes
-    /// precedence, followed by a replica on the selected node, so that neither is hidden.
+    /// `turn` is the angle of the pixel's center and `reach` is half of its angular width. Both are
+    /// fractions of a full circle.
+    ///
+    /// If the pixel covers several partitions, a replica that is being transferred is preferred,
+    /// then a replica on the selected node. This keeps those replicas visible.
     fn replica_at(&self, turn: f64, reach: f64, replica_index: usize) -> Option<(usize, usize)> {
         let all = self.ring.partition_count();
         let at = |turn: f64| (turn.rem_euclid(1.0) * all as f64) as usize % all;
@@ -200,8 +203,8 @@ impl<'a> RingDiagram<'a> {
     }
 }
 
-/// Returns a node's color. The color is derived from the node's position in name order, so it does
-/// not change when the table is sorted differently.
+/// Returns a node's color in the ring diagram. The color depends on the node's position when sorted
+/// by name, so it does not change with the table's sort order.
 pub(crate) fn color_for_node(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
     let place = cluster.nodes.iter().position(|node| node.uid == *uid).unwrap_or(0);
     theme.node_color(place, cluster.nodes.len(), strength)

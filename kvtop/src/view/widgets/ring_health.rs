@@ -46,8 +46,9 @@ pub(crate) fn draw_replica_histogram(
     }
 }
 
-/// Formats the number of partitions at each live replica count on one line, such as `replicas 3/3
-/// 96  2/3▲ 32`. Counts with no partitions are omitted.
+/// Formats a one-line histogram of partitions by live replica count. For example, `replicas 3/3 96
+/// 2/3▲ 32` means that 96 partitions have three live replicas and 32 have two. Empty buckets are
+/// omitted.
 pub(crate) fn format_summary_line(cluster: &Cluster) -> String {
     let Some(replicas) = cluster.live_replicas() else {
         return "replicas ?".into();
@@ -93,7 +94,8 @@ pub(crate) fn rows_needed(partitions: usize, width: u16) -> u16 {
     u16::try_from(partitions.div_ceil(cells_per_row(width))).unwrap_or(u16::MAX).max(1)
 }
 
-/// Returns the number of partitions per cell.
+/// Returns the number of partitions that each cell must cover for the ring to fit in the given
+/// width and number of rows.
 pub(crate) fn partitions_per_cell(partitions: usize, width: u16, rows: u16) -> usize {
     partitions.div_ceil(cell_count(partitions, width, rows).max(1))
 }
@@ -111,8 +113,8 @@ pub(crate) fn draw_strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut
     });
 }
 
-/// Draws a ring of `partitions` partitions as rows of cells. `cell` returns the symbol and style
-/// for a range of partitions.
+/// Draws the ring as rows of cells. `partitions` is the total partition count. The `cell` callback
+/// returns the symbol and style for the range of partitions that a cell covers.
 pub(crate) fn draw_cells(
     partitions: usize,
     theme: &Theme,
@@ -136,15 +138,16 @@ pub(crate) fn draw_cells(
     }
 }
 
-/// A range of live replica counts that is shown as one bar.
+/// A bucket of the live replica histogram. It covers a range of replica counts and is drawn as one
+/// bar.
 struct ReplicaCountRange {
     from: usize,
     to: usize,
     count: usize,
 }
 
-/// Groups the live replica counts into at most `lines` histogram bars. Each count gets its own bar
-/// if there is space, and otherwise the last bar combines the lowest counts.
+/// Groups the live replica counts into at most `lines` histogram bars. Each replica count normally
+/// gets its own bar. If there are too few lines, the last bar combines the lowest counts.
 fn group_replica_counts(replicas: &LiveReplicas, lines: usize) -> Vec<ReplicaCountRange> {
     if lines == 0 {
         return Vec::new();
@@ -194,8 +197,8 @@ fn draw_replica_bar(
     draw_text(buf, area, x, area.y, &tail, if group.count > 0 { style } else { Style::new() });
 }
 
-/// Returns the number of cells per row. It is a power of two, so that a cell's position corresponds
-/// to a token prefix.
+/// Returns the number of cells per row of the partition strip. The number is a power of two, so
+/// that each cell corresponds to a token prefix.
 fn cells_per_row(width: u16) -> usize {
     let max_width = usize::from(width).saturating_sub(8);
     if max_width == 0 { 1 } else { 1 << max_width.ilog2() }

@@ -13,11 +13,11 @@ use ratatui_core::style::{Modifier, Style};
 /// Number of spaces between table columns.
 const GAP: usize = 2;
 
-/// The context available to a cell renderer in addition to its row.
+/// The shared state that is passed to every table cell renderer along with its row.
 pub(crate) struct RenderContext<'a> {
-    /// The displayed time on the connected node's clock.
+    /// The point in time being displayed, according to the connected node's clock.
     pub(crate) now: Millis,
-    /// The displayed time on the local clock.
+    /// The point in time being displayed, according to the local clock.
     pub(crate) local_now: Millis,
     pub(crate) cluster: &'a Cluster,
     /// The sort column, and whether the order is reversed.
@@ -34,8 +34,8 @@ impl<'a> RenderContext<'a> {
 
 pub(crate) struct Column<Row = Node> {
     pub(crate) title: &'static str,
-    /// The column's rank for dropping if the table is too wide. Columns with the highest rank are
-    /// dropped first, and columns with rank 0 are never dropped.
+    /// The column's drop priority. If the table is too wide, columns with the highest rank are
+    /// dropped first. Columns with rank 0 are never dropped.
     pub(crate) rank: u8,
     /// The minimum width of the column, which keeps the layout from shifting as cell contents
     /// change.
@@ -87,13 +87,14 @@ pub(crate) struct RowTable<'a, Row: 'static> {
     pub(crate) from: usize,
     /// The selected row, which is always kept visible.
     pub(crate) selected: Option<usize>,
-    /// The plural noun that names the rows in the overflow line, such as `pairs` in "3 more pairs".
+    /// The plural noun used for the rows in the overflow message, such as `pairs` in "3 more
+    /// pairs".
     pub(crate) noun: &'static str,
     pub(crate) columns: &'static [Column<Row>],
 }
 
 impl<Row> RowTable<'_, Row> {
-    /// Draws as many rows as fit, followed by the number of hidden rows.
+    /// Draws as many rows as fit. If any rows are hidden, adds a line that shows how many.
     pub(crate) fn draw(
         &self,
         context: &RenderContext<'_>,
@@ -140,7 +141,7 @@ fn draw_header_and_rows<Row>(
 struct VisibleRows {
     from: usize,
     rows: usize,
-    /// Number of nodes that do not fit. A summary line reports this count.
+    /// Number of nodes that do not fit in the table. The count is shown in a summary line.
     hidden: usize,
 }
 

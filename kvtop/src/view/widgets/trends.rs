@@ -18,7 +18,7 @@ const COLUMNS: usize = 4;
 /// Minimum and maximum useful height of a chart, in lines.
 const LINES: (u16, u16) = (3, 9);
 
-/// A set of charts for the same time window, most important first.
+/// A set of charts that cover the same time window, ordered from most to least important.
 pub(crate) struct Trends<'a> {
     cluster: &'a Cluster,
     window: Window,
@@ -39,7 +39,8 @@ struct Trend<'a> {
 /// The source of a chart's values.
 enum DataSource<'a> {
     Rate(fn(&Rates) -> f64),
-    /// The p99 and p50 latencies. The flag selects puts if true and gets if false.
+    /// The p99 and p50 request latencies. The field is `true` for put latency and `false` for get
+    /// latency.
     Latency(bool),
     Gauge(fn(&Gauges) -> Option<f64>),
     /// A gauge in percent, drawn on a fixed scale from 0 to 100.
@@ -142,7 +143,7 @@ impl<'a> Trends<'a> {
         Self::new(app, cluster, all)
     }
 
-    /// Returns the rows of chart panes that fit in `lines` lines, including borders.
+    /// Lays out as many rows of chart panes as fit in a height of `lines`, including their borders.
     pub(crate) fn build_pane_rows(&self, width: u16, lines: u16) -> Vec<PaneRow> {
         let columns = self.all.len().clamp(1, COLUMNS);
         let rows = (lines / (LINES.0 + 1)).min(self.all.len().div_ceil(columns) as u16);

@@ -1,8 +1,8 @@
-//! The tables of a shard, and the code that updates them in a transaction.
+//! The tables of a database shard, and the code that updates them in a transaction.
 //!
 //! The Merkle leaves, the tombstone index and the expiry index are derived from the records. They
-//! are updated in the same transaction as the records, from the difference between the old and the
-//! new record. Replaying an already applied log therefore changes nothing.
+//! are updated in the same transaction as the records, based on the difference between the old and
+//! the new record. As a result, WAL replay is idempotent.
 
 use super::DatabaseError;
 use super::bulk::{self, Entry, WriteMethod};
@@ -21,13 +21,14 @@ pub(super) const RECORDS: ByteTableDefinition = TableDefinition::new("records");
 pub(super) const HINTS: ByteTableDefinition = TableDefinition::new("hints");
 /// The table that maps a leaf index and a keyspace ID to a Merkle leaf.
 pub(super) const TREE: ByteTableDefinition = TableDefinition::new("tree");
-/// The index of stored keys whose records contain only tombstones.
+/// The tombstone index, which lists the keys of records that contain only tombstones.
 pub(super) const TOMBSTONES: TableDefinition<'static, &[u8], ()> =
     TableDefinition::new("tombstones");
 /// The expiry index. Each key is the time at which a record's last value expires, in Unix
 /// milliseconds, followed by the record's stored key.
 pub(super) const EXPIRIES: TableDefinition<'static, &[u8], ()> = TableDefinition::new("ends");
-/// The table that maps a log segment number to the total size of its live record and hint entries.
+/// The table that tracks live bytes per WAL segment. It maps a segment number to the total size of
+/// the live records and hints in that segment.
 pub(super) const SEGMENTS: TableDefinition<'static, u64, u64> = TableDefinition::new("segments");
 
 /// Returns the definition of the table that stores a namespace.
@@ -76,8 +77,10 @@ pub(super) fn parse_leaf(mut value: &[u8]) -> Option<Leaf> {
     Some(Leaf { sum: value.try_get_u128().ok()?, records: value.try_get_u64().ok()? })
 }
 
-/// Returns the first leaf in `span` that may contain records of a keyspace. If the search examines
-/// [`EXAMINED_RECORDS_MAX`] leaves without a match, it stops early and returns the current leaf.
+/// Returns the index of the first Merkle leaf in `span` that may contain records of `keyspace`.
+///
+/// The search is bounded. After [`EXAMINED_RECORDS_MAX`] entries without a match, it returns the
+/// index of the leaf that it has reached.
 pub(super) fn find_next_leaf(
     tree: &impl ReadableTable<&'static [u8], &'static [u8]>,
     keyspace: u64,
@@ -123,12 +126,14 @@ pub(super) fn create_tables(transaction: &WriteTransaction) -> Result<(), Databa
     Ok(())
 }
 
-/// Returns whether the file was created by an older release and lacks the derived tables.
+/// Returns whether the shard file was created by an older release and lacks the tables that are
+/// derived from its records.
 pub(super) fn needs_upgrade(transaction: &ReadTransaction) -> Result<bool, DatabaseError> {
     Ok(!transaction.list_tables()?.any(|table| table.name() == TREE.name()))
 }
 
-/// Creates the tables that an older file lacks, and fills them from its records.
+/// Upgrades a shard file from an older release by creating the missing tables and populating them
+/// from the shard's records.
 pub(super) fn upgrade_tables(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
     create_tables(transaction)?;
     let records = transaction.open_table(RECORDS)?;
@@ -152,19 +157,20 @@ pub(super) fn upgrade_tables(transaction: &WriteTransaction) -> Result<(), Datab
 struct LeafChanges {
     /// The amount to add to each leaf, using wrapping arithmetic.
     deltas: BTreeMap<TreeKey, Leaf>,
-    /// The leaves that must be rebuilt, because a replaced record was corrupt and its original
-    /// digest is unknown.
+    /// The Merkle leaves that must be rebuilt from their records. A leaf cannot be updated
+    /// incrementally if an overwritten record was corrupt, because that record's digest is unknown.
     unknown: BTreeSet<TreeKey>,
 }
 
-/// The change in live bytes for each log segment, including the keys and headers of the entries.
+/// The change in live bytes for each WAL segment. The sizes include the keys and headers of the log
+/// entries.
 #[derive(Default)]
 #[must_use = "a segment whose live bytes are not recorded will be recycled"]
 pub(super) struct LiveBytesDelta(BTreeMap<u64, i64>);
 
 impl LiveBytesDelta {
-    /// Records that a key's record moved from the `old` to the `new` log location. `None` means
-    /// that the record is not in the log.
+    /// Updates the live-byte counts for a record whose value-log location changed from `old` to
+    /// `new`. A location of `None` means that the record is not in the value log.
     pub(super) fn record_move(
         &mut self,
         key: &[u8],
@@ -198,8 +204,8 @@ fn summarize(stored_key: &[u8], stored: &[u8]) -> RecordSummary {
     record::summarize(stored_key, &Bytes::copy_from_slice(stored))
 }
 
-/// Writes records to one shard and updates the derived tables. An empty record removes its key.
-/// Returns the resulting change in live bytes per segment.
+/// Writes records to one database shard and updates its Merkle leaves and indexes. Writing an empty
+/// record deletes the key. Returns the resulting change in live bytes per WAL segment.
 pub(super) fn write_records(
     transaction: &WriteTransaction,
     records: &[Entry<'_>],
@@ -305,7 +311,7 @@ fn put_leaf(
     Ok(())
 }
 
-/// Writes hints to one shard. An empty hint removes its key.
+/// Writes hints to one database shard. Writing an empty value deletes the hint.
 pub(super) fn write_hints<'a>(
     transaction: &WriteTransaction,
     hints: impl Iterator<Item = (&'a [u8], &'a [u8])>,

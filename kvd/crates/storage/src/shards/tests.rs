@@ -1,4 +1,4 @@
-//! Model-based tests that compare the runs and tables with a plain map.
+//! Model-based tests that check the database shards against an in-memory map.
 
 use super::{SHARDS, ShardCopy, Shards, shard_index};
 use crate::disk::RealDisk;
@@ -33,7 +33,7 @@ enum Step {
     Merge {
         pieces: usize,
     },
-    /// Compacts every shard while these writes are flushed.
+    /// Compacts every database shard while flushing the given writes.
     Compact(Vec<(u16, Option<u16>)>),
     Reopen,
 }
@@ -73,7 +73,7 @@ struct Model {
     records: BTreeMap<Bytes, Bytes>,
     writes: u64,
     memtables: u64,
-    /// The number of steps that ended with at least one unmerged run.
+    /// The number of test steps that ended with at least one unmerged sorted run.
     had_runs: usize,
 }
 
@@ -210,7 +210,7 @@ impl Model {
         assert!(expected.eq(found.map(|(key, value)| (key, value))));
     }
 
-    /// Merges all runs and checks that the Merkle tree matches the records.
+    /// Merges all sorted runs and checks that the Merkle tree matches the records.
     fn assert_merkle_tree_matches(&self) {
         self.shards.merge_all().unwrap();
         for keyspace in KEYSPACES {

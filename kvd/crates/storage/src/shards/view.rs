@@ -1,4 +1,5 @@
-//! A consistent snapshot of a shard: its record table and the runs that shadow it.
+//! Consistent snapshots of a database shard, covering both its record table and its newer sorted
+//! runs.
 
 use super::runs::{BlockTable, KeyRange, RUNS, Runs};
 use super::tables::{self, table_definition};
@@ -19,11 +20,11 @@ use std::sync::{Arc, OnceLock};
 /// ahead.
 const SKIP_AHEAD_THRESHOLD: usize = 64;
 
-/// A snapshot of one namespace of a shard. Pages freed in the file are not reused while the
-/// snapshot exists.
+/// A snapshot of one namespace of a database shard. While the snapshot exists, pages that are freed
+/// in the shard file cannot be reused.
 pub(super) struct ShardView {
-    /// The shard's runs, captured before the transaction began. If a run was merged between the
-    /// capture and the start of the transaction, its records are visible in the table.
+    /// The shard's sorted runs, captured before the read transaction began. If a run was merged in
+    /// the meantime, the transaction sees its records in the table.
     runs: Runs,
     blocks: OnceLock<BlockTable>,
     /// The Bloom filter over the table's keys.
@@ -52,7 +53,8 @@ impl ShardView {
         Ok(self.blocks.get_or_init(|| blocks))
     }
 
-    /// Returns the record or pointer record stored under a key.
+    /// Returns the entry stored under `key`, which is either an inline record or a pointer into the
+    /// value log.
     pub(super) fn record(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let hash = run::hash_key(key);
         for run in self.runs.iter().filter(|run| run.header.may_contain(hash)) {
@@ -71,9 +73,11 @@ impl ShardView {
         Ok(self.record(key)?.and_then(|found| record::parse_value_pointer(key, &found)))
     }
 
-    /// Scans for records that are stored in the given log segments, starting after the key `after`,
-    /// and returns their keys and locations. The result may exceed `limit`. This is a full table
-    /// scan.
+    /// Returns the keys and value pointers of the records that are stored in the given WAL
+    /// segments.
+    ///
+    /// This is a full table scan that starts after the key `after`. It stops once it has found at
+    /// least `limit` records, and may return more.
     pub(super) fn find_records_in_segments(
         &self,
         segments: &BTreeSet<u64>,
@@ -141,8 +145,8 @@ impl ShardView {
         self.overlay_runs(found, range, (ScanFilter::All, limit), order)
     }
 
-    /// Merges the records that the sorted runs contain in a key range into `older`, a chunk that
-    /// was scanned from the table. Records from the runs take precedence.
+    /// Merges the sorted runs' records for a key range into `older`, the result of scanning that
+    /// range in the table. Records from the sorted runs take precedence.
     fn overlay_runs(
         &self,
         older: ScanChunk,
@@ -207,8 +211,9 @@ impl ShardView {
         Ok(found)
     }
 
-    /// Uses the Merkle tree to find the next position after `key` at which the table may contain
-    /// records of a keyspace, up to and including `last_leaf`.
+    /// Returns the next key after `key` at which a scan of `keyspace` should resume. Uses the
+    /// Merkle tree to skip leaves that have no records of the keyspace. Returns `None` if there are
+    /// no such records up to and including `last_leaf`.
     fn skip_ahead(
         &self,
         keyspace: u64,

@@ -16,8 +16,8 @@
 use crate::record;
 use bytes::{Buf, BufMut, Bytes};
 
-/// The block size, in bytes, to which commit groups are aligned. The smallest unit that a disk or
-/// the page cache writes never spans two blocks.
+/// The alignment of commit groups, in bytes. The value is chosen so that a disk sector or
+/// page-cache page never spans two blocks.
 pub(super) const BLOCK: usize = 4096;
 
 /// The length of a log segment in bytes. Tests use smaller segments. A commit group that exceeds
@@ -30,11 +30,11 @@ const SEGMENT_MAGIC: &[u8; 4] = b"KVDW";
 const GROUP_MAGIC: &[u8; 4] = b"GRUP";
 pub(super) const GROUP_HEADER_BYTES: usize = 4 + 8 + 4 + 4 + 4;
 const ENTRY_HEADER_BYTES: usize = 1 + 2 + 4;
-/// The sentinel that a segment header stores when the group count of the previous segment is
-/// unknown because that segment was not read.
+/// The sentinel that a segment header stores if the number of commit groups in the previous segment
+/// is unknown. This happens when the previous segment was not read.
 pub(super) const UNKNOWN_GROUP_COUNT: u32 = u32::MAX;
-/// The number of low bits in a log position that hold the group count. This is enough for one group
-/// in every block of a segment.
+/// The number of low bits in a WAL position that hold the commit group count. The field is wide
+/// enough for a segment in which every block is a separate commit group.
 const POSITION_GROUP_BITS: u32 = 16;
 const KIND_RECORD: u8 = 1;
 const KIND_NODE_METADATA: u8 = 2;
@@ -43,16 +43,17 @@ const KIND_HINT: u8 = 3;
 /// The namespace of a stored record: the node's own data, or hints for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Namespace {
-    /// The records that this node stores as a replica, keyed by stored key.
+    /// The records that this node stores as a replica.
     Records,
-    /// Hints awaiting delivery, keyed by the target node's UID and the stored key.
+    /// Hints awaiting delivery. A hint's key consists of the target node's UID and the record's
+    /// stored key.
     Hints,
 }
 
 /// An entry in the write-ahead log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Entry {
-    /// The complete new state of a key.
+    /// A full record that replaces the previous state of its key.
     Record {
         /// The namespace of the record.
         space: Namespace,
@@ -71,8 +72,8 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// Converts the entry to the form that the database stores, given the segment and offset at
-    /// which its value was logged.
+    /// Converts a WAL entry to its database representation. `location` is the segment number and
+    /// offset of the entry's value in the WAL.
     pub fn into_database_entry(self, location: (u64, u64)) -> Self {
         match self {
             Self::Record { space, key, value } => {
@@ -83,8 +84,8 @@ impl Entry {
         }
     }
 
-    /// Copies the entry's key and value into newly allocated buffers. A replayed entry otherwise
-    /// shares the buffer of its whole segment, which would keep that buffer in memory.
+    /// Copies the entry's key and value into newly allocated buffers. Without the copy, a replayed
+    /// entry would keep the buffer of its entire segment in memory.
     pub fn into_detached(self) -> Self {
         let detached = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
         match self {
@@ -189,9 +190,9 @@ pub(super) fn compute_group_checksum(salt: u64, segment: u64, index: u32, body: 
     hasher.finalize()
 }
 
-/// Returns the log position after `groups` commit groups in segment `number`. The position
-/// increases with every group. It also increases across restarts, because segment numbers are never
-/// reused.
+/// Encodes a WAL position from a segment `number` and the count of commit groups written to that
+/// segment. Positions increase with every commit group. They also increase across restarts, because
+/// segment numbers are never reused.
 pub(super) fn encode_position(number: u64, groups: u32) -> u64 {
     let groups = u64::from(groups).min((1 << POSITION_GROUP_BITS) - 1);
     (number << POSITION_GROUP_BITS) | groups
@@ -245,8 +246,8 @@ pub(super) fn parse_segment_header(segment: &[u8], number: u64) -> Option<(u32, 
     Some((if groups == UNKNOWN_GROUP_COUNT { 0 } else { groups }, salt))
 }
 
-/// Returns whether a block begins with the header of a commit group of segment `number`. The
-/// checksum is not verified.
+/// Returns whether `block` starts with a commit group header that belongs to segment `number`. Does
+/// not verify the checksum.
 pub(super) fn has_group_header(block: &[u8], number: u64) -> bool {
     block.strip_prefix(GROUP_MAGIC).is_some_and(|rest| rest.starts_with(&number.to_be_bytes()))
 }
@@ -254,8 +255,8 @@ pub(super) fn has_group_header(block: &[u8], number: u64) -> bool {
 /// The entries of a commit group, each with the offset of its value within the group.
 type Entries = Vec<(usize, Entry)>;
 
-/// Parses and verifies a commit group of segment `number` at the start of `bytes`. Returns the
-/// group's index, its entries and its padded length.
+/// Parses and verifies the commit group at the start of `bytes`, which must belong to segment
+/// `number`. Returns the group's index, entries and padded length.
 pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32, Entries, usize)> {
     let mut header = bytes.get(..GROUP_HEADER_BYTES)?;
     if header.copy_to_bytes(4)[..] != GROUP_MAGIC[..] || header.get_u64() != number {

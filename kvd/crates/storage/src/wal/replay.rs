@@ -1,8 +1,10 @@
-//! Reads the write-ahead log after a restart, and distinguishes a torn tail from corruption.
+//! Replays the write-ahead log after a restart, and distinguishes a torn tail from corruption.
 //!
-//! Only one commit group is in flight at a time. An unreadable group with no readable group after it
-//! is therefore an unacknowledged torn write, and the log ends there. If a readable group follows, or
-//! the next segment's header counts more groups, acknowledged data is corrupt and replay reports it.
+//! Only one commit group is in flight at a time. If no readable group follows an unreadable one,
+//! the unreadable group is therefore an unacknowledged torn write and marks the end of the log.
+//!
+//! Acknowledged data is corrupt if a readable group does follow, or if the next segment's header
+//! records a higher group count than replay found. Replay reports both cases.
 
 use super::format::{
     BLOCK, Entry, GROUP_HEADER_BYTES, has_group_header, parse_group, parse_segment_header,
@@ -28,13 +30,13 @@ pub struct Corruption {
 pub struct ReplayReport {
     /// The number of commit groups applied.
     pub groups: u64,
-    /// The places where acknowledged commit groups could not be read.
+    /// The corrupt regions of the WAL in which acknowledged commit groups could not be read.
     pub corruptions: Vec<Corruption>,
 }
 
-/// Replays the segments listed in `live`, which follow segment `applied`. Returns the replay
-/// report, together with the number and group count of the last segment. See [`super::Log::open`]
-/// for the other arguments.
+/// Replays the WAL segments listed in `live`. `applied` is the number of the last segment that has
+/// already been applied to the database. Returns the replay report, and the number and commit group
+/// count of the last segment. See [`super::Log::open`] for the other arguments.
 pub(super) fn replay_segments(
     disk: &dyn Disk,
     segment_bytes: u64,
@@ -69,8 +71,8 @@ pub(super) fn replay_segments(
     Ok((replayed, before))
 }
 
-/// Calls `take` with each readable entry of a segment and the location of the entry's value.
-/// Unreadable commit groups are skipped. All entries share one buffer.
+/// Calls `take` for each readable entry in a WAL segment, passing the entry and the location of its
+/// value. Skips unreadable commit groups. All entries share one buffer.
 pub fn read_entries(
     disk: &dyn Disk,
     number: u64,
@@ -114,9 +116,9 @@ impl Segment {
     /// Applies the segment's commit groups. Returns the number of groups that the segment is known
     /// to have contained, including corrupt ones.
     ///
-    /// If `log_exists` is set, a missing header is reported as corruption, because the release that
-    /// wrote the segment always writes the header before renaming the file. A segment shorter than
-    /// `min_length` is reported as truncated.
+    /// If `log_exists` is set, a missing header is reported as corruption, because kvd writes the
+    /// header before it gives a segment file its final name. A segment shorter than `min_length` is
+    /// reported as truncated.
     pub(super) fn replay(
         &self,
         (log_exists, min_length): (bool, u64),

@@ -1,4 +1,5 @@
-//! The pool of spare segment files, which keeps the writer from waiting while a new file is zero-filled.
+//! A pool of preallocated WAL segment files, so that the writer does not have to wait for a new
+//! file to be zero-filled.
 
 use super::format::segment_file_name;
 use crate::disk::{Disk, DiskFile, is_disk_full_error};
@@ -8,15 +9,19 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// The maximum number of spare segments. The pool is large enough for the segments that are
-/// typically freed between two checkpoints, plus the minimum that is kept ready. Surplus segments
-/// are deleted, even though replacing one later means writing it twice: once with zeros and once
-/// with data.
+/// The maximum number of spare segments. The limit covers the segments that are typically freed
+/// between two checkpoints, plus the pool's minimum size.
+///
+/// Segments beyond the limit are deleted. Replacing a deleted segment later is costly, because the
+/// new file is written twice: once with zeros and once with data.
 const SPARES_MAX: usize = 10;
 
-/// The minimum number of spare segments once the log has filled a segment. Before that, the minimum
-/// is one. Two are needed under load, because a checkpoint may start a new segment immediately
-/// after a commit group did, and all writes would stall while a new file is zero-filled.
+/// The minimum number of spare segments after the WAL has filled its first segment. Until then, the
+/// minimum is one.
+///
+/// Two spares are needed under load, because a checkpoint may rotate the segment immediately after
+/// a commit group has rotated it. Without a second spare, all writes would stall while a new file
+/// is zero-filled.
 pub(super) const BUSY_SPARES_MIN: usize = 2;
 
 /// The pool of segment files that are ready for reuse.
@@ -30,8 +35,8 @@ pub struct SparePool {
 }
 
 impl SparePool {
-    /// Creates the pool from the spare segment files among `files`. Spare files whose creation was
-    /// interrupted are deleted.
+    /// Creates the pool from the spare segment files listed in `files`. Deletes any spare file that
+    /// was only partially created.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
@@ -48,8 +53,8 @@ impl SparePool {
         Ok(Self { disk, segment_bytes, names: Mutex::new(names), ready: 1.into() })
     }
 
-    /// Returns a segment to the pool for reuse. The segment must have no live records. If
-    /// `is_low_on_space` is set, the segment is deleted instead, unless the pool is empty.
+    /// Recycles a segment by adding it to the pool. The segment must have no live records. If
+    /// `is_low_on_space` is set and the pool is not empty, the segment is deleted instead.
     pub fn recycle(&self, number: u64, is_low_on_space: bool) -> io::Result<()> {
         let (name, spare) = (segment_file_name(number), format!("spare-{number:020}"));
         let keep = {
@@ -65,7 +70,7 @@ impl SparePool {
         Ok(())
     }
 
-    /// Returns whether the pool has its minimum number of segments.
+    /// Returns whether the pool holds at least the minimum number of spare segments.
     pub fn has_enough_spares(&self) -> bool {
         self.lock_names().len() >= self.ready.load(Ordering::Relaxed)
     }
@@ -79,9 +84,9 @@ impl SparePool {
         surplus.iter().try_for_each(|name| self.disk.remove(name))
     }
 
-    /// Creates one spare segment if the pool is below its minimum, so that the writer does not have
-    /// to wait for one. If the disk is full, no spare is created. The writer then creates the
-    /// segment itself, because it can release the reserve.
+    /// Creates one spare segment if the pool is below its minimum size. Does nothing if the disk is
+    /// full. In that case, the writer creates its next segment itself, because it can release the
+    /// reserved disk space.
     pub fn create_spare_if_needed(&self) -> io::Result<()> {
         if self.has_enough_spares() {
             return Ok(());
@@ -128,8 +133,8 @@ impl SparePool {
     }
 }
 
-/// Returns a unique name for a spare file. An earlier name cannot be reused, because another thread
-/// may be about to take and rename that file.
+/// Returns a unique name for a spare segment file. Names are never reused, because another thread
+/// may be about to take and rename the file that had the name before.
 fn new_spare_name() -> String {
     format!("spare-{:016x}", clock::random_u64())
 }

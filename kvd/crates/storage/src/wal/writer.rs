@@ -19,7 +19,8 @@ pub struct Log {
     spares: Arc<SparePool>,
     /// The numbers of the closed segments that have not been returned to the caller yet.
     closed_segments: Vec<u64>,
-    /// The segments that had already been applied when the log was opened.
+    /// The numbers of the segments that had already been applied to the database when the WAL was
+    /// opened.
     applied: Vec<u64>,
     number: u64,
     file: Box<dyn DiskFile>,
@@ -33,11 +34,12 @@ pub struct Log {
 }
 
 impl Log {
-    /// Replays all segments after number `applied` in order, and starts a new segment.
+    /// Opens the WAL, replays in order all segments whose number is greater than `applied`, and
+    /// starts a new segment.
     ///
-    /// `apply` receives each entry with the segment number and offset of its value. The entries of
-    /// a segment share one buffer. If `log_exists` is set, there must be a segment after `applied`,
-    /// and the segment numbers must have no gaps.
+    /// `apply` is called for each entry, with the segment number and offset of the entry's value.
+    /// The entries of a segment share one buffer. If `log_exists` is set, at least one segment must
+    /// follow `applied`, and the segment numbers must be consecutive.
     pub fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
@@ -79,8 +81,11 @@ impl Log {
         Ok((log, replayed))
     }
 
-    /// Appends a commit group and syncs it. Returns the group's segment number and offset. After an
-    /// error, nothing more may be appended, because the group may or may not be on disk.
+    /// Appends a commit group to the WAL and syncs it to disk. Returns the group's segment number
+    /// and offset.
+    ///
+    /// The caller must not append again after an error, because the failed group may or may not be
+    /// on disk.
     pub fn append(&mut self, group: &mut CommitGroup) -> io::Result<(u64, u64)> {
         let needed = group.padded_bytes();
         if self.offset + needed > self.length {
@@ -97,8 +102,8 @@ impl Log {
         Ok(location)
     }
 
-    /// Returns the log position that was recovered when the log was opened. Unless data was lost,
-    /// it is at least as high as any position that [`Log::position`] returned before the restart.
+    /// Returns the WAL position that was recovered at startup. Unless data was lost, it is greater
+    /// than or equal to every position that [`Log::position`] returned before the restart.
     pub fn recovered_position(&self) -> u64 {
         self.recovered
     }
@@ -125,8 +130,8 @@ impl Log {
     }
 
     /// Starts a new segment, and returns the numbers of all segments closed since the last call.
-    /// The caller must pass them to [`SparePool::recycle`] once their contents are in the database
-    /// or superseded.
+    /// The caller must pass each segment to [`SparePool::recycle`] once all of its entries have
+    /// been stored in the database or overwritten.
     pub fn rotate(&mut self) -> io::Result<Vec<u64>> {
         self.begin_next_segment(0)?;
         self.appended = 0;
@@ -150,15 +155,15 @@ impl Log {
         &self.closed_segments
     }
 
-    /// Takes the numbers of the segments that were replayed when the log was opened. The caller
-    /// must pass them to [`SparePool::recycle`] once their contents are in the database or
-    /// superseded.
+    /// Removes and returns the numbers of the segments that were replayed at startup. The caller
+    /// must pass each segment to [`SparePool::recycle`] once all of its entries have been stored in
+    /// the database or overwritten.
     pub fn take_closed_segments(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.closed_segments)
     }
 
-    /// Takes the numbers of the segments that had already been fully applied to the database when
-    /// the log was opened.
+    /// Removes and returns the numbers of the segments that had already been fully applied to the
+    /// database when the WAL was opened.
     pub fn take_applied_segments(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.applied)
     }

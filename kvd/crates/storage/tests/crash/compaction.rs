@@ -9,8 +9,8 @@ use kvd_storage::{CompactionProgress, Store};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// Starts a node whose shards contain many free pages. Returns the node, its data directory and its
-/// store.
+/// Starts a node whose database shards contain many free pages. Returns the node, its data
+/// directory and its store.
 fn start_node_with_free_pages() -> (Node, DataDirectory, Store) {
     let mut node = Node::new();
     let (directory, store) = node.open().unwrap();

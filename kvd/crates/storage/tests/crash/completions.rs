@@ -72,7 +72,7 @@ pub(crate) fn wait_for_compaction(store: &Store) -> Option<CompactionProgress> {
 
 pub(crate) const METADATA_NAMES: [&str; 3] = ["cluster", "layout", "colour"];
 
-/// Checks that a stopped store reports a reason and rejects all operations.
+/// Checks that a stopped store reports why it stopped and rejects all operations.
 pub(crate) fn check_rejects_all_operations(store: &Store, key: &Key) -> Result<(), Failure> {
     let reason = store.subscribe_to_stop().borrow().clone();
     if reason.is_none_or(|reason| reason.is_empty()) {

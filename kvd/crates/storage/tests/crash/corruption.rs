@@ -89,7 +89,7 @@ fn corrupt_and_read_all(
     outcomes
 }
 
-/// Creates a node with 100 keys in its shards, and shuts it down cleanly.
+/// Creates a node with 100 keys in its database shards, and shuts it down cleanly.
 fn make_stopped_node() -> Node {
     let mut node = Node::new();
     let (mut directory, store) = node.open().unwrap();

@@ -1,4 +1,4 @@
-//! A model of the data that a store must contain, given the writes that it acknowledged.
+//! A reference model that predicts a store's contents from its acknowledged writes.
 
 use kvd_core::id::{Incarnation, RequestId};
 use kvd_core::key::Key;
@@ -15,7 +15,7 @@ use std::fmt;
 pub(crate) enum Failure {
     /// Data that had been acknowledged or returned to a reader is missing.
     Lost(String),
-    /// The store misbehaved in some other way.
+    /// The store violated the model in a way other than losing data.
     Incorrect(String),
 }
 
@@ -37,24 +37,24 @@ pub(crate) fn fail<T>(message: impl Into<String>) -> Result<T, Failure> {
 pub(crate) enum ModelWrite {
     Coordinate(WriteIntent),
     Merge(Object),
-    /// A touch, with its timestamp and the new expiry time.
+    /// A TTL update (touch), given as its timestamp and the new expiry time in milliseconds.
     Touch((u64, u64)),
-    /// The collection of a tombstone, conditional on its digest.
+    /// A tombstone removal that applies only if the stored object still has the given digest.
     CollectTombstone(Key, Digest),
     /// The unconditional removal of a hint.
     DropHint,
 }
 
-/// The model of one key: its acknowledged state, and the unacknowledged writes that followed. The
-/// unacknowledged writes are kept in order, and may or may not have been applied.
+/// The expected state of one key. It consists of the last acknowledged state and an ordered list of
+/// later, unacknowledged writes, each of which may or may not have been applied.
 #[derive(Default)]
 pub(crate) struct KeyModel {
     pub(crate) acknowledged: Option<Object>,
     pub(crate) in_doubt: Vec<(ModelWrite, Option<Dot>)>,
 }
 
-/// The model of one node metadata entry: its acknowledged value, and the unacknowledged values that
-/// followed. The unacknowledged values are kept in order, and may or may not have been stored.
+/// The expected state of one node metadata entry. It consists of the last acknowledged value and an
+/// ordered list of later, unacknowledged values, each of which may or may not have been stored.
 #[derive(Default)]
 pub(crate) struct MetadataModel {
     pub(crate) acknowledged: Option<Vec<u8>>,
@@ -113,8 +113,8 @@ pub(crate) fn make_touch_intent(expiry_ms: u64) -> WriteIntent {
     }
 }
 
-/// Applies a touch to `copy` and returns the result. Returns `None` unless the copy has exactly one
-/// value.
+/// Applies a TTL update (touch) to the object `copy` and returns the updated object. Returns `None`
+/// if the object does not have exactly one value.
 pub(crate) fn apply_touch(copy: &Object, (now_ms, expiry_ms): (u64, u64)) -> Option<Object> {
     let clock = &mut HybridClock::resume(Counter(0));
     let dot_source =
@@ -144,8 +144,8 @@ impl KeyModel {
         Ok(())
     }
 
-    /// Checks that the object found after a restart is one of the states that the model allows, and
-    /// makes it the new acknowledged state.
+    /// Checks that the object recovered after a restart is in a state that the model allows. The
+    /// recovered object then becomes the model's acknowledged state.
     pub(crate) fn verify_recovered_state(&mut self, found: Option<Object>) -> Result<(), Failure> {
         let found = found.map(|object| object.with_local_actor(None));
         let mut state = self.acknowledged.clone();

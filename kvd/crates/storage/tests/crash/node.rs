@@ -1,4 +1,4 @@
-//! A test node on a simulated disk that tracks its acknowledged writes.
+//! A test node that runs on a simulated disk and tracks the writes it has acknowledged.
 
 use crate::completions::{check_rejects_all_operations, wait_for_result};
 use crate::model::check_values;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A test node whose data is on a simulated disk. It records the values that it has acknowledged.
+/// A test node that stores its data on a simulated disk and records the values it has acknowledged.
 pub(crate) struct Node {
     pub(crate) identity_dir: tempfile::TempDir,
     pub(crate) disk: SimDisk,
@@ -129,8 +129,8 @@ impl Node {
         }
     }
 
-    /// Injects a fault into a running store, and asserts that the store stops and loses no data
-    /// after either a process restart or a power loss.
+    /// Injects a fault into a running store and asserts that the store stops. Also asserts that no
+    /// acknowledged write is lost after a subsequent process restart or power loss.
     pub(crate) fn assert_stops_without_data_loss(
         inject_fault: impl Fn(&SimDisk),
         length: usize,

@@ -1,4 +1,4 @@
-//! Tests of the disk reserve when another process fills the disk.
+//! Tests of how the store uses its reserved disk space when another process fills the disk.
 
 use crate::completions::wait_for_result;
 use crate::node::Node;

@@ -1,4 +1,5 @@
-//! Randomized runs of writes, crashes and restarts, checked against a model.
+//! Randomized tests that interleave writes, crashes and restarts, and check the store against a
+//! model.
 
 mod writes;
 
@@ -28,10 +29,10 @@ use writes::PendingWrite;
 /// The minimum total number of crashes that the model test simulates.
 const CRASHES: u64 = 1_000;
 
-/// The number of crashes after which a run ends.
+/// The number of crashes to simulate in each test run.
 const CRASHES_PER_RUN: u64 = 6;
 
-/// The maximum number of runs that the model may need to detect data loss on a disk that ignores
+/// The maximum number of test runs allowed for the model to detect data loss when the disk ignores
 /// syncs.
 const IGNORED_SYNC_RUNS: u64 = 30;
 
@@ -39,7 +40,8 @@ const IGNORED_SYNC_RUNS: u64 = 30;
 /// scheduling is not deterministic.
 const REPLAYS: u64 = 50;
 
-/// A simulated second replica, which makes its own writes and sends its copies to the store.
+/// A simulated peer replica that performs its own writes and replicates them to the store under
+/// test.
 struct Peer {
     copies: BTreeMap<Key, Object>,
     clock: HybridClock,
@@ -60,12 +62,13 @@ struct CrashRun {
     hints: BTreeMap<Key, KeyModel>,
     node_metadata: BTreeMap<&'static str, MetadataModel>,
     peer: Peer,
-    /// The actors created by the current incarnation.
+    /// The version vector actor that the node's current incarnation created for each key.
     actors: BTreeMap<Key, Actor>,
     incarnation: Option<Incarnation>,
-    /// Whether a dot has been created since the last clean shutdown. If so, a crash must end the
-    /// incarnation. Otherwise, a crash while the store is being opened may leave the incarnation
-    /// resumable.
+    /// Whether the node has issued a dot (a new version ID) since its last clean shutdown.
+    ///
+    /// If it has, the node must start a new incarnation after a crash. If it has not, the node may
+    /// resume its incarnation after a crash that occurs while the store is being opened.
     minted_since_stop: bool,
     dots: BTreeSet<Dot>,
     counter_acked: Counter,
@@ -74,11 +77,11 @@ struct CrashRun {
     crashes: u64,
     /// The highest log position that the node could have announced to its peers.
     announced_position: u64,
-    /// The sequence of node events, included in failure messages.
+    /// The history of the node's events in this test run. Failure messages include it.
     events: Vec<&'static str>,
 }
 
-/// The UID of an unavailable node for which hints are stored.
+/// The UID of the simulated unavailable node that is the target of the test's hints.
 const HINT_TARGET: Uid = Uid(77);
 
 impl CrashRun {
@@ -304,7 +307,7 @@ impl CrashRun {
         }
     }
 
-    /// Performs one random action. Returns false once the store has stopped.
+    /// Performs one random step of the workload. Returns `false` if the store has stopped.
     fn run_random_step(&mut self) -> Result<bool, Failure> {
         match self.rng.below(24) {
             0 => return self.close_and_open(),

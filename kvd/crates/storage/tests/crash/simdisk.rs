@@ -1,11 +1,12 @@
-//! A simulated disk that can lose power. Every file has a durable image and a cached image.
+//! A simulated disk that can lose power. Every file has a durable image (its on-disk contents) and
+//! a cached image (its page-cache contents).
 //!
 //! On power loss, each unsynced sector is independently lost or kept, a prefix of the unsynced
 //! directory changes is kept, and a file's length may revert. The cache may write back sectors at
-//! any time. As on Linux, a failed sync marks its sectors clean without writing them.
+//! any time. As on Linux, a failed sync marks the dirty sectors as clean without writing them.
 //!
-//! The simulation uses no clock and no system randomness, so the same calls from one thread always
-//! produce the same disk.
+//! The simulation uses neither a clock nor system randomness, so the same sequence of calls from
+//! one thread always produces the same disk state.
 
 mod tests;
 
@@ -18,15 +19,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// The unit that a disk writes atomically, in bytes.
+/// The sector size in bytes. The disk writes each sector atomically.
 const SECTOR: usize = 512;
 
-/// The unit of copy-on-write sharing between the two images of a file, in bytes.
+/// The page size in bytes. A file's durable and cached images share pages using copy-on-write.
 const PAGE: usize = 4096;
 
 const SECTORS_PER_PAGE: usize = PAGE / SECTOR;
 
-/// The inverse probability that a write triggers a spontaneous write-back of cached data.
+/// The frequency of spontaneous cache write-backs. On average, one in this many writes triggers a
+/// write-back.
 const WRITE_BACK_ONE_IN: u64 = 16;
 
 /// The maximum time to wait for a thread to reach its breakpoint before the test is considered
@@ -39,7 +41,7 @@ pub(crate) const EIO: i32 = 5;
 pub(crate) const ENOSPC: i32 = 28;
 /// The error number for an exhausted disk quota.
 pub(crate) const EDQUOT: i32 = 122;
-/// A fake error number that makes the calling thread panic instead of returning an error.
+/// A fake error number. Injecting it makes the disk operation panic instead of returning an error.
 pub(crate) const PANIC: i32 = -1;
 
 /// A small deterministic random number generator (SplitMix64).
@@ -71,7 +73,7 @@ impl Rng {
         self.below(n) == 0
     }
 
-    /// Returns a random element of `from`.
+    /// Returns a random element of the slice `from`.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len() as u64) as usize]
     }
@@ -101,7 +103,8 @@ struct DiskState {
     /// Whether an injected fault has been triggered.
     fault_triggered: bool,
     capacity: Option<u64>,
-    /// A space limit that, unlike `capacity`, is not reflected in the reported free space.
+    /// The disk quota in bytes. Unlike `capacity`, the quota does not affect the reported free
+    /// space.
     quota: Option<u64>,
 }
 
@@ -128,7 +131,7 @@ struct Fault {
     operation: Operation,
     /// The file name filter. The fault affects only files whose names contain this string.
     name_part: String,
-    /// The number of operations that still succeed before the fault is triggered.
+    /// The number of matching operations to let succeed before the fault is triggered.
     skip: u64,
     errno: i32,
 }
@@ -163,14 +166,15 @@ impl BreakpointHandle {
     }
 }
 
-/// The contents of a file, independent of its name.
+/// A simulated inode, which holds a file's contents but not its name.
 #[derive(Default)]
 struct File {
     durable: FileImage,
     cached: FileImage,
     /// The sectors written since the last sync, as one bit mask per page.
     dirty: BTreeMap<usize, u8>,
-    /// The lengths that the file has had since the last sync. A crash may leave any of them.
+    /// Every length that the file has had since the last sync. After a crash, the file may have any
+    /// of these lengths.
     lengths: Vec<u64>,
 }
 
@@ -182,7 +186,8 @@ struct FileImage {
 }
 
 impl SimDisk {
-    /// Creates an empty disk. The seed determines spontaneous write-backs and how writes are torn.
+    /// Creates an empty disk. `seed` determines when spontaneous write-backs occur and how writes
+    /// are torn.
     pub(crate) fn new(seed: u64) -> Self {
         let state = DiskState { rng: Some(Rng::new(seed)), ..DiskState::default() };
         Self(Arc::new(Mutex::new(state)))
@@ -212,8 +217,9 @@ impl SimDisk {
         state.into_successor(files, names.clone(), names, Vec::new())
     }
 
-    /// Simulates killing the process. Cached data is kept but not synced. Returns a new handle for
-    /// the restarted process, and makes all further operations on this handle fail.
+    /// Simulates killing the process. The page cache survives, but its dirty data remains unsynced.
+    /// Returns a new handle for the restarted process. All further operations on the old handle
+    /// fail.
     pub(crate) fn restart(&self) -> Self {
         let mut state = self.lock_state();
         let files = std::mem::take(&mut state.files);
@@ -235,8 +241,8 @@ impl SimDisk {
         state.crash_at = Some(state.operations + operations + 1);
     }
 
-    /// Cancels [`SimDisk::crash_after`], all injected faults and all space limits. Past failures
-    /// are not undone.
+    /// Cancels any power loss scheduled by [`SimDisk::crash_after`], and removes all injected
+    /// faults and space limits. Does not undo the effects of earlier failures.
     pub(crate) fn clear_faults(&self) {
         let mut state = self.lock_state();
         state.crash_at = None;
@@ -250,25 +256,26 @@ impl SimDisk {
         state.dead || state.fault_triggered
     }
 
-    /// Makes writes to files whose names contain `name_part` fail, after `skip` more have
-    /// succeeded. A failed write may be partially applied.
+    /// Injects a write error for files whose names contain `name_part`. The first `skip` matching
+    /// writes still succeed. A failed write may be partially applied.
     pub(crate) fn fail_writes(&self, name_part: &str, skip: u64, errno: i32) {
         self.inject_fault(Operation::Write, name_part, skip, errno);
     }
 
-    /// Makes syncs of files whose names contain `name_part` fail, after `skip` more have succeeded.
-    /// The unsynced data is lost. An empty `name_part` matches every file, and also directory
-    /// syncs.
+    /// Injects a sync error for files whose names contain `name_part`. The first `skip` matching
+    /// syncs still succeed. A failed sync loses the unsynced data. An empty `name_part` matches
+    /// every file and also the directory.
     pub(crate) fn fail_syncs(&self, name_part: &str, skip: u64, errno: i32) {
         self.inject_fault(Operation::Sync, name_part, skip, errno);
     }
 
-    /// Makes reads from files whose names contain `name_part` fail.
+    /// Injects a read error for files whose names contain `name_part`.
     pub(crate) fn fail_reads(&self, name_part: &str) {
         self.inject_fault(Operation::Read, name_part, 0, EIO);
     }
 
-    /// Pauses the named thread at its next operation of the given kind.
+    /// Sets a breakpoint that pauses the named thread when it next performs a disk operation of the
+    /// given kind.
     pub(crate) fn set_breakpoint(
         &self,
         thread: &'static str,
@@ -280,7 +287,7 @@ impl SimDisk {
         BreakpointHandle { reached: when_reached, resume: resume_sender }
     }
 
-    /// Blocks the calling thread if a breakpoint matches it and the operation.
+    /// Blocks the calling thread if a breakpoint is set for this thread and `operation`.
     fn check_breakpoint(&self, operation: Operation) {
         let here = thread::current();
         let matches = |breakpoint: &Breakpoint| {
@@ -378,7 +385,8 @@ impl DiskState {
         if self.dead { Err(io::Error::other("simulated power failure")) } else { Ok(()) }
     }
 
-    /// Counts a mutating operation, and returns whether the power fails during it.
+    /// Increments the count of mutating operations. Returns `true` if the scheduled power loss
+    /// interrupts this operation.
     fn begin_operation(&mut self) -> io::Result<bool> {
         self.check_alive()?;
         self.operations += 1;
@@ -426,7 +434,8 @@ impl DiskState {
         self.names.values().map(|id| (pages(id) * PAGE) as u64).sum()
     }
 
-    /// Returns how many bytes of a write of `length` bytes fit on the disk.
+    /// Returns the number of bytes that can be written before the disk runs out of space, up to
+    /// `length`.
     fn writable_bytes(&self, id: usize, offset: u64, length: usize) -> usize {
         let capacities = [self.capacity, self.quota];
         let Some(capacity) = capacities.into_iter().flatten().min() else { return length };
@@ -516,7 +525,7 @@ impl File {
         self.durable.set_len(self.cached.len);
     }
 
-    /// Reloads all clean sectors from the durable image.
+    /// Simulates page-cache eviction by reloading all clean sectors from the file's durable image.
     fn evict_cached(&mut self) {
         for page in 0..self.cached.pages.len() {
             let dirty = self.dirty.get(&page).copied().unwrap_or(0);
@@ -608,7 +617,8 @@ impl FileImage {
     }
 }
 
-/// Copies the sectors in `mask` of one page from `from` to `to`. The image lengths do not change.
+/// Copies the sectors selected by `mask` within page `page` from the image `from` to the image
+/// `to`. Does not change the length of either image.
 fn copy_sectors(from: &FileImage, to: &mut FileImage, page: usize, mask: u8) {
     let source = from.pages.get(page).and_then(Option::as_ref);
     match mask {

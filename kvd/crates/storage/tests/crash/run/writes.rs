@@ -1,4 +1,5 @@
-//! Generates the random writes of a run, submits them and records them in the model.
+//! Generates random writes for a crash test, submits them to the store and records them in the
+//! model.
 
 use super::{CrashRun, HINT_TARGET};
 use crate::completions::{METADATA_NAMES, check_rejects_all_operations, wait_for_result};
@@ -21,9 +22,9 @@ const VALUE_BYTES_MAX: u64 = 20 * 1024;
 pub(super) enum PendingWrite {
     Coordinate(Key, WriteIntent, Actor, Completion<PreparedWrite>, Completion<()>),
     Merge(Key, Object, Completion<()>),
-    /// A touch that this node coordinates, with its time and the new expiry.
+    /// A TTL update (touch) coordinated by this node, with its timestamp and the new expiry time.
     Touch(Key, (u64, u64), Completion<()>),
-    /// A merge of the given object's outline.
+    /// A merge of an object's outline (its metadata without its values) into the store.
     Outline(Key, Object, Completion<bool>, Completion<()>),
     CollectTombstone(Key, Digest, Completion<()>),
     Hint(Key, Object, Completion<()>),
@@ -33,7 +34,7 @@ pub(super) enum PendingWrite {
 }
 
 impl CrashRun {
-    /// Merges this node's copy of a random key into the simulated peer.
+    /// Replicates this node's object for a random key to the simulated peer.
     pub(super) fn sync_to_peer(&mut self) {
         let key = self.rng.pick(&self.keys).clone();
         if let Some(copy) = self.copies.get(&key).and_then(|copies| copies.acknowledged.as_ref()) {
@@ -88,8 +89,9 @@ impl CrashRun {
         PendingWrite::Coordinate(key, intent, actor, prepared, synced)
     }
 
-    /// Submits a touch of a random large value. The touch is randomly submitted as a hint, a full
-    /// merge, an outline merge or a coordinated write. Returns `None` if there is no large value.
+    /// Submits a TTL update (touch) for a randomly chosen large value. The update is delivered in
+    /// one of four ways, chosen at random: as a hint, a full-object merge, a metadata-only merge or
+    /// a locally coordinated write. Returns `None` if there is no large value.
     fn submit_touch(&mut self) -> Option<PendingWrite> {
         let is_hint = self.rng.one_in(5);
         let copies = if is_hint { &self.hints } else { &self.copies };
@@ -176,8 +178,8 @@ impl CrashRun {
         }
     }
 
-    /// Returns the simulated peer's object for a key. In most cases, a new write is first applied
-    /// on the peer.
+    /// Returns the simulated peer's object for `key`, usually after applying a new write to that
+    /// object.
     fn next_peer_object(&mut self, key: &Key) -> Object {
         let local = self.peer.copies.get(key).cloned();
         if let Some(known) = local.clone().filter(|_| self.rng.one_in(4)) {
@@ -195,8 +197,8 @@ impl CrashRun {
         object.with_local_actor(None)
     }
 
-    /// Waits for in-flight writes in order and records them in the model. Returns false once the
-    /// store has stopped.
+    /// Waits for the in-flight writes in order and records their results in the model. Returns
+    /// `false` if the store has stopped.
     pub(super) fn wait_for_writes(&mut self, pending: Vec<PendingWrite>) -> Result<bool, Failure> {
         let mut failed = false;
         let mut written = BTreeSet::new();

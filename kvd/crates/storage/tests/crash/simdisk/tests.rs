@@ -14,8 +14,8 @@ fn sync_file(disk: &SimDisk, name: &str) {
     disk.sync_directory().unwrap();
 }
 
-/// Simulates many power losses, and returns the set of contents that the file `name` had
-/// afterwards. `None` means that the file was lost.
+/// Simulates many power losses and returns every distinct outcome for the contents of the file
+/// `name`. An outcome of `None` means that the file was lost.
 fn collect_contents_after_power_loss(
     name: &str,
     prepare: impl Fn(&SimDisk),
