@@ -111,8 +111,8 @@ pub fn internal_error(message: impl Into<String>) -> Failure {
     new_failure(ErrorCode::Internal, message, "this is a bug in kvd")
 }
 
-/// Clears the write outcome and the resulting state from `failure`, because neither applies to a
-/// read.
+/// Converts `failure` into a read error by clearing its write outcome and resulting-state fields,
+/// which apply only to writes.
 pub fn into_read_failure(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::Unspecified.into();
     failure.state.clear();
@@ -129,8 +129,8 @@ pub fn mark_outcome_unknown(mut failure: Failure) -> Failure {
     failure
 }
 
-/// If the write's outcome is unknown, attaches the context and request ID that the client needs to
-/// retry it idempotently.
+/// Attaches the causal context and request ID to `failure` so that the client can retry the write
+/// idempotently. Does nothing unless the write's outcome is unknown.
 pub fn with_retry_info(mut failure: Failure, context: Bytes, request_id: Bytes) -> Failure {
     if failure.outcome() == Outcome::Unknown {
         (failure.context, failure.request_id) = (context, request_id);
@@ -145,7 +145,7 @@ pub fn read_before_write_failed(failure: Failure) -> Failure {
     unseen
 }
 
-/// Returns the error for a touch request on a key that has no value or has siblings.
+/// Returns the error for a touch (TTL update) of a key that does not have exactly one value.
 pub fn touch_requires_one_value(key: &[u8], values: usize) -> Failure {
     let key = format_key(key);
     let mut failure = match values {
@@ -321,7 +321,7 @@ pub fn write_rejected(rejection: &WriteRejection) -> Failure {
     mark_not_applied(detail)
 }
 
-/// Returns the error for a key whose local copy failed checksum verification.
+/// Returns the error for a locally stored record that failed checksum verification.
 pub fn checksum_failed() -> Failure {
     new_failure(
         ErrorCode::RecordBad,
@@ -347,7 +347,7 @@ pub fn storage_writer_exited() -> Failure {
     storage_stopped("the storage writer exited before completing the write")
 }
 
-/// Returns the error for a key whose local copy is corrupt and cannot currently be repaired.
+/// Returns the error for a locally stored record that is corrupt and cannot currently be repaired.
 pub fn corrupt_copy(reason: impl Into<String>) -> Failure {
     let mut damaged =
         new_failure(ErrorCode::RecordBad, "the stored copy of the key is corrupt", reason);
@@ -436,8 +436,8 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
     detail
 }
 
-/// Returns the error for a strict get that found divergent replicas and could not write the merged
-/// object to a write quorum.
+/// Returns the error for a strict get whose read repair failed: the replicas had diverged, and the
+/// merged object could not be written back to a write quorum.
 pub fn repair_quorum_unmet(
     key: &[u8],
     acked_by: Vec<String>,
@@ -457,8 +457,8 @@ pub fn repair_quorum_unmet(
     detail
 }
 
-/// Returns the error for a scan with `require_complete` that did not reach the read quorum for a
-/// partition. `reason` lists the error from each failed replica.
+/// Returns the error for a scan that set `require_complete` but did not reach a read quorum on
+/// `partition`. `reason` lists the error from each failed replica.
 pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), reason: &[String]) -> Failure {
     let message = format!("scan of partition {partition} needed R={needed}, got {got}");
     let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason.join(", "));
@@ -551,8 +551,8 @@ pub fn value_not_a_number(key: &[u8]) -> Failure {
     mark_not_applied(failed)
 }
 
-/// Returns the error for a retry whose first attempt may have been evicted from the key's request
-/// history.
+/// Returns the error for a retried write that cannot be deduplicated, because the record of the
+/// original attempt may have been evicted from the key's request history.
 pub fn request_history_expired(key: &[u8]) -> Failure {
     let reason = "the request is a retry, and its first attempt may have been evicted from the key's \
          request history";
@@ -587,8 +587,8 @@ pub fn sloppy_quorum_unsupported(keyspace: &str) -> Failure {
     rejection
 }
 
-/// Returns the error for a Paxos request to a replica that has lost data. The replica cannot take
-/// part in quorums, because the lost data may include its promises.
+/// Returns the error for a Paxos request sent to a replica that has lost data. Such a replica is
+/// excluded from quorums because it may have lost the Paxos promises it made.
 pub fn node_excluded_from_quorums() -> Failure {
     let reason = "the node lost data and is not yet in sync with the other replicas";
     mark_not_applied(new_failure(
@@ -628,9 +628,8 @@ pub fn forward_failed(verb: &str, key: &[u8], reason: &[String], sent: bool) -> 
     if sent { mark_outcome_unknown(detail) } else { mark_not_applied(detail) }
 }
 
-/// Returns the error for a write whose outcome is still open. The write would have no effect on the
-/// key's current state, but it was also forwarded to an unresponsive replica, which may apply it
-/// later.
+/// Returns the error for a write whose outcome is unknown. The write would not change the key's
+/// current state, but an unresponsive replica also received it and may still apply it later.
 pub fn write_still_pending(key: &[u8]) -> Failure {
     let message = format!("the write to {} has not been applied yet", format_key(key));
     let reason = "the write was forwarded to a replica that did not respond; that replica may still apply \
@@ -658,8 +657,8 @@ pub fn coordinator_layout_stale() -> Failure {
     )
 }
 
-/// Returns the error for a read that was routed with an old layout to a replica that no longer
-/// serves reads for the key.
+/// Returns the error for a read sent to a replica that no longer serves reads for the key. This
+/// happens when the coordinator uses an outdated layout.
 pub fn replica_closed_for_reads() -> Failure {
     new_failure(
         ErrorCode::ReplicaClosed,
@@ -680,7 +679,7 @@ pub fn node_removed(name: &str) -> Failure {
     mark_not_applied(removed)
 }
 
-/// Returns the error for a plan that cannot be carried out.
+/// Returns the error for a cluster change plan that cannot be executed.
 pub fn plan_rejected(reason: impl Into<String>, advice: &str) -> Failure {
     let mut rejection = new_failure(ErrorCode::PlanRefused, "the plan was rejected", reason);
     rejection.state = "nothing was changed".into();
@@ -688,8 +687,8 @@ pub fn plan_rejected(reason: impl Into<String>, advice: &str) -> Failure {
     rejection
 }
 
-/// Returns the error for a plan that is out of date because the cluster has changed since the plan
-/// was created.
+/// Returns the error for a cluster change plan that is stale because the cluster changed after the
+/// plan was created.
 pub fn plan_stale(reason: impl Into<String>) -> Failure {
     let message = "the cluster has changed since the plan was created";
     let mut stale = new_failure(ErrorCode::PlanStale, message, reason);

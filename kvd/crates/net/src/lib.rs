@@ -2,11 +2,11 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`listener`] | The listening port, its limits and admission control |
-//! | [`tls`] | The node's certificates |
+//! | [`listener`] | TCP listener, connection limits and admission control |
+//! | [`tls`] | TLS certificates |
 //! | [`access`] | Access control and the audit log |
-//! | [`errors`] | Every error that a client can receive |
-//! | [`stats`] | Statistics about client requests |
+//! | [`errors`] | Constructors for client-facing errors |
+//! | [`stats`] | Client request statistics |
 //! | [`spans`] | OpenTelemetry spans |
 
 pub mod access;

@@ -8,7 +8,7 @@ mod collector;
 #[cfg(feature = "otlp")]
 pub use collector::{export, finish, is_on, start};
 
-/// A record of the work that one node did for a request.
+/// A tracing span that covers one node's work on a request.
 #[derive(Clone, Debug)]
 pub struct Span {
     /// The trace ID of the request.
@@ -47,7 +47,7 @@ mod none {
         false
     }
 
-    /// Logs that span export is unavailable in this build, if a collector is configured.
+    /// Logs that this build cannot export spans. Does nothing if no collector is configured.
     pub fn start(_address: &str) {
         if let Some(collector) = first_env_value(ENDPOINTS) {
             tracing::info!(

@@ -9,22 +9,22 @@ use requests::RequestStats;
 /// Counters and latency histograms of client requests since the node started.
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// Client gets coordinated by this node.
+    /// The number of client gets coordinated by this node.
     pub gets: AtomicCounter,
-    /// Client puts received by this node.
+    /// The number of client puts received by this node.
     pub puts: AtomicCounter,
-    /// Client deletes received by this node.
+    /// The number of client deletes received by this node.
     pub deletes: AtomicCounter,
-    /// Client requests that failed because of an unmet quorum, a storage failure, overload or an
-    /// internal error.
+    /// The number of client requests that failed because of an unmet quorum, a storage failure,
+    /// overload or an internal error.
     pub failures: AtomicCounter,
-    /// Client requests that were rejected before their bodies were read.
+    /// The number of client requests that were rejected before their bodies were read.
     pub refused: AtomicCounter,
     /// Request counts and latencies by keyspace.
     pub requests: RequestStats,
-    /// Read repairs sent to replicas that a get found to be stale.
+    /// The number of read repairs sent to stale replicas.
     pub read_repairs: AtomicCounter,
-    /// Gets that returned more than one value.
+    /// The number of gets that returned siblings (multiple concurrent values).
     pub siblings_seen: AtomicCounter,
     /// The latency histogram of gets.
     pub get_latency: LatencyHistogram,

@@ -1,6 +1,7 @@
-//! Loads, validates and reloads a node's certificates. New connections use the current
-//! certificates. Existing connections stay open until they reach their maximum age or are no longer
-//! trusted. kvd accepts and opens TLS connections itself because tonic cannot reload certificates.
+//! Loads, validates and reloads a node's TLS certificates. After a reload, new connections use the
+//! new certificates. Existing connections stay open until they reach their maximum age or their
+//! certificate is no longer trusted. kvd manages TLS connections directly because tonic cannot
+//! reload certificates.
 
 use arc_swap::ArcSwap;
 use kvd_runtime::clock;
@@ -124,9 +125,9 @@ impl TlsSnapshot {
         self.clients.verify_client_cert(own, intermediates, current_unix_time()).is_ok()
     }
 
-    /// Returns whether the chain is a node certificate, meaning that it includes the node name and
-    /// is signed by a node CA. A CA that is trusted only for clients cannot issue node
-    /// certificates.
+    /// Returns whether `chain` identifies a cluster node. The certificate must be issued for the
+    /// DNS name `NODE_NAME` and be signed by a node CA. A CA that is trusted only for clients
+    /// cannot issue node certificates.
     pub fn is_node_certificate(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((own, intermediates)) = chain.split_first() else { return false };
         Facts::of(own).is_ok_and(|facts| facts.is_node())
@@ -170,8 +171,8 @@ fn verify_own_certificate(
     Ok(own)
 }
 
-/// Returns the time at which the chain expires, in Unix seconds. An intermediate certificate may
-/// expire before the leaf does.
+/// Returns the expiry time of a certificate chain, in Unix seconds. Intermediate certificates are
+/// taken into account, because they may expire before the leaf certificate.
 fn compute_chain_expiry(
     chain: &[CertificateDer<'_>],
     verifier: &dyn ClientCertVerifier,
@@ -185,7 +186,8 @@ fn compute_chain_expiry(
     ends.filter(is_expired_after).min()
 }
 
-/// Describes a verification error as a phrase that follows the name of the certificate file.
+/// Formats a certificate verification error. The text is worded to follow the certificate's file
+/// name in an error message.
 fn describe_verify_error(
     error: &Error,
     own: &Facts,

@@ -19,8 +19,8 @@ thread_local! {
         const { RefCell::new(RandomBuffer { bytes: [0; RANDOM_BUFFER_BYTES], used: RANDOM_BUFFER_BYTES }) };
 }
 
-/// Returns the wall clock time in Unix milliseconds. Use wall clock time only for display, dot
-/// counters, last-write-wins ranks and value expiry. No other logic may depend on it.
+/// Returns the wall-clock time in Unix milliseconds. Wall-clock time may be used only for display,
+/// the counters in version vector dots, last-write-wins ordering and TTL expiry.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

@@ -2,7 +2,7 @@
 
 use crate::stderr::{self, LogFormat};
 
-/// A mapping from the log targets used in earlier releases to the modules that now emit the same
+/// Maps each log target name from earlier releases to the modules that now emit that target's
 /// messages.
 const LEGACY_TARGETS: &[(&str, &[&str])] = &[
     ("kvd::access", &["kvd_net::access"]),

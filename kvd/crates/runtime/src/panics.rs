@@ -22,8 +22,9 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
-/// The source paths, relative to the `kvd` directory, in which a panic can be contained. A panic in
-/// any other kvd module aborts the process, so new modules are fail-stop by default.
+/// Source paths, relative to the `kvd` directory, in which a panic may be caught so that it fails
+/// only the current request. A panic in any other kvd module aborts the process, so new modules are
+/// fail-stop by default.
 const CONTAINABLE_PATHS: [&str; 13] = [
     "crates/cluster/src/proposer",
     "crates/cluster/src/replica/",
@@ -50,7 +51,8 @@ thread_local! {
     static REPORT: Cell<Option<PanicReport>> = const { Cell::new(None) };
 }
 
-/// The error returned when a request's work panics. The panic has already been logged and counted.
+/// The error returned when a panic is caught while handling a request. The panic has already been
+/// logged and counted.
 #[derive(Clone, Copy, Debug)]
 pub struct PanicError;
 
@@ -60,8 +62,9 @@ struct PanicReport {
     backtrace: Backtrace,
 }
 
-/// Installs the panic hook that enforces the panic policy. `is_handled` must return whether the
-/// current thread catches its own panics, in which case the policy does not apply.
+/// Installs the panic hook that aborts the process unless a panic can be contained to one request.
+/// `is_handled` must return `true` on threads that catch their own panics. The hook does not abort
+/// for those threads.
 pub fn install_hook(is_handled: fn() -> bool) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -85,7 +88,8 @@ pub fn install_hook(is_handled: fn() -> bool) {
     }));
 }
 
-/// Runs a request's future, and converts a containable panic into an error.
+/// Runs a request's future and returns [`PanicError`] if it panics. A panic that cannot be safely
+/// contained still aborts the process.
 pub fn contain<F: Future + Unpin>(
     mut work: F,
 ) -> impl Future<Output = Result<F::Output, PanicError>> {
@@ -95,8 +99,8 @@ pub fn contain<F: Future + Unpin>(
     })
 }
 
-/// Runs a synchronous closure, and converts a containable panic into an error. This is the
-/// synchronous version of [`contain`].
+/// Runs a closure and returns [`PanicError`] if it panics. A panic that cannot be safely contained
+/// still aborts the process. This is the synchronous version of [`contain`].
 pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, PanicError> {
     let outer = IS_CONTAINING.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
@@ -137,8 +141,8 @@ pub fn contained_count() -> u64 {
     CONTAINED.load(Ordering::Relaxed)
 }
 
-/// Injects a panic for tests. Panics at the caller's location if `KVD_INJECT_PANICS` is set and
-/// `key` is `panic-at-` followed by `point`. Does nothing in builds without debug assertions.
+/// Panics on demand, for tests. The panic is raised at the caller's location if `KVD_INJECT_PANICS`
+/// is set and `key` equals `panic-at-<point>`. Does nothing in builds without debug assertions.
 #[track_caller]
 #[inline]
 pub fn inject_test_panic(point: &str, key: &[u8]) {

@@ -8,7 +8,7 @@ use std::path::Path;
 /// The permission bits for the group and for other users.
 const NOT_OWNER: u32 = 0o077;
 
-/// The sticky bit, which marks a directory that several users share, such as `/tmp`.
+/// The sticky bit, which is set on directories shared by multiple users, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
 /// Returns open options that create a file with mode 0600.
@@ -25,10 +25,10 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Removes group and other permissions from the files in `dir` for which `is_ours` returns `true`.
-/// If `dir` has no other entries, its own permissions are restricted too.
+/// Removes group and other permissions from each file in `dir` whose name satisfies `is_ours`. If
+/// `dir` contains only such files, the directory's permissions are restricted as well.
 ///
-/// Symbolic links in `dir` are skipped, as is anything owned by another user, such as the root of a
+/// Skips symbolic links and anything owned by another user, such as the root directory of a mounted
 /// volume. Errors are logged but not returned, because some file systems do not support
 /// permissions.
 pub fn restrict_to_owner(dir: &Path, is_ours: impl Fn(&str) -> bool) {

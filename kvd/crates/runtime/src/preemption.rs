@@ -1,13 +1,14 @@
 //! Switches threads to batch scheduling while the node is under load.
 //!
 //! By default, a thread that wakes up preempts the running thread, which minimizes the latency of a
-//! single request. When no core is idle, however, this causes a context switch for every request
-//! that one thread passes to another. With `SCHED_BATCH` (see sched(7)), a woken thread does not
-//! preempt the running thread. By the time it is scheduled, several requests are waiting, and
-//! processing them together reduces the CPU time per request by about 17%.
+//! single request. When no core is idle, however, every handoff of a request between threads causes
+//! a context switch. With `SCHED_BATCH` (see sched(7)), a woken thread does not preempt the running
+//! thread. By the time the woken thread runs, several requests are waiting, and processing them
+//! together reduces the CPU time per request by about 17%.
 //!
-//! Batch scheduling is used only under load. If other programs keep all cores busy, a single put
-//! would otherwise wait for a time slice at every step and take ten times as long.
+//! Batch scheduling is disabled at low load because it can increase latency. If other programs keep
+//! all cores busy, a single put waits for a time slice at every handoff and takes ten times as
+//! long.
 
 use crate::platform;
 use std::cell::Cell;

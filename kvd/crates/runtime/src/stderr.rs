@@ -1,8 +1,8 @@
 //! Non-blocking standard error.
 //!
-//! Output is queued, and a dedicated thread writes it. A full disk or an unread pipe therefore
-//! drops lines instead of blocking the process. A warning with the number of dropped lines is
-//! written in their place.
+//! Output is queued and written by a dedicated thread. If the disk is full or the pipe is not being
+//! read, lines are dropped instead of blocking the process. A warning later reports how many lines
+//! were dropped.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, ErrorKind, Write};
@@ -17,15 +17,15 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 /// of the same size while it writes.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The maximum delay before dropped lines are reported. They are reported sooner if another line is
-/// written.
+/// The maximum delay before the warning about dropped lines is written. The warning is written
+/// sooner if another line is logged.
 const DROP_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum time that the process waits for queued output when it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval between write retries when standard error is a full pipe that another process has
-/// set to non-blocking mode.
+/// The interval between retries after a write to standard error fails with `WouldBlock`. This
+/// happens if standard error is a full pipe in non-blocking mode.
 const PIPE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 static LINES: LazyLock<LineQueue> = LazyLock::new(LineQueue::default);
@@ -88,8 +88,8 @@ pub fn subscribe_to_drop_reason() -> watch::Receiver<String> {
     LINES.drop_reason.subscribe()
 }
 
-/// A writer that queues output for standard error. Each write must consist of whole lines, and
-/// always succeeds.
+/// A writer that queues output for standard error. Callers must write whole lines. Writes never
+/// fail.
 pub struct Stderr;
 
 impl Write for Stderr {
@@ -124,9 +124,9 @@ struct LineQueue {
 #[derive(Default)]
 struct QueueState {
     waiting: Vec<u8>,
-    /// The number of lines that were dropped after the contents of `waiting` because the queue was
-    /// full. New lines are rejected until the writer thread has taken this count, so that the
-    /// warning appears exactly where the lines are missing.
+    /// The number of lines dropped because the queue was full. While this count is nonzero, new
+    /// lines are dropped too. The writer thread resets the count when it dequeues `waiting`, so the
+    /// warning about dropped lines appears exactly at the gap in the output.
     dropped: u64,
     is_writing: bool,
 }
@@ -181,8 +181,9 @@ impl LineQueue {
         self.set_drop_reason(if out.dropped > 0 { &out.reason } else { "" });
     }
 
-    /// Waits for queued output. Returns the output, and the number of lines that were dropped after
-    /// it. If `has_unreported_drops` is set, the wait has a timeout and the output may be empty.
+    /// Waits for queued output and dequeues it. Returns the bytes to write and the number of
+    /// subsequent lines that were dropped. If `has_unreported_drops` is set, the wait can time out,
+    /// in which case no bytes are returned.
     fn take_pending(&self, has_unreported_drops: bool) -> (Vec<u8>, u64) {
         let mut queue = self.lock();
         queue.is_writing = false;
@@ -210,7 +211,7 @@ impl LineQueue {
 
 const QUEUE_FULL_REASON: &str = "standard error was not read fast enough";
 
-/// The output destination, and the count of lines that could not be written to it.
+/// The destination of log output, with a count of the lines that could not be written.
 struct Output<W> {
     writer: W,
     /// Whether the last line was only partially written.

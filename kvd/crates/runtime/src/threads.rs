@@ -25,9 +25,9 @@ pub fn is_client_thread() -> bool {
     IS_CLIENT_THREAD.get()
 }
 
-/// Returns the number of worker threads for each of the client and peer runtimes. Together, the two
-/// runtimes have one thread per CPU. With twice as many threads, frequent wakeups increase the CPU
-/// time per request by about 17%.
+/// Returns the number of worker threads per tokio runtime. The client runtime and the peer runtime
+/// each use this many, for a total of one thread per CPU. Doubling the thread count increases CPU
+/// time per request by about 17% because of more frequent wakeups.
 pub fn worker_count() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
 }

@@ -1,4 +1,4 @@
-//! The file interface used by the log and the database.
+//! The file system abstraction used by the WAL and the database.
 //!
 //! Production code uses a real directory. Tests use a simulated disk that can lose power, tear
 //! writes and report success for syncs that it did not perform.
@@ -15,8 +15,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 const ZERO_PAGE: [u8; 4096] = [0; 4096];
 
-/// The number of bytes written between syncs while a new file is zero-filled. Syncs of other files
-/// have to wait until this data is on disk, so the amount is kept small.
+/// The number of bytes written between syncs while a new file is being zero-filled. The value is
+/// small because syncs of other files stall until these bytes reach the disk.
 const FILL_SYNC_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A directory of named files, with no subdirectories.
@@ -61,8 +61,8 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Returns the used space plus the free space available to kvd, in bytes. Disk utilization is
-    /// measured against this value.
+    /// Returns the capacity that kvd can use, in bytes: used space plus available free space. This
+    /// is the denominator for disk utilization.
     pub fn usable_bytes(&self) -> u64 {
         self.total_bytes.saturating_sub(self.root_reserved_bytes)
     }
@@ -75,8 +75,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn len(&self) -> io::Result<u64>;
     /// Reads exactly `out.len()` bytes starting at `offset`.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-    /// Reads the range into `out` and returns `true` if the range is in the page cache. Otherwise
-    /// starts prefetching the range and returns `false`.
+    /// Reads `out.len()` bytes at `offset` and returns `true` if they are all in the page cache.
+    /// Otherwise, starts prefetching those bytes and returns `false`.
     fn read_or_prefetch(&self, _offset: u64, _out: &mut [u8]) -> bool {
         false
     }
@@ -99,9 +99,9 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Replaces the contents of the file with `len` zero bytes and allocates their disk space
     /// immediately.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Returns whether the file can grow by `more` bytes, without changing the file. The check
-    /// attempts an allocation, because [`Disk::disk_space`] does not reflect quotas. Returns `true`
-    /// if the file system does not support preallocation.
+    /// Returns whether there is enough disk space to extend the file by `more` bytes. The check
+    /// performs a trial allocation, because [`Disk::disk_space`] does not reflect quotas, and it
+    /// leaves the file unchanged. Returns `true` if the file system does not support preallocation.
     fn can_grow(&self, more: u64) -> io::Result<bool>;
 }
 
@@ -286,7 +286,8 @@ impl DiskFile for RealFile {
 pub struct RedbBackend {
     /// The underlying database file.
     pub file: Box<dyn DiskFile>,
-    /// The first I/O error, shared with the code that reports why the store stopped.
+    /// The message of the first I/O error on this file. It is shared so that the storage engine can
+    /// report the root cause when it stops.
     pub first_error: Arc<OnceLock<String>>,
 }
 

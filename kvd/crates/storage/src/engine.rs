@@ -1,12 +1,13 @@
 //! The storage engine: the read path, group commit and the background threads.
 //!
-//! The writer takes all queued writes as one commit group. It merges each with the stored record,
-//! appends the group to the log with one sync, inserts it into the active memtable, and then responds.
-//! An idle store commits a single write immediately, and a busy one waits briefly for more.
+//! The writer thread dequeues all pending writes as one commit group. It merges each write with the
+//! stored record, appends the group to the WAL with a single sync, inserts the records into the
+//! active memtable, and then acknowledges the writes. When the store is idle, a single write
+//! commits immediately. Under load, the writer waits briefly to batch more writes.
 //!
-//! When the active memtable is large or old enough, it is frozen and the checkpoint thread flushes it
-//! to the database while writes continue. Log segments without live records are then recycled. A read
-//! checks the active memtable, the frozen memtable and the database, in that order.
+//! When the active memtable is large or old enough, it is frozen and the checkpoint thread flushes
+//! it to the database while writes continue. WAL segments without live records are then recycled. A
+//! read checks the active memtable, the frozen memtable and the database, in that order.
 
 mod apply;
 mod ballots;

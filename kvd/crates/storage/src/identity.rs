@@ -1,30 +1,29 @@
-//! The data directory: its lock, the node's identity, and the incarnation and boot ID of each
-//! start.
+//! The data directory: locking, node identity, incarnations and boot IDs.
 //!
-//! The identity is stored both in `identity.toml` and in the database's `meta` table, and the two
-//! must match. The `LOCK` file excludes other processes and contains the owner's process ID.
+//! The node identity is stored both in `identity.toml` and in the database's `meta` table, and the
+//! two must match. The `LOCK` file excludes other processes and contains the owner's process ID.
 //!
 //! # Incarnations
 //!
-//! A node that may have lost writes must not reuse the actors that created those writes. An
-//! incarnation therefore continues only after a clean shutdown, and only if no files have been
-//! restored from a backup since. As its last step, a clean shutdown writes the same random stop
-//! mark to the identity file and the database. If the next start finds matching marks, it removes
-//! them and may resume the incarnation.
+//! A node that may have lost writes must not reuse the actor IDs under which it created those
+//! writes. An incarnation is therefore reused only after a clean shutdown, and only if no files
+//! have since been restored from a backup. As its last step, a clean shutdown writes the same
+//! random marker (the stop mark) to the identity file and the database. If the node finds matching
+//! markers at the next startup, it removes them and may resume the incarnation.
 //!
-//! A node cannot detect locally that its entire directory has been restored from an older copy.
-//! Every start therefore begins a new incarnation. The previous incarnation is resumed only after
-//! the other members confirm that they have not seen a later start
+//! A node cannot detect locally that its entire directory has been restored from a backup. It
+//! therefore always starts with a new incarnation. It resumes the previous incarnation only after
+//! the other members confirm that they have not recorded a higher start count for it
 //! ([`kvd_core::membership::start`]).
 //!
 //! # Detecting data loss
 //!
-//! Every start also writes a new random boot ID to the identity file and the database. If the boot
-//! IDs differ, one of the two was restored from an older copy, and acknowledged writes may be
-//! missing. Writes may also be missing if the log is corrupt, the database is missing, or peers
-//! have seen a later start or log position. In all of these cases, a data-loss flag is persisted
-//! until the node is back in sync with the other replicas
-//! ([`kvd_core::membership::read_eligibility`]).
+//! At every startup, the node also writes a new random boot ID to the identity file and the
+//! database. If the stored boot IDs differ, either the identity file or the database was restored
+//! from a backup, and acknowledged writes may be missing. Writes may also be missing if the WAL is
+//! corrupt, the database is missing, or peers have recorded a higher start count or WAL position
+//! for the node than it has on disk. In all of these cases, a data-loss flag is persisted until the
+//! node is back in sync with the other replicas ([`kvd_core::membership::read_eligibility`]).
 
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::feature::Level;
@@ -40,12 +39,13 @@ use std::path::{Path, PathBuf};
 /// The newest supported format version of the data directory. All older versions can be read.
 ///
 /// - Version 1 has no boot IDs.
-/// - Version 3 keeps large records in log segments, which an older release would recycle.
-/// - Version 4 adds sorted runs, which an older release would not read.
+/// - Version 3 keeps large records in log segments. Older releases would wrongly recycle those
+///   segments.
+/// - Version 4 adds sorted runs, which older releases would ignore.
 ///
-/// Each version after 4 indicates that the next protocol level has been activated. A build that
-/// does not support the level rejects the directory because of its version number, so no new key is
-/// needed in the identity file.
+/// Each version after 4 corresponds to the activation of one more cluster protocol level. A build
+/// that does not support the activated level rejects the directory based on the format version
+/// alone, so the identity file needs no separate field for the level.
 pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 
 /// The format version of a data directory in which no protocol level has been activated.
@@ -133,14 +133,15 @@ struct IdentityFile {
     incarnation: String,
     /// The number of times that the node has started.
     starts: u64,
-    /// The random mark that the last clean shutdown wrote to this file and the database. The next
-    /// start removes it.
+    /// The random clean-shutdown marker, which is written to both the identity file and the
+    /// database at shutdown and removed at the next startup.
     stop_mark: Option<String>,
-    /// Whether the database has been created. False until the first start has created it.
+    /// Whether the database has been created. This is `false` only until the node's first startup
+    /// creates the database.
     born: bool,
-    /// The boot IDs that are valid in the shards. The list contains the ID of the last start. While
-    /// that ID is being written to the shards, the list also contains their previous IDs. It is
-    /// empty if the node was last started by a release that predates boot IDs.
+    /// The boot IDs that a database shard may validly contain. Normally this is only the ID from
+    /// the most recent startup. While a new ID is being written to the shards, their previous IDs
+    /// are listed too. The list is empty if the node last ran a release that predates boot IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     lives: Vec<String>,
     /// Whether acknowledged writes may be missing and have not been recovered from other replicas
@@ -157,12 +158,12 @@ pub struct DataDirectory {
     uid: Uid,
     /// The incarnation currently in use.
     incarnation: Incarnation,
-    /// The new incarnation created by this start.
+    /// The new incarnation that was generated when this process started.
     new_incarnation: Incarnation,
-    /// The previous incarnation, while it is a candidate for resumption. It is set if the last
+    /// The incarnation from before the restart, if it may still be resumed. It is set if the last
     /// shutdown was clean, and cleared once peers have confirmed or rejected the incarnation.
     resumable: Option<Incarnation>,
-    /// The log position recovered at this start.
+    /// The WAL position that was recovered at startup.
     recovered_position: u64,
     /// Whether a data loss has been detected since this process started. It remains set after the
     /// data has been recovered.
@@ -205,10 +206,11 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Begins a new boot, given the stop mark and the per-shard boot IDs found in the database. The
-    /// previous incarnation may be resumed if the stop mark matches the one in the identity file.
+    /// Generates a new boot ID at startup, after checking the clean-shutdown marker and the
+    /// per-shard boot IDs that were read from the database. The previous incarnation may be resumed
+    /// only if the marker matches the one in the identity file.
     ///
-    /// Returns the new boot ID. The caller must write it to every shard and then call
+    /// Returns the new boot ID. The caller must write it to every database shard and then call
     /// [`DataDirectory::finish_boot`].
     pub fn begin_boot(
         &mut self,
@@ -243,15 +245,16 @@ impl DataDirectory {
         Ok(boot_id)
     }
 
-    /// Returns whether the node has completed a previous boot, which implies that a log exists.
-    /// Must be called before [`DataDirectory::begin_boot`].
+    /// Returns whether the node has completed startup before, in which case a WAL must exist. Must
+    /// be called before [`DataDirectory::begin_boot`].
     pub fn has_booted(&self) -> bool {
         self.identity.born
             && matches!(&self.identity.lives[..], [boot_id] if *boot_id != format_boot_id(None))
     }
 
-    /// Records that every shard contains `boot_id` and that the log exists. From now on, a shard
-    /// with an earlier boot ID is recognized as an older copy.
+    /// Records that `boot_id` has been written to every database shard and that the WAL exists.
+    /// After this call, a shard with an earlier boot ID is treated as having been restored from a
+    /// backup.
     pub fn finish_boot(&mut self, boot_id: u128) -> Result<(), DirectoryError> {
         self.identity.lives = vec![format_boot_id(Some(boot_id))];
         self.write_identity()
@@ -295,14 +298,15 @@ impl DataDirectory {
     }
 
     /// Resumes the previous incarnation and returns it, or returns `None` if it cannot be resumed.
-    /// Call this only after all other members have confirmed that they have not seen a later start.
+    /// Call this only after all other members have confirmed that they have not recorded a higher
+    /// start count for this node.
     pub fn resume_incarnation(&mut self) -> Option<Incarnation> {
         self.incarnation = self.resumable.take()?;
         Some(self.incarnation)
     }
 
-    /// Handles a peer's report that this node has already been started with the start count
-    /// `later`. This means that the directory was restored from an older copy and has lost writes.
+    /// Handles a peer's report that it has already recorded the start count `later` for this node.
+    /// Such a report means that the data directory was restored from a backup and has lost writes.
     /// Begins a new incarnation with a higher start count, and returns it.
     pub fn handle_later_start(&mut self, later: u64) -> Result<Incarnation, DirectoryError> {
         self.resumable = None;
@@ -312,9 +316,9 @@ impl DataDirectory {
         Ok(self.incarnation)
     }
 
-    /// Handles a peer's report of a log position that is higher than the position this node
-    /// recovered. Either the log was restored from a copy that was taken while the node was
-    /// running, or the end of the log was lost. Returns `false` if a data loss has already been
+    /// Records a data loss after a peer reports a higher WAL position for this node than the node
+    /// recovered at startup. Either the WAL was restored from a backup taken while the node was
+    /// running, or the tail of the WAL was lost. Returns `false` if a data loss has already been
     /// detected since startup.
     pub fn handle_later_log_position(&mut self) -> Result<bool, DirectoryError> {
         if self.knows_loss {
@@ -336,8 +340,9 @@ impl DataDirectory {
         self.identity.incarnation = self.new_incarnation.to_string();
     }
 
-    /// Records a clean shutdown, so that the next start may resume this incarnation. All data must
-    /// be durable, and the database must already contain `mark`.
+    /// Records a clean shutdown, so that the node may resume its current incarnation after a
+    /// restart. All data must be durable, and the clean-shutdown marker `mark` must already have
+    /// been written to the database.
     pub fn record_clean_shutdown(&mut self, mark: u128) -> Result<(), DirectoryError> {
         self.identity.incarnation = self.incarnation.to_string();
         self.identity.stop_mark = Some(format!("{mark:032x}"));
@@ -349,8 +354,8 @@ impl DataDirectory {
         Level(Level::UNANNOUNCED.0 + self.identity.format - BASE_FORMAT)
     }
 
-    /// Persists the active protocol level. Builds that do not support this level can no longer open
-    /// the directory.
+    /// Persists the cluster's active protocol level. After this call, builds that do not support
+    /// `level` refuse to open the data directory.
     pub fn set_protocol_level(&mut self, level: Level) -> Result<(), DirectoryError> {
         let before = std::mem::replace(&mut self.identity.format, format_for_level(level));
         self.write_identity().inspect_err(|_| self.identity.format = before)
@@ -381,8 +386,8 @@ impl DataDirectory {
         !self.identity.born
     }
 
-    /// Returns whether the identity file has a stop mark, which indicates a clean shutdown.
-    /// [`DataDirectory::begin_boot`] removes the mark.
+    /// Returns whether the identity file contains a clean-shutdown marker.
+    /// [`DataDirectory::begin_boot`] removes the marker.
     pub fn has_stop_mark(&self) -> bool {
         self.identity.stop_mark.is_some()
     }
@@ -492,7 +497,7 @@ fn io_error_mapper(path: &Path, action: &'static str) -> impl FnOnce(io::Error) 
 mod tests {
     use super::*;
 
-    /// Simulates a start with a database that contains the stop mark `mark`.
+    /// Simulates a node startup in which the database contains the clean-shutdown marker `mark`.
     fn simulate_start(path: &Path, mark: Option<u128>) -> DataDirectory {
         let mut directory = DataDirectory::open(path).unwrap();
         let boot_ids = directory.identity.lives.clone();

@@ -1,7 +1,9 @@
-//! The memtables: the latest state of each key that is in the log but not yet in the database.
+//! Memtables, which hold the latest state of each key that has been written to the WAL but not yet
+//! flushed to the database.
 //!
-//! Writes go to the active memtable. A checkpoint freezes it and flushes it to the database. An empty
-//! record marks a removed key, which the database may still contain.
+//! Writes go to the active memtable. A checkpoint freezes the active memtable and flushes it to the
+//! database. A removed key is represented by an empty record, which shadows any older record in the
+//! database.
 
 use super::scan_chunk::{ScanChunk, ScanFilter};
 use super::sorted_map::SortedMap;
@@ -15,12 +17,13 @@ use std::sync::Arc;
 /// The approximate memory overhead of one entry, in addition to its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
 
-/// The latest state of recently written records, hints and node metadata entries.
+/// An in-memory buffer of the records, hints and node metadata entries that have not been flushed
+/// to the database yet.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Memtable {
-    /// The records, by stored key.
+    /// The buffered records, indexed by database key.
     pub records: SortedMap,
-    /// The hints, by target UID and stored key.
+    /// The buffered hints, indexed by target node UID and database key.
     pub hints: SortedMap,
     /// The node metadata entries, by name. An empty value marks a removed entry.
     pub node_metadata: BTreeMap<String, Bytes>,
@@ -70,7 +73,7 @@ impl Memtable {
 /// The active memtable, together with the frozen memtable if a flush is in progress.
 #[derive(Debug, Default)]
 pub struct Memtables {
-    /// The memtable that holds the writes made since the last freeze.
+    /// The active memtable, which receives new writes.
     pub active: Memtable,
     /// The memtable that the current checkpoint is flushing, if any.
     pub frozen: Option<Arc<Memtable>>,

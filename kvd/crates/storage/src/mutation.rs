@@ -14,8 +14,8 @@ const CASES: u32 = 4096;
 enum Edit {
     /// Adds a value to one byte, which typically produces a slightly wrong length or offset.
     Add(u8),
-    /// Overwrites a range of bytes with one value, which produces very small or very large
-    /// integers.
+    /// Fills a range of bytes with a single value, which turns integer fields into very small or
+    /// very large numbers.
     Fill {
         byte: u8,
         length: usize,

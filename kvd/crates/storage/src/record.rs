@@ -47,13 +47,13 @@ const IS_POINTER: u8 = 4;
 const IS_AMENDED: u8 = 8;
 
 /// The minimum size in bytes of a record that is kept in the value log. Smaller records are stored
-/// in the database. A record is also stored in the database if its pointer record would be more
-/// than half its size.
+/// inline in the database. A larger record is also stored inline if the pointer to it would take
+/// more than half as much space as the record itself.
 const VALUE_LOG_RECORD_BYTES_MIN: usize = 256;
 
-/// The minimum object size in bytes for which an amended pointer is used. When only the metadata of
-/// a smaller object changes, the object is rewritten and replicated in full. This is cheap, and
-/// later reads do not have to apply an amendment.
+/// The minimum object size, in bytes, at which a metadata-only change is written as an amended
+/// pointer record. Smaller objects are rewritten and replicated in full, which is cheap and keeps
+/// later reads from having to apply the amendment.
 const AMENDED_BYTES_MIN: usize = 1024;
 
 /// The placeholder stored for a record whose bytes have been lost entirely. It always fails
@@ -61,8 +61,7 @@ const AMENDED_BYTES_MIN: usize = 1024;
 pub const LOST_RECORD: &[u8] = &[0];
 
 /// The reason why a stored record is unusable. An unusable record is treated as absent: the
-/// coordinator uses a new actor for the key, and the record is replaced with a healthy replica's
-/// copy.
+/// coordinator uses a new actor ID for the key, and the record is repaired from a healthy replica.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
     /// The record's checksum does not match its contents.
@@ -79,7 +78,8 @@ pub enum BadRecord {
     /// The record is a pointer into a log segment that is missing or truncated.
     #[error("the WAL segment that contained the record is missing or truncated")]
     Missing,
-    /// The checksum matches but the object cannot be decoded, so kvd wrote invalid data.
+    /// The checksum matches but the object cannot be decoded, which means that the data was already
+    /// invalid when kvd wrote it.
     #[error("failed to decode the stored object: {0}")]
     Object(#[from] kvd_core::version::object::DecodeError),
 }
@@ -157,9 +157,10 @@ pub fn decode(stored_key: &[u8], record: Bytes) -> Result<Object, BadRecord> {
 /// The contents of a record whose checksum has been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VerifiedRecord {
-    /// The incarnation and actor under which this node coordinates writes to the key.
+    /// The incarnation and actor ID that this node uses when it coordinates writes to the key.
     pub local_actor: Option<LocalActor>,
-    /// Whether the copy is partial.
+    /// Whether the record is partial, meaning that it may be missing data that was lost to
+    /// corruption.
     pub is_partial: bool,
     /// The encoded object. It shares the record's buffer and can be sent to peers unchanged.
     pub object: Bytes,
@@ -193,8 +194,8 @@ pub fn verify(stored_key: &[u8], mut record: Bytes) -> Result<VerifiedRecord, Ba
     Ok(VerifiedRecord { local_actor, is_partial: partial != 0, object: record })
 }
 
-/// Extracts the encoded outline from a pointer record. Returns `None` if the copy is partial.
-/// `stored` must have been validated with [`parse_value_pointer`].
+/// Extracts the encoded outline (object metadata) from a pointer record. Returns `None` if the
+/// record is marked as partial. `stored` must have been validated with [`parse_value_pointer`].
 pub fn extract_outline(stored: &Bytes) -> Option<Bytes> {
     let flags = stored[HEADER_BYTES - 1];
     let mut rest = stored.slice(HEADER_BYTES + VALUE_POINTER_BYTES..);
@@ -225,20 +226,23 @@ pub struct PointerRecord {
 }
 
 impl PointerRecord {
-    /// Builds the base object for a client write from the outline alone. Returns `None` if the
-    /// write requires the values to be read. See [`Outline::base_for_write`].
+    /// Builds the object that a client write is applied to, using only the metadata in this pointer
+    /// record. Returns `None` if the write requires the stored values. See
+    /// [`Outline::base_for_write`].
     pub fn base_for_write(&self, intent: &WriteIntent) -> Option<Object> {
         self.outline.base_for_write(intent).map(|copy| self.with_local_state(copy))
     }
 
-    /// Builds the base object for a merge with `other` from the outline alone. Returns `None` if
-    /// the merge requires the values to be read. See [`Outline::base_for_merge`].
+    /// Builds the object that `other` is merged into, using only the metadata in this pointer
+    /// record. Returns `None` if the merge requires the stored values. See
+    /// [`Outline::base_for_merge`].
     pub fn base_for_merge(&self, other: &Object) -> Option<Object> {
         self.outline.base_for_merge(other).map(|copy| self.with_local_state(copy))
     }
 
-    /// Encodes an amended pointer that updates this record's metadata to match `copy`. Returns
-    /// `None` if the siblings differ or an amendment is not worthwhile.
+    /// Encodes a new version of this pointer record with the metadata of `copy`, so that the values
+    /// do not have to be rewritten. Returns `None` if `copy` has different siblings or should be
+    /// written in full instead.
     pub fn encode_amendment_for(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
         let outline = Outline::from_object(copy);
         if self.is_partial || !is_worth_amending(copy) || !outline.has_same_siblings(&self.outline)
@@ -248,8 +252,8 @@ impl PointerRecord {
         Some(Self { outline, local_actor: copy.local_actor(), ..*self }.encode_amended(stored_key))
     }
 
-    /// Merges this record with another replica's outline, without reading a value. Returns `None`
-    /// if the merge requires the other replica's full object.
+    /// Merges another replica's object metadata into this pointer record, without reading any
+    /// values. Returns `None` if the merge requires the other replica's full object.
     pub fn merged_with(&self, other: &Outline) -> Option<Self> {
         if self.is_partial || other.metadata().is_empty() {
             return None;
@@ -258,8 +262,8 @@ impl PointerRecord {
         Some(Self { outline, local_actor, ..*self })
     }
 
-    /// Encodes this pointer record in the amended format, in which its metadata overrides that of
-    /// the record in the log.
+    /// Encodes this pointer record in the amended format, in which the pointer's metadata overrides
+    /// the metadata stored in the value log.
     pub fn encode_amended(&self, stored_key: &[u8]) -> Bytes {
         self.encode(stored_key, FORMAT_AMENDED)
     }
@@ -293,15 +297,17 @@ impl PointerRecord {
 pub struct RecordSummary {
     /// The digest that the record contributes to its Merkle leaf.
     pub digest: Digest,
-    /// Whether the record has no value and is not a partial copy.
+    /// Whether the record is a tombstone: it has no value and is not marked as partial.
     pub is_tombstone: bool,
     /// Whether at least one sibling is a tombstone.
     pub has_tombstone: bool,
     /// The latest expiry time among the record's values, or `None` if any value has no expiry time.
     pub expiry_ms: Option<u64>,
-    /// The record's [`Outline::horizon_ms`], or `u64::MAX` for a partial or corrupt copy.
+    /// An upper bound on the timestamps of the writes that the record reflects (see
+    /// [`Outline::horizon_ms`]), or `u64::MAX` if the record is partial or corrupt.
     pub horizon_ms: u64,
-    /// Whether the record is corrupt. A corrupt record is summarized as an empty partial copy.
+    /// Whether the record is corrupt. The other fields then describe an empty object that is marked
+    /// as partial.
     pub is_corrupt: bool,
 }
 
@@ -330,12 +336,13 @@ pub fn to_database_entry(
     if 2 * pointer.len() <= record.len() { pointer } else { record.clone() }
 }
 
-/// Returns whether a metadata-only change to this object should be stored and replicated as an
-/// outline instead of in full.
+/// Returns whether a metadata-only change to `object` should be stored and replicated without its
+/// values.
 ///
 /// Object metadata exists only at protocol level 4, so an older release never sees an amended
-/// pointer. Registers are excluded because an outline lacks the request history. Counters are
-/// excluded because the store needs their increments to detect retries.
+/// pointer record. Objects in linearizable keyspaces are excluded because an outline omits the
+/// request history. Counters are excluded because the store needs their increments to detect
+/// retries.
 pub fn is_worth_amending(object: &Object) -> bool {
     let metadata = object.metadata();
     !metadata.is_empty()
@@ -345,8 +352,8 @@ pub fn is_worth_amending(object: &Object) -> bool {
         && object.encoded_len() >= AMENDED_BYTES_MIN
 }
 
-/// Encodes the outline of `object` for replicas that probably already have its siblings. Returns
-/// `None` if the full object should be sent instead.
+/// Encodes `object` without its values, for sending to replicas that probably already store those
+/// values. Returns `None` if the full object should be sent instead.
 pub fn encode_outline_for_replicas(object: &Object) -> Option<Bytes> {
     is_worth_amending(object).then(|| {
         let mut out = Vec::new();
@@ -355,14 +362,15 @@ pub fn encode_outline_for_replicas(object: &Object) -> Option<Bytes> {
     })
 }
 
-/// Returns whether a pointer record is amended, meaning that its metadata overrides that of the
-/// record in the log. The pointer record must be valid.
+/// Returns whether a pointer record is amended, meaning that its metadata overrides the metadata
+/// stored in the value log. The pointer record must be valid.
 pub fn is_amended(pointer: &[u8]) -> bool {
     pointer.first() == Some(&FORMAT_AMENDED)
 }
 
-/// Reconstructs the current record from its pointer record and the bytes `found` at the pointer's
-/// location. If the bytes are missing or corrupt, the result fails [`verify`].
+/// Reconstructs the full record from a pointer record. `found` holds the bytes that were read from
+/// the value log at the pointer's location. If those bytes are missing or corrupt, the returned
+/// record fails [`verify`].
 pub fn resolve_pointer(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
     let Some(found) = found else { return pointer };
     if !is_amended(&pointer) {
@@ -410,7 +418,8 @@ pub fn decode_pointer_record(stored_key: &[u8], stored: &Bytes) -> Option<Pointe
     Some(PointerRecord { location, local_actor, is_partial: flags & IS_PARTIAL != 0, outline })
 }
 
-/// Returns the rank and dot of the current version in a record from a last-write-wins keyspace.
+/// Returns the last-write-wins rank and the dot (version ID) of the current version in a stored
+/// record.
 pub fn decode_lww_version(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
     match decode_pointer_record(stored_key, stored) {
         Some(pointer_record) => pointer_record.outline.ranked_write(),
@@ -424,7 +433,8 @@ pub fn full_record_length(stored_key: &[u8], stored: &[u8]) -> usize {
         .map_or(stored.len(), |location| location.full_length as usize)
 }
 
-/// Computes the summary of a record. A full record and its pointer record have the same summary.
+/// Computes a record's digest, tombstone status and expiry time. A full record and its pointer
+/// record produce the same summary.
 pub fn summarize(stored_key: &[u8], stored: &Bytes) -> RecordSummary {
     if let Some(PointerRecord { outline, is_partial, .. }) =
         decode_pointer_record(stored_key, stored)

@@ -18,11 +18,11 @@ use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 /// The name of the reserve file.
 pub const FILE_NAME: &str = "reserve";
 
-/// The number of bytes in the reserve that are intended for log segments and small writes.
+/// The portion of the disk reserve that is set aside for WAL segments and small writes, in bytes.
 const LOG_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The divisor that limits the reserve to a fraction of the disk capacity. The resulting limit is
-/// never less than [`MARGIN_BYTES`].
+/// The disk reserve is capped at `1 / DISK_DIVISOR` of the disk capacity, or at [`MARGIN_BYTES`] if
+/// that is larger.
 const DISK_DIVISOR: u64 = 50;
 
 /// The safety margin, in bytes, that must remain free in addition to the space that a write is
@@ -34,14 +34,16 @@ const MARGIN_BYTES: u64 = 32 * 1024 * 1024;
 /// to be written.
 const CHECKPOINT_GROWTH_FACTOR: u64 = 4;
 
-/// The disk space in bytes that the node needs at startup before it has replayed the log.
+/// The free disk space, in bytes, needed for the writes that occur at startup before the WAL is
+/// replayed.
 pub const START_BYTES: u64 = 1024 * 1024;
 
-/// The disk space that a clean shutdown needs to write the stop mark to each shard.
+/// The free disk space, in bytes, needed to write the clean-shutdown marker to every database
+/// shard.
 pub const STOP_BYTES: u64 = 1024 * 1024;
 
-/// Disk space that is set aside for use when the disk is full. The locks in this struct must be
-/// acquired in the order of their fields.
+/// Disk space that is set aside for use when the disk is full. This struct's locks must be acquired
+/// in field declaration order.
 #[derive(Debug)]
 pub struct Reserve {
     disk: Arc<dyn Disk>,
@@ -104,8 +106,8 @@ impl Reserve {
         Ok(*allocated)
     }
 
-    /// Releases the reserve if the disk would otherwise not have room for `bytes` additional bytes.
-    /// May wait for writes in progress.
+    /// Ensures that `bytes` more bytes can be written, releasing the disk reserve if there is not
+    /// enough free space. May wait for in-progress writes.
     pub fn ensure_space(&self, bytes: u64) -> io::Result<()> {
         self.ensure_space_with(bytes, || Some(lock(&self.database)))
     }
@@ -172,9 +174,8 @@ pub fn estimate_checkpoint_bytes(memtable_bytes: usize) -> u64 {
     CHECKPOINT_GROWTH_FACTOR * memtable_bytes as u64
 }
 
-/// Computes the size of the reserve in bytes. The reserve covers the maximum memtable size plus
-/// [`LOG_BYTES`], but is limited to a small fraction of the disk. Returns 0 if the disk capacity is
-/// unknown.
+/// Computes the size of the disk reserve in bytes: the maximum memtable size plus [`LOG_BYTES`],
+/// capped as described at [`DISK_DIVISOR`]. Returns 0 if the disk capacity is unknown.
 fn compute_reserve_size(space: DiskSpace, write_buffer_bytes: u64) -> u64 {
     match space.total_bytes {
         0 => 0,
@@ -188,8 +189,8 @@ fn must_release(space: DiskSpace, size: u64, bytes: u64) -> bool {
     space.total_bytes > 0 && space.free_bytes < required_free_bytes(size, bytes)
 }
 
-/// Returns the free space required for a write of `bytes`. The result is capped at the reserve's
-/// size, because releasing the reserve cannot provide more.
+/// Returns the free disk space required to write `bytes` bytes. The result is capped at `size`, the
+/// size of the disk reserve, because releasing the reserve cannot free more than that.
 fn required_free_bytes(size: u64, bytes: u64) -> u64 {
     (MARGIN_BYTES + bytes).min(size)
 }

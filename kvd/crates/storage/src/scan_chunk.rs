@@ -16,9 +16,9 @@ pub const EXAMINED_RECORDS_MAX: usize = 16 * 1024;
 /// A filter that selects the records that a scan returns.
 #[derive(Clone, Copy, Debug)]
 pub enum ScanFilter<'a> {
-    /// Every record.
+    /// Matches every record.
     All,
-    /// The records of a keyspace whose keys have this prefix.
+    /// Matches the records in the given keyspace whose keys start with the given prefix.
     Prefix(KeyspaceId, &'a [u8]),
 }
 

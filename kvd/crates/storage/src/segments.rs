@@ -21,11 +21,11 @@ const OPEN_MAX: usize = 256;
 /// reads, which may be queued behind the scan's reads.
 const CONCURRENT_READS_MAX: usize = 64;
 
-/// The divisor that sets the threshold for truncating a segment. The unused tail is truncated if it
-/// is larger than the segment's length divided by this value.
+/// A segment's unused tail is truncated only if it exceeds `1 / TAIL_DIVISOR` of the segment's
+/// length.
 const TAIL_DIVISOR: u64 = 8;
 
-/// The interval at which segment removal polls for the remaining readers to finish.
+/// The polling interval used while waiting for readers to finish before segments are removed.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The set of existing log segments, with a cache of open files.
@@ -33,8 +33,9 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub struct Segments {
     disk: Arc<dyn Disk>,
     files: Mutex<SegmentFiles>,
-    /// A reference count of the active readers. Removing segments swaps in a new count and waits
-    /// for the holders of the old one, because they may have pointers into the removed segments.
+    /// A reference count of the active readers. To remove segments, this `Arc` is replaced with a
+    /// new one, and the removal waits until all clones of the old one are dropped. Those earlier
+    /// readers may still hold pointers into the removed segments.
     readers: RwLock<Arc<()>>,
 }
 
@@ -43,8 +44,7 @@ pub struct Segments {
 struct Extent {
     /// The length of the segment file.
     length: u64,
-    /// The number of bytes written to the segment. If the number is unknown, it is set to the file
-    /// length.
+    /// The number of bytes written to the segment, or the file length if that number is unknown.
     written: u64,
 }
 
@@ -71,7 +71,8 @@ impl SegmentFiles {
     }
 }
 
-/// A guard that keeps segments from being removed while its holder may have pointers into them.
+/// A guard that prevents log segments from being removed while a reader may hold value pointers
+/// into them.
 pub struct ReadGuard(#[allow(dead_code, reason = "only the reference count is used")] Arc<()>);
 
 impl Segments {
@@ -99,8 +100,9 @@ impl Segments {
         Ok(())
     }
 
-    /// Truncates the unused tail of a closed segment if the tail is large. The segment must have
-    /// been flushed, because replay would treat a short segment as corrupt.
+    /// Truncates the unused tail of a closed segment if the tail exceeds `1 / TAIL_DIVISOR` of the
+    /// segment's length. The segment's records must already have been flushed to the database,
+    /// because WAL replay would treat a truncated segment as corrupt.
     pub fn truncate_tail(&self, number: u64) -> io::Result<()> {
         let extent = lock(&self.files).extents.get(&number).copied();
         let has_large_tail = |it: &Extent| (it.length - it.written) * TAIL_DIVISOR > it.length;
@@ -131,7 +133,8 @@ impl Segments {
         ReadGuard(Arc::clone(&read(&self.readers)))
     }
 
-    /// Reads the bytes at a location. Returns `None` if the segment is missing or too short.
+    /// Reads the record that `pointer` refers to. Returns `None` if the segment is missing or too
+    /// short.
     pub fn read(&self, pointer: ValuePointer) -> io::Result<Option<Bytes>> {
         let Some(file) = self.open_file(pointer.segment)? else { return Ok(None) };
         let mut bytes = vec![0; pointer.full_length as usize];
@@ -142,9 +145,9 @@ impl Segments {
         }
     }
 
-    /// Reads the bytes at several locations, prefetching them concurrently. Records with adjacent
-    /// keys are far apart in the log, so without prefetching each read would wait for the disk in
-    /// turn.
+    /// Reads the records that `pointers` refer to, prefetching them concurrently. Records with
+    /// adjacent keys are scattered across the value log, so without prefetching the disk reads
+    /// would be serialized.
     pub fn read_all(&self, pointers: &[ValuePointer]) -> io::Result<Vec<Option<Bytes>>> {
         let mut found = Vec::with_capacity(pointers.len());
         for pointers in pointers.chunks(CONCURRENT_READS_MAX) {
@@ -194,7 +197,8 @@ impl Segments {
     }
 
     /// Unregisters the given segments after waiting for all readers that may still be using them.
-    /// No durable pointer may refer to these segments. The caller may then recycle the files.
+    /// The caller must ensure that no persisted value pointer refers to these segments. Their files
+    /// can be recycled once this returns.
     pub fn remove(&self, numbers: &[u64]) {
         if numbers.is_empty() {
             return;

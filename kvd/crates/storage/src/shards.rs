@@ -50,7 +50,7 @@ use std::sync::{Arc, OnceLock, RwLock};
 pub const SHARDS: usize = 4;
 const SHARD_SHIFT: u32 = u8::BITS - SHARDS.ilog2();
 
-/// The length of the target node's UID, which precedes the stored key in a hint key.
+/// The length in bytes of the target node UID at the start of a hint key.
 pub const UID_BYTES: usize = 16;
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -86,10 +86,11 @@ pub struct Shards {
 
 type OpenTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// The destination of a memtable's records in one shard.
+/// The place where a flush stored a memtable's records within one database shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FlushTarget {
-    /// The records were written to the table, or there were no records.
+    /// The records were written directly to the shard's main table, or the memtable had no records
+    /// for this shard.
     Table,
     /// The records were written as a new sorted run.
     Run,
@@ -98,32 +99,35 @@ pub enum FlushTarget {
 /// The identity and recovery metadata stored in the shard files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardHeaders {
-    /// The node UID in each shard, or `None` for a new shard.
+    /// The node UID stored in each database shard, or `None` for a newly created shard.
     pub uids: Vec<Option<[u8; 16]>>,
-    /// The stop mark of the last clean shutdown, if all shards contain the same one.
+    /// The marker written by the last clean shutdown, or `None` unless all database shards contain
+    /// the same marker.
     pub stop_mark: Option<u128>,
-    /// The last log segment that each shard has fully applied.
+    /// For each database shard, the number of the last WAL segment that has been fully flushed to
+    /// it.
     pub applied: Vec<u64>,
-    /// The boot ID in each shard.
+    /// The boot ID stored in each database shard.
     pub boot_ids: Vec<Option<u128>>,
 }
 
 /// An error that prevents a shard file from being opened.
 #[derive(Debug)]
 pub enum ShardError {
-    /// The file is missing or empty, although the node has been started before.
+    /// The shard file is missing or empty, although the node is not new.
     Missing(String),
-    /// redb cannot open the file.
+    /// The shard file cannot be opened by redb.
     Unusable(String, String),
     /// The operating system returned an I/O error.
     Io(String),
-    /// The file belongs to a different token range.
+    /// The shard file holds a different token range than expected.
     WrongTokenRange(String),
 }
 
 impl Shards {
-    /// Opens all shard files, creating them if `is_new` is set. Set `is_trusted` if the last
-    /// shutdown was clean, in which case the page cache is known to match the disk.
+    /// Opens all database shard files, creating them if `is_new` is set. Set `is_trusted` only if
+    /// the last shutdown was clean, which guarantees that the OS page cache matches the data on
+    /// disk.
     pub fn open(
         disk: &dyn Disk,
         (is_new, is_trusted): (bool, bool),
@@ -146,9 +150,8 @@ impl Shards {
         Ok(Self { databases, cache_bytes, first_error })
     }
 
-    /// Returns a handle to the current file of a shard. The handle stays valid even if compaction
-    /// replaces the file. Hold the handle for the whole read, because the file may be closed once
-    /// it is dropped.
+    /// Returns a handle to a database shard. The handle stays valid even if compaction replaces the
+    /// shard's file. Keep the handle for the whole read, because dropping it may close the file.
     fn shard(&self, index: usize) -> Arc<Shard> {
         Arc::clone(&read(&self.databases[index]))
     }
@@ -179,7 +182,8 @@ impl Shards {
         })
     }
 
-    /// Writes the node UID and the new boot ID to every shard, and removes the previous stop mark.
+    /// Writes the node UID and the new boot ID to every database shard, and removes the previous
+    /// clean-shutdown marker.
     pub fn write_boot_id(&self, uid: [u8; 16], boot_id: u128) -> Result<(), DatabaseError> {
         self.update_meta(|meta| {
             meta.insert(META_UID, &uid[..])?;
@@ -189,7 +193,7 @@ impl Shards {
         })
     }
 
-    /// Writes the stop mark of a clean shutdown to every shard.
+    /// Writes the clean-shutdown marker to every database shard.
     pub fn write_stop_mark(&self, stop_mark: u128) -> Result<(), DatabaseError> {
         self.update_meta(|meta| {
             meta.insert(META_STOP_MARK, &stop_mark.to_be_bytes()[..])?;
@@ -234,9 +238,9 @@ impl Shards {
         })
     }
 
-    /// Scans one shard for records that are stored in the given log segments, and returns their
-    /// keys and locations. `range` consists of the key to start after and an approximate limit on
-    /// the number of results. This is a full table scan.
+    /// Finds the records in one database shard whose values are stored in the given log segments,
+    /// and returns their keys and locations. `range` consists of an exclusive start key and an
+    /// approximate limit on the number of results. This requires a full table scan.
     pub fn find_records_in_segments(
         &self,
         (space, index): (Namespace, usize),
@@ -283,8 +287,8 @@ impl Shards {
     }
 
     /// Scans `range` for records that match `filter`, stopping after `limit` records or
-    /// approximately `bytes_max` bytes. When scanning hints, the range must cover only one target
-    /// node. Otherwise the results are not in key order.
+    /// approximately `bytes_max` bytes. A scan of hints must be limited to one target node, because
+    /// results that span several target nodes are not in key order.
     pub fn scan_chunk(
         &self,
         space: Namespace,
@@ -357,7 +361,7 @@ impl Shards {
         })
     }
 
-    /// Returns the record count of each shard, as of the last checkpoint.
+    /// Returns the number of records in each database shard, as of the last checkpoint.
     pub fn record_counts(&self) -> Result<[u64; SHARDS], DatabaseError> {
         catch_redb_panic(|| {
             let mut records = [0; SHARDS];
@@ -374,8 +378,8 @@ impl Shards {
         })
     }
 
-    /// Computes the record count that each shard will have after `memtable` is flushed. `records`
-    /// contains the current counts.
+    /// Computes the number of records that each database shard will contain after `memtable` is
+    /// flushed. `records` contains the current counts.
     pub fn record_counts_after(
         &self,
         memtable: &Memtable,
@@ -396,7 +400,7 @@ impl Shards {
         })
     }
 
-    /// Merges all sorted runs into the tables.
+    /// Merges all sorted runs into the main tables of their database shards.
     pub fn merge_all(&self) -> Result<(), DatabaseError> {
         for mut merge in self.pending_merges() {
             while !self.run_merge_step(&mut merge)?.1 {}
@@ -404,7 +408,7 @@ impl Shards {
         Ok(())
     }
 
-    /// Returns the merges that would move all current runs into the tables.
+    /// Returns the merge tasks needed to merge all existing sorted runs into the main tables.
     pub fn pending_merges(&self) -> Vec<MergeProgress> {
         self.all_shards()
             .enumerate()
@@ -412,8 +416,8 @@ impl Shards {
             .collect()
     }
 
-    /// Returns the next merge to run, if any. A shard needs a merge when its runs are too numerous,
-    /// too old, or large relative to its table.
+    /// Returns the next sorted-run merge to perform, if any. A database shard needs a merge when
+    /// its sorted runs are too numerous, too old, or too large relative to its main table.
     pub fn next_merge(&self) -> Result<Option<MergeProgress>, DatabaseError> {
         catch_redb_panic(|| {
             // Prefer the shard with the most runs, so that the first shards cannot starve the last
@@ -429,13 +433,15 @@ impl Shards {
         })
     }
 
-    /// Returns whether any shard has so many runs that flushes must wait for a merge.
+    /// Returns whether any database shard has so many sorted runs that memtable flushes must wait
+    /// for a merge.
     pub fn has_merge_backlog(&self) -> bool {
         self.all_shards().any(|shard| shard.has_merge_backlog())
     }
 
-    /// Merges the next batch of records from the runs into the table. Returns the merged records,
-    /// and `true` if the merge is complete and the runs have been deleted.
+    /// Merges the next batch of records from a database shard's sorted runs into its main table.
+    /// Returns the merged records and a flag that is `true` if the merge is complete and the sorted
+    /// runs have been deleted.
     ///
     /// A crash during a merge is harmless, because the restarted merge writes the same records.
     pub fn run_merge_step(
@@ -511,8 +517,8 @@ fn node_metadata_key(name: &str) -> String {
     format!("fact:{name}")
 }
 
-/// Returns the index of the shard that stores a key, based on its token. In a hint key, the token
-/// follows the target's UID.
+/// Returns the index of the database shard that stores `key`, based on the key's token. In a hint
+/// key, the token follows the target node's UID.
 pub fn shard_index(space: Namespace, key: &[u8]) -> usize {
     let token_at = match space {
         Namespace::Records => 0,

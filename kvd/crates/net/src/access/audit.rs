@@ -14,7 +14,7 @@ use tonic::Status;
 
 const FILE: &str = "audit.jsonl";
 
-/// The name of the rotated audit log.
+/// File name that the audit log is renamed to when it is rotated.
 const ROTATED_FILE: &str = "audit.1.jsonl";
 
 /// The size at which the audit log is rotated. Rotation overwrites the previous rotated file.
@@ -44,9 +44,9 @@ struct AuditEntry<'a> {
     who: &'a str,
     from: String,
     what: &'a str,
-    /// The plan, operation, node or keyspace that the action targets.
+    /// The target of the action: a plan, an operation, a node or a keyspace.
     on: &'a str,
-    /// Either "done" or the error code.
+    /// The result of the action: "done" on success, or the error code on failure.
     outcome: &'a str,
     why: &'a str,
 }
@@ -58,8 +58,8 @@ impl AuditLog {
         Self { dir: data_dir.to_owned(), file: Mutex::new(None) }
     }
 
-    /// Appends an entry. If the write fails, the entry goes to the server log instead, because an
-    /// administrative change must not depend on this file being writable.
+    /// Appends an entry to the audit log. If the write fails, the entry is written to the server
+    /// log instead, so that an unwritable audit log never blocks an administrative change.
     pub fn record(
         &self,
         caller: Caller<'_>,

@@ -32,7 +32,8 @@ impl Permission {
     }
 }
 
-/// The access file wildcard, which matches every keyspace that is not listed explicitly.
+/// The wildcard keyspace name in the access file. It matches every keyspace that is not listed
+/// explicitly.
 const ANY_KEYSPACE: &str = "*";
 
 /// The access control list: certificate name → keyspace → permission. Without an access file, every
@@ -45,16 +46,17 @@ pub struct Access {
 /// An error that occurred while loading the access file.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
-    /// The file could not be read.
+    /// The access file could not be read.
     #[error("failed to read access file {0}: {1}")]
     Read(PathBuf, std::io::Error),
-    /// The file could not be parsed. The message shows the offending line.
+    /// The access file could not be parsed. The error message shows the offending line.
     #[error("invalid access file {0}:\n{1}")]
     Parse(PathBuf, String),
-    /// The file does not grant admin rights to any certificate.
+    /// The access file does not grant admin rights to any certificate.
     #[error("access file {0} defines no admin: give at least one certificate \"*\" = \"admin\"")]
     NoAdmin(PathBuf),
-    /// The file grants admin rights for a single keyspace, which is not supported.
+    /// The access file grants admin rights on an individual keyspace. Admin rights can only be
+    /// granted cluster-wide.
     #[error(
         "access file {0}: {1} has admin rights on keyspace {2} only, but admin rights are \
          cluster-wide: use \"*\" = \"admin\""
@@ -98,7 +100,7 @@ impl Access {
         }
     }
 
-    /// Returns whether access control is enabled, in which case clients must present a certificate.
+    /// Returns whether access control is enabled. If it is, clients must present a certificate.
     pub fn is_enabled(&self) -> bool {
         self.map.is_some()
     }
@@ -108,7 +110,8 @@ impl Access {
         rights.get(keyspace).or_else(|| rights.get(ANY_KEYSPACE)).copied()
     }
 
-    /// Checks that the client with certificate name `name` has `right` in `keyspace`.
+    /// Checks that the client whose certificate has the common name `name` holds the permission
+    /// `right` on `keyspace`.
     pub fn check(
         &self,
         name: Option<&str>,

@@ -19,26 +19,28 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 /// Hard upper bound on in-flight client requests. The adaptive concurrency limit is usually lower.
 const REQUESTS_MAX: usize = 4096;
 
-/// Number of in-flight requests at which the node is considered busy and background work yields to
-/// them.
+/// Number of in-flight client requests at which the node is considered busy. Background work backs
+/// off while the node is busy.
 const REQUESTS_BUSY: usize = 256;
 
-/// Maximum time that background work yields to client requests before each step. The bound ensures
-/// that background work slows down under load but never stalls.
+/// Maximum delay before each step of background work while the node is busy. This bound ensures
+/// that background work slows down under load but is never starved.
 const YIELD_MAX: Duration = Duration::from_millis(500);
 const YIELD_STEP: Duration = Duration::from_millis(25);
 
 /// Interval between adjustments of the concurrency limit.
 const ADJUST_EVERY: Duration = Duration::from_millis(250);
 
-/// Thresholds for reporting load to [`preemption`]. A request is contended if at least
-/// [`LOADED_CONCURRENCY`] other requests are in flight when it is admitted. The node is under load
-/// once `LOADED_REQUESTS` requests are contended within one [`ADJUST_EVERY`] interval.
+/// Thresholds for reporting load to [`preemption`]. A request counts as contended if at least
+/// [`LOADED_CONCURRENCY`] other requests are in flight when it is admitted. The node is considered
+/// under load once it admits `LOADED_REQUESTS` contended requests within one [`ADJUST_EVERY`]
+/// interval.
 const LOADED_REQUESTS: u64 = 256;
 const LOADED_CONCURRENCY: u32 = 8;
 
-/// Number of adjustment intervals after which the under-load flag is cleared. Without the reset,
-/// batch scheduling could itself keep enough requests queued to keep the flag set.
+/// Number of [`ADJUST_EVERY`] intervals after which the node's under-load flag is cleared. The flag
+/// enables batch scheduling of threads, which can itself cause requests to queue, so without a
+/// periodic reset the flag might stay set indefinitely.
 const LOADED_RESET_INTERVALS: u64 = 8;
 
 /// The admission controller, which decides whether the node accepts a client request.
@@ -48,8 +50,9 @@ pub struct AdmissionControl {
     limit: AtomicUsize,
     /// The total number of completed requests.
     completed: AtomicU64,
-    /// The number of requests since the last adjustment that were admitted while at least
-    /// [`LOADED_CONCURRENCY`] others were in flight.
+    /// The number of requests admitted under contention since the concurrency limit was last
+    /// adjusted. Contention means that at least [`LOADED_CONCURRENCY`] other requests were in
+    /// flight.
     contended: AtomicU64,
     /// Whether the node is shutting down. In-flight requests are allowed to finish.
     stopping: AtomicBool,
@@ -57,7 +60,7 @@ pub struct AdmissionControl {
     /// in error messages. A drained node still acts as a replica.
     drained: ArcSwapOption<String>,
     disk_full: AtomicBool,
-    /// Notified when the node may have started or stopped accepting requests.
+    /// Wakes waiters when the node may have started or stopped accepting client requests.
     pub changed: Notify,
     /// The slow request log.
     pub slow: SlowRequestLog,
@@ -141,12 +144,13 @@ impl AdmissionControl {
         self.is_stopping() || self.drained.load().is_some()
     }
 
-    /// Returns whether disk usage is past the watermark, in which case only puts are rejected.
+    /// Returns whether disk usage exceeds the watermark. While it does, the node rejects puts but
+    /// still serves other requests.
     pub fn is_disk_full(&self) -> bool {
         self.disk_full.load(Ordering::Relaxed)
     }
 
-    /// Records whether disk usage is past the watermark.
+    /// Records whether disk usage exceeds the watermark.
     pub fn set_disk_full(&self, is_full: bool) {
         self.disk_full.store(is_full, Ordering::Relaxed);
     }
@@ -181,7 +185,7 @@ impl AdmissionControl {
         self.in_flight() as usize >= REQUESTS_BUSY
     }
 
-    /// Waits while the node is busy, for at most half a second.
+    /// Delays background work while the node is busy with client requests. Waits at most 500 ms.
     pub async fn yield_to_requests(&self) {
         let until = clock::now() + YIELD_MAX;
         while self.is_busy() && clock::now() < until {

@@ -24,16 +24,16 @@ use tonic::body::Body;
 /// names that end in them.
 const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
-/// The policy that decides which browser requests a port accepts.
+/// The policy that determines which browser requests a listener accepts.
 #[derive(Clone, Debug, Default)]
 pub struct BrowserPolicy {
     /// Origins whose pages may send cross-origin requests.
     pub origins: AllowedOrigins,
-    /// Public host names under which a browser may reach the port over plain HTTP.
+    /// Public host names that browsers may use to reach the listener over plain HTTP.
     pub hosts: AllowedHosts,
-    /// The node's advertised address, whose host name is always allowed.
+    /// The node's advertised address. Its host name is always allowed in the `Host` header.
     pub advertised: String,
-    /// Whether the port uses TLS. With TLS, the browser verifies the host name against the
+    /// Whether the listener uses TLS. With TLS, the browser verifies the host name against the
     /// certificate, which prevents DNS rebinding.
     pub is_tls: bool,
 }
@@ -90,8 +90,8 @@ impl BrowserPolicy {
 }
 
 impl SenderKind {
-    /// Returns the response to a CORS preflight, if the request is a preflight from a configured
-    /// origin.
+    /// Returns the response to a CORS preflight request from an allowed origin, or `None` for any
+    /// other request.
     pub(super) fn preflight_response<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         if !matches!(self, Self::AllowedOrigin(_)) || request.method() != Method::OPTIONS {
             return None;
@@ -139,21 +139,21 @@ fn get_header_str<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 /// Returns whether `origin` matches the request's host. A proxy that rewrites `Host` can pass the
-/// original in `X-Forwarded-Host`. A cross-origin page cannot forge that header, because it would
-/// need a successful preflight.
+/// original value in `X-Forwarded-Host`. A cross-origin page cannot forge `X-Forwarded-Host`,
+/// because setting it requires a successful CORS preflight.
 fn is_same_origin(origin: &str, host: &str, headers: &HeaderMap) -> bool {
     let Some((_, authority)) = origin.split_once("://") else { return false };
     let mut hosts = [host].into_iter().chain(get_header_str(headers, "x-forwarded-host"));
     hosts.any(|host| host.eq_ignore_ascii_case(authority))
 }
 
-/// Returns whether the request looks like a browser's GET over plain HTTP, which may have neither
-/// `Origin` nor `Sec-Fetch-*` headers.
+/// Returns whether the request appears to be a GET from a browser over plain HTTP. Browsers may
+/// omit both the `Origin` and `Sec-Fetch-*` headers from such requests.
 ///
-/// Such a request always has `Accept-Language` and `Accept-Encoding`, which a page cannot remove.
-/// Node.js also sends both headers, but is distinguished by `Sec-Fetch-Mode`, which a page cannot
-/// set. `User-Agent` is not used, because a page can override it and PowerShell's value starts with
-/// `Mozilla`.
+/// Browsers always send `Accept-Language` and `Accept-Encoding`, and a web page cannot remove them.
+/// Node.js sends both headers too, but it also sends `Sec-Fetch-Mode`, which a web page cannot set.
+/// `User-Agent` is ignored because a web page can override it, and because PowerShell's user agent
+/// also starts with `Mozilla`.
 fn is_unlabeled_browser_read<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
     request.version() < Version::HTTP_2

@@ -18,7 +18,8 @@ use tonic::transport::server::Connected;
 /// Maximum number of buffered bytes.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
-/// Maximum size of a buffered write. Larger writes are not worth copying.
+/// Size in bytes of the largest write that is buffered. Larger writes bypass the buffer to avoid
+/// the cost of copying.
 const SMALL_BYTES_MAX: usize = 8 * 1024;
 
 /// A stream wrapper that coalesces writes. Connections that do not start with the HTTP/2 preface
@@ -28,7 +29,8 @@ pub struct CoalescingStream<S> {
     /// Whether the connection is HTTP/2, or `None` before the first read.
     is_http2: Option<bool>,
     buffer: BytesMut,
-    /// A task that completes after the other ready tasks have run.
+    /// A task that only yields, spawned to defer a flush. It completes once the thread's other
+    /// ready tasks have run.
     yield_task: Option<JoinHandle<()>>,
     /// Whether data has been written since the underlying stream was last flushed.
     is_unflushed: bool,
@@ -151,8 +153,8 @@ mod tests {
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
-    /// Returns the server and client ends of a pipe that buffers `capacity` bytes. The server end
-    /// has already read `initial_bytes` from the client.
+    /// Creates an in-memory duplex stream with a `capacity`-byte buffer and returns its server and
+    /// client ends. The server end has already read `initial_bytes` from the client.
     async fn make_stream_pair(
         initial_bytes: &[u8],
         capacity: usize,

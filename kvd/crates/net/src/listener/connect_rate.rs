@@ -16,18 +16,19 @@ use std::num::NonZeroU32;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum delay of a connection, regardless of the configured rate.
+/// Upper bound on how long the rate limiter delays a new connection, regardless of the configured
+/// rate.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A per-address connection rate limiter.
 pub struct ConnectRateLimiter {
     interval: Duration,
-    /// The burst allowance, expressed as the time that the burst would take at the sustained rate.
+    /// The burst allowance as a duration: the burst size divided by the sustained connection rate.
     burst: Duration,
     /// The maximum delay. A connection that would have to wait longer is rejected.
     wait_max: Duration,
-    /// The GCRA theoretical arrival time of each address. An entry in the past is equivalent to no
-    /// entry.
+    /// The GCRA theoretical arrival time for each client address. An address whose arrival time has
+    /// passed is treated as if it had no entry.
     arrival_times: Mutex<HashMap<IpAddr, Instant>>,
 }
 
@@ -41,8 +42,9 @@ impl ConnectRateLimiter {
         Self { interval, burst: interval * burst, wait_max, arrival_times: Mutex::default() }
     }
 
-    /// Records a connection from `address` at `now` and returns how long to delay it. Returns
-    /// `None`, without counting the connection, if too many are already waiting.
+    /// Records a connection from `address` at `now` and returns how long to delay it. If too many
+    /// connections from that address are already delayed, returns `None` and does not record the
+    /// connection.
     pub fn reserve(&self, address: IpAddr, now: Instant) -> Option<Duration> {
         let mut arrival_times = self.arrival_times.lock().unwrap_or_else(PoisonError::into_inner);
         let known = arrival_times.get(&address).copied();

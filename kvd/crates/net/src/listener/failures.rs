@@ -17,8 +17,8 @@ pub fn upload_timed_out(limit: Duration) -> Failure {
     failure
 }
 
-/// Returns whether `failure` was created by [`upload_timed_out`]. That error is reported with HTTP
-/// status 408.
+/// Returns whether `failure` was created by [`upload_timed_out`] and should therefore be reported
+/// with HTTP status 408.
 pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
     failure.code() == ErrorCode::ArgumentInvalid && failure.what == UPLOAD_TIMED_OUT
 }
@@ -30,7 +30,8 @@ pub fn request_timed_out(limit: Duration) -> Failure {
     unknown_outcome_error(ErrorCode::QuorumUnmet, "the request timed out", reason)
 }
 
-/// Returns the error for a request whose handler panicked. The outcome of a write is unknown.
+/// Returns the error for a request whose handler panicked. If the request was a write, its outcome
+/// is unknown.
 pub fn handler_panicked() -> Failure {
     let reason = "this is a bug in kvd; the node's log has the details".into();
     let mut failure =

@@ -10,16 +10,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The per-connection concurrency limit is this value times the number of CPUs, and at least
-/// `CONCURRENCY_MIN`. It scales with the CPU count because connections compete for CPU time.
+/// Number of concurrent requests that one connection may run per CPU. The resulting per-connection
+/// limit is never lower than `CONCURRENCY_MIN`. It scales with the CPU count because connections
+/// compete for CPU time.
 ///
 /// The limit applies only while several connections are active, because lower concurrency shrinks
-/// commit groups and reduces throughput. As a result, a burst that started while a connection was
-/// the only active one can still delay a new connection.
+/// WAL commit groups and reduces throughput. As a result, a burst of requests that started while
+/// only one connection was active can still delay a new connection.
 const CONCURRENCY_PER_CPU: usize = 4;
 const CONCURRENCY_MIN: usize = 8;
 
-/// A connection counts as active for this long after its last request.
+/// Time for which a connection is considered active after its most recent request.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
 /// Maximum time that a request waits for a fair-share permit before it proceeds without one. The
@@ -36,15 +37,17 @@ pub struct FairShare {
     last: Mutex<Option<LastRequest>>,
 }
 
-/// A record of the most recent request, used to determine whether more than one connection is
-/// active. `others_at` is the time of the latest request on any other connection.
+/// The node's most recent request, tracked to detect whether more than one connection is active.
+/// `others_at` is the time of the latest request on any connection other than the one that sent
+/// this request.
 struct LastRequest {
     connection_id: u64,
     at: Instant,
     others_at: Option<Instant>,
 }
 
-/// The concurrency permits of one connection.
+/// A connection's handle to the fair-share scheduler. It holds the permits that limit the
+/// connection's concurrent requests.
 pub struct ConnectionShare {
     shared: Arc<FairShare>,
     connection_id: u64,
@@ -52,7 +55,8 @@ pub struct ConnectionShare {
 }
 
 impl FairShare {
-    /// Creates the shared state, with a per-connection limit based on the number of CPUs.
+    /// Creates the fair-share scheduler. The per-connection concurrency limit is derived from the
+    /// number of CPUs.
     pub fn new() -> Arc<Self> {
         let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
         Self::with_limits(CONCURRENCY_MIN.max(CONCURRENCY_PER_CPU * processors), ACTIVITY_WINDOW)

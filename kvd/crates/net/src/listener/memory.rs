@@ -23,9 +23,9 @@ use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-/// The size in bytes of a response, which a handler stores in the response's extensions so that it
-/// is charged to the memory budget. A response that exceeds the budget is replaced with an error,
-/// unless the request may have written data.
+/// The size of a response in bytes. A handler adds this value to the response's extensions to have
+/// the response charged to the client memory budget. If the response exceeds the budget, it is
+/// replaced with an error, unless the request may already have written data.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseBytes(pub usize);
 
@@ -76,15 +76,15 @@ impl ClientMemory {
 }
 
 /// The memory charged to one request, released on drop. The lease is stored in the request's
-/// extensions, so that a task that outlives the client connection can hold it.
+/// extensions so that background tasks can keep it after the client disconnects.
 pub struct MemoryLease {
     memory: Arc<ClientMemory>,
-    /// The statistics that record a rejection due to the memory limit, or `None` if the request is
-    /// not a key-value request.
+    /// The request statistics in which to count a memory-limit rejection. `None` for requests other
+    /// than key-value operations.
     failure_stats: Option<Arc<Stats>>,
     session: Arc<Session>,
     bytes: AtomicUsize,
-    /// The part of `bytes` that is currently being received or sent.
+    /// The number of charged bytes that are currently being received from or sent to the client.
     in_transit: AtomicUsize,
     /// Whether the request was admitted as a write and may therefore have stored data.
     is_write: AtomicBool,
@@ -109,7 +109,8 @@ impl MemoryLease {
 
     /// Marks the request as a write. The response to a write is sent even if it exceeds the memory
     /// limit, because an error would make the client retry a write that was already applied. The
-    /// excess is still charged, so new requests are rejected until it is released.
+    /// excess bytes are still charged to the budget, so new requests are rejected until that memory
+    /// is released.
     pub fn begin_write(&self) {
         self.is_write.store(true, Ordering::Relaxed);
     }
@@ -163,7 +164,6 @@ impl Drop for MemoryLease {
 /// A layer that charges request and response bodies to the client memory budget.
 #[derive(Clone)]
 pub struct MemoryLayer {
-    /// The memory budget.
     pub memory: Arc<ClientMemory>,
     /// Admission control, used to reject requests before their bodies are decoded.
     pub admission: Arc<AdmissionControl>,
@@ -275,10 +275,11 @@ where
     }
 }
 
-/// The part of a request body that was still unread when the response was produced.
+/// A shared slot that receives the part of a request body that the handler did not read.
 type UnreadBody = Arc<Mutex<Option<Body>>>;
 
-/// Maximum bytes drained from a rejected request. This exceeds the size of any valid request.
+/// Maximum number of bytes to read and discard from the body of a rejected request. The limit is
+/// larger than any valid request.
 const DRAINED_MAX: usize = 64 * 1024 * 1024;
 
 /// Reads and discards the remaining body of a rejected request. Otherwise, data arriving after the
@@ -298,7 +299,7 @@ async fn read_next_frame(body: &mut Body) -> Option<Result<Frame<Bytes>, tonic::
     std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await
 }
 
-/// Outgoing bytes that keep their memory lease alive.
+/// A chunk of a response body that holds the request's memory lease until the chunk is dropped.
 struct LeasedBytes {
     bytes: Bytes,
     _lease: Arc<MemoryLease>,
@@ -310,8 +311,8 @@ impl AsRef<[u8]> for LeasedBytes {
     }
 }
 
-/// Size below which a response chunk is not wrapped in [`LeasedBytes`], because the overhead is not
-/// worthwhile.
+/// Response chunks smaller than this many bytes are not wrapped in [`LeasedBytes`], to avoid the
+/// overhead of wrapping.
 const SMALL_BYTES: usize = 4096;
 
 /// An HTTP body whose bytes are charged to a memory lease. A request body is charged as it arrives,

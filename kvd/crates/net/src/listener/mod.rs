@@ -1,16 +1,16 @@
-//! The listening port. Connections are limited in total and per address, and must start a request
-//! within a time limit. Peers have reserved connection slots that clients at other addresses cannot
-//! use.
+//! The TCP listener. It limits the number of connections, both in total and per address, and
+//! requires each connection to start a request within a time limit. Some connection slots are
+//! reserved for peers, and clients at other addresses cannot use them.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `mod` | Accepts connections and logs the reason for each rejection |
+//! | `mod` | Accept loop and logging of rejected connections |
 //! | `connect_rate` | Per-address connection rate limit |
 //! | `session` | Per-connection identity and timeouts |
 //! | `serve` | The HTTP/1.1 and HTTP/2 server |
-//! | `request` | Rules that apply to every request, around its handler |
+//! | `request` | Request middleware |
 //! | `browser` | Protection against cross-origin requests and DNS rebinding |
-//! | `failures` | Errors that the listener reports itself |
+//! | `failures` | Errors raised outside request handlers |
 //! | `coalesce` | Write coalescing for HTTP/2 responses |
 //! | `fair_share` | Fair scheduling of requests across connections |
 //! | `admission` | Admission control for client requests |
@@ -57,17 +57,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
-/// The greeting that both sides exchange at the start of a peer link. Neither HTTP nor TLS starts
-/// with these bytes. An older node that supports only gRPC links replies to the greeting with HTTP,
-/// which lets the connecting node detect it.
+/// The preamble that both sides send at the start of a peer link. It cannot be mistaken for the
+/// start of an HTTP or TLS connection. Older nodes that support only gRPC links reply with HTTP
+/// instead, which is how the connecting node recognizes them.
 pub const LINK_GREETING: &[u8] = b"\0kvd link 1\n";
 
 /// Time limit for a TLS handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum concurrent TLS handshakes for clients and for nodes. Excess connections are closed
-/// immediately, because queueing would make them wait behind clients that deliberately stall their
-/// handshakes.
+/// Maximum numbers of concurrent TLS handshakes, with separate limits for clients and peers.
+/// Connections over the limit are closed immediately rather than queued, because a queue could be
+/// blocked by clients that deliberately stall their handshakes.
 const CLIENT_HANDSHAKES_MAX: usize = 256;
 const NODE_HANDSHAKES_MAX: usize = 256;
 
@@ -80,18 +80,18 @@ const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 const WAITING_PER_ADDRESS_MAX: u32 = 32;
 const WAITING_MAX: usize = 256;
 
-/// Extra connections allowed from a member's address when TLS is off, to leave room for its peer
-/// links.
+/// Number of additional connections allowed from a cluster member's address when TLS is disabled.
+/// The allowance is for that member's peer links.
 const LINKS_PER_ADDRESS_MAX: usize = 256;
 
 /// Capacity of each queue of accepted connections that are waiting to be served.
 const ACCEPTED_MAX: usize = 64;
 
-/// Delay after an accept error, such as running out of file descriptors.
+/// Delay before retrying after `accept` fails, for example because the process is out of file
+/// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The close reason for a connection whose certificate has become untrusted since the connection
-/// was opened.
+/// The reason given for closing a connection whose certificate is no longer trusted.
 const NOT_TRUSTED: &str = "its certificate is no longer trusted";
 
 /// Minimum interval between log lines for the same address and rejection reason.
@@ -107,8 +107,8 @@ pub struct Limits {
     pub connections: usize,
     /// Maximum number of client connections from one address.
     pub connections_per_address: usize,
-    /// Maximum new connections per second from one address, after a burst of
-    /// `connections_per_address`.
+    /// Maximum sustained rate of new connections from one address, per second. Bursts of up to
+    /// `connections_per_address` connections are allowed.
     pub connects_per_second: NonZeroU32,
     /// Maximum lifetime of any connection, from a client or a peer.
     pub age: Duration,
@@ -122,11 +122,13 @@ pub trait MemberLookup: Send + Sync + 'static {
 
 /// The queues of accepted connections.
 pub struct AcceptedConnections {
-    /// Connections from nodes, identified by certificate or, without TLS, by address.
+    /// Connections from peer nodes. Peers are identified by certificate, or by IP address if TLS is
+    /// disabled.
     pub nodes: mpsc::Receiver<io::Result<IncomingConnection>>,
     /// Connections from clients.
     pub clients: mpsc::Receiver<io::Result<IncomingConnection>>,
-    /// Node and client connections that started with the peer link greeting instead of HTTP.
+    /// Connections that started with [`LINK_GREETING`] instead of HTTP, regardless of whether the
+    /// sender was identified as a peer or as a client.
     pub links: mpsc::Receiver<InboundLink<Stream>>,
 }
 
@@ -361,8 +363,8 @@ impl Listener {
         Ok(HandshakeSlot { _permit: permit, _counted: counted })
     }
 
-    /// Reserves a waiting slot for a rate-limited connection, or returns the reason for rejecting
-    /// the connection.
+    /// Reserves a slot for a connection that the rate limiter is delaying. If no slot is free,
+    /// returns the reason for rejecting the connection.
     fn reserve_waiting_slot(&self) -> Result<OwnedSemaphorePermit, String> {
         let slot = Arc::clone(&self.waiting).try_acquire_owned();
         slot.map_err(|_| {
@@ -518,7 +520,7 @@ enum ConnectionAdmission {
     Delayed(OwnedSemaphorePermit),
 }
 
-/// The slot held by a connection that has passed the rate limit.
+/// The handshake slot or connection slot reserved for a connection that has passed the rate limit.
 enum Reservation {
     Handshake(HandshakeSlot),
     Connection(Option<ConnectionSlot>),
@@ -540,7 +542,7 @@ struct ConnectionSlot {
 #[derive(Clone, Default)]
 struct AddressCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// A guard that decrements an address's count on drop.
+/// A guard that decrements an IP address's entry in [`AddressCounts`] on drop.
 struct AddressCountGuard {
     counts: AddressCounts,
     address: IpAddr,
@@ -595,8 +597,8 @@ async fn accept_tls(
         .map_err(|error| format!("rejected: the client {}", proto::tls::words(&error)))
 }
 
-/// Sends a plaintext client an error stating that this port requires TLS, using the client's HTTP
-/// version. `kvctl` matches on the text "speaks TLS".
+/// Tells a client that connected without TLS that this port requires TLS. The error response uses
+/// the client's HTTP version. `kvctl` matches on the text "speaks TLS" in the response.
 async fn reject_plaintext(stream: &mut TcpStream) {
     const MESSAGE: &str = "speaks TLS: connect over https, with the CA that signed its certificate";
     let mut received = [0; PREFACE.len()];

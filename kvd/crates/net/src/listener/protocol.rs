@@ -71,8 +71,8 @@ impl Protocol {
         self == Self::Grpc && request.uri().path().starts_with("/kvd.v1.Replica/")
     }
 
-    /// Returns whether the request is known to be read-only, so that its failure has no write
-    /// outcome.
+    /// Returns whether the request is known to be read-only. Errors for read-only requests do not
+    /// report a write outcome.
     pub fn is_read<B>(self, request: &Request<B>) -> bool {
         match self {
             Self::Grpc => self.classify_client_request(request) == Some(ClientRequestKind::Read),
@@ -80,8 +80,9 @@ impl Protocol {
         }
     }
 
-    /// Returns whether the request body can safely be drained after a rejection. This requires that
-    /// the body is a single message and that the client is not waiting for `100 Continue`.
+    /// Returns whether the rest of the request body can safely be read and discarded if the request
+    /// is rejected. This is safe only if the body is a single message and the client is not waiting
+    /// for `100 Continue`.
     pub fn can_drain_body<B>(self, request: &Request<B>) -> bool {
         match self {
             Self::Grpc => request.uri().path().starts_with("/kvd.v1."),
@@ -89,7 +90,7 @@ impl Protocol {
         }
     }
 
-    /// Builds the response for a failed request in this protocol.
+    /// Builds an error response for `failure` in this protocol's format.
     pub fn error_response(self, failure: &Failure) -> Response<Body> {
         match self {
             Self::Grpc => proto::error::status(failure).into_http(),
@@ -138,7 +139,8 @@ pub fn build_json_response(status: u16, document: &Value) -> Response<Body> {
     response
 }
 
-/// Returns the headers to send when retrying a write whose outcome is unknown.
+/// Returns the response headers that carry the causal context and request ID, which a client needs
+/// to retry a write whose outcome is unknown.
 fn build_retry_headers(failure: &ErrorDetail) -> [(HeaderName, String); 2] {
     let id = proto::format::hex(&failure.request_id);
     [(CONTEXT, context::to_text(&failure.context)), (REQUEST_ID, id)]

@@ -1,5 +1,4 @@
-//! Middleware that wraps the handler of every request: browser checks, time limits, panic
-//! containment and HEAD handling.
+//! Request middleware: browser security checks, timeouts, panic recovery and HEAD handling.
 
 use super::browser::BrowserPolicy;
 use super::failures;
@@ -44,7 +43,8 @@ impl<S> Handler for S where
 {
 }
 
-/// Responds to one request. Failures are reported in the protocol that the request uses.
+/// Handles one request and returns its response. Errors are encoded as gRPC or plain HTTP to match
+/// the request.
 pub(super) async fn handle_request(
     handler: impl Handler,
     browsers: Arc<BrowserPolicy>,

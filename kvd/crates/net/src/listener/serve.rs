@@ -22,8 +22,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::transport::server::Connected;
 
-/// Maximum concurrent streams per connection. The value is half of the minimum admission limit, so
-/// that one connection cannot starve the others. Additional requests queue at the client.
+/// Maximum number of concurrent HTTP/2 streams per connection. The value is half of admission
+/// control's minimum concurrency limit, so that one connection cannot starve the others. Additional
+/// requests queue at the client.
 const STREAMS_MAX: u32 = 128;
 
 /// Maximum size of an HTTP/2 request's headers, in bytes.
@@ -33,7 +34,7 @@ const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// the limit closes the connection.
 const RESETS_MAX: usize = 20;
 
-/// The HTTP server of one port.
+/// An HTTP/1.1 and HTTP/2 server for a single listening port.
 #[derive(Clone)]
 pub struct Server<H> {
     /// The handler for all requests on this port.
@@ -62,7 +63,8 @@ impl<H: Handler> Server<H> {
         all_closed.recv().await;
     }
 
-    /// Serves one connection in its own task, and drops `open` when the connection has closed.
+    /// Spawns a task that serves one connection. The task drops `open` when the connection closes,
+    /// which lets the server wait for all connections to finish.
     fn spawn(&self, connection: IncomingConnection, open: mpsc::Sender<Infallible>) {
         let (session, handler) = (connection.connect_info(), self.handler.clone());
         let browsers = Arc::clone(&self.browsers);

@@ -32,13 +32,14 @@ const HEAD_MAX: Duration = Duration::from_secs(30);
 /// The sentinel value of `Session::head_started_ms` when no request headers are being received.
 const NO_HEAD: u64 = u64::MAX;
 
-/// A connection with pending request or response data is closed if it transfers less than
-/// [`PROGRESS_BYTES_MIN`] within this time.
+/// Stall timeout. A connection with pending request or response data is closed if it transfers
+/// fewer than [`PROGRESS_BYTES_MIN`] bytes within this time.
 const STALL_MAX: Duration = Duration::from_secs(30);
 const PROGRESS_BYTES_MIN: u64 = 64 * 1024;
 
-/// Grace period for in-flight requests after a connection reaches its maximum age. It is capped at
-/// the maximum age.
+/// Time allowed for in-flight requests to finish after a connection reaches its maximum age. If the
+/// configured maximum age is shorter than this value, the maximum age is used as the grace period
+/// instead.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Interval between checks of a connection's timeouts.
@@ -60,14 +61,16 @@ pub struct Session {
     /// The number of in-flight requests, including those whose response bodies are still being
     /// sent.
     in_flight: AtomicU32,
-    /// The bytes charged for requests and responses that are being transferred.
+    /// The number of request and response bytes in transit on this connection, as charged to the
+    /// client memory budget.
     pending_bytes: AtomicUsize,
     /// The time at which a request last began or ended, in milliseconds since `opened`.
     active_ms: AtomicU64,
     /// The time at which the first byte of the pending HTTP/1.1 request headers arrived, in
     /// milliseconds since `opened`.
     head_started_ms: AtomicU64,
-    /// Whether the connection began with something other than the HTTP/2 preface.
+    /// Whether the connection is assumed to be HTTP/1.1 because it did not start with the HTTP/2
+    /// preface.
     is_http1: AtomicBool,
     /// The total bytes read from and written to the connection.
     read: AtomicU64,
@@ -132,12 +135,13 @@ impl Session {
         self.identity.as_ref().map(|identity| identity.facts.name.as_str())
     }
 
-    /// Returns whether the remote side is allowed to act as a node.
+    /// Returns whether the remote endpoint is allowed to send node-to-node requests.
     pub fn may_be_node(&self) -> bool {
         self.is_node
     }
 
-    /// Describes the remote side for messages, by certificate name and address.
+    /// Formats the remote endpoint's certificate name and address for use in log and error
+    /// messages.
     pub fn describe(&self) -> String {
         match self.name() {
             Some(name) => format!("{name} ({})", self.from),
@@ -162,7 +166,7 @@ impl Session {
         self.share.acquire().await
     }
 
-    /// Requests that the connection be closed, which happens within a second.
+    /// Schedules the connection to be closed within one second.
     pub fn close(&self, reason: &'static str) {
         self.close_reason.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
     }
@@ -219,8 +223,9 @@ impl Session {
         self.read.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed)
     }
 
-    /// Returns the reason for closing the connection if a timeout has expired or a close was
-    /// requested. `progress` records when the connection last met the minimum transfer rate.
+    /// Returns the reason to close the connection if a timeout has expired or a close was
+    /// requested, or `None` otherwise. `progress` tracks when the connection last met the minimum
+    /// transfer rate.
     fn check_timeouts(&self, progress: &mut TransferProgress) -> Option<&'static str> {
         if let Some(reason) = *self.close_reason.lock().unwrap_or_else(PoisonError::into_inner) {
             return Some(reason);
@@ -258,7 +263,7 @@ struct TransferProgress {
     at: Instant,
 }
 
-/// A stream wrapper that enforces the session's timeouts by returning an I/O error.
+/// A stream wrapper that fails with an I/O error once one of the session's timeouts expires.
 pub struct GuardedStream<S> {
     /// The underlying stream, or `None` after it was handed over to the peer link server.
     stream: Option<S>,
@@ -273,11 +278,12 @@ pub struct GuardedStream<S> {
     slot: Box<dyn Send>,
 }
 
-/// The destinations for connections whose first byte shows that they are not HTTP.
+/// The state needed to handle a connection whose first byte shows that it is a peer link or an
+/// unexpected TLS handshake rather than HTTP.
 pub struct ProtocolDetection<S> {
     /// The log for rejected TLS attempts. Set only if the port does not use TLS.
     pub plaintext_log: Option<Arc<ThrottledLog>>,
-    /// The queue of the peer link server.
+    /// The channel that hands inbound peer links to the peer link server.
     pub links: mpsc::Sender<InboundLink<S>>,
 }
 
@@ -349,8 +355,8 @@ impl<S> GuardedStream<S> {
         true
     }
 
-    /// Checks the session's timeouts. Called whenever I/O is pending, so that the task is woken for
-    /// the next check.
+    /// Checks the session's timeouts and schedules a wakeup for the next check. Must be called
+    /// whenever a read or write returns `Pending`.
     fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         while self.check_timer.as_mut().poll(context).is_ready() {
             if let Some(reason) = self.session.check_timeouts(&mut self.progress) {
@@ -390,8 +396,8 @@ impl<S> Connected for GuardedStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GuardedStream<S> {
-    /// Replies in plaintext that this port does not use TLS, which makes the client's handshake
-    /// fail.
+    /// Rejects a TLS handshake on a plaintext port. Sends a plaintext error message, which causes
+    /// the client's handshake to fail.
     fn reject_tls(&mut self, context: &mut Context<'_>) {
         let reply = sending_away("does not use TLS: connect over http");
         if let Some(stream) = &mut self.stream {

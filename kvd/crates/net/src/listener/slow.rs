@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum log lines per second. The next line reports how many were suppressed.
+/// Maximum number of slow request log lines per second. Further lines are suppressed, and the next
+/// line that is logged reports how many were skipped.
 const LINES_PER_SECOND: u32 = 10;
 
 tokio::task_local! {
@@ -25,7 +26,7 @@ pub(super) fn record_queue_wait(time: Duration) {
     let _ = QUEUE_WAIT.try_with(|queue_wait| queue_wait.set(queue_wait.get() + time)); // ignored outside a tracked request
 }
 
-/// The description of a client request in the slow request log.
+/// The details of a client request that are written to the slow request log.
 #[derive(Clone, Debug)]
 pub struct RequestSummary {
     /// The operation name, such as `get` or `put`.
@@ -39,14 +40,14 @@ pub struct RequestSummary {
 /// The replicas that took part in a request, and the name of its coordinator.
 pub type Participants<'a> = (&'a [ReplicaAnswer], &'a str);
 
-/// The description of a peer's call in the slow request log.
+/// The details of an inbound peer RPC that are written to the slow request log.
 #[derive(Clone, Debug)]
 pub struct PeerCallSummary {
-    /// The kind of work.
+    /// The type of the peer RPC.
     pub kind: PeerCallKind,
     /// The ID of the keyspace.
     pub keyspace: u64,
-    /// The first key of the call, or empty if it has none.
+    /// The first key in the RPC, or empty if the RPC contains no keys.
     pub key: bytes::Bytes,
     /// The number of keys in the call.
     pub keys: usize,
@@ -54,28 +55,28 @@ pub struct PeerCallSummary {
     pub since: Instant,
 }
 
-/// The kind of work that a peer requests from this node.
+/// The type of an inbound peer RPC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerCallKind {
-    /// Reading local copies of keys.
+    /// A read of keys from the local replica.
     Read,
-    /// Storing copies of keys.
+    /// A write of keys to the local replica.
     Write,
-    /// Storing a hint for a replica that is down.
+    /// A request to store a hint for a replica that is down.
     Hint,
     /// A Paxos prepare or accept in a linearizable keyspace.
     Decide,
-    /// Running Paxos to determine a key's decided state on behalf of a peer.
+    /// A request to run Paxos and return a key's committed state.
     Settle,
-    /// Reading a key range.
+    /// A scan of a key range.
     Scan,
-    /// Coordinating a forwarded write.
+    /// A write forwarded to this node for coordination.
     Coordinate,
 }
 
 impl PeerCallKind {
-    /// Returns two labels for the slow request log: the name of the call, and the resource that it
-    /// waits for.
+    /// Returns two labels for the slow request log: the RPC's name, and the resource that this type
+    /// of RPC waits for.
     fn labels(self) -> (&'static str, &'static str) {
         match self {
             Self::Read => ("read", "local disk"),
@@ -112,7 +113,8 @@ impl SlowRequestLog {
     }
 
     /// Returns whether a request that started at `began` has exceeded the slow request threshold.
-    /// The reply to a slow request must include per-replica results for the log.
+    /// If it has, the caller must include per-replica results in the reply so that they can be
+    /// logged.
     pub fn is_slow(&self, began: Instant) -> bool {
         self.exceeds_threshold(began.elapsed())
     }

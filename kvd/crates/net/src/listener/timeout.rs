@@ -1,13 +1,13 @@
-//! Client deadlines. A request's timeout is the shorter of its own timeout field and its
-//! `grpc-timeout` header.
+//! Client deadlines. A request's effective timeout is the shorter of the timeout in the request
+//! message and the timeout in its `grpc-timeout` header.
 
 use http::{Extensions, HeaderMap};
 use kvd_runtime::clock;
 use std::time::{Duration, Instant};
 
-/// Upper bound on the deadline margin, which is otherwise 5% of the timeout. The node responds this
-/// long before the client's deadline, so that the client receives a detailed error instead of a
-/// generic timeout.
+/// Maximum safety margin subtracted from a client's timeout. The margin is 5% of the timeout,
+/// capped at this value. Responding slightly before the deadline lets the client receive a detailed
+/// error instead of a generic timeout.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
 
 /// The time by which the node must respond. It is stored in the extensions of requests that have a
@@ -29,8 +29,9 @@ pub(super) fn get_grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     parse_grpc_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
-/// Returns the effective timeout of a request in milliseconds: the shorter of `requested_ms` and
-/// the time until the deadline stored in `extensions`. Zero selects the node's default timeout.
+/// Returns a request's effective timeout in milliseconds: the shorter of `requested_ms` and the
+/// time left until the deadline stored in `extensions`. A value of zero means that the node's
+/// default timeout applies.
 pub fn effective_timeout_ms(extensions: &Extensions, requested_ms: u32) -> u32 {
     let deadline = extensions.get::<ResponseDeadline>();
     min_timeout(

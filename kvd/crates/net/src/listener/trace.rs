@@ -19,7 +19,8 @@ pub struct Trace {
     id: u128,
     /// The ID of the current span, which becomes the parent of any spans created for this request.
     span: u64,
-    /// The parent of `span`, set only if this node created `span` and will export it.
+    /// The ID of the current span's parent. Set only if this node created the current span and will
+    /// export it.
     parent: Option<u64>,
     flags: u8,
 }
@@ -28,8 +29,7 @@ pub struct Trace {
 const SAMPLED: u8 = 1;
 
 tokio::task_local! {
-    /// The trace context of the current request. It is unset for untraced requests, which are the
-    /// majority.
+    /// The trace context of the current request. Unset if the request is not traced.
     static CURRENT: Trace;
 }
 
@@ -52,7 +52,7 @@ impl Trace {
         (is_valid && id != 0 && span != 0).then_some(trace)
     }
 
-    /// Creates a trace context from the wire form that a peer sent with its call.
+    /// Creates a trace context from the protobuf representation included in a peer RPC.
     pub fn from_wire(wire: &v1::Trace) -> Self {
         let id = u128::from(wire.id_high) << 64 | u128::from(wire.id_low);
         Self { id, span: wire.span, parent: None, flags: wire.flags as u8 }
@@ -100,8 +100,8 @@ impl Trace {
         }
     }
 
-    /// Runs `work` in this trace, so that its log lines and peer calls carry the trace ID. Starts a
-    /// new span if the request is sampled and export is enabled.
+    /// Runs the future `work` with this trace context, so that its log lines and peer RPCs carry
+    /// the trace ID. Starts a new span if the request is sampled and span export is enabled.
     pub fn run_traced<T>(
         self,
         work: Pin<Box<impl Future<Output = T> + ?Sized>>,

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of keyspaces that get their own metrics entry. All other keyspaces share one
-/// entry, which bounds metric cardinality.
+/// Maximum number of keyspaces whose request metrics are tracked individually. Any further
+/// keyspaces are aggregated into a single entry to bound metric cardinality.
 pub const NAMED_MAX: usize = 100;
 
-/// The number of error code counters. Higher codes share the last counter.
+/// Size of the array of per-error-code counters. Error codes beyond the end of the array are
+/// counted in its last element.
 const CODES: usize = 64;
 
 /// The kind of a client request.
@@ -60,7 +61,8 @@ impl Default for OutcomeStats {
 }
 
 impl OutcomeStats {
-    /// Returns the count of each outcome that has occurred. `None` stands for success.
+    /// Returns the request count for each outcome that has occurred at least once. The outcome is
+    /// an error code, or `None` for success.
     pub fn outcomes(&self) -> impl Iterator<Item = (Option<ErrorCode>, u64)> {
         let counts = self.codes.iter().enumerate().map(|(code, count)| (code, count.get()));
         let code = |code| ErrorCode::try_from(code as i32).ok().filter(|_| code > 0);
@@ -110,8 +112,8 @@ impl RequestStats {
         self.0.load().get(name).into_iter().for_each(count);
     }
 
-    /// Returns the statistics for each keyspace. Keyspaces that have no dedicated entry are
-    /// aggregated under the empty name.
+    /// Returns the request statistics by keyspace name. Keyspaces beyond the [`NAMED_MAX`] limit
+    /// are aggregated under the empty string.
     pub fn all(&self) -> Arc<BTreeMap<String, KeyspaceRequestStats>> {
         self.0.load_full()
     }

@@ -22,10 +22,11 @@ use thread_priority::{
 /// The name of this platform implementation, as shown in log messages.
 pub const NAME: &str = "linux";
 
-/// Disables readahead for a file, if possible.
+/// Disables readahead for a file on a best-effort basis.
 ///
-/// The page cache stores readahead data in folios of up to 2 MiB (on ext4 since Linux 6.16). A
-/// later 4 KiB write would cause the whole folio to be written back.
+/// Readahead causes write amplification. The page cache stores readahead data in folios of up to 2
+/// MiB (on ext4 since Linux 6.16), and a later 4 KiB write causes the whole folio to be written
+/// back.
 pub fn disable_readahead(file: &File) {
     let _ = fadvise(file, 0, None, Advice::Random);
 }
@@ -102,9 +103,8 @@ pub fn set_batch_scheduling(is_batch: bool) {
     }
 }
 
-/// Returns the total time that the threads of this process have spent running on a CPU. The time
-/// spent waiting for a CPU is included if the system reports it. The total can decrease when a
-/// thread exits.
+/// Returns the total CPU time of this process's threads, plus their run queue wait time if the
+/// kernel reports it. The total can decrease when a thread exits.
 pub fn busy_time() -> Option<Duration> {
     let thread_ns = |thread: DirEntry| {
         // The file is missing if the thread has just exited.

@@ -1,10 +1,11 @@
 //! Operating system interfaces that go beyond POSIX.
 //!
-//! `linux` and `portable` implement the same functions. Every system other than Linux uses
-//! `portable`, and the Cargo feature `portable` selects it on Linux so that it can be tested there.
+//! The `linux` and `portable` modules implement the same functions. All systems other than Linux
+//! use `portable`. The `portable` Cargo feature selects that module on Linux too, for testing.
 //!
-//! Syncing needs no wrapper. On Apple systems `fsync` leaves data in the drive's write cache, but
-//! `File::sync_all` and `File::sync_data` issue `F_FULLFSYNC` there. Do not call `fsync` directly.
+//! There is no wrapper for syncing files. Use `File::sync_all` or `File::sync_data`, which issue
+//! `F_FULLFSYNC` on Apple systems. Do not call `fsync` directly, because on Apple systems it leaves
+//! data in the drive's write cache.
 
 #[cfg(all(target_os = "linux", any(test, not(feature = "portable"))))]
 mod linux;

@@ -1,5 +1,6 @@
-//! The implementation of the platform interface for macOS and other Unix systems. It ignores
-//! performance hints and reports the other functions as unsupported, so callers use ordinary I/O.
+//! The platform interface for macOS and other non-Linux Unix systems. Performance hints are no-ops,
+//! and Linux-specific operations report that they are unsupported, so callers fall back to ordinary
+//! I/O.
 #![cfg_attr(
     all(target_os = "linux", not(feature = "portable")),
     allow(unreachable_pub, reason = "only tests use it then")

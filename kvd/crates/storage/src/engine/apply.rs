@@ -1,5 +1,5 @@
-//! Applies replica writes, Paxos requests, removals and hint updates to a commit group. None of
-//! these operations creates a new dot.
+//! Applies replicated writes, Paxos requests, removals and hint updates to a commit group. Unlike
+//! coordinated writes, these operations never create a new version (dot).
 
 use super::ballots::BALLOTS_ENTRY;
 use super::batch::Batch;
@@ -75,8 +75,9 @@ pub(super) fn merge_object(
     Ok(())
 }
 
-/// Merges another replica's outline (its object without the values) into a record that is stored in
-/// the value log. Returns `false` and changes nothing if the merge requires the full object.
+/// Merges object metadata received from another replica into a record whose values are stored in
+/// the value log. Returns `false` and changes nothing if the merge also needs the other replica's
+/// values.
 pub(super) fn merge_outline(
     store: &StoreInner,
     batch: &mut Batch,
@@ -96,7 +97,7 @@ pub(super) fn merge_outline(
     Ok(true)
 }
 
-/// Applies a Paxos prepare or accept request to this node's replica of a register.
+/// Applies a Paxos prepare or accept request to the local replica of a linearizable key.
 pub(super) fn apply_paxos_request(
     store: &StoreInner,
     batch: &mut Batch,
@@ -132,8 +133,9 @@ pub(super) fn raise_ballot_floor(store: &StoreInner, batch: &mut Batch, through:
     }
 }
 
-/// Rewrites a record so that its segment can be recycled, unless the key has been overwritten since
-/// the record was read. The rewrite is an ordinary log entry, so later entries supersede it.
+/// Re-appends a live record to the log so that its old segment can be recycled. Does nothing if the
+/// key has been overwritten since the record was read. The relocated record is an ordinary log
+/// entry, so later writes supersede it.
 pub(super) fn relocate_record(
     store: &StoreInner,
     batch: &mut Batch,
@@ -160,8 +162,8 @@ pub(super) fn relocate_record(
     Ok(())
 }
 
-/// Makes a corrupt record visible to anti-entropy. The corrupt bytes are copied from the value log
-/// into the database, which gives the record a digest that matches no intact copy.
+/// Makes a corrupt record visible to anti-entropy. Copies the corrupt bytes from the value log into
+/// the database, so that the record's digest differs from its digest on every healthy replica.
 pub(super) fn expose_corruption_to_anti_entropy(
     store: &StoreInner,
     batch: &mut Batch,
@@ -184,8 +186,8 @@ pub(super) fn expose_corruption_to_anti_entropy(
 /// Removes a record if its digest still equals `digest`.
 ///
 /// This is used for tombstones that every replica has received, for expired values, and for keys
-/// that this node no longer owns. The key's local actor is removed with the record, so the next
-/// write uses a new actor.
+/// that this node no longer owns. This node's actor ID for the key is removed with the record, so
+/// the next write to the key uses a new actor ID.
 pub(super) fn remove_if_unchanged(
     store: &StoreInner,
     batch: &mut Batch,
@@ -217,8 +219,8 @@ pub(super) fn remove_if_unchanged(
     Ok(())
 }
 
-/// Merges an object into the hint stored for `target`. If this node coordinated the write as a
-/// fallback, `local_actor` is the actor that it used.
+/// Merges an object into the hint stored for the node `target`. If this node coordinated the write
+/// as a fallback, `local_actor` is the actor ID under which it created the new version.
 pub(super) fn store_hint(
     store: &StoreInner,
     batch: &mut Batch,
@@ -267,8 +269,8 @@ pub(super) fn store_hint(
     Ok(())
 }
 
-/// Returns the size in bytes that a hint contributes to the hint totals, or 0 if the hint does not
-/// exist. Amending the hint's pointer record does not change the size.
+/// Returns the size of a stored hint in bytes, as counted in the per-node hint totals, or 0 if the
+/// hint does not exist. Metadata-only updates to the hint's value pointer do not change this size.
 fn stored_hint_size(
     store: &StoreInner,
     batch: &Batch,
@@ -278,8 +280,8 @@ fn stored_hint_size(
     Ok(stored.map_or(0, |stored| hint_key.len() + record::full_record_length(hint_key, &stored)))
 }
 
-/// Sets the overflow flag of `target` after one of its hints was lost to corruption. The flag
-/// indicates that anti-entropy must repair the missing write.
+/// Records that a hint for the node `target` was lost to corruption. Sets that node's hint overflow
+/// flag, which indicates that anti-entropy must repair the missing write.
 fn record_lost_hint(store: &StoreInner, batch: &mut Batch, target: Uid) {
     batch.hint_totals(store, target).overflowed = true;
     lock(&store.overflows).insert(target, clock::now());

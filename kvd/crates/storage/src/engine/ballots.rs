@@ -1,6 +1,6 @@
-//! Node-wide bounds on Paxos ballots for linearizable keyspaces. The upper bound covers every
-//! ballot that this node has promised. The lower bound is the floor, at or below which promises may
-//! have been discarded.
+//! Node-wide bounds on Paxos ballots for linearizable keyspaces. The ceiling is an upper bound on
+//! every ballot that this node has promised. The floor is a lower bound: promises for ballots at or
+//! below it may have been discarded.
 
 use super::job::{Completion, Job, PaxosResult};
 use super::store::Store;
@@ -16,29 +16,30 @@ use tokio::sync::oneshot;
 /// `ceiling`, `floor` and `collected` fields, 8 bytes each.
 pub(super) const BALLOTS_ENTRY: &str = "ballots";
 
-/// The margin by which a new ceiling exceeds the ballot that raised it, in milliseconds. The margin
-/// limits how often the ceiling has to be persisted.
+/// Headroom added when the persisted ballot ceiling is raised, in milliseconds. The ceiling is set
+/// this far above the promised ballot so that it does not have to be rewritten for every promise.
 const CEILING_STEP_MS: u64 = 1_000;
 
 /// The number of hash buckets used to track which keys have had a tombstone collected.
 const COLLECTED_BUCKETS: u32 = 65_536;
 
-/// Node-wide bounds on ballot times.
+/// Node-wide bounds on the timestamps of Paxos ballots.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct BallotBounds {
-    /// An upper bound on the time of every ballot that this node has promised.
+    /// An upper bound on the timestamp of every ballot that this node has promised.
     pub(super) max_promised: u64,
-    /// The persisted upper bound on promised ballot times, which survives a restart.
+    /// The ballot ceiling: an upper bound on promised ballot timestamps that is persisted across
+    /// restarts.
     ceiling: u64,
-    /// The ballot floor. Ballots with a time at or below the floor are rejected for every key, so
-    /// their state can be discarded.
+    /// The ballot floor. Ballots with a timestamp at or below the floor are rejected for every key,
+    /// so promises for those ballots can be discarded.
     pub(super) floor: u64,
-    /// The highest ballot time of any tombstone that has been collected.
+    /// The highest ballot timestamp of any garbage-collected tombstone.
     collected: u64,
-    /// The value of `collected` at startup. This value applies to every key, because the per-bucket
-    /// times are not persisted.
+    /// The highest ballot timestamp of any tombstone that was garbage-collected before this process
+    /// started. This bound applies to every key, because `collected_by_bucket` is not persisted.
     collected_before_start: u64,
-    /// The highest ballot time of any collected tombstone in each hash bucket.
+    /// The highest ballot timestamp of any garbage-collected tombstone, by key hash bucket.
     collected_by_bucket: BTreeMap<u32, u64>,
 }
 
@@ -68,8 +69,9 @@ impl BallotBounds {
         entry.into()
     }
 
-    /// Records that a ballot with the given time was promised. If this raises the ceiling, returns
-    /// a metadata entry that must be persisted together with the promise.
+    /// Records a promise for a ballot with timestamp `time`. If the ballot ceiling has to be
+    /// raised, returns a node metadata entry that the caller must persist together with the
+    /// promise.
     pub(super) fn record_promise(&mut self, time: u64) -> Option<Bytes> {
         self.max_promised = self.max_promised.max(time);
         if self.max_promised <= self.ceiling {
@@ -79,7 +81,8 @@ impl BallotBounds {
         Some(self.to_entry())
     }
 
-    /// Raises the floor to `time`. Returns the metadata entry to write if the floor changed.
+    /// Raises the ballot floor to `time`. Returns the node metadata entry to persist, or `None` if
+    /// the floor did not change.
     pub(super) fn raise_floor(&mut self, time: u64) -> Option<Bytes> {
         if time <= self.floor {
             return None;
@@ -88,8 +91,9 @@ impl BallotBounds {
         Some(self.to_entry())
     }
 
-    /// Records that a key's tombstone was collected, which also discards the key's request history.
-    /// Returns the metadata entry to persist.
+    /// Records that the tombstone of `key` was garbage-collected, along with the key's request
+    /// history. `time` is the tombstone's ballot timestamp. Returns the node metadata entry to
+    /// persist.
     pub(super) fn record_collected_tombstone(&mut self, key: &Key, time: u64) -> Bytes {
         let newest = self.collected_by_bucket.entry(bucket_index(key)).or_default();
         *newest = time.max(*newest);
@@ -111,10 +115,10 @@ fn bucket_index(key: &Key) -> u32 {
 }
 
 impl Store {
-    /// Submits a Paxos prepare or accept request to this node's replica of a register.
+    /// Submits a Paxos prepare or accept request to the local replica of a linearizable key.
     ///
-    /// The first completion yields the previous state of the register, or the reason why the
-    /// request was rejected. The second completion resolves when the change is durable.
+    /// Returns two completions. The first yields the key's previous Paxos state, or the reason why
+    /// the request was rejected. The second resolves when the change is durable.
     pub fn apply_paxos_request(
         &self,
         key: Key,
@@ -130,18 +134,18 @@ impl Store {
         (when_decided, when_synced)
     }
 
-    /// Returns an upper bound on the time of every ballot that this node has promised.
+    /// Returns an upper bound on the timestamp of every ballot that this node has promised.
     pub fn max_promised_time(&self) -> u64 {
         lock(&self.inner.ballots).max_promised
     }
 
-    /// Returns an upper bound on the ballot time of any tombstone that has been collected for
-    /// `key`.
+    /// Returns an upper bound on the ballot timestamp of any garbage-collected tombstone of `key`.
     pub fn max_collected_ballot_time(&self, key: &Key) -> u64 {
         lock(&self.inner.ballots).max_collected_time(key)
     }
 
-    /// Makes this node reject all future ballots with a time at or below `through`.
+    /// Raises the ballot floor so that this node rejects all ballots with a timestamp at or below
+    /// `through`.
     pub fn raise_ballot_floor(&self, through: u64) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::RaiseBallotFloor { through, synced }, 0);

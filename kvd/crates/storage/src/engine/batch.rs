@@ -25,25 +25,27 @@ pub(super) struct Batch {
     pub(super) memtable: Memtable,
     /// All entries in write order, each with the offset of its value within the group.
     pub(super) written: Vec<(Entry, u64)>,
-    /// The change in the record count of each shard. Decrements wrap around.
+    /// The change in the number of records in each database shard. Negative changes are represented
+    /// with wrapping arithmetic.
     pub(super) keys: [u64; SHARDS],
     /// The hint totals that each affected target node will have after this group commits.
     pub(super) hints: BTreeMap<Uid, HintTotals>,
-    /// The changes to individual hints, used to update the per-arc counts.
+    /// The changes to individual hints in this commit group. They are used to update the hint
+    /// counts for each token range (arc).
     pub(super) hint_changes: Vec<HintChange>,
     pub(super) synced: Vec<CompletionSender>,
-    /// Callers waiting for a page of hints to be counted.
+    /// Callers waiting for this commit group to add a page of stored hints to the hint counts.
     pub(super) hint_count_waiters: Vec<oneshot::Sender<Result<bool, StoreError>>>,
     pub(super) checkpoints: Vec<CompletionSender>,
 }
 
 impl Batch {
-    /// Returns the latest object stored for a key, including the writes in this group.
+    /// Returns the latest object for a key, including uncommitted writes in this commit group.
     ///
-    /// For a large record, `without_values` is tried first. If it can build the object from the
-    /// pointer record, the values are not read from the log. A corrupt record is returned as an
-    /// empty partial object, so that its actor is not reused and the next write produces a partial
-    /// copy.
+    /// If the record is stored in the value log, `without_values` is called first to try to build
+    /// the object from the pointer record alone, which avoids reading the values. A corrupt record
+    /// is returned as an empty object that is marked as partial. As a result, the record's actor ID
+    /// is not reused, and the next write is marked as partial too.
     pub(super) fn current_object(
         &self,
         store: &StoreInner,
@@ -92,9 +94,9 @@ impl Batch {
         record.transpose().map_err(|error| store.stop(&error))
     }
 
-    /// Builds an amended pointer record that can be written instead of the full `copy`. Returns
-    /// `None` unless the stored record has the same siblings as `copy`. The caller must already
-    /// have verified the stored record.
+    /// Builds a metadata-only update to a key's value-log pointer record, which avoids rewriting
+    /// the values in `copy`. Returns `None` unless the stored record has the same siblings as
+    /// `copy`. The caller must already have verified the stored record's integrity.
     pub(super) fn build_amendment(
         &self,
         store: &StoreInner,
@@ -118,7 +120,7 @@ impl Batch {
         self.write(Namespace::Records, key, value);
     }
 
-    /// Removes a record, which must exist.
+    /// Adds the removal of `key` to this commit group. The record must exist.
     pub(super) fn remove(&mut self, key: Bytes) {
         let keys = &mut self.keys[shard_index(Namespace::Records, &key)];
         *keys = keys.wrapping_sub(1);

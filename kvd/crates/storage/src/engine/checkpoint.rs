@@ -1,5 +1,5 @@
-//! The checkpoint thread. It flushes frozen memtables to the database and recycles their log segments.
-//! Between checkpoints it merges sorted runs and advances any compaction.
+//! The checkpoint thread, which flushes frozen memtables to the database and recycles their WAL
+//! segments. Between checkpoints, the thread merges sorted runs and performs compaction steps.
 
 use super::compactor::Compactor;
 use super::job::{CompletionSender, Job, notify_all};
@@ -19,15 +19,14 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// The maximum time that the idle checkpoint thread waits before it checks whether the store has
-/// been dropped.
+/// The interval at which the idle checkpoint thread checks whether the store has been dropped.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The age at which the active memtable is checkpointed regardless of its size.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The interval between garbage collection rounds while disk space is urgently needed. Each round
-/// requires a checkpoint, so that recent deletes are counted as dead bytes.
+/// The interval between value-log garbage collection rounds while disk space is urgently needed.
+/// Each round requires a checkpoint, so that recent deletes are counted as dead bytes.
 const URGENT_GC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The nice value of the checkpoint thread. It gives the thread a lower CPU priority than the
@@ -145,26 +144,26 @@ enum CheckpointTask {
     Merge,
     Compact,
     Idle,
-    /// The store is closing or has stopped.
+    /// The checkpoint thread must exit because the store is closing or has stopped.
     Stop(String),
 }
 
-/// Returns the number of records that must still be merged before `memtable` may be flushed.
-/// `merged` is the number of records merged since the previous flush.
+/// Returns the number of records that must still be merged from sorted runs before `memtable` may
+/// be flushed. `merged` is the number of records merged since the previous flush.
 ///
-/// While sorted runs are waiting to be merged, the thread must merge more records before each flush
-/// than the flush adds. If merges ran only when the store was idle, a steady load would starve
-/// them. All writes would eventually stall until a whole table had been merged, which takes ten
-/// seconds for ten million keys.
+/// While sorted runs are waiting to be merged, the checkpoint thread must merge more records before
+/// each flush than the flush adds. If merges ran only when the store was idle, a steady load would
+/// starve them. All writes would eventually stall until a whole table had been merged, which takes
+/// ten seconds for ten million keys.
 fn remaining_merge_records(memtable: &Memtable, merged: usize) -> usize {
     // With a smaller factor, if all four shards become due together, the last one accumulates too
     // many runs before it is merged.
     (memtable.records.len() * 3 / 2).saturating_sub(merged)
 }
 
-/// Publishes an estimate of the time needed to merge the records counted by
-/// [`remaining_merge_records`], based on the merge rate so far. The writer uses the estimate to
-/// throttle writes.
+/// Estimates how long the outstanding sorted-run merge work will take, and publishes the estimate
+/// so that the writer thread can throttle writes. The estimate is based on
+/// [`remaining_merge_records`] and the merge rate so far.
 fn publish_merge_backlog(store: &StoreInner, merged: usize, elapsed: Duration) {
     let debt = read(&store.memtables)
         .frozen
@@ -175,10 +174,11 @@ fn publish_merge_backlog(store: &StoreInner, merged: usize, elapsed: Duration) {
     store.merge_backlog_ms.store(ms as u64, Ordering::Relaxed);
 }
 
-/// Waits for the next task: a memtable flush, a compaction step or a merge step.
+/// Waits for the checkpoint thread's next task: a memtable flush, a compaction step or a sorted-run
+/// merge step.
 ///
-/// If a compaction is running, `due` is the time of its next step. If there are runs to merge,
-/// `merged` is the number of records merged since the last flush.
+/// If a compaction is running, `due` is the time of its next step. If sorted runs are waiting to be
+/// merged, `merged` is the number of records merged since the last flush.
 fn wait_for_task(
     store: &StoreInner,
     last: &mut Instant,
@@ -235,8 +235,9 @@ fn wait_for_task(
     }
 }
 
-/// Flushes a memtable to the database. If a compaction is running, the memtable is also applied to
-/// the new shard file. `keys` is the record count of each shard after the flush.
+/// Flushes a memtable to the database. If a database shard is being compacted, the memtable is also
+/// applied to the compaction's output file. `keys` is the number of records in each database shard
+/// after the flush.
 fn flush_memtable(
     store: &StoreInner,
     memtable: &Memtable,
@@ -269,8 +270,9 @@ fn flush_memtable(
     Ok(())
 }
 
-/// Recycles every log segment up to `through` that has no live records, and truncates the unused
-/// tail of each segment in `closed`. All of these segments must already have been flushed.
+/// Recycles every WAL segment numbered up to `through` that has no live records, and truncates the
+/// unused tail of each segment in `closed`. The records in these segments must already have been
+/// flushed to the database.
 fn recycle_segments(
     store: &StoreInner,
     spares: &SparePool,

@@ -1,4 +1,4 @@
-//! The progress report of a compaction.
+//! Progress reporting for database compaction.
 
 use crate::shards::SHARDS;
 
@@ -16,9 +16,9 @@ pub struct CompactionProgress {
     pub files_done: usize,
     /// The completed fraction of the compaction, from 0 to 1.
     pub ratio: f64,
-    /// The total size that the already compacted shard files had before compaction, in bytes.
+    /// The original total size of the shard files compacted so far, in bytes.
     pub bytes_before: u64,
-    /// The total size of the already compacted shard files after compaction, in bytes.
+    /// The new total size of the shard files compacted so far, in bytes.
     pub bytes_after: u64,
     /// The reason why the compaction was aborted, or an empty string if it was not.
     pub error: String,

@@ -1,5 +1,5 @@
-//! Runs a compaction on the checkpoint thread. Shards are compacted sequentially and in small
-//! steps, so that checkpoints can take priority.
+//! Database compaction, which runs on the checkpoint thread. Database shards are compacted one at a
+//! time and in small steps, so that checkpoints can take priority.
 
 use super::job::Completion;
 use super::state::StoreInner;
@@ -15,7 +15,8 @@ use std::io;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot::error::TryRecvError;
 
-/// The maximum copy rate of a compaction, which leaves disk bandwidth for requests.
+/// The rate limit for compaction, in bytes copied per second. The limit leaves disk bandwidth for
+/// client requests.
 const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
 /// The maximum number of bytes copied in one compaction step. A step is also limited to the write
@@ -32,7 +33,7 @@ pub(super) enum Compactor {
     /// The compaction is waiting for its initial checkpoint. Flushing first avoids copying records
     /// that have newer versions in the memtables.
     Checkpoint(Completion<()>, Instant),
-    /// The compaction is copying a shard into a new file.
+    /// The compaction is copying a database shard into a new file.
     Copy(ShardCopy, Instant),
 }
 
@@ -152,8 +153,8 @@ impl Compactor {
         }
     }
 
-    /// Applies a newly flushed memtable to the shard file that is being built. `targets` indicates
-    /// where each shard stored the flushed records.
+    /// Applies a newly flushed memtable to the compaction's output file. `targets` gives the flush
+    /// destination that each database shard used for the records.
     pub(super) fn apply_flush(
         self,
         store: &StoreInner,
@@ -163,8 +164,8 @@ impl Compactor {
         self.update_copy(store, |copy| copy.apply_flush(memtable, targets[copy.index()]))
     }
 
-    /// Applies the records that were just merged into shard `index` to the shard file that is being
-    /// built.
+    /// Applies records to the compaction's output file after they have been merged from sorted runs
+    /// into database shard `index`.
     pub(super) fn apply_merge(
         self,
         store: &StoreInner,
@@ -205,8 +206,8 @@ impl Compactor {
     }
 }
 
-/// Marks the compaction as ended. `error` is empty on success, and otherwise explains why it was
-/// aborted.
+/// Marks the compaction as ended. `error` is the reason why the compaction was aborted, or empty on
+/// success.
 fn mark_ended(store: &StoreInner, error: String) {
     // Hold the lock so that a concurrent request starts a new compaction.
     let mut checkpoint = lock(&store.checkpoint);

@@ -1,5 +1,5 @@
-//! Hint counts for each target node and ring arc. They show on which arcs a target node is missing
-//! writes, and for how long.
+//! Hint counts for each target node and arc (a token range of the ring). The counts show in which
+//! token ranges a node is missing writes, and for how long.
 //!
 //! Only the writer thread updates the counts. It counts new hints as it writes them, and counts the
 //! hints that existed at startup with an incremental scan. Every hint is therefore counted exactly
@@ -15,12 +15,12 @@ use kvd_core::id::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// The maximum number of arcs tracked across all target nodes, which corresponds to about 3 MiB of
-/// memory. If a target would exceed the limit, its per-arc counts are dropped until it has no hints
-/// left.
+/// The maximum number of per-arc (token range) hint counts across all target nodes, equivalent to
+/// about 3 MiB of memory. If a target node would exceed the limit, its per-arc counts are discarded
+/// and are not tracked again until all of its hints are gone.
 const ARCS_MAX: usize = 64 * 1024;
 
-/// Hint counts by target node and arc.
+/// Hint counts by target node and arc (token range).
 #[derive(Clone, Default, Debug)]
 pub(super) struct ArcCounts {
     counted: BTreeMap<Uid, BTreeMap<u16, HintStats>>,
@@ -35,8 +35,8 @@ pub(super) struct ArcCounts {
 /// The progress of the scan that counts the hints that existed at startup.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 enum ScanProgress {
-    /// The scan is in progress. It has counted the hints of all preceding target nodes, and the
-    /// hints of the given target up to and including the given key.
+    /// The scan is in progress and has counted every hint up to and including this target node and
+    /// hint key.
     Through(Uid, Bytes),
     /// The scan is complete.
     #[default]
@@ -53,15 +53,16 @@ pub(super) struct HintChange {
 }
 
 impl ArcCounts {
-    /// Creates empty counts, and schedules a scan if `totals` shows that hints already exist.
+    /// Creates empty hint counts. If `totals` shows that hints already exist, schedules a scan to
+    /// count them.
     pub(super) fn from_totals(totals: &BTreeMap<Uid, HintTotals>) -> Self {
         let has_hints = totals.values().any(|totals| totals.keys > 0);
         let progress = has_hints.then(|| ScanProgress::at_next_target(totals, Bound::Unbounded));
         Self { progress: progress.unwrap_or_default(), ..Self::default() }
     }
 
-    /// Applies a committed change to the counts. A change beyond the scan position is skipped,
-    /// because the scan will count that hint.
+    /// Updates the counts for a committed hint change. Ignores the change if the startup scan has
+    /// not reached that hint yet, because the scan will count it.
     pub(super) fn apply(&mut self, change: &HintChange) {
         // Hint keys begin with the target's UID, so the hints of later targets also compare
         // greater.
@@ -134,8 +135,8 @@ impl ArcCounts {
         self.progress != ScanProgress::Done
     }
 
-    /// Returns the hint counts by target node and arc. The result is empty until the startup scan
-    /// is complete.
+    /// Returns the hint counts by target node and arc (token range). The result is empty until the
+    /// startup scan of existing hints is complete.
     pub(super) fn counts_by_target(&self) -> BTreeMap<Uid, BTreeMap<u16, HintStats>> {
         match self.progress {
             ScanProgress::Done => self.counted.clone(),
@@ -153,8 +154,8 @@ impl ArcCounts {
 }
 
 impl ScanProgress {
-    /// Returns the scan position at the start of the next target node's hints. `after` is the lower
-    /// bound on the target's UID.
+    /// Returns a scan position that points to the first hint of the next target node in `totals`.
+    /// `after` is the lower bound on that node's UID.
     fn at_next_target(totals: &BTreeMap<Uid, HintTotals>, after: Bound<Uid>) -> Self {
         let next = totals.range((after, Bound::Unbounded)).next();
         next.map_or(Self::Done, |(target, _)| {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// The name prefix of the node metadata entries that store the hint totals of each target node.
 const ENTRY_PREFIX: &str = "hints/";
 
-/// Totals of the hints stored for one target node.
+/// The number, total size and age of the hints stored for one target node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct HintTotals {
     /// The number of keys that have a hint.
@@ -21,8 +21,9 @@ pub struct HintTotals {
     /// The time at which the target's hint count last became nonzero, in Unix milliseconds. No hint
     /// for the target is older than this.
     pub since_ms: u64,
-    /// Whether a hint was rejected for lack of space or discarded. If so, the hints do not cover
-    /// every write that the target missed, and anti-entropy must find the rest.
+    /// Whether any hint for the target node was discarded, or was rejected because hint storage was
+    /// full. If so, the stored hints do not cover every write that the node missed, and
+    /// anti-entropy must repair the rest.
     pub overflowed: bool,
 }
 
@@ -56,8 +57,8 @@ fn parse_entry(name: &str, mut value: &[u8]) -> Option<(Uid, HintTotals)> {
     Some((Uid(target), totals))
 }
 
-/// Loads the hint totals from the database. Entries in `newer`, the memtable that was replayed from
-/// the log, override the persisted totals.
+/// Loads the hint totals from the database. `newer` is the memtable recovered from the WAL, and its
+/// entries override the totals in the database.
 pub(super) fn load_totals(
     shards: &Shards,
     newer: &Memtable,

@@ -22,7 +22,8 @@ use std::ops::Bound;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// The number of hints that the startup scan counts in one step. Writes are blocked during a step.
+/// The number of existing hints that are counted in each step of the startup scan. Writes are
+/// blocked while a step runs.
 const COUNT_PAGE_HINTS: usize = 256;
 
 impl Store {
@@ -45,14 +46,14 @@ impl Store {
         when_synced
     }
 
-    /// Clears the overflow flag of `target`. Call this after anti-entropy has repaired everything
-    /// that the target missed.
+    /// Clears the flag that marks the hints for `target` as incomplete. Call this after
+    /// anti-entropy has repaired every write that the target missed.
     pub fn clear_overflow(&self, target: Uid) -> Completion<()> {
         self.set_overflow(target, false)
     }
 
-    /// Sets the overflow flag of `target`. Call this before discarding undelivered hints, to record
-    /// that the remaining hints are incomplete.
+    /// Sets the overflow flag, which marks the hints for `target` as incomplete. Call this before
+    /// discarding undelivered hints.
     pub fn record_overflow(&self, target: Uid) -> Completion<()> {
         self.set_overflow(target, true)
     }
@@ -113,8 +114,8 @@ impl Store {
         }
     }
 
-    /// Returns the last time that a hint for `target` was rejected or discarded. If there has been
-    /// no overflow since the store was opened, returns the time at which it was opened.
+    /// Returns the last time that a hint for `target` was rejected or discarded. If that has not
+    /// happened since the store was opened, returns the time at which the store was opened.
     pub fn overflowed_at(&self, target: Uid) -> Instant {
         lock(&self.inner.overflows).get(&target).copied().unwrap_or(self.inner.opened_at)
     }
@@ -124,16 +125,16 @@ impl Store {
         lock(&self.inner.hints).clone()
     }
 
-    /// Counts the next page of the hints that existed at startup. The completion yields `true` if
-    /// more pages remain.
+    /// Runs one step of the startup scan that counts existing hints. The completion yields `true`
+    /// if more hints remain to be counted.
     pub fn count_hints(&self) -> Completion<bool> {
         let (done, when_done) = oneshot::channel();
         self.inner.submit(Job::CountHints { done }, 0);
         when_done
     }
 
-    /// Returns the hint totals of each target node, together with the target's hint counts for each
-    /// ring arc. The per-arc counts are missing for a target that has not been scanned yet.
+    /// Returns each target node's hint totals and its hint counts per arc (token range). The
+    /// per-arc counts are omitted if the startup scan has not counted that node's hints yet.
     pub fn hint_counts_by_arc(
         &self,
     ) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, HintStats>>) {
@@ -144,8 +145,8 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Counts the next page of the hints that existed at startup, and returns whether more pages
-    /// remain. The writer calls this between commit groups, so the hints cannot change
+    /// Runs one step of the startup scan that counts existing hints, and returns whether more hints
+    /// remain. The writer thread calls this between commit groups, so the hints cannot change
     /// concurrently.
     pub(super) fn count_hint_page(&self) -> Result<bool, StoreError> {
         let Some((target, through)) = lock(&self.arcs).scan_position() else { return Ok(false) };
@@ -156,8 +157,8 @@ impl StoreInner {
         Ok(lock(&self.arcs).count_chunk(target, found, &totals))
     }
 
-    /// Scans approximately `limit` hints for `target`, beginning at the key `start`. Large hints
-    /// are returned as pointer records.
+    /// Scans approximately `limit` hints for `target`, beginning at the key `start`. For hints
+    /// stored in the value log, returns the pointer record rather than the values.
     pub(super) fn scan_hints(
         &self,
         target: Uid,

@@ -22,8 +22,8 @@ pub(super) const QUEUE_WRITES_MAX: usize = 4096;
 /// [`StoreError::Overloaded`].
 pub(super) const QUEUE_KIB_MAX: usize = 128 * 1024;
 
-/// A client write that has been applied to the coordinator's copy. It is ready to be sent to the
-/// other replicas, but is not durable yet.
+/// A client write that the coordinator has applied to its local replica. The write is ready to be
+/// sent to the other replicas, but is not durable yet.
 #[derive(Debug)]
 pub struct PreparedWrite {
     /// The encoded object to send to the other replicas.
@@ -33,9 +33,9 @@ pub struct PreparedWrite {
     pub outline: Option<Bytes>,
     /// The number of live values in the object.
     pub siblings: u32,
-    /// The dot that identifies the write.
+    /// The dot (actor ID and counter) that uniquely identifies this write.
     pub dot: Dot,
-    /// In a last-write-wins keyspace, the rank of a newer write that takes precedence over this
+    /// The last-write-wins rank of a newer stored write that supersedes this write, if there is
     /// one.
     pub outranked_by: Option<Rank>,
     /// For an increment, the resulting counter value as known to this replica.
@@ -69,8 +69,8 @@ impl PreparedWrite {
 /// The outcome of one write in a batch.
 pub type PrepareResult = Result<PreparedWrite, StoreError>;
 
-/// The outcome of a Paxos request to a replica: the previous state of the register, or the reason
-/// for the rejection.
+/// A replica's response to a Paxos prepare or accept request: the key's previous Paxos state, or
+/// the reason why the ballot was rejected.
 pub type PaxosResult = Result<Register, BallotRejected>;
 
 /// A channel receiver for the result of an asynchronous store operation.
@@ -82,15 +82,15 @@ pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 /// limit.
 pub(super) type QueuedJob = (Job, OwnedSemaphorePermit);
 
-/// A request from garbage collection to rewrite a live record at a new location in the log.
+/// A request from value-log garbage collection to move a live record to the end of the log.
 #[derive(Clone)]
 pub(super) struct Relocation {
     pub(super) space: Namespace,
     pub(super) key: Bytes,
     pub(super) location: ValuePointer,
     pub(super) record: Bytes,
-    /// The store's flush count at the time when the database pointed to `location`. It is `None` if
-    /// the pointer record may have been amended.
+    /// The store's flush count when `location` was read from the database, or `None` if the
+    /// record's metadata may have been updated since the record was written.
     pub(super) flush_count: Option<u64>,
 }
 
@@ -98,8 +98,8 @@ pub(super) enum Job {
     Coordinate {
         key: Key,
         intent: WriteIntent,
-        /// The primary replica that this node substitutes for, if it coordinates the write as a
-        /// fallback. The write is then stored as a hint for that replica.
+        /// If this node coordinates the write as a fallback, the primary replica that it
+        /// substitutes for. The write is stored as a hint for that replica.
         fallback_for: Option<Uid>,
         now_ms: u64,
         fresh_actor: Actor,
@@ -124,7 +124,7 @@ pub(super) enum Job {
         merged: oneshot::Sender<Result<bool, StoreError>>,
         synced: CompletionSender,
     },
-    /// Applies a Paxos prepare or accept request to this node's replica of a register.
+    /// Applies a Paxos prepare or accept request to the local replica of a linearizable key.
     Paxos {
         key: Key,
         request: AcceptorRequest,
@@ -141,8 +141,9 @@ pub(super) enum Job {
         only_tombstone: bool,
         synced: CompletionSender,
     },
-    /// Advances actor retirement for a key. Without `confirmed`, the job marks the key's old
-    /// actors. With the digest that all members have confirmed, it removes them.
+    /// Runs one phase of removing obsolete actors from a key's version vector. If `confirmed` is
+    /// `None`, the job marks the actors for retirement. Otherwise, `confirmed` is the record digest
+    /// that all members have confirmed, and the job removes the marked actors.
     Retire {
         key: Key,
         confirmed: Option<Digest>,

@@ -23,20 +23,20 @@ pub struct DigestPage {
     pub has_more: bool,
 }
 
-/// The state of a key's record, which determines whether tombstone collection can remove it.
+/// The state of a key's record, used to decide whether tombstone collection may remove the record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordState {
     /// The key has no record.
     Absent,
     /// The record is intact and has no live value.
     Tombstone(Digest),
-    /// The record has a live value, or is corrupt or partial.
+    /// The record must be kept because it has a live value, is corrupt or is partial.
     Retained,
 }
 
 impl Store {
-    /// Returns the Merkle hash of each of `spans` in a keyspace's tree. The spans must be ascending
-    /// and must not overlap.
+    /// Returns the hash of each leaf range in `spans` from a keyspace's Merkle tree. The ranges
+    /// must be in ascending order and must not overlap.
     ///
     /// The tree reflects the last checkpoint, so request a checkpoint before comparing hashes.
     pub fn merkle_hashes(
@@ -59,8 +59,9 @@ impl Store {
 
     /// Returns a page of record digests for one leaf of a keyspace's Merkle tree.
     ///
-    /// `after` is an optional exclusive lower bound, and `through` is an optional inclusive upper
-    /// bound. A corrupt record has the digest of an empty partial copy.
+    /// `after` is an optional exclusive lower bound on the keys, and `through` is an optional
+    /// inclusive upper bound. A corrupt record is reported with the digest of an empty object that
+    /// is marked as partial.
     pub fn list_digests(
         &self,
         keyspace: KeyspaceId,
@@ -170,8 +171,9 @@ impl Store {
         Ok(found.iter().filter_map(key).collect())
     }
 
-    /// Returns the state of a key's record at `now_ms`, which determines whether it can be
-    /// collected. Does not read any value.
+    /// Returns whether a key's record is absent, is a tombstone or must be retained at time
+    /// `now_ms`. Tombstone collection uses this to decide whether to remove the record. Does not
+    /// read the record's values.
     pub fn record_state(&self, key: &Key, now_ms: u64) -> Result<RecordState, StoreError> {
         let Some(summary) = self.record_summary(key)? else { return Ok(RecordState::Absent) };
         Ok(if summary.is_deleted_or_expired(now_ms) {
@@ -181,16 +183,17 @@ impl Store {
         })
     }
 
-    /// Returns the expiry time and digest of a key's current record, or `None` unless every sibling
-    /// is a value with an expiry time. A record that contains a tombstone yields `None`, because
-    /// the tombstone does not expire and may be much newer than the sibling values.
+    /// Returns the expiry time and digest of a key's current record. Returns `None` if any sibling
+    /// has no TTL or is a tombstone. Tombstones are excluded because they do not expire and may be
+    /// much newer than the sibling values.
     pub fn expiry(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
         let summary = self.record_summary(key)?.filter(|summary| !summary.has_tombstone);
         Ok(summary.and_then(|summary| Some((summary.expiry_ms?, summary.digest))))
     }
 
     /// Returns the [horizon](kvd_core::version::object::Outline::horizon_ms) and digest of a key's
-    /// current record.
+    /// current record. The horizon is an upper bound on the timestamps of the writes that the
+    /// record reflects.
     pub fn horizon(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
         Ok(self.record_summary(key)?.map(|summary| (summary.horizon_ms, summary.digest)))
     }

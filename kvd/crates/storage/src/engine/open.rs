@@ -30,12 +30,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-/// The maximum number of records that one checkpoint marks as corrupt after a log segment has been
-/// lost.
+/// The batch size, in records per checkpoint, for marking records as corrupt after a log segment
+/// has been lost.
 const MARK_BATCH_RECORDS: usize = 10_000;
 
-/// The idle timeout for spare segments. If the log does not rotate for this long, surplus spare
-/// segments are removed.
+/// The idle timeout for preallocated spare WAL segments. If the WAL does not rotate for this long,
+/// surplus spare segments are deleted.
 const SPARE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An error that prevents a store from being opened.
@@ -50,8 +50,8 @@ pub enum OpenError {
          data directory and rejoin the cluster as a new node"
     )]
     Files(String, String),
-    /// The operating system failed to read or write the store's files. Their contents may be
-    /// intact.
+    /// An I/O error occurred while reading or writing the store's files. The files are not
+    /// necessarily corrupt.
     #[error(
         "I/O error on the store files in {0}: {1}; no data was discarded; check that the disk is \
          healthy, writable and not full, then restart the node"
@@ -90,10 +90,10 @@ impl OpenError {
 }
 
 impl Store {
-    /// Opens the store on `disk`, creating its files on the first start.
+    /// Opens the store on `disk`, creating its files if the store is new.
     ///
     /// Verifies that the files belong to the node that owns `directory`, writes a new boot ID, and
-    /// replays the log.
+    /// replays the WAL.
     pub fn open(
         directory: &mut DataDirectory,
         disk: Arc<dyn Disk>,
@@ -301,8 +301,8 @@ fn register_live_segments(
     Ok(live_bytes.into_keys().collect())
 }
 
-/// Marks all records that were stored in the `missing` segments as corrupt. The digest of a marked
-/// record matches no intact copy, so the record is then recovered from other replicas.
+/// Marks all records that were stored in the `missing` segments as corrupt. Marking a record makes
+/// its digest differ from that on healthy replicas, so the record is later repaired from them.
 fn mark_lost_records(
     shards: &Shards,
     missing: &BTreeSet<u64>,
@@ -329,7 +329,7 @@ fn mark_lost_records(
     Ok(())
 }
 
-/// Creates new spare segments to replace the ones that the log has used. Does nothing if the disk
+/// Preallocates spare WAL segments to replace those that have been used. Does nothing if the disk
 /// is full, because the remaining space is needed for essential writes.
 fn replenish_spares(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<()> {
     let has_space = || store.upgrade().is_some_and(|store| store.reserve.is_allocated());
@@ -345,9 +345,9 @@ fn replenish_spares(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<
     prepare()
 }
 
-/// Runs the thread that maintains the pool of spare segments. The thread replenishes the pool
-/// whenever `taken` signals that the writer has used a spare, and trims the pool while the log is
-/// idle. It exits when the writer thread exits.
+/// Runs the thread that maintains the pool of spare WAL segments. The thread replenishes the pool
+/// whenever `taken` signals that the writer thread has used a spare, and trims the pool while the
+/// WAL is idle. Returns when the writer thread exits.
 fn maintain_spares(store: &Weak<StoreInner>, spares: &SparePool, taken: &Receiver<()>) {
     let mut outcome = replenish_spares(store, spares);
     while outcome.is_ok() {

@@ -15,8 +15,8 @@ use kvd_core::version::object::Object;
 use tokio::sync::oneshot;
 
 /// The maximum number of keys that can be queued for actor retirement. If the queue is full, a key
-/// is skipped and its next write queues it again. The key's version vector cannot grow before that
-/// write.
+/// is skipped until it is next written. Skipping is safe because a key's version vector grows only
+/// on a write.
 const CANDIDATES_MAX: usize = 4096;
 
 impl Store {
@@ -26,14 +26,14 @@ impl Store {
         std::mem::take(&mut *lock(&self.inner.retirement_candidates)).into_iter().collect()
     }
 
-    /// Queues `key` for actor retirement if `copy` has actors that should be retired.
+    /// Queues `key` for actor retirement if the version vector of `copy` contains obsolete actors.
     pub fn add_retirement_candidate(&self, key: &Key, copy: &Object) {
         add_candidate(&self.inner, key, copy);
     }
 
-    /// Advances actor retirement for a key. If `confirmed` is `None`, marks the key's old actors
-    /// for retirement. Otherwise removes the marked actors, given the digest that all members have
-    /// confirmed.
+    /// Runs one phase of removing obsolete actors from a key's version vector. If `confirmed` is
+    /// `None`, marks the actors for retirement. Otherwise, `confirmed` is the record digest that
+    /// all members have confirmed, and the marked actors are removed.
     pub fn retire_actors(&self, key: Key, confirmed: Option<Digest>) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Retire { key, confirmed, synced }, 0);

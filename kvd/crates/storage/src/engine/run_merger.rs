@@ -1,5 +1,5 @@
-//! Merges sorted runs into the shards' tables, in small steps between checkpoints. Notifies callers
-//! that are waiting for all runs to be merged.
+//! Merges sorted runs into the main tables of the database shards, in small steps between
+//! checkpoints. Notifies callers that are waiting for all sorted runs to be merged.
 
 use super::compactor::Compactor;
 use super::job::{CompletionSender, notify_all};
@@ -15,7 +15,7 @@ enum MergeTask {
     Notify(Vec<CompletionSender>),
 }
 
-/// The queue of pending and running merges.
+/// The queue of pending and in-progress sorted-run merges.
 #[derive(Default)]
 pub(super) struct RunMerger(VecDeque<MergeTask>);
 
@@ -25,15 +25,15 @@ impl RunMerger {
         !self.0.is_empty()
     }
 
-    /// Schedules a merge of all existing runs. The `waiting` callers are notified when the merges
-    /// are complete.
+    /// Schedules a merge of all existing sorted runs. The `waiting` callers are notified when the
+    /// merges are complete.
     pub(super) fn schedule_all(&mut self, store: &StoreInner, waiting: Vec<CompletionSender>) {
         self.0.extend(store.shards.pending_merges().into_iter().map(MergeTask::Merge));
         self.0.push_back(MergeTask::Notify(waiting));
     }
 
-    /// Schedules a merge for a shard whose runs have reached a merge threshold, unless the queue
-    /// already has work.
+    /// Schedules a merge for a database shard whose sorted runs have reached a merge threshold.
+    /// Does nothing if the merge queue is not empty.
     pub(super) fn schedule_if_needed(&mut self, store: &StoreInner) -> Result<(), StoreError> {
         if self.0.is_empty() {
             let next = store.shards.next_merge().map_err(|error| store.stop(&error))?;
@@ -42,8 +42,8 @@ impl RunMerger {
         Ok(())
     }
 
-    /// Runs one merge step and returns the number of records merged. The records are also applied
-    /// to any running compaction.
+    /// Performs one step of the current sorted-run merge and returns the number of records merged.
+    /// If a compaction is running, the records are also applied to its output file.
     pub(super) fn advance(
         &mut self,
         store: &StoreInner,

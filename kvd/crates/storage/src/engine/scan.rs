@@ -47,8 +47,8 @@ impl Store {
         Ok(build_page(found, (keyspace, to), limit, object))
     }
 
-    /// Scans like [`Store::scan`], but returns each large object as an outline, which avoids
-    /// reading its values from the log.
+    /// Scans like [`Store::scan`], but returns only the metadata (outline) of large objects, which
+    /// avoids reading their values from the value log.
     pub fn scan_outlines(
         &self,
         keyspace: KeyspaceId,
@@ -104,9 +104,8 @@ impl Store {
         Ok(build_page(found, (keyspace, token), limit, copied))
     }
 
-    /// Returns the last token of the empty range that follows `from`. The keyspace is known to have
-    /// no records after `from` up to and including the returned token. Returns `from` if no empty
-    /// range is known.
+    /// Finds how far a scan of the keyspace can skip ahead from `from` without missing any records.
+    /// Returns the last token known to have no records, or `from` if nothing can be skipped.
     pub fn find_end_of_empty_range(
         &self,
         keyspace: KeyspaceId,
@@ -165,8 +164,8 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Decodes a scanned record into a page entry. If `outlines` is set, a pointer record is
-    /// decoded to its outline only.
+    /// Decodes a scanned record into a page entry. If `outlines` is set and the record's values are
+    /// in the value log, decodes only the object metadata.
     fn decode_page_entry(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> PageEntry {
         let outline = match outlines && record::parse_value_pointer(stored_key, &value).is_some() {
             true => {

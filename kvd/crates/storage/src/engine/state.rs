@@ -40,14 +40,14 @@ pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub struct StoreOptions {
     /// The size of the database page cache, in bytes.
     pub cache_bytes: usize,
-    /// The size in bytes at which the active memtable is checkpointed. If it reaches twice this
-    /// size while the previous checkpoint is still running, writes stall. The memtables therefore
-    /// hold at most four times this size.
+    /// The memtable size, in bytes, that triggers a checkpoint. Writes stall if the active memtable
+    /// reaches twice this size while the previous checkpoint is still running. The active and
+    /// frozen memtables together therefore hold at most four times this size.
     pub write_buffer_bytes: usize,
-    /// The length of a log segment, in bytes.
+    /// The size of a WAL segment, in bytes.
     pub segment_bytes: u64,
     /// The maximum total size of the hints for one target node, in bytes. Further hints are
-    /// rejected, and anti-entropy repairs the writes that they would have carried.
+    /// rejected, and anti-entropy later repairs the missed writes.
     pub hint_bytes_max: u64,
 }
 
@@ -77,44 +77,46 @@ pub(super) struct StoreInner {
     /// actors than necessary.
     pub(super) retirement_candidates: Mutex<BTreeSet<Key>>,
     pub(super) opened_at: Instant,
-    /// The hint totals of each target node. Only the writer changes them.
+    /// The hint totals for each target node. Only the writer thread updates them.
     pub(super) hints: Mutex<BTreeMap<Uid, HintTotals>>,
-    /// The hint counts by arc of the ring. Code that needs both locks must lock `hints` first.
+    /// The hint counts for each arc (token range) of the ring. Code that locks both `hints` and
+    /// `arcs` must lock `hints` first.
     pub(super) arcs: Mutex<ArcCounts>,
     pub(super) ballots: Mutex<BallotBounds>,
-    /// The incarnation under which the writer creates dots. It changes when peers confirm or reject
-    /// the previous incarnation.
+    /// The node incarnation that the writer thread uses in the dots of new writes. It is updated
+    /// when peers confirm or reject the incarnation from before the restart.
     pub(super) incarnation: RwLock<Incarnation>,
     pub(super) jobs: Mutex<Option<mpsc::Sender<QueuedJob>>>,
     pub(super) queue_permits: Arc<Semaphore>,
     pub(super) compaction: watch::Sender<CompactionProgress>,
-    /// The background threads. The writer is the first element.
+    /// The join handles of the store's background threads. The writer thread is first.
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
     /// The state of the current checkpoint.
     ///
-    /// Lock ordering: the checkpoint thread acquires this lock while it writes to the database, and
-    /// the writer holds it while it writes to the log. A thread that holds this lock must therefore
-    /// never wait for the reserve's `database` lock.
+    /// Lock ordering: a thread that holds this lock must never wait for the disk reserve's
+    /// `database` lock. The checkpoint thread acquires this lock while it writes to the database,
+    /// and the writer thread holds this lock while it writes to the WAL.
     pub(super) checkpoint: Mutex<CheckpointState>,
     /// The condition variable that is notified whenever `checkpoint` changes.
     pub(super) checkpoint_changed: Condvar,
     /// The reason why the store stopped, or `None` while it is running.
     pub(super) stopped: watch::Sender<Option<String>>,
     pub(super) metrics: StoreMetrics,
-    /// The record count of each shard, including records that are still in the memtables.
+    /// The number of records in each database shard, including records that are still in the
+    /// memtables.
     pub(super) keys: [AtomicU64; SHARDS],
-    /// Whether `keys` includes the records replayed from the log at startup.
+    /// Whether the record counts in `keys` include the records replayed from the WAL at startup.
     pub(super) is_replay_counted: AtomicBool,
     pub(super) bad_records: AtomicU64,
     /// Whether the node is rejecting puts because the disk is full.
     pub(super) is_full: AtomicBool,
-    /// Whether an operator has asked garbage collection to reclaim all possible space.
+    /// Whether an operator has requested that value-log garbage collection reclaim all dead bytes.
     pub(super) reclaim_all: AtomicBool,
     /// The number of memtables flushed to the database. It is incremented before the frozen
     /// memtable is dropped.
     pub(super) flush_count: AtomicU64,
-    /// The estimated time in milliseconds until the merges that block the next memtable flush are
-    /// complete, or 0 if no flush is blocked.
+    /// The estimated time, in milliseconds, for which sorted-run merges will block the next
+    /// memtable flush. Zero if no flush is blocked.
     pub(super) merge_backlog_ms: AtomicU64,
     /// The first log segment that contains entries of the active memtable.
     pub(super) first_active_segment: AtomicU64,
@@ -125,10 +127,10 @@ pub(super) struct StoreInner {
 /// The state of the pending or running checkpoint.
 #[derive(Default)]
 pub(super) struct CheckpointState {
-    /// The log segments that can be released by this checkpoint. They contain entries of the frozen
-    /// memtable and no newer entries.
+    /// The WAL segments that this checkpoint can release. They contain entries from the frozen
+    /// memtable but none from the active memtable.
     pub(super) segments: Option<Vec<u64>>,
-    /// The record count of each shard after the checkpoint.
+    /// The number of records in each database shard after the checkpoint.
     pub(super) keys: [u64; SHARDS],
     pub(super) waiting: Vec<CompletionSender>,
     /// The callers that requested a checkpoint while the memtables were empty. There is nothing to
@@ -139,12 +141,12 @@ pub(super) struct CheckpointState {
     pub(super) next_waiters: Vec<CompletionSender>,
     /// Whether a compaction has been requested or is running.
     pub(super) compact: bool,
-    /// Whether the store is closing, so that no further checkpoints will be requested.
+    /// Whether the store is closing. If it is, no further checkpoints will be requested.
     pub(super) closing: bool,
 }
 
 impl StoreInner {
-    /// Returns the record count of each shard.
+    /// Returns the number of records in each database shard.
     pub(super) fn key_counts(&self) -> [u64; SHARDS] {
         std::array::from_fn(|index| self.keys[index].load(Ordering::Relaxed))
     }
@@ -250,9 +252,9 @@ impl StoreInner {
         })
     }
 
-    /// Scans approximately `limit` records that match `filter`, and reads large records from the
-    /// value log. `range` consists of the first stored key and the last token to scan, both
-    /// inclusive.
+    /// Scans approximately `limit` records that match `filter`, following value-log pointers to
+    /// return full records. `range` consists of the first stored key and the last token to scan,
+    /// both inclusive.
     pub(super) fn scan_resolved(
         &self,
         range: (&[u8], Token),
@@ -262,9 +264,9 @@ impl StoreInner {
         self.resolve_scan(|| self.scan_stored(range, filter, limit), false)
     }
 
-    /// Runs the scan `find`, truncates its result to one page, and replaces pointer records with
-    /// the records from the value log. If `outlines` is set, pointer records that have an outline
-    /// are left as they are.
+    /// Calls `find` to scan records, truncates the result to one page, and resolves value-log
+    /// pointers to full records. If `outlines` is set, pointer records that already contain the
+    /// object metadata are not resolved.
     pub(super) fn resolve_scan(
         &self,
         find: impl FnOnce() -> Result<ScanChunk, DatabaseError>,
@@ -288,7 +290,7 @@ impl StoreInner {
         Ok(found)
     }
 
-    /// Scans like [`Self::scan_resolved`], but returns large records as pointer records.
+    /// Scans like [`Self::scan_resolved`], but returns value-log pointers without resolving them.
     pub(super) fn scan_stored(
         &self,
         (start, through): (&[u8], Token),
@@ -324,8 +326,8 @@ impl StoreInner {
         self.resolve_scan(find, outlines)
     }
 
-    /// Decodes the object in a record. A corrupt record is counted and logged, and yields an empty
-    /// partial object.
+    /// Decodes the object in a record. If the record is corrupt, counts and logs the corruption and
+    /// returns an empty object that is marked as partial.
     pub(super) fn decode_or_empty_partial(&self, stored_key: &[u8], bytes: Bytes) -> Object {
         record::decode(stored_key, bytes).unwrap_or_else(|reason| {
             self.report_corrupt_record(stored_key, &reason);
@@ -339,8 +341,8 @@ impl StoreInner {
         tracing::error!(key = key.as_deref().unwrap_or("?"), why = %reason, "found a corrupt record; treating it as absent");
     }
 
-    /// Ensures that the disk has room for `bytes` additional bytes, releasing the reserved space if
-    /// necessary.
+    /// Ensures that `bytes` more bytes can be written to disk, releasing the emergency disk reserve
+    /// if necessary.
     pub(super) fn ensure_space(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve.ensure_space(bytes).map_err(|error| self.stop(&error))
     }
@@ -362,7 +364,8 @@ impl StoreInner {
         Ok(self.segments.bytes() + others.map(used).sum::<io::Result<u64>>()?)
     }
 
-    /// Stops the store permanently. Only the first reason is recorded.
+    /// Stops the store permanently because of `error`. If the store has already stopped, the
+    /// original reason is kept.
     pub(super) fn stop(&self, error: &dyn fmt::Display) -> StoreError {
         let reason = match self.shards.first_error() {
             Some(first) => format!("{}: {first}", self.disk.location()),

@@ -28,7 +28,7 @@ pub struct Store {
     pub(super) inner: Arc<StoreInner>,
 }
 
-/// A replica's encoded copy of an object, with or without its values.
+/// An encoded object as stored on one replica, with or without its values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EncodedCopy {
     /// The complete object.
@@ -42,7 +42,8 @@ pub enum EncodedCopy {
 pub struct StoreStats {
     /// The number of stored records, including tombstones.
     pub keys: u64,
-    /// The disk usage of the store in bytes, including the log but not the reserve.
+    /// The disk usage of the store in bytes, including the WAL but excluding the emergency disk
+    /// reserve.
     pub data_bytes: u64,
     /// The number of corrupt records detected since startup, plus the corrupt commit groups found
     /// during log replay.
@@ -50,21 +51,23 @@ pub struct StoreStats {
 }
 
 impl Store {
-    /// Returns this node's copy of `key`. Fails with [`StoreError::BadRecord`] on a checksum
-    /// mismatch.
+    /// Returns the locally stored object for `key`. Fails with [`StoreError::BadRecord`] on a
+    /// checksum mismatch.
     pub fn read(&self, key: &Key) -> Result<Option<Object>, StoreError> {
         self.inner.check_running()?;
         self.inner.read_verified(key, record::decode)
     }
 
-    /// Returns this node's copy of `key` without decoding it, ready to be sent to a peer.
+    /// Returns the locally stored record for `key` without decoding it, so that it can be sent to a
+    /// peer as is.
     pub fn read_encoded(&self, key: &Key) -> Result<Option<record::VerifiedRecord>, StoreError> {
         self.inner.check_running()?;
         self.inner.read_verified(key, record::verify)
     }
 
-    /// Returns this node's copy of `key` in encoded form. For a large record, returns only the
-    /// outline if one is available, which avoids reading the values from the log.
+    /// Returns the locally stored object for `key` in encoded form. If the values are in the value
+    /// log and the pointer record contains the object metadata (outline), returns only the metadata
+    /// to avoid reading the values.
     pub fn read_outline_or_full(&self, key: &Key) -> Result<Option<EncodedCopy>, StoreError> {
         self.inner.check_running()?;
         let stored_key = record::build_stored_key(key);
@@ -82,8 +85,8 @@ impl Store {
         }
     }
 
-    /// Returns the rank and dot of the current version of a key in a last-write-wins keyspace. Does
-    /// not read the value.
+    /// Returns the last-write-wins rank and the dot (version ID) of a key's current version,
+    /// without reading the value.
     pub fn lww_version(&self, key: &Key) -> Option<(Rank, Dot)> {
         let stored_key = record::build_stored_key(key);
         // A disk error can be ignored here, because the caller's preceding operation reports it.
@@ -91,8 +94,9 @@ impl Store {
         record::decode_lww_version(&stored_key, &stored)
     }
 
-    /// Applies a client write, using this node's actor. The first completion resolves when the new
-    /// object has been built, and the second when it is durable.
+    /// Applies a client write locally as its coordinator, creating a new version. Returns two
+    /// completions: the first resolves when the new object has been built, and the second when it
+    /// is durable.
     ///
     /// If `fallback_for` is set, this node is acting as a fallback for that replica, and the write
     /// is stored as a hint for it.
@@ -115,7 +119,8 @@ impl Store {
     }
 
     /// Applies a batch of client writes in order, like [`Store::coordinate`]. This node must be a
-    /// replica of every key. Each write carries the actor to use if its key needs a new one.
+    /// replica of every key. Each write includes a fresh actor ID, which is used if this node needs
+    /// a new actor for the key.
     pub fn coordinate_all(
         &self,
         writes: Vec<(Key, WriteIntent, Actor)>,
@@ -128,8 +133,9 @@ impl Store {
         (when_prepared, when_synced)
     }
 
-    /// Merges another replica's object into this node's copy, and completes when the result is
-    /// durable. The result is a partial copy if the local copy is corrupt or `object` is partial.
+    /// Merges an object from another replica into the local object, and completes when the result
+    /// is durable. The result is marked as partial if the local record is corrupt or `object` is
+    /// itself partial.
     pub fn merge(&self, key: Key, object: Object) -> Completion<()> {
         self.submit_merge(vec![(key, object)], false)
     }
@@ -140,11 +146,11 @@ impl Store {
         self.submit_merge(objects, false)
     }
 
-    /// Merges another replica's outline into this node's copy, without reading or writing any
-    /// value.
+    /// Merges object metadata (an outline) from another replica into the local object, without
+    /// reading or writing any values.
     ///
-    /// The first completion yields `false` if the merge requires the full object, in which case
-    /// nothing is changed. The second completion resolves when the merged copy is durable.
+    /// Returns two completions. The first yields `false` if the merge requires the full object, in
+    /// which case nothing is changed. The second resolves when the merged object is durable.
     pub fn merge_outline(&self, key: Key, outline: Outline) -> (Completion<bool>, Completion<()>) {
         let (merged, when_merged) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -152,9 +158,9 @@ impl Store {
         (when_merged, when_synced)
     }
 
-    /// Repairs a corrupt or partial copy by merging `merged` into it and clearing the partial flag.
-    /// The caller must have built `merged` from enough other replicas to cover the lost data. The
-    /// local copy is removed if the result is empty.
+    /// Repairs a corrupt or partial local record by merging `merged` into it and clearing the
+    /// partial flag. The caller must have built `merged` from enough other replicas to cover the
+    /// lost data. The local record is removed if the result is empty.
     pub fn repair_copy(&self, key: Key, merged: Object) -> Completion<()> {
         self.submit_merge(vec![(key, merged)], true)
     }
@@ -166,23 +172,25 @@ impl Store {
         when_synced
     }
 
-    /// Makes a corrupt copy visible to anti-entropy when it cannot be repaired directly. After the
-    /// next checkpoint, the copy's digest matches no intact copy.
+    /// Makes a corrupt local record visible to anti-entropy. Use this when the record cannot be
+    /// repaired directly. After the next checkpoint, the record's digest differs from its digest on
+    /// every healthy replica.
     pub fn expose_corruption_to_anti_entropy(&self, key: Key) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::ExposeCorruption { key, synced }, 0);
         when_synced
     }
 
-    /// Removes this node's copy of a key if it has no live value and still matches `digest`.
+    /// Garbage-collects the tombstone for `key`. The local record is removed only if it has no live
+    /// value and still matches `digest`.
     pub fn collect_tombstone(&self, key: Key, digest: Digest) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Remove { key, digest, only_tombstone: true, synced }, 0);
         when_synced
     }
 
-    /// Drops this node's copy of a key that the node no longer owns. The copy is dropped only if it
-    /// still matches `digest`.
+    /// Removes the local record of a key that this node no longer owns. The record is removed only
+    /// if it still matches `digest`.
     pub fn drop_copy(&self, key: Key, digest: Digest) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Remove { key, digest, only_tombstone: false, synced }, 0);
@@ -214,12 +222,12 @@ impl Store {
         self.inner.request_checkpoint()
     }
 
-    /// Returns the incarnation under which the store creates dots.
+    /// Returns the node incarnation that the store uses in the dots (version IDs) of new writes.
     pub fn incarnation(&self) -> Incarnation {
         *read(&self.inner.incarnation)
     }
 
-    /// Sets the incarnation under which the store creates dots from now on.
+    /// Sets the node incarnation to use in the dots (version IDs) of subsequent writes.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
         *write(&self.inner.incarnation) = incarnation;
     }
@@ -244,8 +252,8 @@ impl Store {
         self.inner.position.load(Ordering::Acquire)
     }
 
-    /// Starts a compaction unless one is already running. A compaction rewrites each shard file in
-    /// turn without its free pages, and reclaims the dead bytes in the value log.
+    /// Starts a compaction unless one is already running. Compaction rewrites the database shard
+    /// files one at a time to eliminate free pages, and reclaims dead bytes in the value log.
     pub fn compact(&self) {
         let begin = |compaction: &mut CompactionProgress| {
             let begins = !compaction.running;
@@ -270,14 +278,15 @@ impl Store {
         self.inner.compaction.subscribe()
     }
 
-    /// Sets whether the node is rejecting puts because the disk is full. While it is, the store
-    /// immediately reclaims the space of overwritten and deleted records.
+    /// Tells the store whether the node is rejecting puts because the disk is full. While `is_full`
+    /// is set, the store reclaims space from overwritten and deleted records without delay.
     pub fn set_full(&self, is_full: bool) {
         self.inner.is_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Reallocates the reserved disk space if there is enough free space. Returns whether the
-    /// reserve is allocated. If it is not, callers should reject non-essential writes.
+    /// Reallocates the emergency disk reserve if there is enough free space, and returns whether
+    /// the reserve is now allocated. Callers should reject non-essential writes if this returns
+    /// `false`.
     pub fn restore_reserve(&self) -> Result<bool, StoreError> {
         self.inner.check_running()?;
         self.inner.reserve.restore().map_err(|error| self.inner.stop(&error))
@@ -288,16 +297,16 @@ impl Store {
         self.inner.disk.disk_space()
     }
 
-    /// Returns a watch receiver that holds `None` while the store is running, and the reason once
-    /// the store has stopped.
+    /// Returns a watch receiver for the reason why the store stopped. The value is `None` while the
+    /// store is running.
     pub fn subscribe_to_stop(&self) -> watch::Receiver<Option<String>> {
         self.inner.stopped.subscribe()
     }
 
     /// Shuts down the store cleanly: completes queued writes, flushes the memtables, stops the
-    /// threads and finally writes a stop mark.
+    /// background threads and finally writes a clean-shutdown marker (the stop mark).
     ///
-    /// Returns the stop mark, or `None` if the store has failed and some data may not be on disk.
+    /// Returns the marker, or `None` if the store has failed and some data may not be on disk.
     pub fn close(&self) -> Option<u128> {
         let (done, flushed) = oneshot::channel();
         // This is the final job. It waits for a queue slot and needs none of the queue's memory

@@ -41,8 +41,8 @@ pub(super) fn try_open_store(path: &Path) -> (DataDirectory, Result<Store, OpenE
     (directory, store)
 }
 
-/// Opens a store and resumes its previous incarnation, as if all other members had confirmed that
-/// it is the latest one.
+/// Opens a store and reuses its previous incarnation, as if all peers had confirmed that the data
+/// directory is up to date.
 pub(super) fn open_store(path: &Path) -> (DataDirectory, Store) {
     let (mut directory, store) = try_open_store(path);
     let store = store.unwrap();

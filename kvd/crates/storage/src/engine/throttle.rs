@@ -1,5 +1,6 @@
-//! Pure functions that compute the writer's delays. The writer waits briefly to fill a commit
-//! group, and pauses to apply backpressure when checkpoints or merges fall behind.
+//! Write throttling and group commit delays, computed by pure functions. The writer thread waits
+//! briefly to fill a commit group, and pauses to apply backpressure when checkpoints or sorted-run
+//! merges fall behind.
 
 use std::time::Duration;
 
@@ -13,30 +14,31 @@ const LINGER_MAX: Duration = Duration::from_micros(600);
 /// The maximum pause between two commit groups while a checkpoint is running.
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 
-/// The maximum pause between two commit groups while merges are behind. Only groups with thousands
-/// of records come close to this limit.
+/// The maximum pause between commit groups while sorted-run merges are falling behind. Only commit
+/// groups with thousands of records are paused for nearly this long.
 const THROTTLE_MAX: Duration = Duration::from_millis(500);
 
-/// The time allowed for flushing a memtable once the merges that block the flush have finished.
+/// The time that the write throttle budgets for a memtable flush, in addition to the time for the
+/// sorted-run merges that must precede the flush.
 const CHECKPOINT_BUDGET: Duration = Duration::from_secs(2);
 
-/// Returns how long the next commit group waits for more writes. `writes` is the size of the
-/// previous group, and `sync_time` is the duration of its sync.
+/// Returns how long the next commit group should wait for more writes. `writes` is the number of
+/// writes in the previous group, and `sync_time` is how long that group's WAL sync took.
 ///
 /// Under load, waiting reduces the CPU time of a put by 5%, because there are fewer syncs and the
-/// resulting messages are sent in larger batches. Waiting for longer than one sync has no further
-/// benefit.
+/// resulting messages are sent in larger batches. Waiting longer than the duration of one sync has
+/// no further benefit.
 pub(super) fn compute_linger_time(writes: usize, sync_time: Duration) -> Duration {
     if writes < BUSY_WRITES { Duration::ZERO } else { sync_time.min(LINGER_MAX) }
 }
 
-/// Returns how long to pause after a commit group while a checkpoint is running. The group used
-/// `consumed` bytes of the write buffer, and `remaining` bytes are left.
+/// Returns how long to pause after a commit group while a checkpoint is running. `consumed` is the
+/// number of write buffer bytes that the group used, and `remaining` is the number still free.
 ///
-/// The pause slows down writes that arrive faster than checkpoints can flush them. Without the
-/// pause, they would fill the buffer and then stall until the checkpoint ends. A checkpoint that
-/// has been running for `elapsed` is assumed to need up to twice that time to finish, and the pause
-/// makes the buffer last that long.
+/// The pause throttles writes that arrive faster than checkpoints can flush them. Without it,
+/// writes would fill the buffer and then stall until the checkpoint ends. The checkpoint is assumed
+/// to need up to `2 * elapsed` more time, and the pause is chosen so that the buffer does not fill
+/// before then.
 pub(super) fn compute_checkpoint_pause(
     consumed: usize,
     remaining: usize,
@@ -45,20 +47,21 @@ pub(super) fn compute_checkpoint_pause(
     (2 * elapsed).mul_f64(consumed_fraction(consumed, remaining)).min(PAUSE_MAX)
 }
 
-/// A token bucket that limits the write rate while a memtable flush is blocked by merges.
+/// A token bucket that limits the write rate while a memtable flush is waiting for sorted-run
+/// merges.
 ///
-/// The duration of the merges can be estimated in advance, so the throttle lets writes consume the
-/// remaining write buffer at an even rate over that duration. Writes that arrive at a lower average
-/// rate are not delayed.
+/// The throttle spreads the remaining write buffer space evenly over the estimated duration of the
+/// merges. Writes are not delayed if their average rate is below the resulting limit.
 #[derive(Default)]
 pub(super) struct Throttle {
     credit: Duration,
 }
 
 impl Throttle {
-    /// Returns the pause after a commit group that used `consumed` bytes of the write buffer and
-    /// left `remaining` bytes. `passed` is the time since the previous pause, and `merges` is the
-    /// estimated remaining merge time.
+    /// Returns how long to pause after a commit group. `consumed` is the number of write buffer
+    /// bytes that the group used, and `remaining` is the number still free. `passed` is the time
+    /// since the previous pause, and `merges` is the estimated time until the sorted-run merges
+    /// finish.
     pub(super) fn next_delay(
         &mut self,
         passed: Duration,

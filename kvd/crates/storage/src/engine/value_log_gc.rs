@@ -20,41 +20,45 @@ use std::sync::{PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The minimum amount of dead data, in segments, that triggers garbage collection. The dead bytes
-/// must also reach the live bytes divided by `DEAD_TO_LIVE_DIVISOR`.
+/// The minimum amount of dead data that triggers value-log garbage collection, as a multiple of the
+/// segment size. Garbage collection also requires `dead_bytes >= live_bytes /
+/// DEAD_TO_LIVE_DIVISOR`.
 const DEAD_SEGMENTS_MIN: u64 = 2;
 const DEAD_TO_LIVE_DIVISOR: u64 = 6;
 
-/// The divisor that sets the minimum dead fraction of a segment. A segment is collected only if its
-/// dead bytes are at least its length divided by this value.
+/// A segment is eligible for garbage collection only if at least `1 / SEGMENT_DEAD_DIVISOR` of its
+/// bytes are dead.
 const SEGMENT_DEAD_DIVISOR: u64 = 8;
 
-/// The maximum number of segments collected in one round. The limit bounds the extra disk usage,
-/// because each rewritten record exists twice until a checkpoint has persisted its new location.
+/// The maximum number of segments garbage-collected in one round. The limit bounds the extra disk
+/// usage, because each rewritten record exists twice until a checkpoint has persisted its new
+/// location.
 const SEGMENTS_MAX: usize = 16;
-/// The maximum number of segments collected in one round when the disk is full.
+/// The maximum number of segments garbage-collected in one round when the disk is full.
 const SEGMENTS_MAX_IF_FULL: usize = 4;
 
-/// The rewrite rate in bytes per second when the dead bytes have just reached the threshold. The
-/// rate is low so that requests take priority.
+/// The base rate at which garbage collection rewrites live records, in bytes per second. This rate
+/// applies when the amount of dead data is at the trigger threshold, and is low so that client
+/// requests take priority.
 ///
-/// The rate grows with the cube of the dead bytes, so doubling the dead bytes increases it
-/// eightfold. A store with fewer overwrites therefore uses less disk space.
+/// The rate grows with the cube of the amount of dead data, so twice as much dead data gives eight
+/// times the rate. A store with fewer overwrites therefore uses less disk space.
 const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
-/// The rewrite rate when an operator has asked to reclaim all space.
+/// The garbage collection rewrite rate, in bytes per second, when an operator has requested that
+/// all dead space be reclaimed.
 const URGENT_BYTES_PER_SECOND: f64 = 64.0 * 1024.0 * 1024.0;
 
-/// The target size of one batch of rewritten records, in bytes. A client write may be delayed by
-/// one batch.
+/// The target size of a batch of records rewritten by garbage collection, in bytes. A client write
+/// may have to wait for one such batch.
 const RELOCATION_BATCH_BYTES: usize = 256 * 1024;
 
-/// The delay before a retry when the write queue is full.
+/// The delay before garbage collection retries after finding the write queue full.
 const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The reason for a garbage collection.
+/// The trigger for a round of value-log garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GcReason {
-    /// Routine collection, which runs if the dead bytes have reached the threshold.
+    /// Routine garbage collection, which runs once the amount of dead data reaches the threshold.
     DeadBytes,
     /// An operator asked to reclaim all space.
     All,
@@ -79,10 +83,11 @@ impl GcReason {
 /// rounds.
 #[derive(Default)]
 struct Collector {
-    /// Maps each collected segment to the last log segment that received its rewritten records.
+    /// Maps each garbage-collected segment to the newest log segment that its live records were
+    /// moved to.
     emptied: BTreeMap<u64, u64>,
-    /// Segments that still had live records after collection. The next attempt finds their records
-    /// by scanning the database.
+    /// Segments that still had live records after being garbage-collected. The next attempt locates
+    /// those records with a full database scan.
     needs_full_scan: BTreeSet<u64>,
     /// The segments that cannot be emptied because they contain a corrupt record. Each segment is
     /// mapped to its live byte count.
@@ -154,8 +159,8 @@ impl Collector {
         if reason == GcReason::DeadBytes { Ok(()) } else { checkpoint_and_wait(store) }
     }
 
-    /// Returns the segments in `written` that are eligible for collection. All segments up to and
-    /// including `last` must have been flushed.
+    /// Returns the segments in `written` that are eligible for garbage collection. All segments up
+    /// to and including `last` must have been flushed.
     fn select_candidates(
         &mut self,
         mut written: BTreeMap<u64, u64>,
@@ -205,7 +210,8 @@ fn checkpoint_and_wait(store: &StoreInner) -> Result<(), StoreError> {
     }
 }
 
-/// Returns the last fully flushed segment. Live byte counts are accurate only up to that segment.
+/// Returns the number of the newest log segment whose records have all been flushed to the
+/// database. Live byte counts are not accurate for later segments.
 fn last_flushed_segment(store: &StoreInner) -> u64 {
     let checkpoint = lock(&store.checkpoint);
     let flushing = checkpoint.segments.as_ref().and_then(|segments| segments.iter().min());
@@ -214,19 +220,20 @@ fn last_flushed_segment(store: &StoreInner) -> u64 {
     first.saturating_sub(1)
 }
 
-/// The segments to collect, emptiest first, and the rewrite rate.
+/// The plan for one garbage collection round: the segments to collect, starting with those that
+/// have the least live data, and the rate at which to rewrite their records.
 #[derive(PartialEq, Debug)]
 struct GcPlan {
     segments: Vec<u64>,
     bytes_per_second: f64,
 }
 
-/// Selects the segments to collect, given the total bytes `written` to each segment and the bytes
-/// that are still `live`.
+/// Selects the segments to garbage-collect. `written` and `live` give the total and live bytes of
+/// each segment, and `fit` is the number of additional segments that the disk has space for.
 ///
-/// A routine collection selects enough segments to bring the dead bytes well below the threshold.
-/// The other values of [`GcReason`] have their own targets. `fit` is the number of additional
-/// segments that fit on the disk. The plan is empty if it would reclaim less than one segment.
+/// Routine garbage collection selects enough segments to bring the dead bytes well below the
+/// trigger threshold. The target differs for the other [`GcReason`] variants. The plan is empty if
+/// it would reclaim less than one segment.
 fn plan_gc(
     written: &BTreeMap<u64, u64>,
     live: &BTreeMap<u64, u64>,
@@ -345,7 +352,8 @@ pub(super) fn find_live_records_by_full_scan(
     Ok(live)
 }
 
-/// Rewrites one batch of records from the front of `moving`, and returns its size in bytes.
+/// Rewrites the next batch of records in `moving` and advances the slice past them. Returns the
+/// size of the batch in bytes.
 fn relocate_batch(store: &StoreInner, moving: &mut &[Relocation]) -> Result<usize, StoreError> {
     let mut bytes = 0;
     let is_full = |it: &Relocation| {

@@ -37,8 +37,9 @@ const GROUP_WRITES_MAX: usize = 512;
 /// The size in bytes at which a commit group stops accepting newly arrived writes.
 const GATHERED_BYTES_MAX: usize = 128 * 1024;
 
-/// The ratio of log size to write buffer size that triggers a checkpoint, even if the memtable is
-/// not full. It bounds the amount of log that a restart must replay.
+/// A checkpoint is triggered when the unflushed WAL reaches this multiple of the write buffer size,
+/// even if the memtable is not full. This bounds the amount of WAL that must be replayed after a
+/// restart.
 pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
 
 /// The state of the store's single writer thread.
@@ -49,13 +50,13 @@ pub(super) struct Writer {
     additions: RecentIncrements,
     /// The write buffer usage after the previous commit group, in bytes.
     buffer_usage: usize,
-    /// The start time of the current checkpoint. This is the time at which its memtable was frozen
-    /// or, if merges blocked the flush, the time at which they finished.
+    /// The time at which the current checkpoint started. This is when its memtable was frozen. If
+    /// the flush had to wait for sorted-run merges, it is when those merges finished.
     checkpoint_began: Instant,
     /// The time at which the writer resumed after the previous throttling pause.
     resumed_at: Instant,
     throttle: throttle::Throttle,
-    /// The time that the next commit group waits for more writes.
+    /// How long the next commit group waits for more writes before it is committed.
     linger: Duration,
 }
 
@@ -116,9 +117,9 @@ impl Writer {
         }
     }
 
-    /// Builds a commit group from the given jobs and from any jobs that arrive in the meantime.
-    /// Large groups are more efficient, because one sync costs as much as applying dozens of jobs.
-    /// Returns whether the linger wait added any jobs to the group.
+    /// Builds a commit group from the given jobs, and lingers briefly to add newly arriving jobs.
+    /// Larger groups are more efficient, because one WAL sync costs as much as applying dozens of
+    /// jobs. Returns whether lingering added any jobs.
     fn gather_group(
         &mut self,
         store: &StoreInner,
@@ -356,9 +357,9 @@ impl Writer {
         Ok(PreparedWrite::new(encoded, &done, intent, now_ms))
     }
 
-    /// Coordinates a write as a fallback when no replica is reachable. The hint for `primary`
-    /// serves as this node's copy of the key, so successive writes reuse the same actor until the
-    /// hint is delivered.
+    /// Coordinates a write as a fallback node when none of the key's replicas is reachable. The
+    /// write is applied to the hint stored for `primary` instead of to a local record, so
+    /// successive writes reuse the same actor ID until the hint is delivered.
     fn coordinate_as_fallback(
         &mut self,
         store: &StoreInner,
@@ -388,8 +389,8 @@ impl Writer {
         Ok(PreparedWrite::new(done.object.encode().into(), &done, intent, now_ms))
     }
 
-    /// Applies a client write to the local copy. The write is assigned a new dot unless it is a
-    /// retry.
+    /// Applies a client write to the locally stored object. The write is assigned a new dot
+    /// (version ID) unless it is a retry.
     fn apply_client_write(
         &mut self,
         batch: &mut Batch,
@@ -417,8 +418,8 @@ impl Writer {
         Ok(done)
     }
 
-    /// Freezes the active memtable if it is full or a checkpoint has been requested. Also applies
-    /// backpressure while merges or the previous checkpoint are behind.
+    /// Freezes the active memtable if it is full or a checkpoint has been requested. Also throttles
+    /// writes while sorted-run merges or the previous checkpoint are falling behind.
     fn freeze_if_needed(&mut self, store: &StoreInner, waiters: Vec<CompletionSender>) {
         let bytes = read(&store.memtables).active.bytes();
         // Repeated overwrites of one key grow the log but not the memtable.

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const WORDS: usize = 8;
 const LINE_BITS: u64 = 512;
 
-/// The number of keys per filter line. This density gives a false positive rate of a few tenths of
-/// a percent.
+/// The number of keys per cache line of the Bloom filter. This density gives a false positive rate
+/// of a few tenths of a percent.
 const KEYS_PER_LINE: usize = 36;
 
 /// The number of bits that are set for each key.
@@ -30,7 +30,7 @@ pub fn hash_key(key: &[u8]) -> u64 {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Filter(Vec<[u64; WORDS]>);
 
-/// Returns the bit mask that a key sets in its filter line.
+/// Computes the bits that a key with the given hash sets within its cache line of the Bloom filter.
 fn compute_bit_mask(hash: u64) -> [u64; WORDS] {
     let (mut line, mut rest) = ([0; WORDS], hash.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     for _ in 0..PROBES {

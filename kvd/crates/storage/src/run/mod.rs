@@ -18,14 +18,15 @@ use super::sorted_map::key_prefix;
 use bytes::{Buf, BufMut, Bytes};
 use filter::Filter;
 
-/// The maximum size of a block in bytes. A block can exceed it only if it holds a single record.
-/// Including the database's overhead, a block of this size fills two pages.
+/// The maximum size of a sorted-run block, in bytes. Only a block that holds a single record may be
+/// larger. The size is chosen so that a block plus the database's overhead fills two database
+/// pages.
 const BLOCK_BYTES_MAX: usize = 8 * 1024 - 64;
 
 const BLOCK_HEADER_BYTES: usize = 4 + 4;
 const OFFSETS_BYTES: usize = 4 + 4;
 
-/// A block under construction.
+/// A builder for one block of a sorted run.
 #[derive(Default)]
 struct BlockBuilder {
     ends: Vec<u8>,
@@ -84,8 +85,9 @@ impl<'a> Block<'a> {
             .then_some(block)
     }
 
-    /// Returns whether the offsets are non-decreasing and the last ones match the lengths of the
-    /// key and value sections. This guarantees that every record is in bounds.
+    /// Returns whether the block's record offsets are valid, which guarantees that every record is
+    /// in bounds. The offsets must be non-decreasing, and the final key and value offsets must
+    /// equal the lengths of the key and value sections.
     fn has_valid_offsets(&self) -> bool {
         let mut offsets = self.ends.as_chunks::<OFFSETS_BYTES>().0.iter();
         let last = offsets.try_fold((0, 0), |(key_start, value_start), ends| {
@@ -135,10 +137,11 @@ fn read_u32_at(bytes: &[u8], at: usize) -> usize {
     bytes[at..].first_chunk().map_or(0, |it| u32::from_be_bytes(*it) as usize)
 }
 
-/// The header of a run: its record count, Bloom filter and block index.
+/// The header of a sorted run, which contains the record count, the Bloom filter and the block
+/// index.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunHeader {
-    /// The number of records in the run.
+    /// The number of records in the sorted run.
     pub records: u64,
     filter: Filter,
     /// The first key of each block, paired with its 16-byte prefix. Comparing the prefixes usually
@@ -147,13 +150,13 @@ pub struct RunHeader {
 }
 
 impl RunHeader {
-    /// Returns the number of blocks in the run.
+    /// Returns the number of blocks in the sorted run.
     pub fn block_count(&self) -> usize {
         self.first_keys.len()
     }
 
-    /// Returns whether the run may contain the key with the given hash, as computed by
-    /// [`hash_key`].
+    /// Returns whether the sorted run may contain a key, according to its Bloom filter. `hash` must
+    /// be computed by [`hash_key`].
     pub fn may_contain(&self, hash: u64) -> bool {
         self.filter.may_contain(hash)
     }
@@ -201,7 +204,7 @@ impl RunHeader {
     }
 }
 
-/// Builds a run from records that are supplied in key order.
+/// A builder for a sorted run. Records must be added in key order.
 #[derive(Default)]
 pub struct RunBuilder {
     head: RunHeader,
@@ -227,7 +230,7 @@ impl RunBuilder {
         self.head.block_count()
     }
 
-    /// Finishes the run, and returns its last block and its header.
+    /// Finishes the sorted run and returns its final block and its header.
     pub fn finish(mut self) -> (Vec<u8>, RunHeader) {
         self.head.filter = Filter::from_hashes(&self.hashes);
         (self.block.take(), self.head)

@@ -11,13 +11,14 @@ use std::ops::Bound;
 
 const PAGE_BYTES: usize = 4096;
 
-/// The density threshold for a rewrite, in bytes of existing data per written entry. A sparser
-/// batch is inserted instead. The threshold corresponds to two written entries per page, at which
-/// insertion would modify six out of seven pages.
+/// The threshold for choosing between a range rewrite and individual inserts. A key range is
+/// rewritten only if it holds at most this many bytes of existing data per entry being written. The
+/// value corresponds to two written entries per page, a density at which inserts would modify six
+/// out of seven pages anyway.
 const BYTES_PER_ENTRY_MAX: usize = PAGE_BYTES / 2;
 
-/// The minimum number of entries for a range rewrite. With fewer entries, their density cannot be
-/// estimated reliably.
+/// The minimum number of entries in a batch for its key range to be rewritten. The density of a
+/// smaller batch cannot be estimated reliably.
 const ENTRIES_MIN: usize = 32;
 
 type ByteTable<'a> = Table<'a, &'static [u8], &'static [u8]>;
@@ -37,8 +38,9 @@ pub(super) enum WriteMethod {
 
 /// Begins a write transaction and runs `work` in it.
 ///
-/// A corrupt key in a branch page can misdirect a rewrite, which is detected only partway through.
-/// In that case the transaction is rolled back, and `work` runs again with plain inserts.
+/// A corrupt key in a B-tree branch page can send a range rewrite to the wrong page, and this is
+/// detected only after the rewrite has started. If that happens, the transaction is rolled back and
+/// `work` is retried with individual inserts.
 pub(super) fn begin_bulk_write<T>(
     database: &Database,
     mut work: impl FnMut(&WriteTransaction, WriteMethod) -> Result<T, DatabaseError>,
@@ -53,8 +55,8 @@ pub(super) fn begin_bulk_write<T>(
     Ok((transaction, outcome))
 }
 
-/// Writes entries to a table, and calls `replaced` with each entry and the previous value of its
-/// key.
+/// Writes `entries` to a redb table. For each entry, calls `replaced` with the entry and the value
+/// previously stored under its key.
 pub(super) fn write_entries(
     table: &mut ByteTable<'_>,
     entries: &[Entry<'_>],
@@ -83,11 +85,12 @@ struct RangeCopy<'a> {
 }
 
 impl<'a> RangeCopy<'a> {
-    /// Copies the key range that `entries` span, if the range should be rewritten.
+    /// Copies the table's existing entries in the key range spanned by `entries`, in preparation
+    /// for rewriting that range.
     ///
-    /// Returns `None` if the entries are too sparse, or if corruption has left a key out of order
-    /// in or near the range. An out-of-order key would misdirect the cursor and spread the
-    /// corruption from one page to the whole range.
+    /// Returns `None` if `entries` is too sparse for a rewrite to pay off, or if corruption has
+    /// left a key out of order in or near the range. An out-of-order key would position the cursor
+    /// incorrectly and spread the corruption from one page to the whole range.
     fn copy_if_worth_rewriting(
         table: &ByteTable<'_>,
         entries: &[Entry<'a>],
@@ -127,7 +130,7 @@ impl<'a> RangeCopy<'a> {
         Ok(Some(range))
     }
 
-    /// Appends an entry, and returns whether its key is in order.
+    /// Appends an entry, and returns `false` if its key is out of order.
     fn push(&mut self, key: &[u8], value: &[u8]) -> bool {
         let is_in_order = match self.offsets.last() {
             Some(&[key_at, value_at, _]) => self.bytes[key_at..value_at] < *key,
@@ -174,8 +177,9 @@ impl<'a> RangeCopy<'a> {
     }
 }
 
-/// A counter for the data that has been checked just outside a key range. The check must cover the
-/// page in which the range ends and the adjacent page, because redb may merge the two.
+/// Tracks how much data beyond the edge of a key range has been checked for out-of-order keys. The
+/// check must cover the page in which the range ends and the adjacent page, because redb may merge
+/// the two pages.
 #[derive(Default)]
 struct MarginCounter {
     entries: usize,

@@ -29,18 +29,19 @@ use std::time::Duration;
 
 const COPY_SUFFIX: &str = ".new";
 
-/// The page cache size for the new file. It can be small because the file is written in key order.
+/// The page cache size for a compaction's output file, in bytes. A small cache is sufficient
+/// because the file is written in key order.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The interval at which compaction polls for the readers of a replaced shard file to finish.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The new file of a shard that is being compacted.
+/// An in-progress copy of a database shard into a new, compacted file.
 pub struct ShardCopy {
     index: usize,
     database: Shard,
-    /// The namespace being copied. Records and their derived tables are copied first, and hints
-    /// second.
+    /// The namespace currently being copied. Records and their indexes are copied first, followed
+    /// by hints.
     space: Namespace,
     /// The last key copied in the current namespace.
     through: Option<Bytes>,
@@ -48,7 +49,7 @@ pub struct ShardCopy {
 }
 
 impl ShardCopy {
-    /// Creates the new file for shard `index`.
+    /// Starts compacting database shard `index` by creating the output file.
     pub fn begin(disk: &dyn Disk, index: usize) -> Result<Self, DatabaseError> {
         let begun = catch_redb_panic(|| {
             let file = disk.open(&copy_file_name(index))?;
@@ -109,9 +110,9 @@ impl ShardCopy {
         })
     }
 
-    /// Applies newly flushed entries to the new file if their keys have already been copied.
-    /// Entries that were flushed as a sorted run are skipped, because runs are copied at the end of
-    /// the compaction.
+    /// Applies newly flushed entries to the compaction's output file if their keys have already
+    /// been copied. Entries that were flushed as a sorted run are skipped, because sorted runs are
+    /// copied at the end of the compaction.
     pub fn apply_flush(
         &mut self,
         memtable: &Memtable,
@@ -133,8 +134,8 @@ impl ShardCopy {
         })
     }
 
-    /// Applies records that were just merged into shard `index` to the new file, if their keys have
-    /// already been copied.
+    /// Applies records to the compaction's output file after they have been merged from sorted runs
+    /// into database shard `index`. Keys that have not been copied yet are skipped.
     pub fn apply_merge(
         &mut self,
         index: usize,
@@ -152,7 +153,7 @@ impl ShardCopy {
         })
     }
 
-    /// Returns whether the copy position has already passed a key.
+    /// Returns whether `key` has already been copied to the compaction's output file.
     fn is_copied(&self, space: Namespace, key: &[u8]) -> bool {
         match (space, self.space) {
             (Namespace::Records, Namespace::Hints) => true,
@@ -201,8 +202,8 @@ impl ShardCopy {
         Ok(())
     }
 
-    /// Copies the old file's metadata and runs, verifies that the entry counts match, and closes
-    /// the new file.
+    /// Finalizes the compaction's output file: copies the metadata and sorted runs from `old`,
+    /// verifies that both files have the same entry counts, and closes the output file.
     fn seal(mut self, old: &Shard) -> Result<(), DatabaseError> {
         catch_redb_panic(|| {
             let (runs, old) = (old.runs(), old.begin_read()?);
@@ -248,7 +249,7 @@ impl ShardCopy {
         })
     }
 
-    /// Closes and deletes the unfinished file.
+    /// Closes and deletes the partially written output file of an aborted compaction.
     pub fn abandon(self, disk: &dyn Disk) -> io::Result<()> {
         let name = copy_file_name(self.index);
         drop(self);
@@ -270,8 +271,9 @@ fn write_entries<'a>(
     }
 }
 
-/// Waits until a replaced file has no readers, and closes it on this thread. Closing is too slow
-/// for a thread that serves requests.
+/// Waits until a shard file that compaction has replaced has no readers, then closes it on the
+/// calling thread. Otherwise, the last reader would close the file, which is too slow for a request
+/// thread.
 fn close_when_unused(mut old: Arc<Shard>) {
     while let Err(read) = Arc::try_unwrap(old) {
         old = read;

@@ -31,9 +31,9 @@ impl Shards {
         })
     }
 
-    /// Returns a lower bound on the first key of `keyspace` in the sorted runs, searching from
-    /// `start`. Returns `None` if the runs have no such key. This complements
-    /// [`Shards::next_leaf`], because records in runs are not in the Merkle tree yet.
+    /// Returns a lower bound on the first key of `keyspace` at or after `start` in the sorted runs,
+    /// or `None` if there is no such key. Use this together with [`Shards::next_leaf`], which does
+    /// not see records in sorted runs.
     pub fn next_key_in_runs(
         &self,
         keyspace: KeyspaceId,

@@ -21,15 +21,14 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock};
 /// a different page.
 const RECORDS_PER_TRANSACTION: usize = 2048;
 
-/// An open shard file. Dropping it catches redb panics, because redb writes to the file on close
-/// and a handle that has already panicked may panic again.
+/// An open database shard file. The `Drop` implementation catches redb panics, because redb writes
+/// to the file on close and may panic again after an earlier panic.
 pub(super) struct Shard {
     pub(super) database: Option<Database>,
     runs: RwLock<Runs>,
     pub(super) key_filter: KeyFilter,
-    /// A cached snapshot of the records as of the last commit, which lets reads avoid starting a
-    /// transaction. It is `None` while the shard is an unfinished compaction copy, and after an
-    /// error.
+    /// A cached snapshot of the records as of the last commit, which saves each read from starting
+    /// a transaction. It is `None` after an error, and while compaction is still writing this file.
     view: RwLock<Option<Arc<ShardView>>>,
     /// The lock that serializes refreshes of `view`. Readers do not take this lock, because the
     /// low-priority checkpoint thread may be preempted for a long time while holding it.
@@ -55,8 +54,8 @@ impl Shard {
         }
     }
 
-    /// Commits a transaction that may have changed records or runs, and makes the changes visible
-    /// to readers.
+    /// Commits a transaction that may have changed records or sorted runs, and makes the changes
+    /// visible to readers.
     pub(super) fn commit(
         &self,
         transaction: WriteTransaction,
@@ -79,15 +78,15 @@ impl Shard {
         outcome
     }
 
-    /// Returns the shard's runs, newest first. Call this before beginning a transaction that reads
-    /// them.
+    /// Returns this database shard's sorted runs, newest first. Call this before beginning a
+    /// transaction that reads them.
     pub(super) fn runs(&self) -> Runs {
         Arc::clone(&read(&self.runs))
     }
 
-    /// Begins a write transaction, writes `records` to the table and adds their keys to the key
-    /// filter. All writes to the table must use this function, because lookups skip keys that are
-    /// not in the filter.
+    /// Begins a write transaction, writes `records` to the record table and adds their keys to the
+    /// table's Bloom filter. All writes to the record table must use this function, because lookups
+    /// treat keys that are not in the filter as absent.
     pub(super) fn begin_record_write<'a>(
         &self,
         records: impl Iterator<Item = bulk::Entry<'a>>,

@@ -19,12 +19,12 @@ use redb::ReadableTableMetadata;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 
-/// The divisor that limits a key filter to a fraction of the cache size. While a replacement filter
-/// is being built, the memory usage can be twice this limit.
+/// A table's Bloom filter may use at most `1 / CACHE_DIVISOR` of the page cache size. Memory usage
+/// can be twice this limit while a replacement filter is being built.
 pub(super) const CACHE_DIVISOR: usize = 16;
 
-/// The number of table records that a checkpoint scans to build the filter, for each record that it
-/// flushes. A page holds about a dozen records.
+/// The rate at which the Bloom filter is built: a checkpoint scans this many existing records for
+/// each record that it flushes. For comparison, a database page holds about a dozen records.
 const SCANNED_PER_FLUSHED_RECORD: usize = 4;
 
 /// The Bloom filter over one table's keys. Only the thread that writes the table modifies it.
@@ -37,7 +37,7 @@ pub(super) struct KeyFilter {
     next: Mutex<FilterBuildState>,
 }
 
-/// The construction state of the next filter.
+/// The progress of building a new Bloom filter for a table.
 enum FilterBuildState {
     /// No filter is being built. `capacity` is the number of keys that the current filter was sized
     /// for, and `added` is the number of keys inserted since it was built. Removed keys are not
@@ -78,9 +78,9 @@ impl KeyFilter {
         }
     }
 
-    /// Performs the next incremental step of building a new filter, if one is needed. Call this
-    /// before flushing `flushed_records` records, whose number determines the size of the step.
-    /// `table` must contain every key added so far.
+    /// Performs one incremental step of building a new Bloom filter, if one is needed. Call this
+    /// before each flush. The size of the step is proportional to `flushed_records`, the number of
+    /// records about to be flushed. `table` must contain every key added to the filter so far.
     pub(super) fn continue_build(
         &self,
         table: &OpenTable,

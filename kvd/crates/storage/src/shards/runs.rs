@@ -1,11 +1,11 @@
-//! The sorted runs of a shard.
+//! The sorted runs of a database shard.
 //!
 //! Inserting a few records into a large table writes almost one page per record. A checkpoint
-//! therefore writes them contiguously, as a run. When enough runs have accumulated, they are merged
-//! into the table together, so that many records share each page write. This is a two-level LSM
-//! tree (O'Neil et al., "The Log-Structured Merge-Tree", 1996).
+//! therefore writes the records contiguously, as a sorted run. When enough runs have accumulated,
+//! they are merged into the table together, so that many records share each page write. This is a
+//! two-level LSM tree (O'Neil et al., "The Log-Structured Merge-Tree", 1996).
 //!
-//! A record in a run supersedes the records for the same key in older runs and in the table.
+//! A record in a sorted run supersedes the records for the same key in older runs and in the table.
 
 use super::tables::{LiveBytesDelta, RECORDS};
 use super::view::ShardView;
@@ -26,38 +26,38 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The table that maps a run number and block number to a block. Block 0 holds the run's header,
-/// which is written last.
+/// The redb table that stores the blocks of all sorted runs, keyed by run number and block number.
+/// Block 0 of each run holds its header, which is written last.
 pub(super) const RUNS: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("runs");
 
-/// The approximate size of the records written to a run in one transaction.
+/// The approximate number of record bytes written to a sorted run in one transaction.
 const BYTES_PER_TRANSACTION: usize = 2 * 1024 * 1024;
 
-/// The divisor that sets the size threshold for a merge. Runs are merged once their record count
-/// reaches the table's record count divided by this value, so that several records share each page
-/// write.
+/// Sorted runs are merged once they hold `1 / MERGE_DIVISOR` as many records as the main table. At
+/// that size, several merged records share each page write.
 const MERGE_DIVISOR: u64 = 2;
 
-/// The number of runs in a shard that triggers a merge. A higher value would slow down reads, which
-/// check the Bloom filter of every run. A lower value would increase write amplification: with half
-/// this value and ten million keys, a merge would write one table page for every three records.
+/// The number of sorted runs in a database shard that triggers a merge. A higher value would slow
+/// down reads, which check the Bloom filter of every run. A lower value would increase write
+/// amplification: with half this value and ten million keys, a merge would write one table page for
+/// every three records.
 const RUNS_MAX: usize = 32;
 
-/// The total number of records in a shard's runs that triggers a merge. The limit exists because
-/// anti-entropy has to wait for the merge. Lowering it would not help much, because merge time
-/// depends on the number of pages written. With ten million keys, a quarter as many records would
-/// still modify most pages.
+/// The total number of records in a database shard's sorted runs that triggers a merge. The limit
+/// bounds how long anti-entropy has to wait for the runs to be merged. A lower limit would help
+/// little, because merge time depends on the number of pages written: in a table of ten million
+/// keys, merging a quarter as many records would still modify most pages.
 const RECORDS_MAX: u64 = 1024 * 1024;
 
-/// The maximum age of a run before it triggers a merge. It bounds the staleness of the derived
-/// tables when no caller requests a merge.
+/// The age at which a sorted run triggers a merge. This bounds how stale the Merkle tree, the
+/// tombstone index and the expiry index can become if no merge is explicitly requested.
 const RUN_AGE_MAX: Duration = Duration::from_secs(300);
 
 /// The number of records merged into the table in one transaction. Unit tests use a small value so
 /// that their merges also need several transactions.
 pub const MERGE_STEP_RECORDS: usize = if cfg!(test) { 64 } else { 4096 };
 
-/// A read-only handle to the table of run blocks.
+/// A read-only handle to the redb table that stores the blocks of sorted runs.
 pub(super) type BlockTable = ReadOnlyTable<u64, &'static [u8]>;
 
 /// A range of stored keys.
@@ -68,11 +68,12 @@ pub(super) type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 pub(super) struct Run {
     number: u32,
     pub(super) header: RunHeader,
-    /// The time at which the run was written, or loaded at startup.
+    /// The time at which the sorted run was written, or the startup time if the run already existed
+    /// then.
     created_at: Instant,
 }
 
-/// The runs of one shard, newest first.
+/// The sorted runs of one database shard, newest first.
 pub(super) type Runs = Arc<Vec<Arc<Run>>>;
 
 fn encode_block_key(run: u32, block: usize) -> u64 {
@@ -83,7 +84,7 @@ fn corrupt_run_error() -> DatabaseError {
     DatabaseError::Corrupted("corrupt block in a sorted run".into())
 }
 
-/// Loads the headers of all complete runs in a shard.
+/// Loads the headers of all fully written sorted runs in a database shard.
 pub(super) fn load_runs(blocks: &BlockTable) -> Result<Runs, DatabaseError> {
     let (mut runs, mut from) = (Vec::new(), 0);
     while let Some(entry) = blocks.range(from..)?.next() {
@@ -105,8 +106,8 @@ pub(super) fn load_runs(blocks: &BlockTable) -> Result<Runs, DatabaseError> {
 pub(super) struct RunWriter {
     number: u32,
     builder: RunBuilder,
-    /// The change in live bytes for each segment. It is computed while the run is written, so that
-    /// garbage collection sees the dead bytes without waiting for the merge.
+    /// The change in live bytes for each value-log segment. It is computed while the sorted run is
+    /// written, so that garbage collection can see the dead bytes before the run is merged.
     live_delta: LiveBytesDelta,
 }
 
@@ -117,8 +118,8 @@ impl RunWriter {
         Ok(Self { number, builder: RunBuilder::default(), live_delta: LiveBytesDelta::default() })
     }
 
-    /// Writes the next batch of records to the run. `before` is a view of the records that they
-    /// supersede.
+    /// Writes the next batch of records to the sorted run. `before` is a snapshot of the shard,
+    /// used to look up the records being replaced.
     pub(super) fn write<'a>(
         &mut self,
         transaction: &WriteTransaction,
@@ -143,7 +144,8 @@ impl RunWriter {
         Ok(())
     }
 
-    /// Writes the last block and the header. The run exists once this transaction commits.
+    /// Writes the sorted run's final block and header. The run is complete once `transaction`
+    /// commits.
     pub(super) fn finish(self, transaction: &WriteTransaction) -> Result<Run, DatabaseError> {
         self.live_delta.write(transaction)?;
         let (last, header) = self.builder.finish();
@@ -155,8 +157,8 @@ impl RunWriter {
 }
 
 impl Run {
-    /// Looks up a key in this run. An empty record marks a removed key. Returns `None` if the block
-    /// is missing, which means that the run has since been merged into the table.
+    /// Looks up a key in this sorted run. An empty record marks a removed key. Also returns `None`
+    /// if the key's block no longer exists because the run has been merged into the main table.
     pub(super) fn get(
         &self,
         blocks: &BlockTable,
@@ -170,7 +172,7 @@ impl Run {
         Ok(block.get(key).map(Bytes::copy_from_slice))
     }
 
-    /// Iterates over the run's records in a range, in the given order.
+    /// Iterates over the sorted run's records in a key range, in the given order.
     fn records<'a>(
         &self,
         blocks: &'a BlockTable,
@@ -205,7 +207,7 @@ impl Run {
         })
     }
 
-    /// Scans a range of the run for up to `limit` records that match the filter.
+    /// Scans a key range of the sorted run for up to `limit` records that match the filter.
     pub(super) fn scan_chunk(
         &self,
         blocks: &BlockTable,
@@ -228,8 +230,8 @@ impl Run {
     }
 }
 
-/// Returns a lower bound on the first key in `range` that matches `filter` in any of the runs.
-/// Returns `None` if no key in the range matches.
+/// Returns a lower bound on the first key in `range` that matches `filter`, across all the sorted
+/// runs. Returns `None` if no key in the range matches.
 pub(super) fn find_next_candidate_key(
     (runs, blocks): (&Runs, &BlockTable),
     range: KeyRange<'_>,
@@ -265,8 +267,8 @@ fn read_block(blocks: &BlockTable, at: u64) -> Result<Vec<(Bytes, Bytes)>, Datab
     Ok(block.records().map(|(key, value)| (bytes.slice_ref(key), bytes.slice_ref(value))).collect())
 }
 
-/// Merges the given runs and returns up to `limit` records whose keys are greater than `after`. If
-/// several runs contain a key, only the newest record is returned.
+/// Merges the given sorted runs and returns up to `limit` records whose keys are greater than
+/// `after`. If several runs contain a key, only the newest record is returned.
 fn merge_records(
     blocks: &BlockTable,
     runs: &[Arc<Run>],
@@ -299,8 +301,8 @@ fn merge_records(
     Ok(found)
 }
 
-/// Computes how the given runs change the live bytes of each segment, relative to the record table
-/// in `transaction`.
+/// Computes the change in each value-log segment's live bytes that results from applying the given
+/// sorted runs to the record table in `transaction`.
 pub(super) fn compute_live_bytes_delta(
     runs: &Runs,
     blocks: &BlockTable,
@@ -323,12 +325,13 @@ pub(super) fn compute_live_bytes_delta(
     }
 }
 
-/// The progress of merging a shard's runs into its record table.
+/// The progress of merging a database shard's sorted runs into its record table.
 #[derive(Debug)]
 pub struct MergeProgress {
-    /// The index of the shard.
+    /// The index of the database shard being merged.
     pub index: usize,
-    /// The number of the newest run in this merge. Later runs are left for the next merge.
+    /// The number of the newest sorted run included in this merge. Newer runs are left for the next
+    /// merge.
     newest: u32,
     /// The last key merged so far.
     through: Option<Bytes>,
@@ -349,8 +352,8 @@ impl MergeProgress {
 pub type MergedRecords = Vec<(Bytes, Bytes)>;
 
 impl Shard {
-    /// Starts a new run for a flush of `records` records, or returns `None` if they should be
-    /// written directly to the table.
+    /// Starts a new sorted run for a memtable flush of `records` records. Returns `None` if the
+    /// records should be written directly to the main table instead.
     pub(super) fn begin_run(&self, records: u64) -> Result<Option<RunWriter>, DatabaseError> {
         let transaction = self.begin_read()?;
         let is_large = || -> Result<bool, DatabaseError> {
@@ -364,7 +367,7 @@ impl Shard {
         RunWriter::begin(&transaction.open_table(RUNS)?).map(Some)
     }
 
-    /// Returns whether the shard's runs should be merged into its table.
+    /// Returns whether this database shard's sorted runs should be merged into its main table.
     pub(super) fn needs_merge(&self) -> Result<bool, DatabaseError> {
         let runs = self.runs();
         let Some(oldest) = runs.last() else { return Ok(false) };
@@ -378,20 +381,22 @@ impl Shard {
         Ok(records * MERGE_DIVISOR >= self.begin_read()?.open_table(RECORDS)?.len()?)
     }
 
-    /// Returns whether the shard has accumulated so many runs that flushes must wait for a merge.
+    /// Returns whether this database shard has so many sorted runs that memtable flushes must wait
+    /// for a merge.
     pub(super) fn has_merge_backlog(&self) -> bool {
         self.runs().len() >= 2 * RUNS_MAX
     }
 
-    /// Starts a merge of the shard's current runs. Returns `None` if there are no runs.
+    /// Starts a merge of this database shard's sorted runs. Returns `None` if there are none.
     pub(super) fn begin_merge(&self, index: usize) -> Option<MergeProgress> {
         let runs = self.runs();
         let records = runs.iter().map(|run| run.header.records).sum();
         Some(MergeProgress { index, newest: runs.first()?.number, through: None, records })
     }
 
-    /// Merges the next batch of records from the runs into the table. Returns the merged records,
-    /// and `true` if the merge is complete and the runs have been deleted.
+    /// Merges the next batch of records from the sorted runs into the main table. Returns the
+    /// merged records and a flag that is `true` if the merge is complete and the sorted runs have
+    /// been deleted.
     ///
     /// A crash during a merge is harmless, because the restarted merge writes the same records.
     pub(super) fn run_merge_step(

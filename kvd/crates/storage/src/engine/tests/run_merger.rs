@@ -3,8 +3,8 @@
 use super::*;
 use std::collections::VecDeque;
 
-/// The number of keys in the table. It is large enough that several memtables are flushed as sorted
-/// runs before a merge starts.
+/// The number of keys written by the test. With this many keys, several memtables are flushed as
+/// sorted runs before the first merge starts.
 const KEYS: u64 = 10_000;
 
 /// The write buffer size, which is enough for a few hundred records.

@@ -1,4 +1,4 @@
-//! Tests of large records, which stay in the log, and of value-log garbage collection.
+//! Tests for value-log storage of large records and for value-log garbage collection.
 
 use super::{OPTIONS, drop_and_wait, make_key, open_store, put};
 use crate::engine::Store;
