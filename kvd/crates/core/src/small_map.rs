@@ -178,7 +178,7 @@ impl<T: Ord> SmallSet<T> {
         self.0.binary_search(member).is_ok()
     }
 
-    /// Adds a member and returns whether it was new.
+    /// Adds a member to the set. Returns `true` if it was not already present.
     pub fn insert(&mut self, member: T) -> bool {
         match self.0.binary_search(&member) {
             Ok(_) => false,

@@ -13,7 +13,8 @@ pub enum Codec {
 }
 
 impl Codec {
-    /// Returns the byte that encodes the codec in objects and layouts; 0 means no compression.
+    /// Returns the byte that identifies the codec in encoded objects and layouts. Returns 0 for no
+    /// compression.
     pub(super) fn to_byte(codec: Option<Self>) -> u8 {
         match codec {
             None => 0,
@@ -22,8 +23,7 @@ impl Codec {
         }
     }
 
-    /// Decodes a codec byte. Returns the byte as the error if this build does not support the
-    /// codec.
+    /// Decodes a codec byte. Returns `Err(byte)` if this build does not support the codec.
     pub(super) fn from_byte(byte: u8) -> Result<Option<Self>, u8> {
         match byte {
             0 => Ok(None),
@@ -34,12 +34,13 @@ impl Codec {
     }
 }
 
-/// A value in the form in which it is stored and sent between nodes.
+/// A value in its storage and wire representation, which may be compressed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Value {
     /// The uncompressed bytes that the client sent.
     Plain(Bytes),
-    /// A value that the coordinator compressed. It is always shorter than the original.
+    /// A value compressed by the coordinator. The compressed form is always shorter than the
+    /// original.
     Compressed {
         /// The codec that compressed the value.
         codec: Codec,

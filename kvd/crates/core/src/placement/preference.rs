@@ -14,18 +14,20 @@ pub struct WriteSet {
     pub needed: u8,
 }
 
-/// The maximum number of fallbacks for a key. A write needs at most one fallback per replica, so 16
-/// fallbacks are enough even if all 7 primaries and 9 fallbacks are down. With more failures, the
-/// write fails instead of trying every node of a mostly unavailable cluster. The limit also bounds
-/// the memory that a request allocates.
+/// The maximum number of fallback nodes for a key. A write needs at most one fallback per replica,
+/// and the maximum replication factor is 7. A limit of 16 is therefore enough even if all primaries
+/// and 9 fallbacks are down. If more nodes are down, the write fails instead of trying every node
+/// in a mostly unavailable cluster. The limit also bounds the memory that a request allocates.
 pub const FALLBACKS_MAX: usize = 16;
 
 /// The nodes responsible for a key, in order of preference.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PreferenceList {
-    /// The primary replicas. The first one coordinates writes while it is up.
+    /// The primary replicas, in preference order. The first primary coordinates writes as long as
+    /// it is up.
     pub primaries: Vec<Uid>,
-    /// The nodes that accept writes for primaries that are down; at most [`FALLBACKS_MAX`].
+    /// The nodes that accept writes on behalf of unavailable primaries. The list has at most
+    /// [`FALLBACKS_MAX`] entries.
     pub fallbacks: Vec<Uid>,
 }
 
@@ -48,23 +50,24 @@ pub fn build_preference_list(layout: &Layout, n: u8, token: Token) -> Preference
 /// Returns the primary replicas of `token` in preference order, without computing the fallbacks.
 /// See [`build_preference_list`].
 ///
-/// The order is the partition's table row, rotated by the low bits of the token. Each replica
-/// therefore coordinates an equal share of the partition's keys, and the planner does not need to
-/// assign or balance a coordinator role.
+/// The preference order is the partition's row in the partition table, rotated by the low bits of
+/// the token. Each replica therefore coordinates an equal share of the partition's keys, and the
+/// planner does not need to assign or balance a coordinator role.
 pub fn find_primaries(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
     slots_to_uids(layout, &find_primary_slots(layout, n, token))
 }
 
-/// The replica sets that serve a key's requests. A key has one set normally, and may have several
-/// during rebalancing.
+/// The replica sets that serve requests for a key. A key normally has one replica set, but may have
+/// several during rebalancing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaSets {
-    /// The ID of the layout that introduced the replica config used for reads.
+    /// The ID of the layout that introduced the replica set used for reads.
     pub read_layout: LayoutId,
-    /// The replicas to read from, in preference order. Replicas that are lost or have closed the
-    /// config are excluded.
+    /// The replicas to read from, in preference order. The list excludes replicas that are marked
+    /// as lost or have stopped serving reads for this replica set.
     pub read: Vec<Uid>,
-    /// The replicas in `read` that have not yet received the writes made under earlier configs.
+    /// The replicas in `read` that have not yet received the data written to the key's previous
+    /// replica sets.
     pub unsynced: Vec<Uid>,
     /// The number of responses that a read waits for.
     pub r: u8,
@@ -72,9 +75,11 @@ pub struct ReplicaSets {
     pub w: u8,
     /// All replica sets that a write must reach. The set used for reads comes first.
     pub write: Vec<WriteSet>,
-    /// The origin layouts of the sets in `write`; empty if no transition is in progress.
+    /// The ID of the layout that introduced each replica set in `write`. Empty if no layout
+    /// transition is in progress.
     pub origins: Vec<LayoutId>,
-    /// The replicas of all sets. The members of the set used for reads come first.
+    /// The members of all of the key's replica sets. The members of the set used for reads come
+    /// first.
     pub primaries: Vec<Uid>,
 }
 
@@ -93,8 +98,8 @@ impl ReplicaSets {
 /// Computes the replica sets for a key, or returns `None` if no active layout contains the
 /// keyspace. `w` overrides the keyspace's write quorum.
 ///
-/// Reads use the newest readable config that still has enough replicas serving reads, because older
-/// configs are about to be closed.
+/// Reads use the newest readable replica set that can still form a read quorum, because older sets
+/// are about to stop serving reads.
 pub fn compute_replica_sets(
     history: &History,
     keyspace: KeyspaceId,

@@ -4,16 +4,16 @@ use crate::id::Uid;
 use crate::placement::member::Member;
 use std::collections::BTreeMap;
 
-/// The sentinel for a table entry with no node assigned. It appears only during planning and in the
-/// output of [`Table::relabelled`], which the planner uses as its starting table.
+/// The sentinel value for a table entry with no node assigned. The sentinel appears only during
+/// planning, including in the planner's starting table (the output of [`Table::relabelled`]).
 pub const EMPTY: u16 = u16::MAX;
 
-/// The replicas of each partition for one replication factor. Nodes are identified by slot, which
-/// is their index in the member list ordered by UID.
+/// A table that lists the replicas of each partition for one replication factor. A node is
+/// identified by its slot: its index in the member list sorted by UID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Table {
     n: u8,
-    /// The rows, stored consecutively with `n` entries each.
+    /// The table in row-major order, with one row of `n` member indexes per partition.
     slots: Vec<u16>,
 }
 
@@ -41,21 +41,21 @@ impl Table {
         &self.slots
     }
 
-    /// Returns the slots of the replicas of `partition`.
+    /// Returns the member indexes (slots) of the nodes that store `partition`.
     pub fn row(&self, partition: u32) -> &[u16] {
         let n = usize::from(self.n);
         &self.slots[partition as usize * n..][..n]
     }
 
-    /// Translates this table from the slots of `from` to the slots of `to`, for planning after a
-    /// membership change. Replicas on nodes that left become [`EMPTY`]. Both slices must be ordered
-    /// by UID.
+    /// Returns a copy of the table with indexes into `from` translated to indexes into `to`, for
+    /// replanning after a membership change. Entries for removed nodes become [`EMPTY`]. Both
+    /// member lists must be sorted by UID.
     pub fn relabelled(&self, from: &[Member], to: &[Member]) -> Self {
         self.relabelled_with_replacements(from, to, &BTreeMap::new())
     }
 
-    /// Translates the table's slots like [`Table::relabelled`], and also reassigns the replicas of
-    /// each replaced node to its successor in `replacements`.
+    /// Translates member indexes like [`Table::relabelled`], and also reassigns each replaced
+    /// node's replicas to the new node given in `replacements`.
     pub(crate) fn relabelled_with_replacements(
         &self,
         from: &[Member],
@@ -74,8 +74,8 @@ impl Table {
         Self { n: self.n, slots }
     }
 
-    /// Returns a copy of the table, split into at least 2^`bits` partitions. Both halves of a split
-    /// partition keep its replicas, so no data moves.
+    /// Returns a copy of the table with at least 2^`bits` partitions. When a partition is split,
+    /// both halves inherit its replicas, so no data moves.
     pub fn split_to(&self, bits: u32) -> Self {
         let (n, mut slots) = (usize::from(self.n), self.slots.clone());
         while slots.len() < n << bits {

@@ -1,5 +1,6 @@
-//! Retry policies for a write that a node forwards to a replica: how long to wait, when another
-//! attempt is safe, and whether a failure must be reported with the outcome `unknown`.
+//! Retry policies for writes that a node forwards to a replica. A policy determines the timeout of
+//! each attempt, whether a retry is safe, and whether a failure must be reported with the outcome
+//! `unknown`.
 
 use std::time::Duration;
 
@@ -9,22 +10,23 @@ pub enum ForwardPolicy {
     /// The policy for puts and deletes. Attempts with the same request ID are deduplicated, so the
     /// write is retried on the next replica even if an earlier replica may have applied it.
     Idempotent,
-    /// The policy for increments and touches. The write is not retried on another replica if an
-    /// earlier replica may have applied it, because a duplicate would increment twice or undo a
-    /// later touch.
+    /// The policy for counter increments and touches (TTL updates). The write is not retried on
+    /// another replica if an earlier replica may have applied it, because a duplicate could
+    /// increment the counter twice or undo a later TTL update.
     AtMostOnce,
     /// The policy for writes to a linearizable keyspace. After a failed attempt, the forwarding
-    /// node proposes the write itself and relies on the register to detect duplicates.
+    /// node proposes the write itself and relies on the key's consensus register to detect
+    /// duplicates.
     Linearizable,
-    /// The policy for puts in a batch. After a failed attempt, the put is retried individually,
-    /// which allows it to read the key first or to use fallbacks.
+    /// The policy for puts in a batch. After a failed attempt, the put is retried outside the
+    /// batch, where it can read the key first or use fallback nodes.
     Batched,
 }
 
 /// The reason that an attempt to forward a write failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ForwardFailure {
-    /// The call was not sent, or no valid response arrived.
+    /// The RPC was not sent, or no valid response arrived.
     NoResponse,
     /// The replica cannot coordinate the write now, for example because it is draining.
     Unavailable,
@@ -36,7 +38,7 @@ pub enum ForwardFailure {
     Other,
 }
 
-/// The state of one forwarded write across its attempts.
+/// The retry state of a forwarded write.
 #[derive(Clone, Copy, Debug)]
 pub struct ForwardAttempts {
     policy: ForwardPolicy,
@@ -44,7 +46,7 @@ pub struct ForwardAttempts {
 }
 
 impl ForwardAttempts {
-    /// Creates the state before the first attempt.
+    /// Creates the retry state for a write that has not been attempted yet.
     pub fn new(policy: ForwardPolicy) -> Self {
         Self { policy, is_in_doubt: false }
     }
@@ -58,8 +60,8 @@ impl ForwardAttempts {
         }
     }
 
-    /// Records a failed attempt. Returns `true` if the attempt's error is final, so that the write
-    /// must not be retried.
+    /// Records a failed attempt. Returns `true` if the error is final and the write must not be
+    /// retried.
     pub fn record_failure(&mut self, cause: ForwardFailure, may_be_applied: bool) -> bool {
         let is_final = match (self.policy, cause) {
             (_, ForwardFailure::NoResponse) => false,

@@ -18,7 +18,8 @@ pub enum PageEntry {
 }
 
 impl PageEntry {
-    /// Returns whether the copy is partial because of corruption.
+    /// Returns whether the entry is a partial copy: one that replaced a corrupt record and may be
+    /// missing writes.
     pub fn is_partial(&self) -> bool {
         matches!(self, Self::Full(object) if object.is_partial())
     }
@@ -59,9 +60,10 @@ impl PageCollector {
         self.full.push(Page { entries, through: page.through });
     }
 
-    /// Fills in the values of pages that contain only outlines, using the values from full pages.
-    /// Call this only when no requests are in flight. Returns the replicas that must be queried
-    /// again for values, either because their copies differ or because no replica has sent values.
+    /// Fills in the values missing from outline (metadata-only) pages by copying them from full
+    /// pages. Call this only when no requests are in flight. Returns the replicas that must be
+    /// queried again for values, either because their data differs or because no replica has sent
+    /// values.
     pub fn fill_values(&mut self) -> Vec<Uid> {
         let mut again = Vec::new();
         for (from, page) in std::mem::take(&mut self.outlined) {
@@ -77,8 +79,8 @@ impl PageCollector {
         again
     }
 
-    /// Fills `page` with the values of `full`, up to the end of the shorter page. Returns `None` if
-    /// the page needs values that `full` lacks.
+    /// Returns `page` with its values filled in from `full`. The result ends where the shorter of
+    /// the two pages ends. Returns `None` if `full` lacks a required value.
     fn with_values(&self, page: &Page<PageEntry>, full: &Page) -> Option<Page> {
         let through = [&page.through, &full.through].into_iter().flatten().cloned();
         let through = through.reduce(|one, other| self.order.earlier(one, other));
@@ -128,7 +130,8 @@ mod tests {
         Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }
 
-    /// Returns the page that a replica with these copies sends, limited to `limit` keys.
+    /// Builds the scan page that a replica storing `copies` would return, with at most `limit`
+    /// keys.
     fn make_page(copies: &BTreeMap<u8, u64>, limit: usize, outlined: bool) -> Page<PageEntry> {
         let key = |number: &u8| Bytes::from(vec![*number]);
         let mut entries: Vec<_> =

@@ -36,12 +36,12 @@ pub struct ReadSpec {
     pub quorum: Quorum,
     /// The key's replicas, in the order in which to query them.
     pub order: Vec<Uid>,
-    /// The fallback nodes, which may hold hints for the key and are queried after the replicas.
-    /// Empty in a strict keyspace. A fallback that has no data for the key counts toward R, but
-    /// does not prove that the key is absent.
+    /// The fallback nodes, which may hold hints for the key and are queried after the replicas. The
+    /// list is empty in a strict keyspace. A fallback that has no data for the key counts toward R,
+    /// but does not prove that the key is absent.
     pub fallbacks: Vec<Uid>,
-    /// For blocking repair, the number of replicas that must store the merged object before the
-    /// response. `None` means that repair runs in the background.
+    /// The number of replicas that must store the merged object before the client gets a response
+    /// (blocking read repair). `None` means that read repair runs in the background.
     pub blocking_repair: Option<u8>,
     /// The key's other active replica sets. With blocking repair, the result must also be stored on
     /// a write quorum of each of these sets.
@@ -51,7 +51,7 @@ pub struct ReadSpec {
 /// An action for the caller to perform. A read emits `Respond` or `Fail` exactly once.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReadStep {
-    /// Request this replica's copy.
+    /// Request the stored object from this replica.
     Query(Uid),
     /// Send the merged object to this replica.
     Repair(Uid),
@@ -61,12 +61,12 @@ pub enum ReadStep {
     Fail,
 }
 
-/// The reason a replica's copy does not count toward the read quorum.
+/// The reason why a replica's response does not count toward the read quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IneligibleReason {
-    /// The copy is corrupt, and no other node has any data for the key.
+    /// The replica's stored object is corrupt, and no other node has any data for the key.
     Unrecoverable,
-    /// The copy is corrupt, and too few other replicas responded to rebuild it.
+    /// The replica's stored object is corrupt, and too few other replicas responded to rebuild it.
     Corrupt,
     /// The replica's node lost data and is not in sync yet.
     LostData,
@@ -80,15 +80,15 @@ pub struct Read {
     waiting: BTreeSet<Uid>,
     copies: SmallMap<Uid, Object>,
     failed: BTreeSet<Uid>,
-    /// The primaries that sent a copy but do not count toward read quorums.
+    /// The primary replicas that responded but do not count toward read quorums.
     ineligible: BTreeSet<Uid>,
-    /// The replicas that reported a corrupt copy. They are repaired with the merged object.
+    /// The replicas that reported corruption. Read repair sends them the merged object.
     corrupt: BTreeSet<Uid>,
     merged: Object,
     repairing: BTreeSet<Uid>,
     repaired: BTreeSet<Uid>,
-    /// The replica sets in which a write quorum must store the merged object before the response is
-    /// sent. The list is populated when the read quorum is met.
+    /// The replica sets that must each store the merged object on a write quorum before the client
+    /// gets a response. The list is populated when the read quorum is met.
     required_sets: Vec<WriteSet>,
     phase: Phase,
 }
@@ -129,9 +129,9 @@ impl Read {
         (read, steps)
     }
 
-    /// Processes a replica's response. `is_eligible` indicates whether the copy is known to be
-    /// complete and therefore counts toward the read quorum. Returns the next steps and, if the
-    /// copy does not count, the reason.
+    /// Processes a replica's response. `is_eligible` indicates that the replica's data is known to
+    /// be complete, so the response counts toward the read quorum. Returns the next steps, plus the
+    /// reason if the response was not counted.
     pub fn handle_response(
         &mut self,
         from: Uid,
@@ -151,7 +151,8 @@ impl Read {
         (self.record_ineligible_reply(from, copy), reason)
     }
 
-    /// Processes a copy that counts toward the read quorum. An absent key is an empty object.
+    /// Records a response that counts toward the read quorum. If the replica does not have the key,
+    /// `copy` is an empty object.
     pub fn record_reply(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if !self.waiting.remove(&from) {
             return Vec::new();
@@ -177,9 +178,9 @@ impl Read {
         }
     }
 
-    /// Processes a copy from a replica that lost data. Such a copy is valid but may be missing
-    /// writes. In a strict keyspace, it does not count toward the quorum. In a sloppy keyspace, it
-    /// counts toward R but does not prove that the key is absent.
+    /// Records a response from a replica that lost data. The returned object is valid but may be
+    /// missing writes. In a strict keyspace, the response does not count toward the quorum. In a
+    /// sloppy keyspace, it counts toward R but does not prove that the key is absent.
     pub fn record_ineligible_reply(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if self.waiting.contains(&from) {
             self.ineligible.insert(from);
@@ -212,9 +213,9 @@ impl Read {
         }
     }
 
-    /// Records that a replica's copy is corrupt and could not be rebuilt. The copy does not count
-    /// toward the quorum, because treating it as an absent key could hide a value. The replica is
-    /// repaired as soon as a merged object is available.
+    /// Records that a replica's stored object is corrupt and could not be rebuilt. The response
+    /// does not count toward the quorum, because treating the key as absent could hide a value. The
+    /// replica is repaired as soon as a merged object is available.
     pub fn record_corrupt_reply(&mut self, from: Uid) -> Vec<ReadStep> {
         if !self.waiting.contains(&from) {
             return Vec::new();
@@ -242,7 +243,8 @@ impl Read {
         }
     }
 
-    /// Records the result of a repair. `stored` is whether the replica persisted the merged object.
+    /// Records the result of a read repair. `stored` indicates whether the replica persisted the
+    /// merged object.
     pub fn record_repair(&mut self, on: Uid, stored: bool) -> Vec<ReadStep> {
         self.repairing.remove(&on);
         if stored {
@@ -259,18 +261,18 @@ impl Read {
         self.repair_until_quorum()
     }
 
-    /// Fails the get because its deadline has passed, unless it has already finished.
+    /// Fails the read with a timeout. Does nothing if the read has already finished.
     pub fn expire(&mut self) -> Vec<ReadStep> {
         self.end(ReadStep::Fail)
     }
 
-    /// Returns the merge of all copies received.
+    /// Returns the object obtained by merging all replica responses so far.
     pub fn merged(&self) -> &Object {
         &self.merged
     }
 
-    /// Returns the copy received from each replica. After a blocking repair, the replica's entry is
-    /// the merged object.
+    /// Returns the object received from each replica. Once a replica has completed a blocking read
+    /// repair, its entry holds the merged object instead.
     pub fn copies(&self) -> &SmallMap<Uid, Object> {
         &self.copies
     }
@@ -285,7 +287,7 @@ impl Read {
         &self.waiting
     }
 
-    /// Returns the replicas whose copies match the merged object.
+    /// Returns the replicas whose stored object matches the merged object.
     pub fn up_to_date_replicas(&self) -> impl Iterator<Item = Uid> {
         self.copies.iter().filter(|(_, copy)| copy.agrees_with(&self.merged)).map(|(uid, _)| *uid)
     }
@@ -338,7 +340,8 @@ impl Read {
         steps
     }
 
-    /// Returns the number of replicas that sent a complete copy. Fallbacks do not count.
+    /// Returns the number of responses from primary replicas whose data is known to be complete.
+    /// Responses from fallback nodes are not counted.
     pub fn eligible_responses(&self) -> usize {
         let is_eligible =
             |uid: &&Uid| self.spec.order.contains(uid) && !self.ineligible.contains(uid);
@@ -349,14 +352,15 @@ impl Read {
         self.copies.len() >= usize::from(self.spec.quorum.needed)
     }
 
-    /// Returns whether the read quorum is met. R nodes must have responded. If none of them has the
-    /// key, at least one must also be a primary that counts toward read quorums.
+    /// Returns whether the read quorum is met, which requires responses from R nodes. If none of
+    /// those nodes has the key, at least one of them must be a primary that counts toward read
+    /// quorums.
     fn is_quorum_met(&self) -> bool {
         self.has_enough_responses()
             && (!self.merged.clock().is_empty() || self.eligible_responses() > 0)
     }
 
-    /// Returns the primaries whose copies differ from the merged object.
+    /// Returns the primary replicas whose stored object differs from the merged object.
     fn stale_replicas(&self) -> impl Iterator<Item = Uid> {
         let behind = self.copies.iter().filter(|(_, copy)| !copy.agrees_with(&self.merged));
         behind.map(|(uid, _)| *uid).filter(|uid| self.spec.order.contains(uid))
@@ -370,8 +374,8 @@ impl Read {
         behind.into_iter().map(ReadStep::Repair).collect()
     }
 
-    /// Repairs replicas until a write quorum of each set stores the merged object. Stale replicas
-    /// are repaired first, followed by as many unqueried replicas as needed.
+    /// Issues read repairs until the merged object is stored on a write quorum of each replica set.
+    /// Stale replicas are repaired first, followed by as many unqueried replicas as needed.
     fn repair_until_quorum(&mut self) -> Vec<ReadStep> {
         let mut steps = self.repair_stale_replicas();
         let (mut met, mut possible) = (true, true);

@@ -2,9 +2,9 @@
 //! request from which replicas, and reports the result for each key. It has no clock and performs
 //! no I/O.
 //!
-//! Each key is requested from a quorum of replicas, plus one more for each hedge. If the copies
-//! match, they are the result. If they differ or too few replicas respond, the key is read again by
-//! an individual get, which performs read repair.
+//! Each key is requested from a quorum of replicas, plus one more replica for each hedged request.
+//! If the replicas return the same object, that object is the result. If they disagree or too few
+//! respond, the key is read again by an individual get, which performs read repair.
 
 use crate::id::Uid;
 use crate::quorum::route::BatchReaders;
@@ -29,7 +29,7 @@ pub enum KeyResult {
 #[derive(Debug)]
 pub struct ReadMany {
     keys: Vec<KeyState>,
-    /// The number of keys that each node has been asked for and has not yet returned.
+    /// The number of outstanding key requests for each node.
     waiting: BTreeMap<Uid, usize>,
 }
 
@@ -64,8 +64,8 @@ impl ReadMany {
         (many, requests)
     }
 
-    /// Processes a replica's response for the keys at `indexes`. If the response was truncated,
-    /// `copies` is shorter than `indexes`.
+    /// Records a replica's response for the keys at batch positions `indexes`. `copies` holds one
+    /// object per key, and is shorter than `indexes` if the response was truncated.
     pub fn record_reply(&mut self, from: Uid, indexes: &[usize], copies: Vec<Object>) {
         self.remove_outstanding(from, indexes.len());
         let mut copies = copies.into_iter();
@@ -79,14 +79,14 @@ impl ReadMany {
         }
     }
 
-    /// Records that a replica failed to respond for the keys at `indexes`.
+    /// Records that a replica failed to return the keys at batch positions `indexes`.
     pub fn record_failure(&mut self, from: Uid, indexes: &[usize]) {
         self.remove_outstanding(from, indexes.len());
         indexes.iter().for_each(|index| self.keys[*index].waiting -= 1);
     }
 
-    /// Sends a hedged request to one more replica for each unresolved key. Called when the
-    /// outstanding requests are slow.
+    /// Returns hedged requests that query one more replica for each unresolved key. Call this when
+    /// the outstanding requests are slow.
     pub fn hedge(&mut self) -> KeyRequests {
         let mut requests = KeyRequests::new();
         for (index, key) in self.keys.iter_mut().enumerate() {

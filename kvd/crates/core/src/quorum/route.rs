@@ -1,5 +1,5 @@
-//! Request routing: which node coordinates a write, where it is forwarded, which fallbacks replace
-//! replicas that are down, and in which order a read queries the replicas.
+//! Request routing. This module selects the coordinator and forwarding targets for a write, the
+//! fallbacks for unavailable replicas, and the order in which a read queries replicas.
 
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::layout::{Layout, Mode};
@@ -21,8 +21,8 @@ pub enum NodeRank {
     Local,
     /// A responsive node, with its latency class.
     Up(u32),
-    /// A node that lost data, is drained, or has an overdue response. It is usable, but other nodes
-    /// are preferred.
+    /// A node that has lost data, is drained, or has an overdue response. The node can serve
+    /// requests, but other nodes are preferred.
     Deprioritized,
     /// A node that does not respond.
     Unreachable,
@@ -55,8 +55,8 @@ pub struct WriteRouting<'a> {
     pub replica_sets: &'a ReplicaSets,
     /// The keyspace's quorum mode.
     pub mode: Mode,
-    /// Whether the write is a blind delete: a delete without a causal context, which supersedes the
-    /// versions stored on its coordinator.
+    /// Whether the write is a blind delete. A blind delete has no causal context and supersedes
+    /// whichever versions its coordinator stores.
     pub is_blind: bool,
     /// Whether another node forwarded the write.
     pub is_forwarded: bool,
@@ -80,9 +80,9 @@ pub enum Coordinator {
 }
 
 impl WriteRouting<'_> {
-    /// Chooses the coordinator for the write. A replica coordinates whenever one is up, because
-    /// only replicas have an actor for versioning the write. A replica with a complete copy is
-    /// preferred.
+    /// Chooses the coordinator for the write. If any replica of the key is up, a replica is chosen,
+    /// because only replicas have an actor ID with which to version the write. Replicas with
+    /// complete data are preferred.
     pub fn choose_coordinator(&self, is_up: impl Fn(Uid) -> bool) -> Coordinator {
         let reachable = self.is_any_other_replica_up(&is_up);
         let has_complete_copy = self.replica_sets.read.contains(&self.me) && self.is_read_eligible;
@@ -103,9 +103,9 @@ impl WriteRouting<'_> {
         }
     }
 
-    /// Returns whether this node may coordinate the write itself after forwarding has failed. This
-    /// applies if no replica accepted the write or could have applied it, for example because the
-    /// replicas just went down, are drained or have full disks.
+    /// Returns whether this node may coordinate the write itself after forwarding has failed. Call
+    /// this only if no replica could have applied the write, for example because all replicas are
+    /// down, drained or out of disk space.
     pub fn can_coordinate_as_last_resort(&self, is_up: impl Fn(Uid) -> bool) -> bool {
         let is_primary = self.replica_sets.primaries.contains(&self.me);
         (is_primary && !self.is_blind)
@@ -133,8 +133,8 @@ impl WriteRouting<'_> {
     }
 }
 
-/// Builds the parameters of a write that node `me` coordinates. `accepts` returns whether a node is
-/// up and can accept the write.
+/// Builds the parameters for a write coordinated by node `me`. The `accepts` callback reports
+/// whether a given node is up and can accept the write.
 pub fn build_write_spec(
     (layout, keyspace, token): (&Layout, KeyspaceId, Token),
     (me, replica_sets, mode): (Uid, &ReplicaSets, Mode),
@@ -155,9 +155,9 @@ pub fn build_write_spec(
     WriteSpec { sets, mode, coordinator: me, primaries, down, fallbacks }
 }
 
-/// Selects the replica that proposes changes to a register. Using a single proposer avoids
-/// competing Paxos rounds. The first ready replica is selected, but replicas with a full disk are
-/// used only as a last resort, because they reject puts.
+/// Selects the replica that acts as the Paxos proposer for a linearizable key. Using a single
+/// proposer avoids competing rounds. The first ready replica with free disk space is preferred. A
+/// replica with a full disk is a last resort, because it rejects puts.
 pub fn select_proposer(
     replica_sets: &ReplicaSets,
     is_ready: impl Fn(Uid) -> bool,
@@ -167,8 +167,8 @@ pub fn select_proposer(
     ready().find(|uid| !is_full(*uid)).or_else(|| ready().next())
 }
 
-/// Returns whether a put to a register cannot reach a quorum in some replica set because replicas
-/// have full disks.
+/// Returns whether full disks prevent a put to a linearizable key from reaching a quorum in at
+/// least one replica set.
 pub fn lacks_disk_space(
     replica_sets: &ReplicaSets,
     is_up: impl Fn(Uid) -> bool,
@@ -183,7 +183,8 @@ pub fn lacks_disk_space(
 
 // === Reads ===
 
-/// The error returned when too few replicas of a key serve reads during a layout transition.
+/// The error returned when a layout transition leaves too few readable replicas to form a read
+/// quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooFewReadableReplicas {
     /// The number of replicas that serve reads.
@@ -192,9 +193,9 @@ pub struct TooFewReadableReplicas {
     pub needed: u8,
 }
 
-/// Returns the replicas that a read should query, in order. Unsynced replicas come after the other
-/// responsive replicas, because they could report an existing key as absent. A strict read may
-/// exclude them entirely; see [`ReplicaSets::strict_read_candidates`].
+/// Returns the replicas that a read should query, in order. Replicas that are not yet in sync come
+/// after the other responsive replicas, because they could report an existing key as absent. A
+/// strict read may exclude them entirely; see [`ReplicaSets::strict_read_candidates`].
 pub fn select_readers(
     replica_sets: &ReplicaSets,
     mode: Mode,
@@ -243,8 +244,8 @@ pub fn select_batch_readers(
     is_enough.then_some(BatchReaders { order, needed })
 }
 
-/// Builds the parameters of a get. `n` is the keyspace's N, and `r` is the R that the request
-/// specified, if any.
+/// Builds the parameters of a get. `n` is the keyspace's replication factor, and `r` is the read
+/// quorum specified in the request, if any.
 pub fn build_read_spec(
     (layout, keyspace, token): (&Layout, KeyspaceId, Token),
     (n, r): (u8, Option<u8>),

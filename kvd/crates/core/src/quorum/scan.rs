@@ -13,7 +13,7 @@ pub type ScanPosition = (Token, Bytes);
 /// One page of scan results: the entries that a replica returns, starting at a given scan position.
 #[derive(Clone, Debug)]
 pub struct Page<Copy = Object> {
-    /// The keys and their copies in scan order: by token, then by key.
+    /// The keys and their stored objects, sorted by token and then by key.
     pub entries: Vec<(Bytes, Copy)>,
     /// The last position scanned, inclusive, or `None` if the scan reached the end.
     pub through: Option<ScanPosition>,
@@ -25,7 +25,7 @@ impl<Copy> Default for Page<Copy> {
     }
 }
 
-/// A token range in which a replica has no keys of a keyspace.
+/// A token range in which a replica stores no keys for the scanned keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EmptyRange {
     /// The exclusive start of the range. Tokens up to and including this one were covered by the
@@ -84,8 +84,8 @@ pub struct Range {
 
 impl Range {
     /// Creates the range of keys from `prefix + from` (inclusive) to `prefix + to` (exclusive). If
-    /// `to` is empty, the range extends to the last key with the prefix. Returns `None` if `prefix`
-    /// does not contain a complete key group prefix.
+    /// `to` is empty, the range extends to the last key that starts with `prefix`. Returns `None`
+    /// if `prefix` is not confined to a single key group.
     pub fn from_prefix(
         keyspace: KeyspaceId,
         prefix: &[u8],
@@ -131,12 +131,12 @@ fn prefix_successor(prefix: &[u8]) -> Vec<u8> {
 }
 
 /// Computes the number of records to request from each replica. `remaining` is the number of keys
-/// that the page still needs, and `skipped` is the number of deleted or expired keys skipped so
+/// still needed to fill the page, and `skipped` is the number of deleted or expired keys skipped so
 /// far.
 ///
-/// Replicas also return deleted and expired records, which count against the limit. The limit
-/// therefore grows geometrically with `skipped`, so that a small page gets past a long run of such
-/// records in almost as few round trips as a large page.
+/// Replicas also return deleted and expired records, which count against the fetch limit. The limit
+/// therefore grows geometrically with `skipped`. As a result, a scan with a small page size skips
+/// many consecutive dead records in almost as few round trips as a scan with a large page size.
 pub fn compute_fetch_limit(remaining: usize, skipped: usize) -> usize {
     const GROWTH: usize = 16;
     remaining.saturating_add(skipped.saturating_mul(GROWTH))
@@ -147,7 +147,7 @@ pub fn compute_fetch_limit(remaining: usize, skipped: usize) -> usize {
 pub struct MergedPage {
     /// The merged entries.
     pub page: Page,
-    /// The keys whose copies differ between replicas or are missing on some replica.
+    /// The keys that differ between replicas or are missing from at least one replica.
     pub divergent: Vec<Bytes>,
 }
 
@@ -168,10 +168,11 @@ impl MergedPage {
 
 /// Merges the pages that several replicas returned for the same scan position.
 ///
-/// The merged page ends where the shortest page ends. Keys beyond that position are dropped,
-/// because at least one replica's copy of them has not been received.
+/// The merged page ends where the shortest page ends. Later keys are dropped, because at least one
+/// replica has not returned them yet.
 pub fn merge_pages(keyspace: KeyspaceId, pages: Vec<Page>, order: Order) -> MergedPage {
-    /// The merged copies of a key, the number of copies, and whether they are all identical.
+    /// The merge state of one key: the merged object, the number of replicas that returned the key,
+    /// and whether they all agree.
     type Copies = (Object, usize, bool);
     let page_count = pages.len();
     let through = pages.iter().filter_map(|page| page.through.clone());
@@ -292,8 +293,8 @@ mod tests {
     }
 
     proptest! {
-        /// Checks range membership against a direct definition, using short strings over a small
-        /// alphabet that includes 0xff.
+        /// Checks range membership against a naive reference implementation, using short keys over
+        /// a small alphabet that includes 0xff.
         #[test]
         fn range_contains_exactly_the_keys_within_its_bounds(
             (prefix, from, to, rest) in (arbitrary_bytes(), arbitrary_bytes(), arbitrary_bytes(), arbitrary_bytes()),

@@ -1,4 +1,4 @@
-//! The replication factor and quorum size (N, and R or W) of a single request.
+//! The replication factor (N) and quorum size (R or W) of a single request.
 
 /// The replication factor of a key and the quorum that a request must reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,8 +19,8 @@ pub struct QuorumError {
 }
 
 impl Quorum {
-    /// Validates and returns the quorum of a request. The quorum is `requested` if given, and the
-    /// keyspace's `default` otherwise. `name` is "R" or "W" and is used in the error message.
+    /// Validates a request's quorum size and creates the `Quorum`. Uses `requested` if it is set,
+    /// and the keyspace's `default` otherwise. `name` is the label for error messages: "R" or "W".
     pub fn new(
         n: u8,
         name: &'static str,

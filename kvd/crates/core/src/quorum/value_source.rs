@@ -11,32 +11,33 @@ use std::collections::BTreeSet;
 pub struct OutlineResponse {
     /// The replica that responded.
     pub from: Uid,
-    /// The replica's copy without its values.
+    /// The replica's object metadata, without the values.
     pub outline: Outline,
-    /// Whether the copy counts toward the read quorum.
+    /// Whether the response counts toward the read quorum.
     pub is_eligible: bool,
     /// The response latency, in microseconds.
     pub latency_us: u64,
 }
 
-/// The value transfer state of one get: which replicas were asked for values, and which sent only
-/// outlines.
+/// Tracks which replicas a get has asked for values and which replicas have returned only object
+/// metadata (outlines).
 #[derive(Debug, Default)]
 pub struct ValueSources {
-    /// The replicas that were asked for their full copy and have not responded.
+    /// The replicas with an outstanding request for the full object.
     requested: BTreeSet<Uid>,
-    /// The outlines whose values have not arrived yet.
+    /// The metadata-only responses whose values have not yet been received from any replica.
     waiting: Vec<OutlineResponse>,
 }
 
 impl ValueSources {
-    /// Decides whether the request to a replica should ask for values, and records the request if
-    /// so. `has_copies` indicates whether another replica has already sent a copy.
+    /// Returns whether the request to replica `on` should ask for values. If so, records the
+    /// request as outstanding. `has_copies` indicates whether another replica has already returned
+    /// the object.
     pub fn should_request_values(&mut self, on: Uid, has_copies: bool) -> bool {
         !has_copies && self.requested.is_empty() && self.requested.insert(on)
     }
 
-    /// Records that a replica sent its full copy or failed.
+    /// Marks the request for values to replica `from` as finished, whether it succeeded or failed.
     pub fn record_response(&mut self, from: Uid) {
         self.requested.remove(&from);
     }
@@ -46,8 +47,8 @@ impl ValueSources {
         self.waiting.push(response);
     }
 
-    /// Removes and returns the outlines that can be completed with the values in `merged`, together
-    /// with the completed objects.
+    /// Removes the pending metadata-only responses whose values are all present in `merged`.
+    /// Returns each removed response with its reconstructed full object.
     pub fn take_completed(&mut self, merged: &Object) -> Vec<(OutlineResponse, Object)> {
         let mut filled = Vec::new();
         for it in std::mem::take(&mut self.waiting) {
@@ -59,8 +60,8 @@ impl ValueSources {
         filled
     }
 
-    /// Returns the replicas that sent only outlines and must now be queried for values. The list is
-    /// empty while another request for values is outstanding, unless `is_late` is set.
+    /// Returns the replicas that sent only object metadata and must now be queried for values.
+    /// Returns an empty list if another request for values is outstanding and `is_late` is false.
     pub fn take_retries(&mut self, is_late: bool) -> Vec<Uid> {
         if !is_late && !self.requested.is_empty() {
             return Vec::new();

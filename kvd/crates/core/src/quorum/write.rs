@@ -25,12 +25,13 @@ use std::collections::BTreeSet;
 pub struct WriteSpec {
     /// All active replica sets.
     pub sets: Vec<WriteSet>,
-    /// The keyspace's quorum mode, which determines whether fallbacks count.
+    /// The keyspace's quorum mode, which determines whether fallbacks count toward the write
+    /// quorum.
     pub mode: Mode,
-    /// The coordinating node, which stores the first copy on its own disk.
+    /// The coordinating node, which also stores the write on its own disk.
     pub coordinator: Uid,
-    /// The primary replicas of all replica sets. The coordinator is one of them, unless they are
-    /// all down.
+    /// The primary replicas of all replica sets. The coordinator is a primary unless all primaries
+    /// are down.
     pub primaries: Vec<Uid>,
     /// The primaries that are believed to be down. The write is not sent to them.
     pub down: BTreeSet<Uid>,
@@ -39,9 +40,9 @@ pub struct WriteSpec {
 }
 
 impl WriteSpec {
-    /// Returns the primary for which the coordinator acts as a fallback, or `None` if the
-    /// coordinator is itself a primary. A fallback coordinator always stores the hint for the first
-    /// primary.
+    /// Returns the primary replica that the coordinator substitutes for, or `None` if the
+    /// coordinator is itself a primary. A coordinator that acts as a fallback always stores a hint
+    /// for the first primary.
     pub fn fallback_for(&self) -> Option<Uid> {
         if self.primaries.contains(&self.coordinator) {
             None
@@ -65,11 +66,12 @@ pub enum WriteStep {
         /// The replica that is down.
         primary: Uid,
     },
-    /// Store a hint for this primary on the coordinator.
+    /// Store a hint on the coordinator for later delivery to this primary replica.
     StoreHint(Uid),
     /// Respond to the client, because W nodes have persisted the write.
     Respond,
-    /// Report that W cannot be met. The outcome is unknown, because the write was already sent.
+    /// Report that the write quorum cannot be met. The write's outcome is unknown, because it was
+    /// already sent to replicas.
     Fail,
 }
 
@@ -87,11 +89,11 @@ pub struct TooFewNodesUp {
 #[derive(Clone, Debug)]
 pub struct Write {
     spec: WriteSpec,
-    /// The nodes with an outstanding request. A fallback maps to the primary that it replaces, and
-    /// a primary maps to `None`.
+    /// The nodes with an outstanding request. The map value is `None` for a primary. For a
+    /// fallback, it is the primary that the fallback replaces.
     waiting: SmallMap<Uid, Option<Uid>>,
     acked: BTreeSet<Uid>,
-    /// The fallbacks that have acknowledged, and the primary that each replaces.
+    /// A map from each fallback that has acknowledged the write to the primary that it replaces.
     hinted: SmallMap<Uid, Uid>,
     fallbacks_used: usize,
     ended: bool,
@@ -130,13 +132,14 @@ impl Write {
         Ok((write, steps))
     }
 
-    /// Returns the primary for which the coordinator acts as a fallback, if it is not a primary
-    /// itself.
+    /// Returns the primary replica that the coordinator substitutes for, or `None` if the
+    /// coordinator is itself a primary.
     pub fn fallback_for(&self) -> Option<Uid> {
         self.spec.fallback_for()
     }
 
-    /// Returns whether a fallback may store the write. The coordinator itself may be that fallback.
+    /// Returns whether the write may be stored on a fallback node, including a coordinator that
+    /// acts as a fallback.
     pub fn may_use_fallbacks(&self) -> bool {
         self.fallback_for().is_some()
             || (self.spec.mode == Mode::Sloppy && !self.spec.fallbacks.is_empty())
@@ -157,8 +160,9 @@ impl Write {
         self.spec.sets.iter().all(|set| self.count_acks(set, false) >= usize::from(set.needed))
     }
 
-    /// Counts the members of a set that have acknowledged, directly or through a fallback. With
-    /// `include_pending`, outstanding requests count too.
+    /// Counts the members of `set` that have acknowledged the write, directly or through a
+    /// fallback. If `include_pending` is true, outstanding requests are counted as
+    /// acknowledgements.
     fn count_acks(&self, set: &WriteSet, include_pending: bool) -> usize {
         let has = |primary: &&Uid| {
             let waiting =
@@ -192,9 +196,8 @@ impl Write {
         if self.spec.sets.iter().all(possible) { Vec::new() } else { self.end(WriteStep::Fail) }
     }
 
-    /// Records that a primary that was considered down is now up, and sends it the object. If the
-    /// write has already failed, it resumes when this primary's acknowledgement could complete the
-    /// quorum.
+    /// Marks a previously down primary as up and sends it the object. A write that has already
+    /// failed is resumed if an acknowledgement from this primary could complete the quorum.
     pub fn mark_up(&mut self, primary: Uid) -> Vec<WriteStep> {
         if !self.spec.down.remove(&primary) || self.waiting.contains_key(&primary) {
             return Vec::new();
@@ -223,7 +226,7 @@ impl Write {
         &self.acked
     }
 
-    /// Returns the fallbacks that have persisted a hint, and the primary that each replaces.
+    /// Returns a map from each fallback that has persisted a hint to the primary that it replaces.
     pub fn hinted(&self) -> &SmallMap<Uid, Uid> {
         &self.hinted
     }

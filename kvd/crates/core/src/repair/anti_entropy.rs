@@ -1,6 +1,6 @@
-//! The steps of one anti-entropy round between two replicas. The round descends the Merkle tree
-//! from the spans that both replicas store to the leaves whose hashes differ. It then compares the
-//! record digests in those leaves to find the divergent keys.
+//! The steps of one anti-entropy round between two replicas. A round starts with the token ranges
+//! that both replicas store and descends the Merkle tree to find the leaves whose hashes differ. It
+//! then compares the record digests in those leaves to find the divergent keys.
 
 use crate::id::{KeyspaceId, Uid};
 use crate::key::Key;
@@ -10,18 +10,18 @@ use bytes::Bytes;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of spans in one request.
+/// The maximum number of Merkle leaf ranges (spans) in one anti-entropy request.
 pub const SPANS_MAX: usize = 4096;
 
-/// The maximum number of divergent spans to split per request. The limit ensures that the resulting
-/// sub-spans fit in one request.
+/// The maximum number of divergent Merkle spans to split per request. The limit ensures that the
+/// resulting sub-spans fit in one request.
 const SPLIT_MAX: usize = SPANS_MAX / merkle::FAN_OUT as usize;
 
 /// The maximum number of divergent keys that are tracked individually.
 const DIVERGENT_KEYS_MAX: usize = 1024;
 
-/// Returns the Merkle leaf spans of the partitions that both nodes store, for replication factor
-/// `n`. The spans are sorted and contain no duplicates.
+/// Returns the Merkle leaf ranges of the partitions that both nodes store at replication factor
+/// `n`. The ranges are sorted and contain no duplicates.
 pub fn find_shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
     let (Some(one), Some(other)) = (layout.slot(one), layout.slot(other)) else {
         return Vec::new();
@@ -39,16 +39,16 @@ pub fn find_shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Sp
     spans
 }
 
-/// The divergence that remains after an anti-entropy round over many partitions. It is tracked per
-/// key and per unit of work, so that one unrepairable key or one failed unit does not mark the
-/// other partitions as out of sync.
+/// The differences left unrepaired after an anti-entropy round. Individual keys and failed work
+/// items are tracked, so that one unrepairable key or failed comparison does not mark unrelated
+/// partitions as out of sync.
 #[derive(Debug)]
 pub struct Divergence<Work: Ord> {
     /// The keyspace and token of each divergent key.
     keys: BTreeSet<(KeyspaceId, Token)>,
     /// Whether there are more divergent keys than `keys` can hold.
     has_overflowed: bool,
-    /// The units of work whose comparison failed.
+    /// The anti-entropy work items whose comparison failed.
     failed_work: BTreeSet<Work>,
 }
 
@@ -67,14 +67,14 @@ impl<Work: Ord> Divergence<Work> {
         }
     }
 
-    /// Records that the comparison of a unit of work failed. All of its partitions are then treated
-    /// as possibly divergent.
+    /// Records that the comparison for a work item failed. All partitions covered by the item are
+    /// then treated as possibly divergent.
     pub fn add_failed_work(&mut self, work: Work) {
         self.failed_work.insert(work);
     }
 
-    /// Returns whether a partition is in sync. `work` is the unit of work that compared the
-    /// partition, and the ring has 2^`bits` partitions.
+    /// Returns whether the anti-entropy round left a partition in sync. `work` is the work item
+    /// that covers the partition. The ring has 2^`bits` partitions.
     pub fn is_in_sync(
         &self,
         work: &Work,
@@ -103,14 +103,14 @@ impl<Work: Ord> Divergence<Work> {
 /// depth-first, so its memory use stays small regardless of how many leaves differ.
 #[derive(Debug)]
 pub struct MerkleDescent {
-    /// The spans still to be compared, as a stack.
+    /// A stack of Merkle leaf ranges that have not been compared yet.
     to_compare: Vec<Span>,
-    /// The differing spans still to be split, as a stack.
+    /// A stack of divergent Merkle leaf ranges that have not been split yet.
     to_split: Vec<Span>,
 }
 
 impl MerkleDescent {
-    /// Starts a descent from these spans, which must be ascending and disjoint.
+    /// Starts a Merkle tree traversal from `spans`, which must be disjoint and in ascending order.
     pub fn new(mut spans: Vec<Span>) -> Self {
         spans.reverse();
         Self { to_compare: spans, to_split: Vec::new() }
@@ -145,12 +145,12 @@ impl MerkleDescent {
     }
 }
 
-/// The number of records in a run. Each run is compared by a single hash, so that a few differences
-/// in a very large leaf (such as one with a large key group) do not require comparing every record
-/// in the leaf.
+/// The number of consecutive records that are hashed together as one run. Comparing run hashes
+/// finds a few differences in a very large Merkle leaf without comparing every record. A leaf can
+/// be very large if, for example, it contains a large key group.
 pub const RUN_RECORDS: usize = 256;
 
-/// A summary of a run: a sequence of consecutive records in a Merkle leaf.
+/// A hash summary of a run of consecutive records in a Merkle leaf.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordRun {
     /// The key of the last record in the run.
@@ -159,7 +159,8 @@ pub struct RecordRun {
     pub sum: u128,
 }
 
-/// Divides these records into runs.
+/// Splits `records` into runs of at most [`RUN_RECORDS`] consecutive records and returns a hash
+/// summary of each run.
 pub fn split_into_runs(records: &[(Bytes, Digest)]) -> Vec<RecordRun> {
     let run = |records: &[(Bytes, Digest)]| RecordRun {
         last: records[records.len() - 1].0.clone(),
@@ -168,13 +169,13 @@ pub fn split_into_runs(records: &[(Bytes, Digest)]) -> Vec<RecordRun> {
     records.chunks(RUN_RECORDS).map(run).collect()
 }
 
-/// A key range within a leaf, with an exclusive start and an inclusive end. `None` means the start
-/// or the end of the leaf.
+/// A key range within a Merkle leaf, as `(exclusive start, inclusive end)`. A bound of `None`
+/// extends the range to that end of the leaf.
 pub type KeyRange = (Option<Key>, Option<Key>);
 
-/// Returns the key ranges of a leaf in which the peer's run hashes differ from the local records.
-/// The first run starts after the key `after`. If `more` is `false`, the last run extends to the
-/// end of the leaf.
+/// Compares the peer's hashes for runs of consecutive records in a Merkle leaf with the local
+/// records, and returns the key ranges that differ. The first run starts just after the key given
+/// in `after`. If `more` is `false`, the last run extends to the end of the leaf.
 pub fn find_divergent_runs(
     keyspace: KeyspaceId,
     after: Option<&Key>,
@@ -204,7 +205,8 @@ pub fn find_divergent_runs(
     runs.iter().zip(&sums).enumerate().filter(differs).map(key_range).collect()
 }
 
-/// Returns the keys that are missing on one side or have different digests.
+/// Returns the keys that appear in only one of `ours` and `theirs`, or that appear in both with
+/// different digests.
 pub fn find_divergent_keys(ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> Vec<Bytes> {
     let map = |side: &[(Bytes, Digest)]| side.iter().cloned().collect::<BTreeMap<_, _>>();
     let (ours, theirs) = (map(ours), map(theirs));
@@ -316,8 +318,8 @@ mod tests {
     }
 
     proptest! {
-        /// Tests run comparison with records that are modelled as numbers, each with a distinct
-        /// digest.
+        /// Checks that comparing run hashes narrows a difference down to the run of records that
+        /// contains it. Records are modelled as numbers, each with a distinct digest.
         #[test]
         fn difference_is_narrowed_to_its_run(
             common in prop::collection::btree_set(0..5_000_u32, 0..900),

@@ -23,24 +23,24 @@ use crate::version::object::Object;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
-/// The nodes from which a corrupt copy can be rebuilt.
+/// The nodes from which a corrupt record can be rebuilt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RebuildSources {
-    /// The ID of the layout that introduced the replica config used for reading the key.
+    /// The ID of the layout that introduced the replica set used to read the key.
     pub read_layout: LayoutId,
-    /// The key's other replicas in the config used for reads. Only these nodes count toward
+    /// The other members of the replica set used to read the key. Only these nodes count toward
     /// `needed`.
     pub replicas: Vec<Uid>,
     /// The number of complete copies from `replicas` required to recover every acknowledged write.
     pub needed: usize,
-    /// Other nodes that may have a copy. During rebalancing, the only intact copy may be on a node
-    /// that is about to drop it.
+    /// Nodes outside `replicas` that may also store the key. During rebalancing, the only intact
+    /// copy may be on a node that is about to drop it.
     pub extra_nodes: Vec<Uid>,
 }
 
 impl RebuildSources {
-    /// Returns the sources for rebuilding the copy of a key on node `corrupt`, or `None` if no
-    /// active layout has the keyspace.
+    /// Returns the nodes from which the node identified by `corrupt` can rebuild its record for a
+    /// key. Returns `None` if no active layout contains the keyspace.
     pub fn for_key(
         corrupt: Uid,
         history: &History,
@@ -104,9 +104,10 @@ impl Rebuild {
         }
     }
 
-    /// Merges another node's copy into the rebuild. The copy is empty if that node's record is also
-    /// corrupt. `counts` indicates whether the copy counts toward the required number, which
-    /// requires that the node is a current read replica and is eligible for read quorums.
+    /// Merges the object received from another node into the rebuild. `copy` is empty if that
+    /// node's record is also corrupt. `counts` indicates whether the response counts toward
+    /// [`RebuildSources::needed`]. A response counts only if the node currently serves reads for
+    /// the key and is eligible for read quorums.
     pub fn add_copy(&mut self, from: Uid, copy: &Object, counts: bool) {
         if self.pending.remove(&from) {
             self.merged.merge(copy);
@@ -246,14 +247,14 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Event {
-        /// A write that reaches only the replicas in the given bit set.
+        /// A write that reaches only the replicas in the given bitmask.
         Write(u8),
         Corrupt(usize),
-        /// A rebuild attempt on the given replica, during which the replicas in the bit set are
-        /// unresponsive.
+        /// A rebuild attempt. The fields are the replica to rebuild and a bitmask of unresponsive
+        /// replicas.
         Heal(usize, u8),
-        /// A strict get that queries the given replica first, during which the replicas in the bit
-        /// set are unresponsive.
+        /// A strict get. The fields are the replica to query first and a bitmask of unresponsive
+        /// replicas.
         Get(usize, u8),
     }
 
@@ -343,8 +344,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
 
-        /// Checks that a get with R + W > N returns every acknowledged write that still has a
-        /// readable copy.
+        /// Checks that a get with R + W > N returns every acknowledged write that is still intact
+        /// on at least one replica.
         #[test]
         fn no_acknowledged_write_is_missed_under_random_corruption(
             n in 1usize..=5, w in 1usize..=5, events in prop::collection::vec(arbitrary_event(), 0..40)

@@ -14,11 +14,11 @@ use proto_base::token::Token;
 use siphasher::sip128::{Hasher128, SipHasher13};
 use std::hash::Hasher;
 
-/// The number of leading token bits that select a leaf. It is independent of the number of
-/// partitions, because two replicas may compare trees under different layouts.
+/// The number of leading token bits that select a Merkle leaf. The value does not depend on the
+/// partition count, because two replicas may be using different layouts when they compare trees.
 pub const LEAF_BITS: u32 = 18;
 
-/// The number of leaves on the ring.
+/// The number of Merkle leaves that the token ring is divided into.
 pub const LEAVES: u32 = 1 << LEAF_BITS;
 
 /// The fan-out of the Merkle tree: the number of sub-spans into which a divergent span is split.
@@ -125,7 +125,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Returns the leaf that contains a token.
+    /// Returns a span consisting of the single leaf that contains `token`.
     pub fn leaf_of(token: Token) -> Self {
         Self { first: (token.0 >> (128 - LEAF_BITS)) as u32, leaves: 1 }
     }
@@ -138,7 +138,8 @@ impl Span {
         Self { first, leaves: (LEAVES / partitions).max(1) }
     }
 
-    /// Validates a span received in a message. Returns `None` if it is empty or out of range.
+    /// Creates a span from bounds received in a message. Returns `None` if the span is empty or out
+    /// of range.
     pub fn try_new(first: u32, leaves: u32) -> Option<Self> {
         let end = first.checked_add(leaves)?;
         (leaves > 0 && end <= LEAVES).then_some(Self { first, leaves })
@@ -159,8 +160,8 @@ impl Span {
         self.leaves == 1
     }
 
-    /// Splits the span into [`FAN_OUT`] sub-spans, or into single leaves if it has fewer leaves
-    /// than that.
+    /// Splits the span into [`FAN_OUT`] sub-spans. A span with fewer than [`FAN_OUT`] leaves is
+    /// split into single leaves.
     pub fn split(self) -> impl Iterator<Item = Self> {
         let width = self.leaves.div_ceil(FAN_OUT).max(1);
         (self.first..self.end())
@@ -198,8 +199,8 @@ pub fn compute_span_hashes(
     sums
 }
 
-/// Returns a leaf's contribution to a span hash. The index is mixed in, so that a record missing
-/// from one leaf cannot cancel out an extra record in another.
+/// Returns a leaf's contribution to a span hash. The leaf index is included in the hash so that a
+/// record missing from one leaf cannot cancel out an extra record in another leaf.
 fn hash_leaf(index: u32, leaf: Leaf) -> u128 {
     let mut hasher = SipHasher13::new();
     hasher.write(&index.to_be_bytes());
@@ -237,8 +238,8 @@ mod tests {
         leaves
     }
 
-    /// Descends from the whole ring to the leaves that differ. Also returns the number of hashes
-    /// compared.
+    /// Descends the Merkle tree from the root. Returns the leaves that differ and the number of
+    /// hashes compared.
     fn find_divergent_leaves(
         a: &BTreeMap<u32, Leaf>,
         b: &BTreeMap<u32, Leaf>,

@@ -29,12 +29,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A member's response to a tombstone collection query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TombstoneStatus {
-    /// The member stores the same tombstone, has a complete copy, and holds no hint for the key.
+    /// The member stores the same tombstone as the querying node, has complete data for the key,
+    /// and holds no hint for the key.
     HasTombstone,
     /// The member is not a replica of the key and holds no hint for it.
     NotReplica,
-    /// The member is a replica but cannot confirm the tombstone. Its copy is missing, different or
-    /// unverifiable, or the member does not count toward read quorums.
+    /// The member is a replica but cannot confirm the tombstone. Either its record is missing,
+    /// different or unverifiable, or the member does not count toward read quorums.
     MissingTombstone,
     /// The member holds a hint for the key.
     HasHint,
@@ -51,9 +52,9 @@ pub enum CollectionBlocker {
     HasHint(Uid),
 }
 
-/// Selects the replica that drives tombstone collection for a key. Using a single driver avoids
-/// duplicate queries, and selecting it by token spreads the work evenly. No failover is needed,
-/// because collection requires every replica to be up.
+/// Selects the replica that coordinates tombstone collection for a key. Using a single replica
+/// avoids duplicate queries, and selecting it by token spreads the work evenly. No failover is
+/// needed, because tombstone collection requires every replica to be up.
 pub fn select_collection_driver(primaries: &BTreeSet<Uid>, token: Token) -> Option<Uid> {
     let turn = token.0 as u64 % (primaries.len() as u64).max(1);
     primaries.iter().nth(turn as usize).copied()
@@ -82,10 +83,11 @@ pub fn check_collectable(
     Ok(())
 }
 
-/// The assumed maximum clock skew between nodes, unless the keyspace's maximum TTL is shorter.
+/// The maximum assumed clock skew between nodes, in milliseconds. A keyspace with a shorter maximum
+/// TTL uses that TTL as its skew limit instead.
 const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
-/// Returns the clock skew that is tolerated in a keyspace with this maximum TTL.
+/// Returns the clock skew tolerated in a keyspace whose maximum TTL is `ttl_max_ms`.
 pub fn max_clock_skew_ms(ttl_max_ms: u64) -> u64 {
     CLOCK_SKEW_MAX_MS.min(ttl_max_ms)
 }
@@ -93,21 +95,23 @@ pub fn max_clock_skew_ms(ttl_max_ms: u64) -> u64 {
 /// A replica's response to a query about whether an expired key can be removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExpiryReport {
-    /// The [horizon](crate::version::object::Outline::horizon_ms) of the replica's record; 0 if the
-    /// replica has no record of the key.
+    /// An upper bound on the write timestamps and touch expiry times in the replica's record (its
+    /// [horizon](crate::version::object::Outline::horizon_ms)). Zero if the replica has no record
+    /// of the key.
     pub horizon_ms: u64,
     /// Whether the replica counts toward read quorums, meaning that it has not lost any
     /// acknowledged write.
     pub is_eligible: bool,
 }
 
-/// Returns whether a replica may remove its expired record of a key. `replicas` is the key's number
-/// of replicas. `reports` must include the replica's own report, and all reports must have been
-/// requested after `now_ms` under the same settled layout.
+/// Returns whether a replica may remove its expired record of a key. `replicas` is the number of
+/// replicas that the key has. `reports` must include the local replica's report. All reports must
+/// have been requested after `now_ms`, under the same layout and with no layout transition in
+/// progress.
 ///
-/// The record may be the only evidence that an older version was replaced. The older version must
-/// therefore have expired on every replica, and it must be impossible for a touch to extend it. The
-/// proof is in `docs/internals/expiry.md`.
+/// The record may be the only evidence that an older version was replaced. Removal is therefore
+/// safe only if the older version has expired on every replica and no touch (TTL update) can extend
+/// it. The proof is in `docs/internals/expiry.md`.
 pub fn can_remove_expired(
     reports: &[ExpiryReport],
     replicas: usize,
@@ -120,20 +124,20 @@ pub fn can_remove_expired(
         && limit_ms.is_some_and(|limit_ms| reports.iter().all(|it| it.horizon_ms <= limit_ms))
 }
 
-/// Returns the latest horizon that [`can_remove_expired`] accepts. Unless all replicas have
-/// reported, the limit is one maximum TTL earlier, because a missing replica may hold a touch that
-/// extends a version by that much.
+/// Returns the highest [`ExpiryReport::horizon_ms`] that [`can_remove_expired`] accepts. If
+/// `all_report` is false, the limit is lowered by `ttl_max_ms`, because a replica that did not
+/// report may hold a touch that extends a version's lifetime by up to the maximum TTL.
 pub fn horizon_limit_ms(ttl_max_ms: u64, now_ms: u64, all_report: bool) -> Option<u64> {
     removal_cutoff_ms(ttl_max_ms, now_ms)?.checked_sub(if all_report { 0 } else { ttl_max_ms })
 }
 
 /// Returns whether a record that expired at `expires_at_ms` is old enough that all earlier versions
-/// of the key have passed their original expiry times. If no touch can have extended those
-/// versions, the record can then be removed.
+/// of the key have passed their original expiry times. Such a record can be removed, provided that
+/// no touch has extended an earlier version.
 ///
-/// The cutoff advances in steps of one eighth of the maximum TTL, so that all replicas reach it at
-/// about the same time. Otherwise, anti-entropy would copy records back to the replicas that
-/// removed them first.
+/// The removal cutoff advances in steps of 1/8 of the maximum TTL, so that all replicas remove a
+/// record at about the same time. Otherwise, anti-entropy would copy the record back to the
+/// replicas that removed it first.
 pub fn is_past_removal_cutoff(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     removal_cutoff_ms(ttl_max_ms, now_ms).is_some_and(|last_ms| expires_at_ms <= last_ms)
 }
@@ -173,13 +177,13 @@ pub struct GracePeriodTracker {
 struct PendingTombstone {
     digest: Digest,
     since_ms: u64,
-    /// The sequence number of the last scan that visited this tombstone.
+    /// The sequence number of the last tombstone scan that visited this entry.
     scan: u64,
 }
 
 impl GracePeriodTracker {
-    /// Creates an empty tracker whose memory use is limited to about `bytes_max` bytes. At the
-    /// limit, additional tombstones are not tracked until a later scan finds free capacity.
+    /// Creates an empty tracker that uses at most about `bytes_max` bytes of memory. When the
+    /// tracker is full, new tombstones are ignored until a later scan finds free capacity.
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, bytes: 0, scan: 0, pending: BTreeMap::new() }
     }
@@ -196,8 +200,8 @@ impl GracePeriodTracker {
     }
 
     /// Records that all members confirmed the tombstone with the given digest at monotonic time
-    /// `now_ms`. Returns whether the grace period has elapsed, which means that the same tombstone
-    /// was also confirmed at least `after_ms` earlier.
+    /// `now_ms`. Returns `true` if the grace period has elapsed, meaning that the same tombstone
+    /// was also confirmed at least `after_ms` milliseconds earlier.
     pub fn record_confirmation(
         &mut self,
         key: &Key,
@@ -228,8 +232,8 @@ impl GracePeriodTracker {
         }
     }
 
-    /// Ends a scan. Keys that the scan did not visit are no longer tombstones, so they are removed
-    /// from the tracker.
+    /// Ends a tombstone scan and stops tracking the keys that it did not visit, because those keys
+    /// no longer have tombstones.
     pub fn end_scan(&mut self) {
         let missed = self.pending.iter().filter(|(_, pending)| pending.scan < self.scan);
         let missed: Vec<Key> = missed.map(|(key, _)| key.clone()).collect();
@@ -304,8 +308,8 @@ mod tests {
         assert_eq!(check(hint), Err(CollectionBlocker::HasHint(Uid(4))));
     }
 
-    /// Guards against a race reported in Garage (#39), in which a tombstone is collected while the
-    /// old value is still being transferred to a new replica.
+    /// Checks that a tombstone is not collected while the old value is still being transferred to a
+    /// new replica. This race was reported in the Garage object store (#39).
     #[test]
     fn collection_waits_for_the_primaries_of_every_active_layout() {
         let (old, new) = (make_uid_set(&[1, 2, 3]), make_uid_set(&[2, 3, 4]));

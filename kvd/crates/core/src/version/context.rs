@@ -24,8 +24,8 @@ const VERSION: u8 = 2;
 const HEAD_BYTES: usize = 1 + 16 + 16;
 const SEAL_BYTES: usize = 16;
 
-/// The maximum accepted size of a causal context, in bytes. Only older releases issue contexts of
-/// several KiB.
+/// The maximum accepted size of a causal context, in bytes. Only older releases issue contexts as
+/// large as several KiB.
 pub const CONTEXT_BYTES_MAX: usize = 64 * 1024;
 
 /// Creates and verifies the causal contexts of one cluster.
@@ -38,7 +38,7 @@ pub struct ContextSealer {
 /// The reason a causal context is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// The context is truncated, too long or modified.
+    /// The context is truncated, is too long, or has been modified.
     #[error("the causal context is corrupt or was not issued by this cluster")]
     Invalid,
     /// The context belongs to a different cluster, keyspace or key.
@@ -58,13 +58,13 @@ impl ContextSealer {
         Self { cluster, secret }
     }
 
-    /// Encodes and seals a causal context for `key` that covers the writes in `clock`.
+    /// Encodes and signs a causal context for `key`. The context covers the writes in `clock`.
     pub fn seal(&self, key: &Key, clock: &Clock) -> Vec<u8> {
         self.seal_parts(key, clock, None)
     }
 
-    /// Encodes and seals the causal context `seen` for `key`. Returns empty bytes if the context
-    /// covers no writes.
+    /// Encodes and signs the causal context `seen` for `key`. Returns an empty byte string if the
+    /// context covers no writes.
     pub fn seal_context(&self, key: &Key, seen: &CausalContext) -> Bytes {
         match seen.is_empty() {
             true => Bytes::new(),
@@ -84,7 +84,8 @@ impl ContextSealer {
         out
     }
 
-    /// Verifies a context and returns only its clock. See [`ContextSealer::open_context`].
+    /// Verifies an encoded causal context and returns only its version vector. See
+    /// [`ContextSealer::open_context`].
     pub fn open(&self, key: &Key, context: &Bytes) -> Result<Clock, ContextError> {
         self.open_context(key, context).map(|seen| seen.clock)
     }
@@ -164,8 +165,8 @@ fn decode_counter_context(body: &mut Bytes) -> Result<CounterContext, DecodeErro
     Ok(CounterContext { stage, sum, positions, older })
 }
 
-/// Hashes a key so that a context can be bound to it. An unkeyed hash is sufficient, because the
-/// hash only has to distinguish keys.
+/// Hashes a key so that a causal context can be bound to that key. The hash needs no secret,
+/// because it only has to distinguish one key from another.
 fn hash_key(key: &Key) -> u128 {
     let mut hasher = SipHasher24::new();
     hasher.write(&key.keyspace().0.to_be_bytes());

@@ -6,9 +6,9 @@
 
 use std::fmt;
 
-/// The maximum clock drift, in milliseconds. A remote counter that is further ahead than this does
-/// not advance the local clock. Such an offset means that some node's wall clock is or was wrong,
-/// and adopting the counter would spread the error to every node.
+/// The maximum clock drift, in milliseconds. A remote timestamp that exceeds the local time by more
+/// than this limit does not advance the local clock. Such an offset means that some node's wall
+/// clock is or was wrong, and adopting the timestamp would spread the error to every node.
 pub const DRIFT_MS_MAX: u64 = 10 * 60 * 1000;
 
 const COUNT_BITS: u32 = 16;
@@ -19,17 +19,17 @@ const COUNT_BITS: u32 = 16;
 pub struct Counter(pub u64);
 
 impl Counter {
-    /// Returns the lowest counter for the Unix time `ms`, in milliseconds.
+    /// Returns the lowest hybrid logical clock timestamp in the given Unix millisecond.
     pub fn at_ms(ms: u64) -> Self {
         Self(ms << COUNT_BITS)
     }
 
-    /// Returns the counter's time in Unix milliseconds.
+    /// Returns the wall-clock component of the timestamp, in Unix milliseconds.
     pub fn ms(self) -> u64 {
         self.0 >> COUNT_BITS
     }
 
-    /// Returns whether this counter is more than [`DRIFT_MS_MAX`] ahead of `now_ms`.
+    /// Returns whether this timestamp is more than [`DRIFT_MS_MAX`] ahead of `now_ms`.
     fn is_too_far_ahead(self, now_ms: u64) -> bool {
         self.ms() > now_ms.saturating_add(DRIFT_MS_MAX)
     }
@@ -41,20 +41,20 @@ impl fmt::Debug for Counter {
     }
 }
 
-/// A node's hybrid logical clock, which generates unique, increasing counters.
+/// A node's hybrid logical clock, which generates unique, increasing timestamps.
 ///
-/// A persisted upper bound, the ceiling, keeps counters unique across restarts. A counter is used
-/// only after a ceiling at or above it has been persisted, and a restarted node resumes above the
-/// ceiling.
+/// A persisted upper bound, the ceiling, keeps timestamps unique across restarts. A timestamp is
+/// used only after a ceiling at least as high has been persisted, and a restarted node resumes
+/// above the ceiling.
 #[derive(Debug)]
 pub struct HybridClock {
     last: Counter,
     ceiling: Counter,
 }
 
-/// How far a new ceiling is set ahead of the current counter, in milliseconds. The ceiling
-/// therefore has to be persisted only once per interval, as part of a write that goes to disk
-/// anyway.
+/// The margin, in milliseconds, by which the clock's persisted upper bound (the ceiling) is set
+/// ahead of the current timestamp. The ceiling needs to be persisted only once per this interval,
+/// piggybacked on a regular write.
 const CEILING_STEP_MS: u64 = 10_000;
 
 impl HybridClock {
@@ -63,13 +63,13 @@ impl HybridClock {
         Self { last: ceiling, ceiling }
     }
 
-    /// Generates a counter that is greater than `seen` and than every counter generated before.
-    /// Also returns a new ceiling, if one must be persisted together with the write that uses the
-    /// counter.
+    /// Generates a timestamp greater than both `seen` and every previously generated timestamp. If
+    /// the clock's upper bound had to be raised, also returns the new bound, which the caller must
+    /// persist with the write that uses the timestamp.
     ///
-    /// `seen` is ignored if it is too far in the future. This affects only the timestamp displayed
-    /// for the write, because writes supersede each other by causal context, and counters are
-    /// compared only with other counters from the same node.
+    /// `seen` is ignored if it is too far in the future. Ignoring it affects only the time
+    /// displayed for the write, because causal contexts determine which writes are superseded, and
+    /// timestamps are compared only with others from the same node.
     pub fn next_counter(&mut self, now_ms: u64, seen: Counter) -> (Counter, Option<Counter>) {
         let followed = !seen.is_too_far_ahead(now_ms.max(self.last.ms()));
         let floor = if followed { self.last.max(seen) } else { self.last }.0 + 1;

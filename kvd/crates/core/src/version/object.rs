@@ -47,8 +47,8 @@ use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
 
 /// The maximum number of live siblings that a key may have after a client write. A put that would
-/// exceed the limit is rejected, which happens only if clients never send causal contexts. Merges
-/// and repairs are never rejected.
+/// exceed the limit is rejected. In practice, the limit is reached only if clients never send
+/// causal contexts. Merges and repairs are never rejected.
 pub const SIBLINGS_MAX: usize = 128;
 
 /// The maximum size of an object after a client put, in bytes, counting all siblings at their
@@ -66,18 +66,19 @@ pub const OBJECT_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub struct Object {
     clock: Clock,
     siblings: SmallMap<Dot, Record>,
-    /// The encoded request history of a linearizable register; otherwise empty.
+    /// The encoded request history, used only in linearizable keyspaces. Empty in all other
+    /// keyspaces.
     history: Bytes,
     metadata: Metadata,
     local_actor: Option<LocalActor>,
     is_partial: bool,
 }
 
-/// The actor that this replica uses when it coordinates writes to a key. The actor is never copied
-/// from a peer, and is valid only in the incarnation that created it.
+/// The actor ID that this replica uses when it coordinates writes to a key. The ID is never copied
+/// from a peer, and is valid only during the node incarnation that created it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalActor {
-    /// The incarnation in which the actor was created.
+    /// The node incarnation in which the actor was created.
     pub incarnation: Incarnation,
     /// The actor's ID.
     pub actor: Actor,
@@ -95,12 +96,14 @@ pub struct Record {
     pub checksum: u32,
     /// The write's timestamp in a last-write-wins keyspace; otherwise `None`.
     pub rank: Option<Rank>,
-    /// The value's original expiry time, in Unix milliseconds. A later touch overrides this time.
+    /// The value's original expiry time, in Unix milliseconds. A later touch (TTL update) overrides
+    /// it.
     pub expires_at_ms: Option<u64>,
 }
 
 impl Object {
-    /// Creates an object from a clock and siblings. The clock must cover every sibling.
+    /// Creates an object from a version vector and siblings. `clock` must cover the dot of every
+    /// sibling.
     pub fn from_parts(clock: Clock, siblings: impl IntoIterator<Item = (Dot, Record)>) -> Self {
         let siblings: SmallMap<Dot, Record> = siblings.into_iter().collect();
         assert!(
@@ -121,13 +124,14 @@ impl Object {
         self
     }
 
-    /// Returns the object's metadata: touches, the counter and the state of actor retirement.
+    /// Returns the object's metadata, which holds its TTL updates, counter state and actor
+    /// retirement state.
     pub fn metadata(&self) -> &Metadata {
         &self.metadata
     }
 
-    /// Returns the object with its metadata replaced by `metadata`, which must come from a copy
-    /// with the same siblings.
+    /// Returns the object with its metadata replaced by `metadata`. The new metadata must come from
+    /// an object with the same siblings.
     pub fn with_metadata(mut self, metadata: Metadata) -> Self {
         self.metadata = metadata;
         self
@@ -163,7 +167,7 @@ impl Object {
         &self.siblings
     }
 
-    /// Returns the actor under which this replica last coordinated a write.
+    /// Returns the actor ID that this replica last used to coordinate a write to the key.
     pub fn local_actor(&self) -> Option<LocalActor> {
         self.local_actor
     }
@@ -175,7 +179,7 @@ impl Object {
         self
     }
 
-    /// Returns whether both copies have the same siblings, metadata and clock.
+    /// Returns whether `self` and `other` have the same siblings, metadata and version vector.
     pub fn agrees_with(&self, other: &Self) -> bool {
         self.clock == other.clock
             && self.siblings.keys().eq(other.siblings.keys())

@@ -1,18 +1,18 @@
 //! Dotted version vectors (Preguiça et al., "Dotted Version Vectors", 2010), which record the
-//! writes that a copy or a client has seen.
+//! writes that a replica or a client has seen.
 
 use crate::small_map::{SmallMap, SmallSet};
 use crate::version::hlc::Counter;
 use std::fmt;
 
-/// The identity under which a node versions its writes to one key. An actor is a random 64-bit ID
-/// that belongs to one incarnation of one node. It stays in use only as long as the node has
-/// continuously held its copy of the key.
+/// The ID under which a node versions its writes to one key. An actor is a random 64-bit ID that
+/// belongs to one incarnation of one node. The node keeps using the ID only as long as it has
+/// stored the key without interruption.
 ///
-/// The scope is this narrow because a coordinator may claim to have seen all of an actor's earlier
-/// writes only while it still holds them. If an actor outlived its copy, its next write would
-/// supersede, and thereby destroy, earlier writes that other replicas still hold
-/// (basho/riak_kv#679).
+/// This restriction is needed because a coordinator may claim to have seen all of an actor's
+/// earlier writes only while it still stores them. If a node reused an actor after losing the key,
+/// its next write would supersede, and thereby destroy, earlier writes that other replicas still
+/// hold (basho/riak_kv#679).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor(pub u64);
 
@@ -27,7 +27,8 @@ impl fmt::Debug for Actor {
 pub struct Dot {
     /// The actor that coordinated the write.
     pub actor: Actor,
-    /// The write's counter, which is greater than all earlier counters of that actor.
+    /// The write's hybrid logical clock timestamp, which is greater than that of every earlier
+    /// write by the same actor.
     pub counter: Counter,
 }
 
@@ -60,19 +61,21 @@ impl Clock {
         Self { upto: SmallMap::new(), dots: dots.into_iter().collect() }
     }
 
-    /// Creates a clock from its decoded parts, dropping the dots that `upto` covers.
+    /// Creates a clock from a version vector (`upto`) and individual dots. Dots that the version
+    /// vector already covers are dropped.
     pub fn from_parts(upto: SmallMap<Actor, Counter>, dots: SmallSet<Dot>) -> Self {
         let mut clock = Self { upto, dots };
         clock.drop_covered_dots();
         clock
     }
 
-    /// Returns the version vector: for each actor, the counter up to which all writes are covered.
+    /// Returns the version vector, which maps each actor to the timestamp up to which all of its
+    /// writes are covered.
     pub fn upto(&self) -> &SmallMap<Actor, Counter> {
         &self.upto
     }
 
-    /// Returns the individual dots beyond the version vector.
+    /// Returns the individual dots that the version vector does not cover.
     pub fn dots(&self) -> &SmallSet<Dot> {
         &self.dots
     }
@@ -98,7 +101,7 @@ impl Clock {
             || self.dots.contains(&dot)
     }
 
-    /// Returns the greatest counter in the clock, or zero if it is empty.
+    /// Returns the greatest timestamp in the clock, or zero if the clock is empty.
     pub fn max_counter(&self) -> Counter {
         let upto = self.upto.values().copied();
         upto.chain(self.dots.iter().map(|dot| dot.counter)).max().unwrap_or_default()
@@ -113,7 +116,7 @@ impl Clock {
         self.drop_covered_dots();
     }
 
-    /// Extends the clock to cover one write.
+    /// Extends the clock to cover the single write identified by `dot`.
     pub fn add_dot(&mut self, dot: Dot) {
         if !self.covers(dot) {
             self.dots.insert(dot);

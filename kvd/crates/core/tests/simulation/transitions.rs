@@ -29,11 +29,12 @@ const REGISTER_SETTINGS: [ClusterSpec; 3] = [
     ClusterSpec { n: 2, w: 2, r: 2, members: 4, is_linearizable: true },
 ];
 
-/// The total number of runs across all cluster configurations. Optimized builds perform more runs.
+/// The total number of simulation runs across all cluster configurations. Optimized builds perform
+/// more runs.
 const RUNS: u64 = if cfg!(debug_assertions) { 1_500 } else { 100_000 };
 
-/// The maximum number of runs per cluster configuration to search for an injected bug. The rarest
-/// bug appears only once in several thousand runs.
+/// The maximum number of simulation runs per cluster configuration when searching for a seed that
+/// exposes an injected bug. The rarest bug appears only once in several thousand runs.
 const BUG_RUNS: u64 = 20_000;
 
 /// The injected bugs, each with the index of a cluster configuration and a seed that are known to

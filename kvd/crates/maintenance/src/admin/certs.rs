@@ -1,4 +1,5 @@
-//! Admin commands that report and reload the TLS certificates and the access file.
+//! Admin commands that report the status of the TLS certificates, and reload the certificates and
+//! the access control file.
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::access::Access;
@@ -9,7 +10,8 @@ use proto::v1::{CertsCall, CertsReply, CertsRequest, CertsView, Level, answer, c
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long before certificate expiry the node starts to warn. The warning is repeated daily.
+/// How long before its certificate expires the node starts to issue warnings. The warning is
+/// repeated daily.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
 const WARN_EVERY: Duration = Duration::from_secs(86_400);
 

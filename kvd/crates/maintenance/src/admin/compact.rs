@@ -30,7 +30,8 @@ fn build_completion_event(ended: &CompactionProgress) -> (Level, String) {
     (Level::Ok, format!("compaction finished: {before} MiB before, {after} MiB after"))
 }
 
-/// Starts a compaction or reports its progress, on every node or on the node named in the request.
+/// Handles an admin request to start a compaction or report its progress. The request applies to
+/// all nodes unless it names one.
 pub async fn handle_compact_request(
     node: &Arc<Node>,
     request: CompactRequest,
@@ -55,7 +56,7 @@ pub async fn handle_compact_request(
     Ok(CompactReply { nodes: responses.into_iter().map(view).collect() })
 }
 
-/// Starts a compaction or reports its progress on this node.
+/// Handles a request to start a compaction on this node or to report its progress.
 pub fn handle_local_compact_call(node: &Node, params: CompactCall) -> CompactView {
     if params.start {
         node.store.compact();

@@ -21,8 +21,8 @@ pub struct ItemCount<N> {
     pub name: N,
     /// An upper bound on the item's count.
     pub upper_bound: f64,
-    /// The maximum amount by which `upper_bound` overestimates the true count. This error is
-    /// inherited from the evicted item.
+    /// The maximum amount by which `upper_bound` overestimates the true count. It is the count
+    /// inherited from the item that this item evicted.
     pub max_error: f64,
 }
 
@@ -57,8 +57,8 @@ impl<N: PartialEq> HeavyHitters<N> {
         }
     }
 
-    /// Applies `seconds` of exponential decay to all counts. A count halves every `half_life`
-    /// seconds.
+    /// Decays all counts exponentially to account for `seconds` of elapsed time. A count halves
+    /// every `half_life` seconds.
     pub fn decay(&mut self, seconds: f64, half_life: f64) {
         let rest = (-seconds / half_life).exp2();
         self.total *= rest;
@@ -83,8 +83,8 @@ impl<N: PartialEq> HeavyHitters<N> {
         if self.seconds < 0.5 { 0.0 } else { self.total / self.seconds }
     }
 
-    /// Returns the items whose guaranteed count is at least the fraction `share` of the total, in
-    /// descending order of frequency.
+    /// Returns the items whose lower-bound count is at least `share` times the total count, most
+    /// frequent first.
     pub fn items_above_share(&self, share: f64) -> Vec<&ItemCount<N>> {
         let mut above: Vec<&ItemCount<N>> = self
             .counts

@@ -15,11 +15,11 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The mean sampling period: on average, one out of every `SAMPLE_PERIOD` requests is sampled. The
-/// interval is randomized, because a fixed interval could always hit the same key of a client that
-/// cycles through its keys.
+/// interval is randomized, because a fixed interval could always sample the same key when a client
+/// cycles through a list of keys.
 const SAMPLE_PERIOD: u64 = 8;
 
-/// Maximum number of keys and key groups that are tracked.
+/// Maximum number of keys and key groups that the hot-key tracker counts at a time.
 const GROUPS_MAX: usize = 64;
 
 /// Half-life of the request counts.
@@ -36,7 +36,8 @@ const REPORTED_SHARE_MIN: f64 = 0.02;
 const BOTTLENECK_SHARE: f64 = 0.5;
 const BOTTLENECK_CPU_RATIO: f64 = 0.6;
 
-/// Minimum interval between CPU utilization samples and between decay steps.
+/// Minimum interval between CPU utilization samples, and between applications of decay to the
+/// request counts.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A key group, or a single key in a keyspace without groups.
@@ -61,7 +62,7 @@ struct HotKeyTracker {
 /// The CPU utilization of the process.
 struct CpuUtilization {
     at: Instant,
-    /// The cumulative busy time of the process's threads at `at`.
+    /// The total CPU time that the process had used at the time of the last sample.
     used: Option<Duration>,
     /// CPU utilization as a fraction of all cores. It is an exponential moving average with the
     /// same half-life as the request counts.
@@ -86,7 +87,7 @@ pub fn record_access(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
     }
 }
 
-/// Locks the hot-key tracker and applies the decay that has accumulated since its last update.
+/// Locks the hot-key tracker and decays its counts by the time elapsed since the last update.
 fn lock_tracker() -> MutexGuard<'static, HotKeyTracker> {
     let (now, mut hot) = (clock::now(), HOT.lock().unwrap_or_else(PoisonError::into_inner));
     let since = now.saturating_duration_since(hot.decayed_at);

@@ -13,8 +13,9 @@ use proto::v1::{ClusterView, StatsCall, answer, call};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Timeout for a node's response to a status poll. Responding requires no disk access other than a
-/// free space query, so a node that exceeds this timeout cannot serve requests either.
+/// Timeout for a node's response to a status poll. The only disk access that a poll needs is a
+/// free-space query, so a node that exceeds this timeout is assumed to be unable to serve client
+/// requests.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Polls every node and returns a cluster view with fresh statistics. Nodes that do not respond are

@@ -75,7 +75,7 @@ pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
     }
 }
 
-/// Builds a view of the complete layout.
+/// Builds the admin API representation of the complete cluster layout.
 pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
     let layout = &cluster.layout;
     let member = |m: &Member| v1::Member {
@@ -192,8 +192,8 @@ fn collect_member_stats(node: &Node, cluster: &Cluster) -> Vec<MemberStats> {
     member_stats.collect()
 }
 
-/// Builds a replication lag report from each member's statistics. A report describes how far the
-/// other members lag behind the reporting member.
+/// Builds one replication lag report per member from that member's statistics. Each report
+/// describes how far the other members lag behind the reporting member.
 fn collect_lag_reports(member_stats: &[MemberStats]) -> Vec<(Uid, String, Option<LagReport>)> {
     let to_report = |(uid, name, stats): &MemberStats| {
         (
@@ -345,8 +345,8 @@ fn build_keyspace_views(keyspaces: &[(&Keyspace, QuorumMargins)]) -> Vec<Keyspac
     views
 }
 
-/// Adds a stalled operation, if there is one, to the health summary. A healthy cluster is then
-/// reported as degraded, even though it still serves requests.
+/// Adds a warning to the health summary if an admin operation is stalled. The warning downgrades a
+/// healthy cluster to degraded, even though the cluster still serves requests.
 fn add_stalled_operation_warning(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
     let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
     verdict.headline += &format!("; {} is stalled", op.id);
@@ -359,8 +359,9 @@ fn add_stalled_operation_warning(mut verdict: Verdict, ops: &[OpSummary]) -> Ver
     verdict
 }
 
-/// Adds a hot key or key group to the health summary if it is a node's bottleneck. A healthy
-/// cluster is then reported as degraded, because adding nodes would not relieve the load.
+/// Adds a warning to the health summary if a hot key or key group is a bottleneck on some node. The
+/// warning downgrades a healthy cluster to degraded, because adding nodes would not relieve the
+/// load.
 fn add_hot_key_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
     let mut hot = up.filter_map(|node| {

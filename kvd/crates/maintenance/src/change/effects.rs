@@ -21,20 +21,21 @@ use proto::v1::{self, Plan, PlanLoss, PlanNode};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The projected disk usage above which a plan includes a warning.
+/// The fraction of disk capacity above which a node's projected disk usage triggers a warning in
+/// the plan.
 const DISK_HIGH_RATIO: f64 = 0.85;
 
 /// The minimum time that a layout transition takes, in seconds.
 const TRANSITION_SECONDS: u64 = 5;
 
-/// Maximum number of nodes that a data loss warning names as being out of sync with a dead node.
+/// Maximum number of out-of-sync nodes listed in the data loss warning for a dead node.
 const GAPS_SHOWN: usize = 3;
 
 const FORCE_DATA_LOSS: &str = "data-loss";
 
-/// The `--force` value that is required if a linearizable keyspace has lost a majority of its
-/// replicas. The unreachable replicas may still be running and accepting writes on the other side
-/// of a network partition.
+/// The `--force` value required to apply a plan when a linearizable keyspace has lost a majority of
+/// its replicas. Confirmation is needed because the unreachable replicas may still be accepting
+/// writes on the other side of a network partition.
 const FORCE_SECOND_MAJORITY: &str = "second-majority";
 
 /// Builds the plan for a change that produces the layout `child`.
@@ -243,11 +244,11 @@ fn meets_zone_spread(layout: &Layout) -> bool {
     })
 }
 
-/// Estimates the data that would be lost by removing the dead nodes, and returns it with warnings
-/// for the operator.
+/// Estimates how much data would be lost by removing the dead nodes. Returns the estimate and
+/// warnings for the operator.
 ///
-/// A partition is at risk if too few replicas remain to include every write that W replicas
-/// acknowledged, or if all remaining replicas are known to be missing writes.
+/// A partition is at risk if too few replicas remain to guarantee that every acknowledged write
+/// survives, or if all remaining replicas are known to be missing writes.
 fn estimate_plan_data_loss(
     node: &Node,
     cluster: &Cluster,

@@ -34,12 +34,13 @@ pub(super) struct ResolvedChanges {
     pub disks: BTreeMap<Uid, DiskUsage>,
     /// The names and protocol levels of joining nodes.
     pub levels: Vec<(String, Level)>,
-    /// The nodes that are removed without handing off their data. `gaps` records the writes that
-    /// only these nodes are known to hold.
+    /// The dead nodes, which are removed without handing off their data. The `gaps` field records
+    /// the writes that only these nodes are known to hold.
     pub dead: Vec<Uid>,
     pub gaps: BTreeMap<(Uid, Uid), DataGap>,
-    /// The ID of the in-progress operation that this plan cancels, or an empty string. For a
-    /// cancellation, `base` holds the placement tables that planning starts from.
+    /// The ID of the in-progress operation that this plan cancels, or an empty string if the plan
+    /// is not a cancellation. For a cancellation, the `base` field holds the planner's initial
+    /// placement tables.
     pub cancels: String,
     pub base: Option<(Vec<Member>, BTreeMap<u8, Table>)>,
 }
@@ -54,8 +55,8 @@ impl ResolvedChanges {
     }
 }
 
-/// Checks that every member supports the options that `keyspace` uses. A member without that
-/// support could not decode the new layout.
+/// Checks that every member supports the options that `keyspace` uses. A member that lacks support
+/// for an option could not decode the new layout.
 pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
     let has_options = keyspace.conflicts != ConflictPolicy::Siblings
         || keyspace.ttl_ms > 0
@@ -202,8 +203,8 @@ async fn resolve_change(
     Ok(())
 }
 
-/// Resolves the node at an address to a new member. The node must be blank, or a leaving member
-/// that is being added back.
+/// Builds the member entry for the joining node at the given address. The node must either be blank
+/// (not part of any cluster) or be a leaving member that is being added back.
 async fn resolve_joining_node(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -227,8 +228,7 @@ async fn resolve_joining_node(
     Ok(member)
 }
 
-/// Looks up the node that is to be removed. Fails unless the node is down when `dead` is set, or up
-/// when it is not.
+/// Looks up the node to remove. If `dead` is set, the node must be down. Otherwise, it must be up.
 fn resolve_leaving_node(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -373,9 +373,9 @@ async fn resolve_cancellation(
 
 /// Builds placement tables that describe which replicas currently serve reads.
 ///
-/// A partition uses the newest layout if operation `op` has already switched its reads to the new
-/// replicas, and the layout `before` otherwise. The slots in the tables are indexes into the
-/// returned member list.
+/// If operation `op` has already switched a partition's reads to the new replicas, the partition's
+/// row comes from the newest layout. Otherwise, it comes from the layout passed as `before`. Table
+/// entries are indexes into the returned member list.
 fn build_current_placement(
     history: &History,
     before: &Layout,

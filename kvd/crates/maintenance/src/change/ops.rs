@@ -116,8 +116,8 @@ fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
     this.any(|(_, progress)| !is_transition_complete(history, id, &progress))
 }
 
-/// Returns whether the transition to a layout is complete. For the newest layout, this requires the
-/// layout to be settled: every node has received it, and no other layout is active.
+/// Returns whether the transition to the layout `id` is complete. If `id` is the newest layout,
+/// every node must have received it and no other layout may still be active.
 fn is_transition_complete(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
     history.settled().contains_key(&id) || (progress.is_complete() && id != history.head().id())
 }
@@ -203,7 +203,7 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
     })
 }
 
-/// Returns the IDs of cancelled operations, with the time of each cancellation.
+/// Returns a map from the ID of each cancelled operation to its cancellation time.
 fn collect_cancellation_times(history: &History) -> BTreeMap<String, u64> {
     let notes =
         collect_operation_notes(history).into_iter().filter(|(_, note)| !note.cancels.is_empty());
@@ -402,9 +402,9 @@ fn compute_node_shares(
     nodes
 }
 
-/// Summarizes the in-progress operations for the cluster view. A cancelled operation is omitted,
-/// and the operation that reverts it is listed instead. `stuck` is a prolonged stall that a node
-/// has reported, if any.
+/// Summarizes the in-progress operations for the cluster view. A cancelled operation is replaced in
+/// the list by the operation that reverts it. `stuck` is the long-running rebalancing stall
+/// reported by a node, if there is one.
 pub fn summarize_operations(
     node: &Node,
     cluster: &Cluster,

@@ -1,6 +1,7 @@
-//! Creates plans, which preview the effects of changes, and applies them if they are still current.
+//! Creates and applies cluster change plans. A plan previews the effects of a change, and can be
+//! applied only while it is still current.
 //!
-//! The client stores the plan. A plan identifies its base layout and, through its digest, the
+//! Plans are stored by the client. Each plan contains the ID of its base layout and a digest of the
 //! resulting layout, so it is applied exactly as shown or not at all.
 
 use super::intent::{self, ResolvedChanges, format_quorum_settings};
@@ -224,7 +225,8 @@ fn build_child_layout(
     })
 }
 
-/// Returns advice on how to lower a keyspace's N so that it fits a cluster of `nodes` nodes.
+/// Returns a message that explains how to lower a keyspace's replication factor to fit a cluster of
+/// size `nodes`.
 fn format_lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
     let Some(before) = layout.keyspace(keyspace).filter(|before| before.n > nodes) else {
         return format!("use at most N={nodes}, or add nodes first");
@@ -238,7 +240,7 @@ fn format_lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
     advice
 }
 
-/// Creates a keyspace. Returns after every peer that is up has received the new layout.
+/// Creates a keyspace and waits until every live peer has received the new layout.
 pub async fn create_keyspace(
     node: &Arc<Node>,
     requested: proto::v1::Keyspace,

@@ -11,8 +11,8 @@ use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The upper bound on estimated space amplification, which is the ratio of disk usage to record
-/// bytes. Amplification occurs because database pages can be partly filled or free.
+/// The upper bound on estimated space amplification: the ratio of disk usage to the logical size of
+/// the records. Amplification occurs because database pages can be partly filled or free.
 const SPACE_AMPLIFICATION_MAX: f64 = 2.5;
 
 /// Estimates of the data sizes and disk usage in the cluster.
@@ -22,7 +22,7 @@ pub(super) struct SizeEstimates {
     keyspace_bytes: BTreeMap<KeyspaceId, u64>,
     /// The total and used bytes of each node's disk.
     pub disks: BTreeMap<Uid, DiskUsage>,
-    /// The measured ratio of disk usage to record bytes, or 0 if it is unknown.
+    /// The measured ratio of disk usage to the logical size of the records, or 0 if it is unknown.
     space_amplification: f64,
 }
 
@@ -77,7 +77,7 @@ impl SizeEstimates {
         self.keyspace_bytes.iter().filter_map(of_keyspace).sum()
     }
 
-    /// Returns the estimated disk space needed for `bytes` of records.
+    /// Estimates the disk space needed to store records with a total size of `bytes`.
     pub(super) fn estimate_disk_bytes(&self, bytes: u64) -> u64 {
         let times = if self.space_amplification == 0.0 {
             SPACE_AMPLIFICATION_MAX
@@ -88,8 +88,8 @@ impl SizeEstimates {
     }
 }
 
-/// Returns the size of `partitions` partitions, assuming that `total_bytes` are spread evenly over
-/// 2^`bits` partitions.
+/// Estimates the total size in bytes of the given number of partitions, assuming that `total_bytes`
+/// is spread evenly over 2^`bits` partitions.
 fn estimate_partition_bytes(total_bytes: u64, partitions: u32, bits: u32) -> u64 {
     ((u128::from(total_bytes) * u128::from(partitions)) >> bits) as u64
 }
@@ -128,7 +128,7 @@ pub async fn collect_local_sizes(node: &Node) -> NodeSizes {
 /// The amount of data that must be transferred to change from one layout to another.
 #[derive(Debug, Default)]
 pub(super) struct DataMovement {
-    /// The number of partition copies that each node receives.
+    /// The number of partition replicas that each node receives.
     pub arriving: BTreeMap<Uid, u32>,
     /// The estimated number of bytes that each node receives.
     pub bytes: BTreeMap<Uid, u64>,
@@ -207,8 +207,8 @@ mod tests {
         layout.members().iter().map(|member| (member.uid, sizes.clone())).collect()
     }
 
-    /// A fourth node that joins three fully replicated nodes receives a quarter of all partition
-    /// replicas.
+    /// Checks that a node joining a fully replicated three-node cluster is estimated to receive a
+    /// quarter of all partition replicas.
     #[test]
     fn moved_data_is_estimated_in_record_bytes() {
         let before = sample_layout(&[1, 1, 1], 1);

@@ -1,5 +1,5 @@
-//! Persists transfer progress so that transfers can resume after a restart. This is only an
-//! optimization and is not needed for correctness.
+//! Persists the progress of partition transfers so that they can resume after a restart. Saved
+//! progress is only an optimization and is not needed for correctness.
 
 use super::{Rebalancer, Transfer, lock_ignoring_poison};
 use kvd_cluster::node::wire::parse_layout_id;

@@ -20,8 +20,8 @@ use proto::v1::Level;
 use std::sync::Arc;
 
 /// Drops the partitions that no active layout assigns to this node. A partition is dropped only
-/// after its replicas are in sync with this node. If `fresh` is set, a checkpoint runs first so
-/// that the most recent writes are included.
+/// after its new replicas are in sync with this node. If `fresh` is set, a storage checkpoint runs
+/// first so that the most recent writes are taken into account.
 pub(super) async fn drop_unowned_partitions(
     rebalancer: &Rebalancer,
     fresh: bool,
@@ -102,10 +102,10 @@ pub(super) fn has_dropped_keyspace_data(rebalancer: &Rebalancer) -> bool {
 
 /// Removes the remaining data of dropped keyspaces.
 ///
-/// A keyspace is marked as purged only when a pass finds no records, because a transfer page or
-/// hint may still have been in flight. Nothing is removed until the layout is settled, because a
-/// concurrent change to the keyspace, made by a node that has not seen the drop, would keep the
-/// keyspace alive.
+/// A keyspace is marked as purged only after a cleanup pass finds no records, because an in-flight
+/// transfer page or hint could still add some. Nothing is removed until every node has the latest
+/// layout and no transition is in progress. Until then, a node that has not seen the drop could
+/// modify the keyspace, which would cancel the drop.
 async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> {
     let node = &rebalancer.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;
@@ -122,7 +122,8 @@ async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> 
     Ok(())
 }
 
-/// Finds the partitions of a keyspace that this node stores data for but does not own.
+/// Returns the partitions of a keyspace that still have data on this node but are no longer
+/// assigned to it.
 async fn find_unowned_partitions(
     rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,

@@ -36,8 +36,8 @@ const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Spawns a background task that fetches the given partitions with bounded concurrency. Does
-/// nothing if a fetch task is already running; a later rebalancing step then retries the
-/// partitions.
+/// nothing if a fetch task is already running. In that case, a later iteration of the rebalancing
+/// loop retries the partitions.
 pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(TransferId, SyncTask)>) {
     if rebalancer.fetching.swap(true, Ordering::AcqRel) {
         return;
@@ -74,8 +74,8 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
     });
 }
 
-/// Chooses the node to fetch a partition from. Different partitions use different candidates, which
-/// spreads the load. A node that has lost data cannot serve pages, so it is chosen only if no other
+/// Chooses the source node for a partition transfer. The choice varies by partition to spread the
+/// load. A node that has lost data cannot serve transfer pages, so it is chosen only if no other
 /// candidate is up.
 pub(super) fn choose_source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<Uid> {
     let others = task.candidates.iter().copied().filter(|uid| *uid != node.uid);
@@ -205,8 +205,9 @@ fn is_rebalancing_paused(node: &Node) -> bool {
     node.cluster().is_ok_and(|cluster| cluster.history.control().paused)
 }
 
-/// Enforces the transfer rate limit by sleeping after `bytes` have been fetched. The limit is
-/// shared by all fetches on this node, and is lowered while client request latency is high.
+/// Sleeps as needed to enforce the transfer rate limit. `bytes` is the amount of data just fetched.
+/// The limit is shared by all fetches on this node, and is lowered while client request latency is
+/// high.
 async fn throttle_fetch(rebalancer: &Rebalancer, from: &Peer, bytes: u64) {
     let node = &rebalancer.node;
     let is_busy = node.admission.is_busy() || from.is_busy();

@@ -38,8 +38,8 @@ use throttle::AdaptiveThrottle;
 use tokio::sync::{Notify, Semaphore};
 use verify::Verifications;
 
-/// Polling interval while a layout transition is in progress. `IDLE_POLL_INTERVAL` applies
-/// otherwise.
+/// Polling interval of the rebalancing loop during a layout transition. At other times, the loop
+/// uses `IDLE_POLL_INTERVAL`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -62,8 +62,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Minimum interval between checkpoints of the transfer progress.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a leaving node tries to notify a remaining member of its departure. Attempts are
-/// `LEAVE_PAUSE` apart.
+/// How long a leaving node keeps trying to notify a remaining member of its departure. The delay
+/// between attempts is `LEAVE_PAUSE`.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_PAUSE: Duration = Duration::from_millis(50);
 
@@ -73,8 +73,8 @@ pub const ATTENTION_AFTER: Duration = Duration::from_secs(60);
 /// The window over which transfer rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The identifier of a partition transfer. It consists of the keyspace, the number of partition
-/// bits, the partition, and the layout that requires the transfer.
+/// The identifier of a partition transfer: the keyspace, the base-2 logarithm of the partition
+/// count, the partition index, and the layout that requires the transfer.
 type TransferId = (KeyspaceId, u32, u32, LayoutId);
 
 /// The rebalancing state of a node.
@@ -87,7 +87,8 @@ pub struct Rebalancer {
     wakeup: Notify,
     /// Whether a task is currently fetching partitions.
     fetching: AtomicBool,
-    /// Notified when this node has left the cluster, which makes the process exit.
+    /// A notification that fires when this node has left the cluster, and triggers process
+    /// shutdown.
     departed: Notify,
     /// The default transfer rate limit, in bytes per second. An operator can override it at
     /// runtime.
@@ -104,7 +105,8 @@ pub struct Rebalancer {
     /// The reason why this node cannot hand off its data yet, and the time at which the handoff
     /// became blocked.
     handoff_blocker: Mutex<Option<(String, u64)>>,
-    /// The number of verification rounds so far. It is used to select peers in round-robin order.
+    /// The number of times that this node has asked new owners to verify their data. The count is
+    /// used to select peers in round-robin order.
     verification_rounds: AtomicUsize,
     verifications: Mutex<Verifications>,
 }
@@ -120,8 +122,8 @@ struct Transfer {
     is_fetched: bool,
     synced: bool,
     running: bool,
-    /// The reason why the transfer is stalled, or an empty string. `since_ms` is the time at which
-    /// the stall began.
+    /// The reason why the transfer is stalled, or an empty string if it is not. The `since_ms`
+    /// field records when the stall began.
     why: String,
     since_ms: u64,
 }
@@ -270,8 +272,8 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
     }
 }
 
-/// Returns whether this node's removal from the cluster is complete, and logs the removal if so. A
-/// removal is complete when no other node is waiting for this one.
+/// Returns whether this node's removal from the cluster is complete, meaning that no other node is
+/// waiting for it. Logs a message if the removal is complete.
 fn check_and_log_removal(node: &Node, cluster: &Cluster) -> bool {
     let is_member = cluster.layout.member(node.uid).is_some();
     let settled = cluster.history.is_settled() && !is_member;
@@ -307,7 +309,7 @@ async fn announce_departure(rebalancer: &Rebalancer) {
     rebalancer.departed.notify_one();
 }
 
-/// Performs every step of the layout transition that this node can currently perform.
+/// Advances the layout transition as far as this node currently can.
 async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<(), Failure> {
     let (node, me) = (&rebalancer.node, rebalancer.node.uid);
     // Close old replica sets first, because writers are waiting for that.

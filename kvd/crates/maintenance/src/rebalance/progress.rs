@@ -198,15 +198,15 @@ impl Rebalancer {
         }
     }
 
-    /// Returns the oldest stall on this node, provided that rebalancing has made no progress for
-    /// [`ATTENTION_AFTER`].
+    /// Returns the oldest stalled rebalancing step on this node. Returns `None` unless rebalancing
+    /// has made no progress for [`ATTENTION_AFTER`].
     pub fn prolonged_stall(&self) -> Option<Stuck> {
         let cluster = self.node.cluster().ok().filter(|cluster| !cluster.history.is_settled())?;
         let moved_at_ms = self.moved_at_ms.load(Ordering::Relaxed);
         find_oldest_prolonged_stall(self.collect_stalls(&cluster), moved_at_ms, clock::now_ms())
     }
 
-    /// Returns the stalled steps on this node, with their reasons.
+    /// Returns the stalled rebalancing steps on this node, with the reason for each stall.
     fn collect_stalls(&self, cluster: &Cluster) -> Vec<Stuck> {
         let now_ms = clock::now_ms();
         let mut stuck = lock_ignoring_poison(&self.stalls).stalls(now_ms);

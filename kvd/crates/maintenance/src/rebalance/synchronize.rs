@@ -1,5 +1,5 @@
-//! Runs the anti-entropy rounds that a layout transition requires. Also validates such requests
-//! when they come from peers.
+//! Runs the anti-entropy rounds that a layout transition requires, and validates peers' requests
+//! for such rounds.
 
 use super::Rebalancer;
 use crate::repair::anti_entropy::{self, SpanGroupId, SpanGroups};
@@ -22,14 +22,14 @@ use std::sync::Arc;
 pub(super) struct SyncRequirement {
     pub(super) keyspace: KeyspaceId,
     pub(super) partition: u32,
-    /// The layout that introduced the new replica set, or `None` if the sync precedes dropping the
-    /// partition.
+    /// The layout that introduced the new replica set, or `None` if the partition is being
+    /// synchronized so that this node can drop it.
     pub(super) origin: Option<LayoutId>,
-    /// The layout in which the peers are replicas of the partition.
+    /// The layout that assigns the partition to the nodes in `candidates`.
     pub(super) under: LayoutId,
-    /// The replicas that this node may synchronize with, excluding itself.
+    /// The other replicas that this node may synchronize the partition with.
     pub(super) candidates: Vec<Uid>,
-    /// The minimum number of candidates that must be in sync.
+    /// The minimum number of `candidates` that this node must synchronize with.
     pub(super) needed: usize,
 }
 
@@ -46,8 +46,8 @@ pub(super) struct SyncOutcome {
     pub(super) why: BTreeMap<Uid, String>,
 }
 
-/// Synchronizes each partition with all of its live candidate replicas. A partition is in sync only
-/// if at least its required number of replicas took part.
+/// Synchronizes each partition with all of its live candidate replicas. A partition counts as in
+/// sync only if at least [`SyncRequirement::needed`] replicas took part.
 pub(super) async fn sync_partitions(
     rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,
@@ -58,8 +58,9 @@ pub(super) async fn sync_partitions(
     SyncOutcome { done: level.iter().map(Result::is_ok).collect(), why }
 }
 
-/// The detailed result of synchronizing a list of partitions. A partition that is not in sync
-/// records the peer that blocks it, if known. Errors are recorded per peer.
+/// The detailed result of synchronizing a list of partitions. For each partition that is not in
+/// sync, it records the blocking peer, if known. It also records the error for each peer that
+/// failed.
 struct SyncResults {
     in_sync: Vec<Result<(), Option<Uid>>>,
     why: BTreeMap<Uid, String>,
@@ -159,7 +160,7 @@ fn choose_peers(
     (compared, chosen)
 }
 
-/// Classifies whether a replica is available as a peer for anti-entropy.
+/// Returns the availability of replica `uid` as an anti-entropy peer.
 fn classify_partner(node: &Node, cluster: &Cluster, uid: Uid) -> PartnerState {
     let Some(peer) = cluster.peers.get(&uid) else { return PartnerState::Dead }; // not a member
     match (peer.is_usable(), peer.has_lost_data()) {
@@ -252,9 +253,9 @@ fn build_sync_requirement(
     }
 }
 
-/// Checks that a peer that is joining a new replica set may synchronize from this node. This node
-/// must have the layout that introduced the set, must not have lost data, and must still serve
-/// reads under the previous layout.
+/// Checks that this node may act as the sync source for a peer that is joining a new replica set.
+/// This node must have received the layout that introduced the new set, must not have lost data,
+/// and must still serve reads under the previous layout.
 pub async fn check_sync_allowed(
     node: &Arc<Node>,
     from: Uid,

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Minimum interval between rate adjustments. It gives request latency time to respond to the
-/// previous adjustment.
+/// Minimum interval between adjustments of the transfer rate. The interval allows each adjustment
+/// to take effect on request latency before the next one is made.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of times that the transfer rate is halved. The cap ensures that transfers finish
@@ -13,7 +13,8 @@ const HALVINGS_MAX: u32 = 6;
 /// The minimum transfer rate after backoff, in bytes per second.
 const RATE_MIN: u64 = 1024 * 1024;
 
-/// The rate from which backoff starts if no rate limit is configured, in bytes per second.
+/// The transfer rate, in bytes per second, that adaptive backoff starts halving from when no rate
+/// limit is configured.
 const UNLIMITED_BASE_RATE: u64 = 1024 * 1024 * 1024;
 
 /// An adaptive rate limiter for partition transfers. At each adjustment, it halves the rate if
@@ -27,8 +28,8 @@ pub(super) struct AdaptiveThrottle {
 }
 
 impl AdaptiveThrottle {
-    /// Accounts for `bytes` that were just fetched, and returns when the next fetch may start.
-    /// `limit` is in bytes per second, and 0 means unlimited.
+    /// Records that `bytes` bytes were fetched, and returns the earliest time at which the next
+    /// fetch may start. `limit` is the rate limit in bytes per second, or 0 for no limit.
     pub(super) fn consume(
         &mut self,
         now: Instant,

@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long a node verifies records before it responds to a verification request with its progress.
-/// A disk read in progress can delay the response further.
+/// How long a node spends on a verification request before it responds with its progress so far. A
+/// disk read in progress can delay the response further.
 const RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a cleanup pass waits for verification before it drops the partitions that have been
-/// verified so far. The pass keeps waiting until at least one partition has been verified.
+/// How long a cleanup pass waits for new owners to verify their data before it drops the partitions
+/// verified so far. If no partition has been verified by then, the pass keeps waiting.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a peer's verification result remains valid. Caching the result avoids repeating the
@@ -76,9 +76,9 @@ impl Verification {
     }
 }
 
-/// Requests verification of each partition from the required number of new owners. Live candidates
-/// that have not verified a partition are then removed from its candidate list. Returns an error
-/// message for each peer that did not finish.
+/// Asks the required number of new owners to verify their data for each partition. Afterwards, any
+/// live node that has not verified a partition is removed from that partition's sync candidates.
+/// Returns an error message for each peer that did not finish.
 pub(super) async fn verify_new_owners(
     rebalancer: &Rebalancer,
     cluster: &Cluster,
@@ -173,8 +173,8 @@ async fn request_verification(
 }
 
 impl Rebalancer {
-    /// Verifies this node's records in the requested spans, for a peer that is about to drop its
-    /// own copy.
+    /// Handles a request to verify this node's records in the given token ranges. A peer sends this
+    /// request before it drops its own copy of those ranges.
     pub async fn handle_verify_request(&self, request: ProveCall) -> Result<ProveAnswer, Failure> {
         let spans = request.spans.iter().map(|span| Span::try_new(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();

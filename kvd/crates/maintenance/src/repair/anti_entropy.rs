@@ -1,5 +1,5 @@
-//! One anti-entropy round: compares this node's data with a peer's and repairs the differences. If
-//! nothing differs, a round costs one call per keyspace.
+//! A single anti-entropy round, which compares this node's data with a peer's and repairs the
+//! differences. If the nodes are already in sync, a round costs one RPC per keyspace.
 
 use super::merkle_tree::MerkleTree;
 use bytes::Bytes;
@@ -26,7 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum number of leaves whose digests are fetched from both sides concurrently.
+/// Maximum number of Merkle leaves that are compared concurrently. Comparing a leaf fetches its
+/// record digests from both nodes.
 const LEAVES_MAX: usize = 64;
 
 /// Maximum number of keys that are repaired concurrently. This limit bounds the number of objects
@@ -41,13 +42,14 @@ const SUSPECTS_MAX: usize = 64;
 const TREE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for requesting up-to-date Merkle hashes from a peer. It is long because the peer must
-/// first run a checkpoint and merge its sorted runs, while it continues to accept writes.
+/// Timeout for requesting up-to-date Merkle hashes from a peer. The timeout is long because the
+/// peer must first run a storage checkpoint and merge its on-disk sorted runs while continuing to
+/// accept writes.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(600);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum time to wait for a busy peer before each batch. The cap ensures that repair slows down
-/// under load but never stops.
+/// Maximum time to wait for a busy peer before each batch of repairs. The cap ensures that repair
+/// slows down under load but never stops.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const BACKOFF_STEP: Duration = Duration::from_millis(50);
 
@@ -67,14 +69,13 @@ pub struct AntiEntropyRound<'a> {
     pub unrepaired: u64,
     /// The error message from the most recent repair failure.
     pub last_error: String,
-    /// The keys and span groups that still diverge after this round.
+    /// The keys and groups of Merkle leaf ranges that are still out of sync after this round.
     divergent: Divergence<SpanGroupId>,
-    /// The layouts of the transition that this round belongs to, if any. The first layout
-    /// introduced the new replica set, and the peer must have received it. The second is the layout
-    /// under which the peer must still serve reads.
+    /// The layout transition that this round is part of, if any, as `(new layout, old layout)`. The
+    /// peer must have received the new layout and must still serve reads under the old one.
     transition: Option<(LayoutId, LayoutId)>,
-    /// A callback that receives the number of repaired keys. It is `None` during rebalancing,
-    /// because transferred keys are not counted as repairs.
+    /// A callback that receives the number of repaired keys. The callback is `None` during
+    /// rebalancing, because transferred keys are not counted as repairs.
     on_repaired: Option<&'a (dyn Fn(u64) + Send + Sync)>,
     /// Whether the peer has lost data. If so, this round merges only the keys that the peer still
     /// has. The peer fetches its missing keys in its own rounds.
@@ -108,11 +109,11 @@ impl<'a> AntiEntropyRound<'a> {
     }
 }
 
-/// The Merkle tree spans to compare, grouped by `SpanGroupId`.
+/// The Merkle leaf ranges to compare, grouped by `SpanGroupId`.
 ///
-/// A group ID consists of the keyspace, the layout in which the peer is a replica, and, during a
-/// transition, the layout that introduced the new replica set. For the whole round, the peer must
-/// have the new layout and must still serve reads under the old one.
+/// A group ID contains the keyspace and the layout under which the peer is a replica. During a
+/// layout transition, it also contains the layout that introduced the new replica set. Throughout
+/// the round, the peer must have the new layout and must still serve reads under the old one.
 pub type SpanGroups = BTreeMap<SpanGroupId, Vec<Span>>;
 pub type SpanGroupId = (KeyspaceId, LayoutId, Option<LayoutId>);
 
@@ -153,18 +154,19 @@ pub async fn sync_with_peer(
 
 /// The outcome of repairing a key that appeared to differ.
 enum KeyRepairOutcome {
-    /// The copies were already equal, because the difference was a write in flight.
+    /// Both replicas already had the same object. The apparent difference was caused by an
+    /// in-flight write.
     Equal,
     Repaired,
     Failed(String),
 }
 
 impl AntiEntropyRound<'_> {
-    /// Compares and repairs all partitions that both nodes hold.
+    /// Runs anti-entropy on all partitions that this node shares with the peer.
     ///
     /// # Errors
     ///
-    /// Returns the reason if the round was aborted.
+    /// Returns an error message if the round was aborted.
     pub async fn compare_and_repair(&mut self) -> Result<(), String> {
         let cluster = self.cluster;
         for keyspace in cluster.layout.keyspaces().values() {
@@ -189,8 +191,9 @@ impl AntiEntropyRound<'_> {
         self.recheck_suspect_leaves().await
     }
 
-    /// Compares and repairs the given spans, then checks that the peer's replica set was not closed
-    /// during the comparison. A closed replica set may have missed writes.
+    /// Compares and repairs the given Merkle leaf ranges, and then checks that the peer still
+    /// serves reads for its replica set. If the peer stopped serving reads during the comparison,
+    /// it may have missed writes.
     async fn compare_and_check_replica_set(
         &mut self,
         keyspace: KeyspaceId,
@@ -229,9 +232,9 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Raises this node's ballot floor to the peer's highest promised Paxos ballot. This node must
-    /// honour the peer's promises when it replaces the peer as an acceptor, or after it has lost
-    /// its own promises.
+    /// Raises this node's minimum acceptable Paxos ballot to the highest ballot that the peer has
+    /// promised. This node must honour the peer's promises when it replaces the peer as an
+    /// acceptor, or after it has lost its own promises.
     async fn adopt_peer_promises(&self, keyspace: KeyspaceId) -> Result<(), String> {
         if !keyspace.is_linearizable() {
             return Ok(());
@@ -262,8 +265,8 @@ impl AntiEntropyRound<'_> {
         self.peer.call_on(Lane::Bulk, body, bytes, clock::now() + TREE_TIMEOUT).await
     }
 
-    /// Requests up-to-date Merkle hashes from the peer, which can take minutes. While waiting, it
-    /// sends empty probe calls so that a dead connection is detected within the normal timeout.
+    /// Requests up-to-date Merkle hashes from the peer, which can take minutes. Sends empty probe
+    /// RPCs while waiting, so that a dead connection is detected within the normal timeout.
     async fn call_with_probes(
         &self,
         request: TreeCall,
@@ -316,8 +319,9 @@ impl AntiEntropyRound<'_> {
 
     /// Fetches the peer's digests for a key range within a Merkle leaf.
     ///
-    /// Returns the per-record digests, the per-run digests, and whether more records remain. The
-    /// peer sends one digest per run of records only if `runs` is set and the range is large.
+    /// If `runs` is set and the range is large, the peer sends one digest per run of consecutive
+    /// records instead of one per record. Returns the per-record digests, the per-run digests, and
+    /// whether more records remain.
     async fn fetch_peer_digests(
         &self,
         keyspace: KeyspaceId,
@@ -527,14 +531,17 @@ impl AntiEntropyRound<'_> {
     /// Completes the repair of a key in a linearizable keyspace.
     ///
     /// A new Paxos round may be needed, because a replica rejects values below its promised ballot.
-    /// A round is also needed if the copies contain only promises, because both then appear empty
-    /// and cannot be compared.
+    /// A round is also needed if the replicas hold only promises, because both records then appear
+    /// empty and cannot be compared.
     ///
-    /// A node that is taking over the peer's data is in sync once it has `owed`, which is the
-    /// peer's state at the time of the read. It does not wait for the copies to become equal, for
-    /// three reasons. Later decisions do not depend on anything that this node has lost. A
-    /// frequently written key might never be equal. Updating the peer may require this node's vote,
-    /// which it regains only once it is in sync.
+    /// A node that is taking over the peer's data is in sync as soon as it stores `owed`, the state
+    /// that it read from the peer. The node does not wait for the two replicas to become equal, for
+    /// three reasons:
+    ///
+    /// - Later decisions do not depend on anything that this node has lost.
+    /// - The replicas of a frequently written key might never be equal.
+    /// - Updating the peer may require this node's Paxos vote, and this node can vote again only
+    ///   once it is in sync.
     async fn repair_register(
         &self,
         key: &Key,
@@ -566,9 +573,9 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Extracts the object from a replica read result. During repair, an unrepairable corrupt copy
-    /// is an error. During rebalancing it is accepted, because it contains no readable data to
-    /// transfer.
+    /// Extracts the object from the result of a replica read. Unrepairable corruption is an error
+    /// during repair. It is tolerated during rebalancing, because the corrupt record has no
+    /// readable data to transfer.
     fn extract_object(&self, held: Result<ReplicaCopy, CallError>) -> Result<Object, CallError> {
         match held {
             Err(error) if error.is_corrupt_copy() && self.on_repaired.is_none() => {

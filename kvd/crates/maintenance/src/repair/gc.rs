@@ -46,14 +46,14 @@ const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
 /// limit, additional tombstones are not tracked until the tracked ones have been collected.
 const GRACE_TRACKER_BYTES: usize = 32 * 1024 * 1024;
 
-/// Upper bound on the interval between collection passes. `PASS_INTERVAL_MIN` is the lower bound.
+/// Maximum interval between tombstone collection passes. `PASS_INTERVAL_MIN` is the minimum.
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(300);
 const PASS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Timeout for a tombstone status query. The queried member must read from disk to respond.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause between batches, to give client requests priority.
+/// Pause between batches of tombstones, to give client requests priority.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 
 /// The tombstone collector of a node.
@@ -79,7 +79,7 @@ impl TombstoneCollector {
         })
     }
 
-    /// Runs collection passes until the node stops.
+    /// Runs tombstone collection passes until the node stops.
     pub async fn run(self: Arc<Self>) {
         let period = self.grace_period.unwrap_or(PASS_INTERVAL_MAX) / 4;
         let period = period.clamp(PASS_INTERVAL_MIN, PASS_INTERVAL_MAX);
@@ -135,8 +135,8 @@ impl TombstoneCollector {
 
     // === Admin commands ===
 
-    /// Starts a collection pass or reports its status, on every node or on the node named in the
-    /// request.
+    /// Handles an admin request to start tombstone collection or report its status. The request
+    /// applies to all nodes unless it names one.
     pub async fn handle_request(&self, request: GcRequest) -> Result<GcReply, Failure> {
         let params = GcCall { run: request.run };
         let extract = |answer| match answer {
@@ -165,9 +165,9 @@ impl TombstoneCollector {
 
     // === Queries from the driving replica ===
 
-    /// Handles a tombstone status query from the replica that coordinates collection. If the query
-    /// has `remove` set, the tombstones are removed first. Returns this node's status for each
-    /// tombstone.
+    /// Handles a query from the replica that coordinates tombstone collection, and returns this
+    /// node's status for each tombstone. If the query's `remove` flag is set, removes the
+    /// tombstones first.
     pub async fn handle_query(&self, params: ReapCall) -> Result<ReapAnswer, Failure> {
         let node = &self.node;
         let cluster = node.cluster()?;
@@ -235,7 +235,7 @@ impl TombstoneCollector {
     }
 }
 
-/// The state of one collection pass over this node's tombstones.
+/// The state of one tombstone collection pass on this node.
 struct CollectionPass<'a> {
     gc: &'a TombstoneCollector,
     node: &'a Arc<Node>,
@@ -250,7 +250,7 @@ struct CollectionPass<'a> {
     subject: CollectionTarget,
 }
 
-/// The kind of data that a collection pass removes.
+/// The kind of data that a garbage collection pass removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CollectionTarget {
     Tombstones,
@@ -309,8 +309,8 @@ impl CollectionPass<'_> {
         self.check_all_members_available()
     }
 
-    /// Collects the tombstones in `keys` whose grace period has elapsed. Keys whose collection is
-    /// coordinated by another node are skipped.
+    /// Removes the tombstones in `keys` whose grace period has elapsed. Skips any key for which
+    /// another node coordinates tombstone collection.
     async fn collect_batch(&mut self, keys: Vec<Key>) -> Result<(), String> {
         let candidates = self.load_candidates(keys).await.map_err(|failure| failure.what)?;
         if candidates.is_empty() {
@@ -322,8 +322,8 @@ impl CollectionPass<'_> {
         Ok(())
     }
 
-    /// Checks that the layout is settled and that all members are reachable. Tombstone collection
-    /// requires both conditions.
+    /// Checks that no layout transition is in progress and that all members are reachable.
+    /// Tombstone collection requires both conditions.
     fn check_all_members_available(&self) -> Result<(), String> {
         if self.node.admission.is_stopping() {
             return Err("this node is stopping".into());
@@ -351,8 +351,8 @@ impl CollectionPass<'_> {
             .then_some(primaries)
     }
 
-    /// Loads the tombstones whose collection this node coordinates. All other keys, typically two
-    /// thirds of the batch, are skipped without a read.
+    /// Loads the tombstones in `keys` that this node is responsible for collecting. The other keys,
+    /// typically two thirds of the batch, are skipped without a disk read.
     async fn load_candidates(&self, keys: Vec<Key>) -> Result<Vec<TombstoneCandidate>, Failure> {
         let ours = keys.into_iter().filter_map(|key| {
             let primaries = self

@@ -23,20 +23,20 @@ use tokio::sync::Notify;
 /// Interval at which the node checks whether the targets of pending hints are reachable again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum delivery window, which is the number of hints that are sent concurrently. It is also
-/// the page size for reading hints from disk.
+/// Maximum number of hints sent concurrently to one node. This value is also the page size for
+/// reading hints from disk.
 const WINDOW_MAX: usize = 64;
 
 /// Initial number of hints sent concurrently.
 const WINDOW_START: usize = 8;
 
-/// The batch latency above which the hint delivery window is halved, because hints compete with
-/// client writes for the target's disk. The window is also halved if the target reports that it is
-/// busy.
+/// The batch latency above which hint delivery concurrency is halved. Delivery backs off because
+/// hints compete with client writes for the target node's disk. Concurrency is also halved if the
+/// target reports that it is busy.
 const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(50);
 
-/// Timeout for delivering a hint. It is long enough for a full window of concurrent hints with
-/// large values.
+/// Timeout for delivering a hint. The timeout allows for large values being sent at maximum
+/// concurrency.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The hinted handoff service of a node.
@@ -270,7 +270,7 @@ impl HintedHandoff {
 }
 
 /// Returns whether `target` has reported completing anti-entropy with every other replica since
-/// `at`. If so, it has also received the writes for which no hint could be stored.
+/// time `at`. If so, `target` has also received the writes for which no hint could be stored.
 fn is_in_sync_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
     let report = cluster.peers.get(&target).and_then(|peer| peer.stats());
     let Some((stats, reported_at_ms)) = report else { return false };
@@ -286,8 +286,8 @@ fn record_delivery_event(node: &Node, cluster: &Cluster, target: Uid, delivered:
     }
 }
 
-/// Delivers one hint and returns whether the delivery succeeded. The hint is then deleted, unless a
-/// newer write updated it during the delivery.
+/// Delivers one hint and returns whether the delivery succeeded. A delivered hint is deleted,
+/// unless a newer write updated it during the delivery.
 async fn deliver_hint(
     node: &Arc<Node>,
     cluster: &Cluster,

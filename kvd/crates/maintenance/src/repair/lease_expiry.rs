@@ -18,9 +18,9 @@ use std::time::Duration;
 /// Interval between checks for expired leases.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The delay between the replicas' attempts to delete an expired value. The key's first replica
-/// tries immediately. Each subsequent replica waits one more `REPLICA_STAGGER`, and tries only if
-/// the value still exists.
+/// The delay between successive replicas' attempts to delete an expired value. The key's first
+/// replica tries immediately, the second after this delay, and so on. A replica tries only if the
+/// value still exists.
 const REPLICA_STAGGER: Duration = Duration::from_secs(1);
 
 /// Interval between scans of the store for untracked leases. A lease is untracked if this node was

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Semaphore};
 
-/// The ratio of the interval between anti-entropy checkpoints to the duration of one checkpoint. It
-/// limits checkpoints to 10% of elapsed time, because each checkpoint syncs every file.
+/// The multiplier applied to a checkpoint's duration to get the minimum interval before
+/// anti-entropy requests another. Each checkpoint syncs every file, so this limits checkpoints to
+/// about 10% of elapsed time.
 const CHECKPOINT_SHARE: u32 = 10;
 
 /// Minimum interval between the checkpoints that anti-entropy requests. `CHECKPOINT_PAUSE_MAX` is
@@ -32,8 +33,9 @@ const READS_MAX: usize = 4;
 /// The approximate maximum number of record digests that are loaded from one Merkle leaf at a time.
 pub const DIGESTS_MAX: usize = 64 * 1024;
 
-/// Maximum number of record digests that a response lists individually. A larger response contains
-/// one digest per run of records, if the peer requested runs.
+/// Maximum number of record digests that a response lists individually. Above this limit, the
+/// response contains one digest per run of consecutive records, provided that the peer asked for
+/// that format.
 const LISTED_MAX: usize = 4 * anti_entropy::RUN_RECORDS;
 
 /// A handle to a node's Merkle tree. It limits the concurrency of reads and the frequency of
@@ -106,8 +108,9 @@ impl MerkleTree {
         .await
     }
 
-    /// Returns whether a leaf's stored hash differs from the hash of its current records. Either
-    /// the stored hash is wrong, or there was a write after the last checkpoint.
+    /// Returns whether a Merkle leaf's stored hash differs from the hash of its current records. A
+    /// mismatch means that the stored hash is wrong or that the leaf was written to after the last
+    /// checkpoint.
     pub async fn has_hash_mismatch(
         &self,
         keyspace: KeyspaceId,

@@ -22,11 +22,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause between pages during the startup count of existing hints. It keeps the writer thread
-/// available for client writes.
+/// The pause between pages when existing hints are counted at startup. The pause keeps the writer
+/// thread available for client writes.
 const COUNT_PAUSE: Duration = Duration::from_millis(20);
 
-/// Counts the hints that were stored before this process started, grouped by ring arc. Runs as a
+/// Counts the hints that were stored before this process started, grouped by token range. Runs as a
 /// background task.
 pub async fn count_existing_hints(node: Arc<Node>) {
     // The loop ends when the store stops or closes.
@@ -38,8 +38,8 @@ pub async fn count_existing_hints(node: Arc<Node>) {
     }
 }
 
-/// Handles a `GetPartitions` request by combining the reports of all members into the status of
-/// each partition in a keyspace.
+/// Handles a `GetPartitions` request. Collects a report from every member and returns the status of
+/// each partition in the keyspace.
 pub async fn handle_partitions_request(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     request: GetPartitionsRequest,
@@ -97,7 +97,7 @@ pub async fn handle_partitions_request(
     })
 }
 
-/// Builds this node's part of a partition report, which contains its hint counts and anti-entropy
+/// Builds this node's contribution to the partition status report: its hint counts and anti-entropy
 /// results.
 pub fn build_local_report(node: &Node, repair: &RepairScheduler) -> NodePartitions {
     let (totals, arcs) = node.store.hint_counts_by_arc();
@@ -133,8 +133,9 @@ fn collect_last_known_stats(node: &Node) -> Vec<LastWord> {
     away.filter_map(to_last_report).collect()
 }
 
-/// Finds the writes that each surviving node is known to be missing from each `dead` node. The
-/// result is keyed by (surviving node, dead node).
+/// Finds the known replication gaps between each surviving node and each node in `dead`. A gap
+/// consists of writes that the dead node had and the surviving node lacks. The result is keyed by
+/// `(surviving node, dead node)`.
 pub async fn find_data_gaps(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     cluster: &Cluster,

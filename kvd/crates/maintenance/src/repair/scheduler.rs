@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Interval between checks for whether a round is due.
+/// Interval at which the scheduler checks whether an anti-entropy round is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before retrying an anti-entropy round that was aborted or that failed to repair some keys.
@@ -34,11 +34,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 pub struct RepairScheduler {
     node: Arc<Node>,
     tree: Arc<MerkleTree>,
-    /// The target interval between automatic rounds, or `None` if they are disabled.
+    /// The target interval between automatic anti-entropy rounds, or `None` if they are disabled.
     interval: Option<Duration>,
     pairs: Mutex<BTreeMap<Uid, PeerRepairState>>,
     wakeup: Notify,
-    /// The peers that this node shares partitions with, cached for one layout.
+    /// A cached list of the peers that share partitions with this node, and the ID of the layout
+    /// for which it was computed.
     sharing: Mutex<Option<(LayoutId, Vec<Uid>)>>,
 }
 
@@ -46,27 +47,27 @@ pub struct RepairScheduler {
 #[derive(Clone, Debug, Default)]
 struct PeerRepairState {
     view: PairView,
-    /// Whether an operator has requested a round.
+    /// Whether an operator has requested an anti-entropy round with this peer.
     is_requested: bool,
-    /// The time at which the peer's connection was established, as recorded by the last round. A
-    /// different value means that the peer has reconnected.
+    /// The peer's connection time as of the last anti-entropy round. If the current connection time
+    /// differs, the peer has reconnected since that round.
     peer_up_since_ms: u64,
-    /// When the next automatic round is due. `None` means immediately.
+    /// The time at which the next automatic anti-entropy round is due. `None` means immediately.
     due: Option<Instant>,
-    /// The start time of the last round.
+    /// The start time of the last anti-entropy round.
     started_at: Option<Instant>,
-    /// The start time and layout of the last clean round, which is a round that ended with no
-    /// divergent keys.
+    /// The start time and layout of the last anti-entropy round that ended with no divergent keys.
     last_clean_round: Option<(Instant, LayoutId)>,
-    /// The number of keys that the last round failed to repair.
+    /// The number of keys that the last anti-entropy round failed to repair.
     unrepaired: u64,
-    /// The end time of the last round.
+    /// The end time of the last anti-entropy round.
     ended_at: Option<Instant>,
 }
 
 impl PeerRepairState {
-    /// Returns whether an anti-entropy round that started after `at` found the peer in sync. The
-    /// round must have used `layout`, which ensures that it covered every current keyspace.
+    /// Returns whether the peer was found to be in sync by an anti-entropy round that started after
+    /// `at`. Only a round that used `layout` qualifies, because it is known to have covered every
+    /// current keyspace.
     fn has_clean_round_since(&self, at: Instant, layout: LayoutId) -> bool {
         self.last_clean_round.is_some_and(|(matched, under)| matched > at && under == layout)
     }
@@ -212,8 +213,8 @@ impl RepairScheduler {
 
     // === Admin commands ===
 
-    /// Starts anti-entropy or reports its status, on every node or on the node named in the
-    /// request.
+    /// Handles an admin request to start anti-entropy or report its status. The request applies to
+    /// all nodes unless it names one.
     pub async fn handle_request(&self, request: RepairRequest) -> Result<RepairReply, Failure> {
         let params = RepairCall { start: request.start };
         let extract = |answer| match answer {
@@ -235,8 +236,8 @@ impl RepairScheduler {
         Ok(RepairReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// Reports the status of anti-entropy on this node, after scheduling a round with every peer if
-    /// requested.
+    /// Returns the status of anti-entropy on this node. If the request asks to start repair, first
+    /// schedules a round with every peer.
     pub fn handle_local_call(&self, params: RepairCall) -> RepairView {
         let node = &self.node;
         let Ok(cluster) = node.cluster() else { return RepairView::default() };
@@ -261,8 +262,8 @@ impl RepairScheduler {
         RepairView { node: node.name(), pairs, error: String::new() }
     }
 
-    /// Returns the peers that were found to be in sync by a round that started after `at` and used
-    /// `layout`.
+    /// Returns the peers found to be in sync by an anti-entropy round that started after `at` and
+    /// used `layout`.
     fn peers_in_sync_since(&self, at: Instant, layout: LayoutId) -> BTreeSet<Uid> {
         let pairs = lock_ignoring_poison(&self.pairs);
         let matched = pairs.iter().filter(|(_, pair)| pair.has_clean_round_since(at, layout));
@@ -313,8 +314,8 @@ impl RepairScheduler {
 }
 
 /// Makes this node count toward read quorums again if it has caught up after data loss.
-/// `revoked_at` is the time at which it was excluded, and `matched` lists the peers with which it
-/// has completed anti-entropy since then.
+/// `revoked_at` is the time at which the node was excluded from read quorums. `matched` lists the
+/// peers with which it has completed anti-entropy since then.
 async fn restore_read_eligibility(
     node: &Arc<Node>,
     cluster: &Cluster,

@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(600);
 pub struct ScrubConfig {
     /// The interval between automatic scrubs, or `None` if they are disabled.
     pub interval: Option<Duration>,
-    /// The scrub rate limit, in bytes per second. It leaves disk bandwidth for client requests.
+    /// The scrub rate limit, in bytes per second. The limit leaves disk bandwidth for client
+    /// requests.
     pub bytes_per_second: u64,
 }
 
@@ -46,8 +47,8 @@ pub struct Scrubber {
     lock_view: Mutex<ScrubView>,
     wakeup: Notify,
     config: ScrubConfig,
-    /// A lock that is held during each page read and the rate-limiting sleep after it, so that all
-    /// verification shares one rate limit.
+    /// A lock that makes all record verification share one rate limit. It is held while a page is
+    /// read and during the throttling sleep that follows.
     rate_lock: tokio::sync::Mutex<()>,
 }
 
@@ -56,13 +57,14 @@ pub struct Scrubber {
 struct ScrubSchedule {
     /// The completion time of the last full scrub, or 0 if no scrub has completed.
     full_at_ms: u64,
-    /// The time from which the next scrub is scheduled. It is the end of the last scrub, or the
-    /// node's first start if no scrub has run.
+    /// The time from which the interval until the next scrub is measured. This is the end of the
+    /// last scrub, or the node's first startup if no scrub has run.
     counted_from_ms: u64,
 }
 
 impl ScrubSchedule {
-    /// Loads the persisted schedule, or starts a new one on the node's first start.
+    /// Loads the persisted scrub schedule, or creates one if the node is starting for the first
+    /// time.
     async fn load(store: &Store, now_ms: u64) -> Result<Self, StoreError> {
         if let Some(kept) = store.node_metadata(SCHEDULE_KEY)?
             && let Ok(kept) = <[u8; 16]>::try_from(kept)
@@ -180,11 +182,11 @@ impl Scrubber {
         }
     }
 
-    /// Verifies the records in a span of the ring and repairs corrupt ones. Stops at the deadline
-    /// `until`, and returns the part of the span that has not been verified yet.
+    /// Verifies the records in the token range `span` and repairs corrupt ones. If the deadline
+    /// `until` passes first, stops and returns the unverified part of the range.
     ///
-    /// A record that cannot be repaired is marked, so that anti-entropy treats it as divergent from
-    /// every intact copy.
+    /// A record that cannot be repaired is flagged as corrupt, so that anti-entropy treats it as
+    /// divergent from every intact replica.
     pub async fn verify_span(&self, span: Span, until: Instant) -> Result<Option<Span>, Failure> {
         let (first, last) = span.token_range();
         let mut from = first.to_bytes().to_vec();
@@ -249,7 +251,8 @@ impl Scrubber {
         Ok((page, healed as u64))
     }
 
-    /// Starts a scrub or reports its progress, on every node or on the node named in the request.
+    /// Handles an admin request to start a scrub or report its progress. The request applies to all
+    /// nodes unless it names one.
     pub async fn handle_request(&self, request: ScrubRequest) -> Result<ScrubReply, Failure> {
         let params = ScrubCall { start: request.start };
         let extract = |answer| match answer {

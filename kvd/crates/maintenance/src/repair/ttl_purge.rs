@@ -47,12 +47,12 @@ struct PurgeRule {
     /// The expiry cutoff, in Unix milliseconds. Only records that expired at or before the cutoff
     /// can be purged.
     through_ms: u64,
-    /// Whether expiry reports from the other replicas are required. They are required if a touch
-    /// may have extended a record's TTL on only some replicas.
+    /// Whether expiry reports from the other replicas are required before purging. Reports are
+    /// required if a touch may have extended a record's TTL on some replicas but not on others.
     needs_reports: bool,
 }
 
-/// An expired record that is eligible for removal according to the local copy.
+/// An expired record that is eligible for removal, based on this node's data alone.
 struct PurgeCandidate {
     key: Key,
     digest: Digest,
@@ -66,10 +66,11 @@ struct PurgeRound<'a> {
     tree: &'a MerkleTree,
     cluster: &'a Cluster,
     rules: &'a BTreeMap<KeyspaceId, PurgeRule>,
-    /// The start time of the round, in Unix milliseconds. It is read before any replica is queried.
+    /// The start time of the purge round, in Unix milliseconds. The time is captured before any
+    /// replica is queried.
     now_ms: u64,
-    /// The members that have not failed to respond in this round, and can therefore be asked for
-    /// expiry reports.
+    /// The members to query for expiry reports. A member that fails to respond is removed for the
+    /// rest of the round.
     responsive: BTreeSet<Uid>,
     has_kept_records: bool,
 }
@@ -110,8 +111,9 @@ pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
     }
 }
 
-/// Handles another replica's request for the expiry horizon of each of the given keys. Fails if the
-/// layout changes while the records are read.
+/// Handles another replica's request for expiry reports. Returns each key's expiry horizon: an
+/// upper bound on the record's write timestamps and touch expiry times. Fails if the layout changes
+/// while the records are being read.
 pub(super) async fn report_horizons(
     node: &Node,
     tree: &MerkleTree,
@@ -199,7 +201,7 @@ impl PurgeRound<'_> {
 
     /// Selects the removable records from one page of the expiry index.
     ///
-    /// The index reflects only the last checkpoint, so a key may have been overwritten since.
+    /// The index reflects only the last checkpoint, so a key may have been overwritten since then.
     /// Removing the newer write would resurrect the value that it replaced. This function therefore
     /// checks the current record, and the removal is conditional on that record's digest.
     async fn select_candidates(

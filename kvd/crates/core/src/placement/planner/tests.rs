@@ -1,4 +1,4 @@
-//! Tests of the planner.
+//! Tests for the replica placement planner.
 
 mod histories;
 
@@ -7,10 +7,10 @@ use crate::placement::layout::samples::sample_members;
 use proptest::prelude::*;
 
 const BITS: u32 = 8;
-/// A spread that uses all available zones.
+/// A zone spread large enough to place a partition's replicas in all available zones.
 const MAX_SPREAD: u8 = 7;
 
-/// Returns the maximum number of replicas of one partition in one zone.
+/// Returns the maximum number of replicas that a partition may have in a single zone.
 fn compute_zone_cap(members: &[Member], n: u8, spread: u8) -> usize {
     Zones::new(members, n, spread).cap
 }
@@ -29,8 +29,8 @@ fn count_loads(table: &Table, members: usize) -> Vec<u32> {
     loads
 }
 
-/// Checks a table's constraints independently of the planner, and returns the highest ratio of load
-/// to share in parts per million.
+/// Asserts that every partition has `n` distinct replicas and respects the per-zone replica limit.
+/// Returns the highest ratio of a node's replica count to its fair share, in parts per million.
 fn validate_and_measure_max_load(table: &Table, members: &[Member], n: u8) -> u64 {
     let cap = compute_zone_cap(members, n, MAX_SPREAD);
     for partition in 0..table.partitions() {
@@ -198,7 +198,8 @@ fn plan_produces_many_distinct_replica_sets() {
 }
 
 prop_compose! {
-    /// Generates 3 to 12 nodes with weights from 1 to 8 in 1 to 5 zones.
+    /// Generates a cluster of 3 to 12 nodes spread over 1 to 5 zones. Node weights range from 1
+    /// to 8.
     fn clusters()(
         weights in prop::collection::vec(1u32..=8, 3..=12),
         zones in 1usize..=5,

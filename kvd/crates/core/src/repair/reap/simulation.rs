@@ -26,19 +26,20 @@ const SEEDS: u64 = 5_000;
 enum OmittedCondition {
     /// A replica decides to remove a record without consulting the other replicas.
     NoMajorityOfReports,
-    /// A replica with reports from only a majority skips the additional waiting period.
+    /// A replica skips the extra waiting period that is required when only a majority of the
+    /// replicas have reported.
     NoLongerWait,
-    /// The horizon ignores touches of versions that have been replaced.
+    /// The reported expiry horizon ignores touches (TTL updates) of overwritten versions.
     NoTouchedUntil,
-    /// The horizon ignores tombstones.
+    /// The reported expiry horizon ignores tombstones.
     NoTombstones,
-    /// A replica that lost data counts toward the majority.
+    /// A replica that lost data still counts toward the majority of expiry reports.
     NoVotes,
-    /// A touch reads only one replica instead of a majority.
+    /// A touch (TTL update) reads only one replica instead of a majority.
     NoMajorityForTouch,
-    /// A touch does not repair the replicas that it read.
+    /// A touch (TTL update) skips read repair on the replicas that it read.
     NoDurableRead,
-    /// A touch may extend a value that only its coordinator holds.
+    /// A touch (TTL update) may extend the lifetime of a value that only its coordinator stores.
     NoValueInRead,
 }
 
@@ -56,7 +57,7 @@ struct Cluster {
     hints: Vec<Object>,
     /// A touch that has finished its read phase but is not applied yet, as `(coordinator, intent)`.
     pending_touch: Option<(usize, WriteIntent)>,
-    /// A clock that covers all removed records.
+    /// A version vector that covers every record removed so far.
     removed: Clock,
 }
 
@@ -203,7 +204,7 @@ impl Cluster {
         self.copies = [(); REPLICAS].map(|()| self.copies[0].clone().with_local_actor(None));
     }
 
-    /// Deletes the visible values and leaves the expired ones.
+    /// Deletes the unexpired values through replica `at`. Expired values are left in place.
     fn delete(&mut self, at: usize) {
         let context = Some(self.copies[at].context(ContextScope::VisibleAt(self.now_ms)));
         let intent = self.make_intent(WriteAction::Write, 0, Object::default());
@@ -247,8 +248,8 @@ impl Cluster {
         }
     }
 
-    /// Wipes replica `at` if all replicas are healthy, or recovers it if it was wiped. A recovered
-    /// replica synchronizes with all other replicas and then counts toward quorums again.
+    /// Recovers replica `at` if it was wiped. Otherwise, wipes it if all replicas are healthy. A
+    /// recovered replica synchronizes with all other replicas and then counts toward quorums again.
     fn wipe_or_recover(&mut self, at: usize) {
         if self.eligible == [true; REPLICAS] {
             (self.copies[at], self.eligible[at]) = (Object::default(), false);
@@ -308,9 +309,9 @@ fn removing_expired_record_never_resurrects_older_version() {
     assert!(runs_with_removals > SEEDS / 2, "{runs_with_removals}");
 }
 
-/// Runs one tick of a scripted history that tries to exploit `flaw`. All replicas start with a
-/// value that expires at tick 8. Replica 2 extends the value's TTL, and replica 0 removes its
-/// record as early as the protocol allows.
+/// Runs one tick of a scripted scenario that tries to resurrect a value when the safety condition
+/// `flaw` is omitted. All replicas start with a value that expires at tick 8. Replica 2 extends the
+/// value's TTL, and replica 0 removes its own record as early as the protocol allows.
 fn run_exploit_tick(flaw: OmittedCondition, cluster: &mut Cluster, tick: u64) {
     use OmittedCondition::*;
     let touch_reads: &[usize] = match (flaw, tick) {

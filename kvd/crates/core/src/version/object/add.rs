@@ -17,23 +17,24 @@ use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The maximum number of increments that a node tracks for deduplication, across all keys. A retry
-/// of an increment that has been evicted may be applied twice.
+/// The maximum number of counter increments that a node tracks for deduplication, across all keys.
+/// If an increment is retried after its entry has been evicted, it may be applied twice.
 const TRACKED_MAX: usize = 65_536;
 
-/// The length of the longest 64-bit integer in decimal, including its sign.
+/// The maximum length of a 64-bit integer formatted in decimal, including the sign.
 const DIGITS_MAX: usize = 20;
 
-/// The shard or sibling in which an increment was recorded.
+/// The counter shard or numeric sibling in which an increment was recorded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum IncrementSlot {
     Shard(Actor),
     Sibling(Actor),
 }
 
-/// A cache of the increments that a node has recently coordinated or received, used to deduplicate
-/// retries. The counter's own state is not sufficient, because each shard stores only its last
-/// request ID. On a busy counter, that ID is overwritten before the client retries.
+/// A cache of the counter increments that a node has recently coordinated or received, used to
+/// deduplicate retries. The counter's own state is not sufficient, because each counter shard
+/// stores only its last request ID. On a busy counter, that ID is overwritten before the client
+/// retries.
 #[derive(Default, Debug)]
 pub struct RecentIncrements {
     /// The version that each increment created. The entries do not include the object's key,
@@ -44,8 +45,8 @@ pub struct RecentIncrements {
 }
 
 impl RecentIncrements {
-    /// Applies an increment to the coordinator's copy, `local`, unless the copy already includes
-    /// the increment. `checksum` is used to compute the checksum if the result is stored as a
+    /// Applies an increment to the coordinator's stored object, `local`, unless the object already
+    /// includes the increment. The `checksum` callback is used only if the result is stored as a
     /// numeric sibling.
     pub fn coordinate(
         &mut self,
@@ -69,7 +70,7 @@ impl RecentIncrements {
         Ok(done)
     }
 
-    /// Records the increments whose request IDs appear in a copy.
+    /// Adds the increments whose request IDs appear in `copy` to the deduplication cache.
     pub fn record_increments_from(&mut self, copy: &Object) {
         let siblings = copy.siblings().iter().filter(|(_, record)| {
             let is_short = record.value.as_ref().is_some_and(|it| it.length() <= DIGITS_MAX);
@@ -93,7 +94,8 @@ impl RecentIncrements {
         }
     }
 
-    /// Returns the dot of an earlier attempt of this request, if `copy` already includes one.
+    /// Returns the dot of an earlier attempt of the same increment, if that attempt has already
+    /// been applied to `copy`.
     fn find_earlier_attempt(
         &self,
         (request, delta): (RequestId, i64),
@@ -116,17 +118,18 @@ impl RecentIncrements {
     }
 }
 
-/// Derives the request ID that a shard stores for an increment. The ID depends on `delta`, so a
-/// request that reuses an ID with a different amount is treated as a new request.
+/// Derives the request ID that a counter shard stores for an increment. The derived ID depends on
+/// `delta`, so reusing a request ID with a different amount creates a new increment.
 fn derive_shard_request_id(request: RequestId, delta: i64) -> RequestId {
     // An odd multiplier spreads small increments over all bits, so they cannot cancel a sequence number.
     const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     RequestId(request.0 ^ (delta as u128).wrapping_mul(SPREAD))
 }
 
-/// Derives an actor-specific request ID for a sibling that accumulates several increments. Siblings
-/// with equal values and request IDs are treated as duplicates and returned once. Without distinct
-/// IDs, a retry that made two replicas' siblings equal would therefore hide one of them.
+/// Derives an actor-specific request ID for a sibling that accumulates several increments. Reads
+/// treat siblings with the same value and request ID as duplicates and return only one. Without
+/// actor-specific IDs, a retry could make two replicas' siblings identical, and one of them would
+/// be hidden.
 fn derive_sibling_request_id(actor: Actor, request: RequestId) -> RequestId {
     RequestId(request.0 ^ (u128::from(actor.0) << 64))
 }
@@ -155,7 +158,8 @@ impl Object {
         Ok(AppliedWrite { object: self, dot, ceiling })
     }
 
-    /// Adopts the live siblings into the typed counter. All of the siblings must be numeric.
+    /// Makes the live siblings part of the key's typed counter, so that they count toward its sum.
+    /// All of the siblings must be numeric.
     fn adopt_siblings(&mut self, now_ms: u64) {
         let adopted = self
             .live_values(now_ms)
@@ -253,7 +257,7 @@ mod tests {
             }
         }
 
-        /// Applies an increment and returns the sum on this replica.
+        /// Applies an increment and returns the counter's new value on this replica.
         fn add(&mut self, delta: i64, request: u128) -> Result<i64, WriteRejection> {
             let request = RequestId(request);
             let template =

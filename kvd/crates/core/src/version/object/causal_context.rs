@@ -17,36 +17,37 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::hash::Hasher;
 
-/// The maximum number of clock entries in a causal context. The limit is exceeded only if more
-/// entries are needed to cover the returned values.
+/// The maximum number of version vector entries in a causal context. A context exceeds this limit
+/// only if it needs more entries to cover the values returned to the client.
 pub const CONTEXT_ENTRIES_MAX: usize = 16;
 
-/// The maximum number of counter parts (shards and adopted siblings) that a causal context lists
-/// individually.
+/// The maximum number of counter parts that a causal context lists individually. A part is a
+/// counter shard, or a numeric sibling that counts toward the counter's sum.
 pub const CONTEXT_PARTS_MAX: usize = 10;
 
 /// The decoded contents of a causal context: the writes that a client has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CausalContext {
-    /// The clock that covers the writes that the client has seen.
+    /// A version vector that covers the writes the client has seen.
     pub clock: Clock,
-    /// The increments that the client has seen, if the key is a counter.
+    /// The counter increments that the client has seen. `None` if the key is not a counter.
     pub counter: Option<CounterContext>,
 }
 
-/// The increments of a counter that a client has seen.
+/// The part of a causal context that records which counter increments the client has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CounterContext {
-    /// The actor retirement stage of the copy that the client read.
+    /// The object's actor retirement stage at the time of the client's read.
     pub stage: u32,
-    /// The low 64 bits of the counter's value. The value is included because the context also
-    /// serves as an ETag, and a partial reset changes the value without changing any shard
-    /// position.
+    /// The low 64 bits of the counter's value. The value is included because the causal context
+    /// also serves as an ETag, and a partial reset changes the value without changing the position
+    /// of any counter shard.
     pub sum: u64,
-    /// The positions of the most recently updated shards.
+    /// The latest position (version and running total) of each of the most recently updated counter
+    /// shards.
     pub positions: Vec<(Actor, ShardPosition)>,
-    /// A fingerprint of the counter's older parts, if there are too many parts to list
-    /// individually.
+    /// A fingerprint of the older counter shards and numeric siblings. Present only if there are
+    /// too many to list individually.
     pub older: Option<OlderPartsFingerprint>,
 }
 
@@ -54,17 +55,17 @@ pub struct CounterContext {
 /// context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OlderPartsFingerprint {
-    /// The newest version among the older parts.
+    /// The newest version among the counter parts that the fingerprint covers.
     pub through: Counter,
-    /// A hash of the older parts' dots.
+    /// A hash of the dots of the counter parts that the fingerprint covers.
     pub hash: u64,
 }
 
-/// Selects which values the context of a read covers.
+/// The set of values that a read's causal context covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ContextScope {
-    /// Covers the values that are visible at the given time. A value that has expired in this copy
-    /// is not covered, because a touch may have extended it on another replica.
+    /// Covers the values that are visible at the given time. A value that has expired on this
+    /// replica is not covered, because another replica may hold a TTL extension for it.
     VisibleAt(u64),
     /// Covers all values, including expired ones. Used by writes that replace the entire contents
     /// of the key.
@@ -78,7 +79,7 @@ impl From<Clock> for CausalContext {
 }
 
 impl CausalContext {
-    /// Returns whether the context covers nothing.
+    /// Returns whether the causal context covers no writes.
     pub fn is_empty(&self) -> bool {
         self.clock.is_empty() && self.counter.is_none()
     }
@@ -113,8 +114,8 @@ impl Object {
     }
 
     /// Returns the causal context to send to the client after the put or delete identified by
-    /// `dot`. `before` is the context that the client sent with the write. The result covers the
-    /// write and everything already superseded, but no concurrent value.
+    /// `dot`. `before` is the context that the client sent with the write. The returned context
+    /// covers the write and all superseded versions, but does not cover concurrent values.
     pub fn context_after(&self, dot: Dot, before: &Clock) -> CausalContext {
         if self.ranked_write().is_some() {
             return Clock::from_dots([dot]).into();
@@ -126,9 +127,10 @@ impl Object {
         self.clock_without(&concurrent, Some(dot), before).into()
     }
 
-    /// Builds a clock that excludes the dots in `hidden`. The clock covers all other values, the
-    /// write `own`, and as many superseded writes as fit within the size limit. `earlier` is an
-    /// additional clock whose individual dots are included; it must not cover any dot in `hidden`.
+    /// Builds the version vector for a causal context that must not cover the dots in `hidden`. The
+    /// result covers all other values, the write identified by `own`, and as many superseded writes
+    /// as the size limit allows. The individual dots in `earlier` are also included, so `earlier`
+    /// must not cover any dot in `hidden`.
     fn clock_without(&self, hidden: &BTreeSet<Dot>, own: Option<Dot>, earlier: &Clock) -> Clock {
         if hidden.is_empty() && self.clock.len() <= CONTEXT_ENTRIES_MAX {
             return self.clock.clone();
@@ -167,8 +169,8 @@ impl Object {
         CausalContext { clock, counter: Some(counter) }
     }
 
-    /// Returns the counter's parts from all expiry windows, including windows that ended before the
-    /// current one opened.
+    /// Returns the counter's shards and numeric siblings from all expiry windows, including windows
+    /// that have been replaced by a newer one.
     fn all_parts(&self) -> CounterParts {
         let Some(counter) = self.metadata.counter() else { return CounterParts::default() };
         let siblings = counter.adopted.iter().map(|&dot| SiblingPart {
@@ -194,7 +196,7 @@ impl Object {
     }
 
     /// Removes the siblings and counter increments covered by `seen`, the causal context of a put
-    /// or delete. If `seen` is `None`, everything in this copy is removed.
+    /// or delete. If `seen` is `None`, removes all of the object's siblings and increments.
     pub(super) fn supersede(
         &mut self,
         seen: Option<&CausalContext>,
@@ -241,7 +243,8 @@ impl Object {
         Ok(())
     }
 
-    /// Resets every part of the counter whose version is at most `through`.
+    /// Resets the counter shards and removes the counter's numeric siblings whose versions are at
+    /// most `through`.
     fn reset_through(&mut self, through: Counter) {
         if !self.metadata.has_counter() {
             return;

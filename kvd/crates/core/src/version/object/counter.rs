@@ -15,19 +15,21 @@ use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Dot};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The replicated state of a PN-counter: one shard per actor, plus any adopted siblings.
+/// The replicated state of a PN-counter. It consists of one counter shard per actor, plus any
+/// numeric siblings that count toward the sum.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct PnCounter {
     /// The start time of the newest expiry window, in Unix milliseconds.
     pub(super) opened_ms: u64,
     pub(super) shards: BTreeMap<Actor, Shard>,
-    /// The numeric siblings that were adopted into the counter and count toward its sum. They
-    /// remain siblings, so a client that read one as an ordinary value can still overwrite it.
+    /// The dots of the numeric siblings that count toward the counter's sum (adopted siblings).
+    /// They are still stored as siblings, so a client that read one as an ordinary value can
+    /// overwrite it.
     pub(super) adopted: BTreeSet<Dot>,
-    /// The actor retirement stage at which old shards were last folded (compacted) into a single
+    /// The actor retirement stage at which old counter shards were last compacted into a single
     /// shard.
     pub(super) folded_stage: u32,
-    /// The version of the newest adopted sibling that has been folded into a shard.
+    /// The version of the newest numeric sibling that has been compacted into a counter shard.
     pub(super) folded_siblings: Counter,
 }
 
@@ -35,9 +37,9 @@ pub(super) struct PnCounter {
 /// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct ShardPosition {
-    /// The version of the increment, which is the counter in its dot.
+    /// The version of the increment: the timestamp component of its dot.
     pub version: Counter,
-    /// The shard's running total up to and including that increment.
+    /// The counter shard's running total, up to and including the increment at `version`.
     pub total: i128,
 }
 
@@ -45,13 +47,14 @@ pub struct ShardPosition {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct ExpiryWindow {
     pub(super) expires_at_ms: u64,
-    /// The start time of the window, in Unix milliseconds. It also identifies the window, so that a
-    /// touch applies even to shards that joined the window concurrently.
+    /// The start time of the expiry window, in Unix milliseconds. The start time also identifies
+    /// the window, so a TTL update applies even to counter shards that were added to the window
+    /// concurrently.
     pub(super) opened_ms: u64,
 }
 
-/// A range of a shard's increments, starting after position `from`, and the expiry window that they
-/// belong to.
+/// The increments of a counter shard after position `from`, together with the expiry window that
+/// they belong to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct ShardSpan {
     pub(super) from: ShardPosition,
@@ -66,27 +69,29 @@ pub(super) struct ShardHead {
     pub(super) request: RequestId,
 }
 
-/// The most recent touch (TTL update) of a counter shard. The touch stores its own span, because a
-/// shard owner that missed the touch starts a new span when the original expiry time passes.
+/// The most recent touch (TTL update) of a counter shard. The touch records which range of
+/// increments it applies to, because a shard owner that missed the touch starts a new range when
+/// the original expiry time passes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ShardTouch {
     pub(super) stamp: u64,
     pub(super) span: ShardSpan,
-    /// The shard's version at the time of the touch. A reset that covers this version also cancels
-    /// the touch's span.
+    /// The counter shard's version at the time of the TTL update. A reset that covers this version
+    /// also discards the increments that the update applies to.
     pub(super) version: Counter,
 }
 
-/// One actor's share of a counter.
+/// A counter shard, which holds the increments made by one actor.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Shard {
     pub(super) head: ShardHead,
-    /// The position of the last reset. Increments up to this position were deleted or overwritten.
+    /// The position of the counter shard's last reset. Increments up to this position have been
+    /// deleted or overwritten.
     pub(super) reset: ShardPosition,
     pub(super) touch: Option<ShardTouch>,
 }
 
-/// One shard's contribution to the counter's current expiry window.
+/// One counter shard's contribution to the sum in the current expiry window.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ShardPart {
     pub(super) actor: Actor,
@@ -105,8 +110,8 @@ impl ShardPart {
 }
 
 impl Shard {
-    /// Returns the newest version in the shard, considering both its latest increment and its reset
-    /// position.
+    /// Returns the version of the counter shard's latest increment or of its reset position,
+    /// whichever is newer.
     pub(super) fn version(&self) -> Counter {
         self.head.latest.version.max(self.reset.version)
     }
@@ -126,8 +131,8 @@ impl PnCounter {
         }
     }
 
-    /// Returns each shard's contribution to the current expiry window, even if the window has
-    /// expired.
+    /// Returns each counter shard's contribution to the sum in the current expiry window, even if
+    /// that window has expired.
     pub(super) fn parts(&self) -> Vec<ShardPart> {
         let touches = self.touches_by_window();
         let part = |(&actor, shard): (&Actor, &Shard)| {
@@ -147,14 +152,15 @@ impl PnCounter {
         self.shards.iter().filter_map(part).collect()
     }
 
-    /// Returns the shards that have increments not covered by a reset, in any window.
+    /// Returns the counter shards that have increments newer than their last reset, across all
+    /// expiry windows.
     pub(super) fn unreset_shards(&self) -> impl Iterator<Item = ShardPart> {
         let shards = self.shards.iter().filter(|(_, it)| it.head.latest.version > it.reset.version);
         shards.map(|(&actor, it)| ShardPart { actor, latest: it.head.latest, span: it.head.span })
     }
 
-    /// Returns the stamp and updated expiry of the last touch of each window, keyed by the window's
-    /// start time.
+    /// Returns the latest TTL update for each expiry window, as a map from the window's start time
+    /// to the update's timestamp and the updated window.
     fn touches_by_window(&self) -> BTreeMap<u64, (u64, ExpiryWindow)> {
         let mut touches = BTreeMap::new();
         for ShardTouch { stamp, span, .. } in self.shards.values().filter_map(|shard| shard.touch) {
@@ -165,7 +171,7 @@ impl PnCounter {
         touches
     }
 
-    /// Starts a new expiry window. Shards whose windows have ended by `now_ms` no longer count
+    /// Starts a new expiry window. Counter shards that have expired by `now_ms` no longer count
     /// toward the sum.
     pub(super) fn open_window(&mut self, now_ms: u64) {
         self.opened_ms = now_ms.max(self.opened_ms.saturating_add(1));
@@ -177,7 +183,8 @@ impl PnCounter {
         expires_at_ms.max(self.opened_ms.saturating_add(1))
     }
 
-    /// Adds `delta` to the shard of `dot.actor`, which must be the caller's own actor.
+    /// Adds `delta` to the counter shard owned by `dot.actor`, which must be the caller's own
+    /// actor.
     pub(super) fn add(&mut self, dot: Dot, delta: i64, request: RequestId, window: ExpiryWindow) {
         let part = self.parts().into_iter().find(|part| part.actor == dot.actor);
         let head = &mut self.shards.entry(dot.actor).or_default().head;
@@ -187,18 +194,18 @@ impl PnCounter {
         *head = ShardHead { latest, span: ShardSpan { from, window }, request };
     }
 
-    /// Discards the increments of a shard up to `position`.
+    /// Discards the increments up to `position` in the counter shard owned by `actor`.
     pub(super) fn reset(&mut self, actor: Actor, position: ShardPosition) {
         let shard = self.shards.entry(actor).or_default();
         shard.reset = shard.reset.max(position);
     }
 
-    /// Returns the highest stamp of any touch.
+    /// Returns the timestamp of the counter's latest touch (TTL update), if any.
     pub(super) fn last_stamp(&self) -> Option<u64> {
         self.shards.values().filter_map(|shard| Some(shard.touch?.stamp)).max()
     }
 
-    /// Sets a new expiry time for the given shard parts.
+    /// Sets a new expiry time on the counter shards listed in `parts`.
     pub(super) fn touch(&mut self, parts: &[ShardPart], stamp: u64, expires_at_ms: u64) {
         // The records overwritten below may be the only evidence that an earlier window was shortened.
         let earlier = self.touches_by_window();

@@ -34,7 +34,7 @@ use bytes::{Buf, BufMut, Bytes, TryGetError};
 const VERSION: u8 = 5;
 /// The encoding version that adds the request history.
 const VERSION_HISTORY: u8 = 4;
-/// The encoding version that adds ranks and expiry times.
+/// The encoding version that adds last-write-wins timestamps and expiry times.
 const VERSION_RANK_EXPIRY: u8 = 3;
 /// The encoding version that adds compressed values.
 const VERSION_COMPRESSED: u8 = 2;
@@ -46,10 +46,10 @@ const IS_RANKED: u8 = 2;
 const HAS_EXPIRY: u8 = 4;
 const TOMBSTONE: u32 = u32::MAX;
 
-/// The reason bytes cannot be decoded as an object.
+/// An error decoding an object.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The encoding is truncated.
+    /// The input ended before the object was complete.
     #[error("the encoded data is truncated")]
     Truncated,
     /// The version is unknown, because a newer release wrote the object or the bytes are corrupt.
@@ -58,10 +58,10 @@ pub enum DecodeError {
          {VERSION}"
     )]
     UnknownVersion(u8),
-    /// Extra bytes follow the encoding.
+    /// The input has trailing bytes after the object.
     #[error("{0} unexpected trailing bytes after the encoded data")]
     Trailing(usize),
-    /// The encoding violates an invariant of objects.
+    /// The decoded data violates an object invariant.
     #[error("{0}")]
     Malformed(&'static str),
 }
@@ -270,8 +270,8 @@ impl Record {
     }
 }
 
-/// Appends a flags byte, followed by the rank and expiry time if present. `flag` is stored in the
-/// lowest bit of the flags.
+/// Appends a flags byte to `out`, followed by the last-write-wins timestamp and the expiry time if
+/// they are present. The `flag` argument is stored in the lowest bit of the flags byte.
 pub(super) fn encode_rank_and_expiry(
     out: &mut Vec<u8>,
     optional_fields: (Option<Rank>, Option<u64>),
@@ -353,9 +353,9 @@ fn decode_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>
     }))
 }
 
-/// Decodes the length of a list whose items take at least `item` bytes each. Fails if the remaining
-/// input is too short for that many items, so that a corrupt length cannot cause a large
-/// allocation.
+/// Decodes the item count of a list. `item` is the minimum encoded size of one item, in bytes.
+/// Fails if the remaining input is too short to hold the items, so that a corrupt count cannot
+/// cause a large allocation.
 pub(super) fn decode_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeError> {
     let count = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)? as usize;
     match count.checked_mul(item) {

@@ -17,8 +17,8 @@ use crate::version::vector::{Clock, Dot};
 pub struct Rank(pub u64);
 
 impl Rank {
-    /// Returns the rank for a write made at `now_ms`. If `above` is given, the rank is raised as
-    /// necessary to exceed it.
+    /// Returns the last-write-wins timestamp for a write made at `now_ms`. If `above` is set, the
+    /// result is guaranteed to be greater than `above`.
     pub fn now(now_ms: u64, above: Option<Self>) -> Self {
         let next = above.map_or(0, |above| above.0.saturating_add(1));
         Self(Counter::at_ms(now_ms).0.max(next))
@@ -26,14 +26,16 @@ impl Rank {
 }
 
 impl Object {
-    /// Returns the rank and dot of the object's only write, or `None` if the object is not ranked.
+    /// Returns the last-write-wins timestamp and dot of the object's only write, or `None` if this
+    /// is not a last-write-wins object.
     pub fn ranked_write(&self) -> Option<(Rank, Dot)> {
         let (dot, record) = self.siblings.first_key_value()?;
         Some((record.rank?, *dot))
     }
 
-    /// Merges two last-write-wins objects by keeping the one with the higher rank. Returns whether
-    /// `other` won, or `None` if neither object has a rank.
+    /// Merges two last-write-wins objects by keeping the one with the higher timestamp. Returns
+    /// `Some(true)` if `other` won, `Some(false)` if `self` won, and `None` if neither object has a
+    /// timestamp.
     pub(super) fn merge_ranked(&mut self, other: &Self) -> Option<bool> {
         let (ours, theirs) = (self.ranked_write(), other.ranked_write());
         ours.or(theirs)?;
@@ -45,7 +47,8 @@ impl Object {
         Some(is_newer)
     }
 
-    /// Applies a write with the given rank and dot, unless this copy already holds a newer write.
+    /// Applies a last-write-wins write with timestamp `rank`, unless the object already holds a
+    /// newer write.
     pub(super) fn apply_ranked(mut self, record: &Record, rank: Rank, dot: Dot) -> Self {
         if self.ranked_write() < Some((rank, dot)) {
             self.clock = Clock::from_dots([dot]);
@@ -56,8 +59,8 @@ impl Object {
 }
 
 impl AppliedWrite {
-    /// Returns the rank of the write that the coordinator already stores, if that write is newer
-    /// than this one.
+    /// Returns the last-write-wins timestamp of the coordinator's stored version, if that version
+    /// is newer than this write.
     pub fn outranked_by(&self) -> Option<Rank> {
         self.object.ranked_write().filter(|(_, dot)| *dot != self.dot).map(|(rank, _)| rank)
     }
@@ -180,7 +183,8 @@ mod tests {
             }
         }
 
-        /// Asserts that the merge of any two replicas is at least as new as every acknowledged put.
+        /// Asserts that merging the objects of any two replicas yields a version at least as new as
+        /// every acknowledged put.
         fn assert_no_acknowledged_put_is_hidden(&self) {
             for (a, b) in [(0, 1), (0, 2), (1, 2)] {
                 let mut visible = self.copies[a].clone();
@@ -202,7 +206,8 @@ mod tests {
         }
     }
 
-    /// Generates arbitrary single-write objects, most of which have a last-write-wins rank.
+    /// Generates arbitrary objects that each hold one write. Most of the writes have a
+    /// last-write-wins timestamp.
     fn arbitrary_object() -> impl Strategy<Value = Object> {
         (0..4_u64, 0..3_u64).prop_map(|(actor, counter)| {
             let dot = Dot { actor: Actor(actor), counter: Counter(counter) };

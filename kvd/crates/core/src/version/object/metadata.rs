@@ -14,22 +14,23 @@ use std::hash::Hasher;
 /// The sentinel expiry time for a value that has no TTL.
 pub(super) const NO_EXPIRY: u64 = u64::MAX;
 
-/// An object's mergeable metadata: its touches, its counter and its actor retirement state. Most
+/// An object's mergeable metadata: TTL updates, counter state and actor retirement state. Most
 /// objects have no metadata.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Metadata(Option<Box<MetadataFields>>);
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct MetadataFields {
-    /// The most recent touch of each sibling. Siblings that were never touched have no entry.
+    /// The most recent touch (TTL update) of each sibling. Siblings that were never touched have no
+    /// entry.
     pub(super) touches: BTreeMap<Dot, Touch>,
     pub(super) touched_until_ms: u64,
     pub(super) counter: Option<PnCounter>,
     pub(super) retirement: Retirement,
 }
 
-/// A touch (TTL update), which overrides a sibling's original expiry time. Of several touches, the
-/// one with the highest stamp wins.
+/// A touch (TTL update), which overrides a sibling's original expiry time. If a sibling is touched
+/// more than once, the touch with the highest `stamp` wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Touch {
     pub(super) stamp: u64,
@@ -39,18 +40,19 @@ pub(super) struct Touch {
 /// The progress of actor retirement; see [`super::retire`].
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Retirement {
-    /// The number of completed retirements.
+    /// The number of actor retirements completed for this key.
     pub(super) generation: u32,
-    /// The mark ID of the most recently completed retirement.
+    /// The ID of the most recently completed actor retirement, as returned by
+    /// [`Retirement::mark_id`].
     pub(super) completed: u64,
-    /// The clock entries that the current retirement will remove; empty if no retirement is in
-    /// progress.
+    /// The version vector entries that the pending actor retirement will remove. Empty if no
+    /// retirement is in progress.
     pub(super) marked: Clock,
 }
 
 impl Retirement {
-    /// Returns the retirement stage, a number that increases whenever a retirement is marked or
-    /// completed.
+    /// Returns the actor retirement stage, a number that increases each time a retirement starts or
+    /// completes.
     pub(super) fn stage(&self) -> u32 {
         self.generation.saturating_mul(2).saturating_add(u32::from(!self.marked.is_empty()))
     }
@@ -123,14 +125,14 @@ impl Metadata {
         self.counter().is_some_and(|counter| counter.adopted.contains(&dot))
     }
 
-    /// Returns a sibling's effective expiry time: the time set by its last touch, or else its
-    /// original expiry time `written`.
+    /// Returns a sibling's effective expiry time. This is the time set by the sibling's last touch
+    /// (TTL update), or the original expiry time `written` if it was never touched.
     pub(super) fn expires_at_ms(&self, dot: Dot, written: Option<u64>) -> u64 {
         let touch = self.fields().and_then(|fields| fields.touches.get(&dot));
         touch.map_or(written.unwrap_or(NO_EXPIRY), |touch| touch.expires_at_ms)
     }
 
-    /// Returns the latest expiry time among the counter shards in the current window.
+    /// Returns the latest expiry time among the counter shards in the current expiry window.
     pub(super) fn shards_expire_at_ms(&self) -> Option<u64> {
         self.counter()?.parts().iter().map(|part| part.span.window.expires_at_ms).max()
     }
@@ -153,7 +155,7 @@ impl Metadata {
         }
     }
 
-    /// Drops the entries of siblings that no longer exist.
+    /// Drops the metadata entries that refer to siblings that no longer exist.
     pub(super) fn prune(&mut self, is_sibling: impl Fn(&Dot) -> bool) {
         let Some(fields) = &mut self.0 else { return };
         fields.touches.retain(|dot, _| is_sibling(dot));

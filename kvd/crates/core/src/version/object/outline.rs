@@ -44,7 +44,7 @@ impl Sibling {
 }
 
 impl Outline {
-    /// Returns the outline of an object.
+    /// Creates an outline by copying everything from `object` except its values.
     pub fn from_object(object: &Object) -> Self {
         let siblings =
             object.siblings.iter().map(|(dot, record)| (*dot, Sibling::from_record(record)));
@@ -89,10 +89,10 @@ impl Outline {
             .filter(|expires_at_ms| *expires_at_ms != NO_EXPIRY)
     }
 
-    /// Returns the record's horizon: an upper bound on the timestamp of every write that the object
-    /// has seen, and on every expiry time that a touch has set. Returns `u64::MAX` if no bound is
-    /// known. That is the case for a tombstone or a counter reset, which has no expiry time and may
-    /// be much newer than the other siblings.
+    /// Returns the record's horizon: an upper bound on all write timestamps that the object has
+    /// seen and all expiry times set by touches (TTL updates). Returns `u64::MAX` if the object
+    /// contains a tombstone or a counter reset, because those have no expiry time and may be much
+    /// newer than the other siblings.
     pub fn horizon_ms(&self) -> u64 {
         let shards = self.metadata.counter().into_iter().flat_map(|it| it.shards.values());
         // A concurrent touch may have shortened the window to before the shard's last increment.
@@ -105,16 +105,17 @@ impl Outline {
         shards.fold(expires_at_ms.max(self.metadata.touched_until_ms()), u64::max)
     }
 
-    /// Returns the rank and dot of the object's only write, or `None` if the object is not ranked.
+    /// Returns the last-write-wins timestamp and dot of the object's only write, or `None` if this
+    /// is not a last-write-wins object.
     pub fn ranked_write(&self) -> Option<(Rank, Dot)> {
         let (dot, sibling) = self.siblings.first_key_value()?;
         Some((sibling.rank?, *dot))
     }
 
-    /// Returns a stand-in object without values that can be passed to [`Object::coordinate`] in
-    /// place of the full object. Returns `None` if the full object is needed, for example because
-    /// an existing value would survive the write. This is always the case for a retry of a write
-    /// that was already applied.
+    /// Returns a placeholder object without values, which can be passed to [`Object::coordinate`]
+    /// instead of the full object. Returns `None` if the full object is needed, for example because
+    /// an existing value would survive the write. A retry of an already applied write always needs
+    /// the full object.
     pub fn base_for_write(&self, intent: &WriteIntent) -> Option<Object> {
         if intent.action != WriteAction::Write
             || intent.read.is_some()
@@ -137,9 +138,9 @@ impl Outline {
         Some(self.to_object(tombstones))
     }
 
-    /// Returns a stand-in object without values into which `other` can be merged in place of the
-    /// full object. Returns `None` if the full object is needed, for example because an existing
-    /// value would survive the merge.
+    /// Returns a placeholder object without values, so that `other` can be merged without loading
+    /// the full object. Returns `None` if the full object is needed, for example because an
+    /// existing value would survive the merge.
     pub fn base_for_merge(&self, other: &Object) -> Option<Object> {
         if self.metadata.has_counter() {
             return None;
@@ -158,9 +159,9 @@ impl Outline {
         Some(self.to_object(siblings))
     }
 
-    /// Returns a stand-in object without values for a last-write-wins write with the given rank.
-    /// Returns `None` if the stored value may survive the write, because its rank is at least as
-    /// high or it has the same request ID.
+    /// Returns a placeholder object without values, for use as the base of a last-write-wins write
+    /// with timestamp `rank`. Returns `None` if the stored value may survive the write. The value
+    /// may survive if its timestamp is at least `rank` or its request ID equals `request`.
     fn base_for_ranked_write(&self, rank: Option<Rank>, request: RequestId) -> Option<Object> {
         let survives = |it: &Sibling| it.has_value && (it.rank >= rank || it.request == request);
         if self.siblings.values().any(survives) {
@@ -182,8 +183,8 @@ impl Outline {
         Some(self.to_object(siblings))
     }
 
-    /// Returns whether both outlines have the same siblings, so that they can differ only in clock
-    /// and metadata.
+    /// Returns whether both outlines have the same siblings. Their version vectors and metadata may
+    /// still differ.
     pub fn has_same_siblings(&self, other: &Self) -> bool {
         self.siblings == other.siblings
     }
@@ -202,8 +203,8 @@ impl Outline {
             .filter(|(merged, _)| merged.has_same_siblings(self))
     }
 
-    /// Returns an object with empty placeholder values. It is suitable only for a merge, which
-    /// never reads the bytes of a value.
+    /// Converts the outline to an object with empty placeholder values. Use the result only for
+    /// merging, which never reads value bytes.
     fn to_object_with_empty_values(&self) -> Object {
         self.to_object(self.siblings.iter().map(|(dot, it)| {
             let value = it.has_value.then(|| Value::Plain(Bytes::new()));

@@ -30,19 +30,21 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use std::collections::BTreeSet;
 use std::hash::Hasher;
 
-/// The number of clock entries or counter parts above which actor retirement starts.
+/// The threshold for actor retirement. Retirement starts when a key has more than this number of
+/// version vector entries or counter parts.
 pub const RETIREMENT_THRESHOLD: usize = 12;
 
-/// The number of most recent entries that are exempt from retirement, because their actors are
-/// probably still in use.
+/// The number of most recent version vector entries that are exempt from retirement, because their
+/// actors are probably still in use.
 const ENTRIES_KEPT: usize = 4;
 
-/// The fixed version assigned to a shard that is created by folding other shards.
+/// The fixed version assigned to a counter shard that is created by compacting older shards.
 pub(super) const FOLD_VERSION: Counter = Counter(1);
 
 impl Object {
-    /// Returns whether the key has enough entries to start actor retirement, or a retirement is
-    /// already in progress.
+    /// Returns whether actor retirement is in progress or the key has exceeded
+    /// [`RETIREMENT_THRESHOLD`]. Always returns `false` for last-write-wins objects and partial
+    /// copies.
     pub fn needs_retirement(&self) -> bool {
         let parts = self.metadata.counter().map_or(0, |it| it.shards.len() + it.adopted.len());
         let is_large = self.clock.len().max(parts) > RETIREMENT_THRESHOLD;
@@ -66,8 +68,8 @@ impl Object {
         true
     }
 
-    /// Returns a digest of the pending retirement, or `None` if there is none. All replicas must
-    /// report the same digest before the retirement can be completed.
+    /// Returns a digest of the pending actor retirement, or `None` if none is pending. All replicas
+    /// must report the same digest before the retirement can be completed.
     pub fn retirement_digest(&self) -> Option<u128> {
         let id = self.metadata.retirement()?.mark_id().filter(|_| !self.is_partial)?;
         let mut hasher = SipHasher13::new();
@@ -81,8 +83,8 @@ impl Object {
         Some(hasher.finish128().as_u128())
     }
 
-    /// Completes the pending retirement, which all members have confirmed with `digest`. Returns
-    /// `false` if this copy has changed since the confirmation.
+    /// Completes the pending actor retirement. `digest` is the retirement digest that all members
+    /// confirmed. Returns `false` if the object has changed since the confirmation.
     pub fn complete_retirement(&mut self, digest: u128) -> bool {
         if self.retirement_digest() != Some(digest) {
             return false;
@@ -138,7 +140,8 @@ impl Object {
         self.metadata.retirement().map_or(0, Retirement::stage)
     }
 
-    /// Returns the counter parts in the current window that are marked for retirement.
+    /// Returns the counter parts that are marked for retirement and belong to the current expiry
+    /// window.
     pub(super) fn marked_parts(&self) -> CounterParts {
         let Some(marked) = self.marked_entries() else { return CounterParts::default() };
         let mut parts = self.counter_parts();
@@ -147,8 +150,8 @@ impl Object {
         parts
     }
 
-    /// Returns the shard into which the marked counter parts will be folded when the retirement
-    /// completes.
+    /// Returns the counter shard that will replace the marked counter parts when the pending actor
+    /// retirement completes.
     pub(super) fn pending_fold(&self) -> Option<ShardPart> {
         let actor = Actor(self.metadata.retirement()?.mark_id()?);
         let parts = self.marked_parts();
@@ -160,9 +163,9 @@ impl Object {
         })
     }
 
-    /// Propagates a reset of the marked counter parts to the shard into which they will be folded.
-    /// `before` holds the marked parts as they were before the reset. Fails if the reset covers
-    /// only some of the marked parts.
+    /// Propagates a reset of the counter parts that are marked for retirement to the counter shard
+    /// that will replace them. `before` holds the marked parts as they were before the reset. Fails
+    /// if the reset covers only some of the marked parts.
     pub(super) fn reset_fold(&mut self, before: &CounterParts) -> Result<(), WriteRejection> {
         let after = self.marked_parts();
         match self.metadata.retirement().and_then(Retirement::mark_id) {
@@ -176,13 +179,15 @@ impl Object {
         }
     }
 
-    /// Returns whether `other` has already completed the retirement that is pending in this copy.
+    /// Returns whether `other` has already completed the actor retirement that is pending in
+    /// `self`.
     pub(super) fn is_retirement_completed_in(&self, other: &Self) -> bool {
         let theirs = other.metadata.retirement().map(|retirement| retirement.completed);
         theirs.is_some() && theirs == self.metadata.retirement().and_then(Retirement::mark_id)
     }
 
-    /// Removes the marked entries and parts, and ends the retirement.
+    /// Removes the version vector entries and counter parts that are marked for retirement, and
+    /// clears the pending retirement.
     pub(super) fn remove_marked(&mut self) {
         let fields = self.metadata.fields_mut();
         let retirement = &mut fields.retirement;

@@ -1,5 +1,5 @@
-//! Example-based tests for objects, and random histories checked against a model with explicit sets
-//! of dots.
+//! Tests for objects. They include fixed examples and random histories that are checked against a
+//! reference model based on explicit sets of dots.
 
 use super::*;
 use crate::value::Codec;
@@ -263,13 +263,14 @@ impl Model {
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// A get from the replicas in the mask. The client keeps the resulting context.
+    /// A get from the replicas selected by the bitmask `mask`. The client saves the returned causal
+    /// context.
     Get { client: usize, mask: u8 },
     /// A put or delete through a replica, with or without the client's context.
     Put { client: usize, at: usize, blind: bool, delete: bool },
-    /// A put whose coordinator crashes after sending the write and before syncing it.
+    /// A put whose coordinator crashes after replicating the write but before syncing it to disk.
     TornPut { client: usize, at: usize, to: usize },
-    /// One replica's object is merged into another's.
+    /// Replication of the object from replica `from` to replica `to`, which merges it.
     Send { from: usize, to: usize },
     /// The node crashes but keeps its disk.
     Crash { at: usize },
@@ -295,7 +296,7 @@ struct History {
     replicas: Vec<Replica>,
     models: Vec<Model>,
     clients: Vec<(Clock, BTreeSet<Dot>)>,
-    /// The dot of every write, mapped to the dots that the write's context covered.
+    /// A map from each write's dot to the dots covered by that write's causal context.
     writes: BTreeMap<Dot, BTreeSet<Dot>>,
     lost_a_copy: bool,
 }
@@ -328,7 +329,7 @@ impl History {
         done
     }
 
-    /// Adds an acknowledged write, and nothing else, to the writer's context.
+    /// Adds only the dot of an acknowledged write to the causal context of `client`.
     fn acknowledge(&mut self, client: usize, dot: Dot) {
         self.clients[client].0.add_dot(dot);
         self.clients[client].1.insert(dot);
@@ -427,7 +428,8 @@ proptest! {
     }
 }
 
-/// Generates three copies of one key, taken from the replicas of the same random history.
+/// Generates three versions of one object, taken from different replicas after the same random
+/// history.
 pub(super) fn arbitrary_related_objects() -> impl Strategy<Value = (Object, Object, Object)> {
     prop::collection::vec(arbitrary_op(), 1..30).prop_map(|ops| {
         let mut history = History::new(3);

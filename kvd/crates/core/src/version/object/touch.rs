@@ -38,8 +38,9 @@ impl Object {
         fields.touched_until_ms = fields.touched_until_ms.max(touch.expires_at_ms);
     }
 
-    /// Generates a touch stamp that is greater than every existing stamp in this copy. A later
-    /// touch therefore wins even if its coordinator's clock is behind.
+    /// Generates a timestamp for a touch (TTL update) that is greater than the timestamp of every
+    /// earlier touch in this object. A later touch therefore wins even if its coordinator's clock
+    /// is behind.
     pub(super) fn next_stamp(&self, now_ms: u64) -> u64 {
         let siblings = self.metadata.fields().into_iter().flat_map(|it| it.touches.values());
         let shards = self.metadata.counter().and_then(|counter| counter.last_stamp());

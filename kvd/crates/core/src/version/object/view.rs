@@ -19,19 +19,19 @@ pub struct VisibleValue {
     pub record: Record,
     /// Whether the value is the sum of a counter.
     pub is_counter: bool,
-    /// The context that covers only this value.
+    /// A causal context that covers only this value.
     pub context: CausalContext,
 }
 
-/// The parts of a counter's current expiry window: the shards and adopted siblings that contribute
-/// to its sum.
+/// The counter shards and numeric siblings that contribute to a counter's sum in the current expiry
+/// window.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct CounterParts {
     pub(super) shards: Vec<ShardPart>,
     pub(super) siblings: Vec<SiblingPart>,
 }
 
-/// A numeric sibling that has been adopted into a counter.
+/// A numeric sibling that counts toward a counter's sum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SiblingPart {
     pub(super) dot: Dot,
@@ -108,10 +108,12 @@ impl Object {
         self.live_siblings(now_ms).next().is_some() || self.live_counter_parts(now_ms).is_some()
     }
 
-    /// Returns the live siblings that are not part of a counter, without applying touches. A put
-    /// that was retried through another coordinator leaves two siblings, but only one is returned.
-    /// Both stay in storage, because dropping one would break convergence: a replica that had seen
-    /// only the dropped sibling would reintroduce it.
+    /// Returns the live siblings that are not part of a counter. The returned records keep their
+    /// original expiry times, without TTL updates applied.
+    ///
+    /// A put that was retried through another coordinator creates two siblings, but only one is
+    /// returned. Both stay in storage, because dropping one would break convergence: a replica that
+    /// had seen only the dropped sibling would reintroduce it.
     pub fn live_values(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
         let mut requests = BTreeSet::new();
         let is_first = |(_, it): &(Dot, &Record)| requests.insert((it.request, it.checksum));
@@ -141,7 +143,8 @@ impl Object {
         })
     }
 
-    /// Returns the siblings whose values have expired according to this copy.
+    /// Returns the dots of the siblings that have expired, based on the expiry times known to this
+    /// replica.
     pub(super) fn expired_siblings(&self, now_ms: u64) -> Vec<Dot> {
         let is_counting = self.live_counter_parts(now_ms).is_some();
         let opened_ms = self.metadata.counter().map_or(0, |counter| counter.opened_ms);
@@ -173,7 +176,8 @@ impl Object {
         groups
     }
 
-    /// Returns the counter's parts in the current expiry window, even if the window has expired.
+    /// Returns the counter shards and numeric siblings in the current expiry window, even if that
+    /// window has expired.
     pub(super) fn counter_parts(&self) -> CounterParts {
         let Some(counter) = self.metadata.counter() else { return CounterParts::default() };
         let opened_ms = counter.opened_ms;
@@ -186,7 +190,8 @@ impl Object {
         CounterParts { shards: counter.parts(), siblings: siblings.collect() }
     }
 
-    /// Returns the counter's parts, or `None` if there is no counter or it has expired at `now_ms`.
+    /// Returns the shards and numeric siblings that make up the counter, or `None` if there is no
+    /// counter or it has expired by `now_ms`.
     pub(super) fn live_counter_parts(&self, now_ms: u64) -> Option<CounterParts> {
         Some(self.counter_parts())
             .filter(|parts| parts.window().is_some_and(|it| now_ms < it.expires_at_ms))

@@ -1,4 +1,4 @@
-//! Client writes, and how the coordinator applies them to its own copy.
+//! Client write operations, and the logic that applies them to the coordinator's stored object.
 
 use super::encoding::SIBLING_BYTES;
 use super::{
@@ -9,13 +9,13 @@ use crate::version::hlc::{Counter, HybridClock};
 use crate::version::vector::{Actor, Clock, Dot};
 use std::collections::BTreeSet;
 
-/// The number of expired values that a key retains while some replica is unreachable, in case that
-/// replica has extended them. This limit applies when enough replicas responded for the read to
-/// include every acknowledged touch.
+/// The number of expired values that a key retains when a quorum of its replicas responded but at
+/// least one did not. The values are retained because the unreachable replica may hold an
+/// unacknowledged touch that extends their TTL.
 pub const EXPIRED_KEPT: usize = 16;
 
-/// The maximum number of expired values that a key retains when too few replicas respond to rule
-/// out an acknowledged touch.
+/// The maximum number of expired values that a key can accumulate. Expired values accumulate while
+/// too few replicas respond to rule out an acknowledged TTL extension.
 pub const EXPIRED_MAX: usize = 1024;
 
 /// A client write (put, delete, increment or touch) for the coordinator to apply.
@@ -23,10 +23,11 @@ pub const EXPIRED_MAX: usize = 1024;
 pub struct WriteIntent {
     /// The kind of write.
     pub action: WriteAction,
-    /// The writer's causal context. For a delete, `None` covers everything that the coordinating
-    /// replica stores.
+    /// The client's causal context. For a delete, `None` supersedes every version stored on the
+    /// coordinator.
     pub context: Option<CausalContext>,
-    /// The value or tombstone. Increments and touches use only its request ID and expiry time.
+    /// The value or tombstone to write. Increments and touches use only the record's request ID and
+    /// expiry time.
     pub record: Record,
     /// Whether every member of the cluster supports object metadata.
     pub uses_metadata: bool,
@@ -40,38 +41,39 @@ pub struct WriteIntent {
 pub enum WriteAction {
     /// A put or a delete.
     Write,
-    /// An increment by this amount.
+    /// A counter increment by the given amount.
     Add(i64),
-    /// A change of the expiry time.
+    /// An update of the value's expiry time.
     Touch,
 }
 
 /// The result of reading a key's replicas before a write.
 #[derive(Clone, Debug)]
 pub struct ReplicaRead {
-    /// The merge of the replicas' copies.
+    /// The object obtained by merging the replicas' responses.
     pub merged: Object,
-    /// Indicates whether enough replicas responded for the read to include all touches.
+    /// The completeness of the read, which determines whether it includes every touch (TTL update).
     pub coverage: ReadCoverage,
 }
 
-/// How complete a pre-write read was, which determines the touches that it is guaranteed to
-/// include.
+/// The completeness of the replica read that precedes a write. It determines which touches (TTL
+/// updates) the read is guaranteed to include.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadCoverage {
-    /// Every replica responded. The read includes all touches, because every touch is coordinated
-    /// by a replica.
+    /// Every replica responded. The read includes all touches (TTL updates), because every touch is
+    /// coordinated by a replica.
     All,
-    /// More than N - W replicas responded. The read includes every touch that W replicas
-    /// acknowledged.
+    /// More than N - W replicas responded. The read includes every touch (TTL update) that was
+    /// acknowledged by W replicas.
     Quorum,
-    /// Too few replicas responded to guarantee that the read includes every acknowledged touch.
+    /// Too few replicas responded to guarantee that the read includes every acknowledged touch (TTL
+    /// update).
     Partial,
 }
 
 impl ReadCoverage {
-    /// Determines the coverage of a read in which `responded` out of `replicas` replicas responded.
-    /// `w` is the keyspace's write quorum.
+    /// Classifies a read by how many replicas responded. `replicas` is the total number of
+    /// replicas, and `w` is the keyspace's write quorum.
     pub fn from_responses(responded: usize, replicas: usize, w: u8) -> Self {
         match responded {
             _ if responded >= replicas => Self::All,
@@ -101,8 +103,8 @@ impl WriteIntent {
         value + self.read.as_ref().map_or(0, |read| read.merged.encoded_len())
     }
 
-    /// Returns the object to apply the write to: the coordinator's copy, merged with the result of
-    /// its read from the replicas.
+    /// Returns the object to which the write is applied. This is the coordinator's stored object,
+    /// `local`, merged with any objects read from the replicas.
     pub(super) fn base_object(&self, local: Option<Object>) -> Object {
         let mut object = local.unwrap_or_default();
         if let Some(read) = &self.read {
@@ -119,7 +121,7 @@ pub struct DotSource<'a> {
     pub incarnation: Incarnation,
     /// The node's hybrid logical clock.
     pub clock: &'a mut HybridClock,
-    /// The wall clock, in Unix milliseconds.
+    /// The current wall-clock time, in Unix milliseconds.
     pub now_ms: u64,
     /// A random actor ID, which is used if the key needs a new actor.
     pub fresh_actor: Actor,
@@ -130,11 +132,11 @@ pub struct DotSource<'a> {
 pub struct AppliedWrite {
     /// The updated object, to be stored locally and sent to the other replicas.
     pub object: Object,
-    /// The write's dot. For a retry, this is the dot of the first attempt; for a touch, it is the
-    /// dot of the touched value.
+    /// The write's dot. A retry reuses the dot of the first attempt, and a touch uses the dot of
+    /// the value whose TTL it updated.
     pub dot: Dot,
-    /// The new ceiling of the hybrid logical clock, if it must be persisted together with the
-    /// object.
+    /// The new upper bound of the hybrid logical clock, if the bound was raised. It must be
+    /// persisted together with the object.
     pub ceiling: Option<Counter>,
 }
 
@@ -152,7 +154,7 @@ impl AppliedWrite {
     }
 }
 
-/// The reason a client write was rejected. The object is unchanged.
+/// The reason why a client write was rejected. A rejected write leaves the object unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRejection {
     /// The write would exceed the maximum number of siblings.
@@ -161,7 +163,7 @@ pub enum WriteRejection {
          {SIBLINGS_MAX}"
     )]
     TooManySiblings(usize),
-    /// The total size of the siblings would exceed the limit.
+    /// The total size of the key's siblings would exceed [`OBJECT_BYTES_MAX`].
     #[error(
         "object too large: the key's values would total {0} bytes, exceeding the limit of \
          {OBJECT_BYTES_MAX} bytes"
@@ -170,7 +172,8 @@ pub enum WriteRejection {
     /// The value cannot be incremented, because it is not an integer or the sum would overflow.
     #[error("cannot increment: the value is not a 64-bit integer, or the sum would overflow")]
     NotANumber,
-    /// A touch requires the key to have exactly one value. Contains the actual number of values.
+    /// A touch (TTL update) failed because the key does not have exactly one value. Contains the
+    /// actual number of values.
     #[error("a touch requires exactly one value, but the key has {0}")]
     NotOneValue(usize),
     /// The causal context is too old to identify the counter increments that the client saw.
@@ -194,7 +197,7 @@ pub enum WriteRejection {
 }
 
 impl Object {
-    /// Applies a put, delete or touch at its coordinator, whose own copy is `local`.
+    /// Applies a put, delete or touch to `local`, the object stored on the coordinator.
     pub fn coordinate(
         local: Option<Self>,
         intent: &WriteIntent,
@@ -230,8 +233,9 @@ impl Object {
         Ok(AppliedWrite { object, dot, ceiling })
     }
 
-    /// Generates the next dot for this replica's actor. The dot's counter is greater than `seen`.
-    /// Also returns the new clock ceiling, if one must be persisted with the write.
+    /// Generates the next dot for this replica's actor, with a timestamp greater than `seen`. If
+    /// the hybrid logical clock's upper bound was raised, also returns the new bound, which must be
+    /// persisted with the write.
     pub(super) fn next_dot(
         &mut self,
         dot_source: DotSource<'_>,
@@ -247,7 +251,8 @@ impl Object {
         (Dot { actor: local_actor.actor, counter }, ceiling)
     }
 
-    /// Returns the dot of an earlier attempt of the same write, if it is still a sibling.
+    /// Returns the dot of an earlier attempt of the same write, if that attempt is still stored as
+    /// a sibling.
     fn find_earlier_attempt(&self, intent: &WriteIntent) -> Option<Dot> {
         let request = intent.record.request;
         self.siblings
@@ -260,9 +265,10 @@ impl Object {
             .map(|(dot, _)| *dot)
     }
 
-    /// Removes tombstones and expired values, which would otherwise accumulate under blind writes.
-    /// The clock still covers the removed siblings, so the removal propagates to every replica. For
-    /// that reason, an expired value is kept as long as another replica may have extended its TTL.
+    /// Removes tombstones and expired values, which would otherwise accumulate when clients write
+    /// without a causal context. The version vector still covers the removed siblings, so the
+    /// removal propagates to every replica. An expired value is therefore retained if another
+    /// replica may have extended its TTL.
     pub(super) fn remove_tombstones_and_expired(
         &mut self,
         intent: &WriteIntent,
@@ -291,8 +297,8 @@ impl Object {
         Ok(())
     }
 
-    /// Checks that adding `new` stays within the sibling and size limits. A tombstone is always
-    /// allowed.
+    /// Checks that the object would stay within the sibling count and size limits after adding
+    /// `new`. A tombstone is always allowed.
     fn check_limits(
         &self,
         new: &Record,

@@ -1,4 +1,4 @@
-//! Random layout changes that operators commit on any node at any time.
+//! Simulates operators who commit random layout changes on arbitrary nodes at arbitrary times.
 
 use super::*;
 use kvd_core::placement::layout::Change;
@@ -107,12 +107,12 @@ impl Sim {
         }
     }
 
-    /// Kills a node and removes it from the cluster as lost.
+    /// Kills a node and removes it from the cluster without a data handoff.
     ///
     /// The node that commits the removal must know every layout that the dead node knew. Otherwise,
-    /// a new replica could have synchronized only with the dead node, for a layout change that the
-    /// remaining replicas never learned about. The new replica would then miss the writes that they
-    /// acknowledge later.
+    /// a new replica could have synchronized only with the dead node, as part of a layout change
+    /// that the remaining replicas never learned about. The new replica would then miss writes that
+    /// the remaining replicas acknowledge later.
     fn kill_and_remove_node(&mut self, at: usize) {
         let Some(victim) = self.random_member(at).filter(|victim| *victim != uid_for_node(at))
         else {
@@ -177,7 +177,7 @@ impl Sim {
         self.commit(at, &[Change::SetKeyspace(Keyspace { n, w, r, ..now })], None);
     }
 
-    /// Reverts a change in progress, restoring the previous placement.
+    /// Cancels an in-progress layout change and restores the previous replica placement.
     fn cancel_change(&mut self, at: usize) {
         let history = Arc::clone(&self.nodes[at].history);
         let of_one = |layout: &&Arc<Layout>| layout.parents().len() == 1;

@@ -1,13 +1,13 @@
-//! A simulated cluster without real clocks, disks or a network. Its nodes use real layout
-//! histories, and its requests use the real state machines, driven as the daemon drives them.
+//! A simulated cluster with no real clocks, disks or network. The nodes use the production layout
+//! history and request state machines, and drive them in the same way as the daemon.
 //!
 //! Each run is determined by a seed. Every step performs one random event: an in-flight message is
 //! delivered, duplicated or lost; a node crashes; the network is partitioned; an operator commits a
-//! change; a client puts or gets; or a node performs a rebalancing step. A copy of a key is a bit
-//! set of writes that only grows. Copies and layout histories are durable as soon as they are
-//! updated.
+//! change; a client puts or gets; or a node performs a rebalancing step. A replica's data for a key
+//! is modelled as a grow-only bit set of writes. Data and layout histories are durable as soon as
+//! they are updated.
 //!
-//! At the end, all faults are healed, and the cluster must settle without losing data.
+//! At the end of a run, all faults are healed, and the cluster must converge without losing data.
 
 mod changes;
 /// The linearizability checker for client histories.
@@ -34,16 +34,16 @@ use std::sync::Arc;
 /// The number of simulated nodes.
 const NODES: usize = 8;
 
-/// The number of keys in a run.
+/// The number of keys in a simulation run.
 const KEYS: usize = 2;
 
-/// The maximum number of writes in a run, limited by one bit per write.
+/// The maximum number of writes in a simulation run. Each write uses one bit of a 64-bit mask.
 const WRITES_MAX: usize = 64;
 
-/// The number of steps before all faults are healed.
+/// The number of simulation steps to run before all faults are healed.
 const STEPS: usize = 500;
 
-/// The maximum number of rounds that the cluster may take to settle after all faults have been
+/// The maximum number of rounds that the cluster may take to converge after all faults have been
 /// healed.
 const ROUNDS_MAX: usize = 60;
 
@@ -69,16 +69,16 @@ pub(crate) enum Bug {
     ReadBeforeSync,
     /// A put is sent only to the newest replica configuration.
     WriteOnlyNew,
-    /// Replicas never close an old replica configuration, but coordinators still stop writing to it
-    /// once a newer one is readable.
+    /// Replicas never stop serving reads for an old replica configuration, although coordinators
+    /// stop writing to it once a newer configuration is readable.
     NoClose,
-    /// A node drops its copies while it still serves reads for the replica configuration that they
-    /// belong to.
+    /// A node drops its data for a replica configuration while it is still serving reads for that
+    /// configuration.
     DropBeforeRefusing,
     /// A replica acknowledges a write from a coordinator that does not know about all active
     /// replica configurations.
     StaleAccepted,
-    /// A fallback's copy counts toward the quorum of a strict write.
+    /// A fallback node's acknowledgement counts toward the quorum of a strict write.
     SloppyCounted,
     /// A new replica synchronizes with only N-W+1 replicas, and so misses writes that were
     /// acknowledged with a smaller W.
@@ -87,7 +87,7 @@ pub(crate) enum Bug {
     VotesAfterDataLoss,
 }
 
-/// The statistics of a successful run.
+/// The statistics of a successful simulation run.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct RunStats {
     /// The number of acknowledged writes.
@@ -96,16 +96,16 @@ pub(crate) struct RunStats {
     pub(crate) read: u64,
     /// The number of successful gets that ran while the key had several replica configurations.
     pub(crate) read_in_transition: u64,
-    /// The number of committed changes.
+    /// The number of committed layout changes.
     pub(crate) commits: u64,
-    /// The number of layouts superseded by the end of the run, including merges.
+    /// The number of layouts superseded by the end of the run, including layouts created by merges.
     pub(crate) layouts: u64,
-    /// The number of copies dropped after a handoff.
+    /// The number of key replicas dropped after being handed off to their new owners.
     pub(crate) dropped_copies: u64,
 }
 
 impl RunStats {
-    /// Adds the statistics of another run.
+    /// Adds the statistics of another run to these totals.
     pub(crate) fn add(&mut self, other: &Self) {
         self.acked += other.acked;
         self.read += other.read;
@@ -116,17 +116,17 @@ impl RunStats {
     }
 }
 
-/// The reason a run failed.
+/// The reason why a simulation run failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Failure {
-    /// A strict get missed an earlier write. The write had been acknowledged, or returned by
-    /// another get, before the get began.
+    /// A strict get missed a write that had been acknowledged, or returned by another get, before
+    /// the get began.
     Stale(String),
-    /// An acknowledged write is missing from too many replicas after healing.
+    /// An acknowledged write is missing from too many replicas after all faults were healed.
     Lost(String),
     /// A request failed after all faults were healed.
     Refused(String),
-    /// The cluster did not settle after all faults were healed.
+    /// The cluster did not converge after all faults were healed.
     Stuck(String),
 }
 
@@ -167,7 +167,7 @@ type WriteMask = u64;
 
 struct Node {
     is_up: bool,
-    /// Whether the node has failed permanently and was removed as lost.
+    /// Whether the node has failed permanently and has been removed from the cluster.
     is_dead: bool,
     history: Arc<History>,
     copies: Vec<WriteMask>,
@@ -178,15 +178,15 @@ struct Node {
     handoff: Option<moves::Handoff>,
 }
 
-/// The coordinator's view of the layouts when it sends a write. It consists of the coordinator's
-/// newest layout and the origin layouts of the target replica sets.
+/// The layouts that a coordinator knew when it sent a write. The fields are the coordinator's
+/// newest layout and the layouts that introduced the target replica sets.
 type KnownLayouts = (LayoutId, Arc<[LayoutId]>);
 
 #[derive(Clone)]
 struct Envelope {
     from: usize,
     to: usize,
-    /// The sender's start count.
+    /// The number of times that the sender had restarted when it sent the message.
     starts: u64,
     body: Message,
 }
@@ -215,7 +215,7 @@ enum Message {
         key: usize,
         under: LayoutId,
     },
-    /// The response to a read. `copy` is `None` if the replica rejected it.
+    /// The response to a read request. `copy` is `None` if the replica rejected the request.
     ReadResponse {
         op: u64,
         copy: Option<WriteMask>,
@@ -223,7 +223,7 @@ enum Message {
     SyncRequest(moves::SyncMessage),
     SyncResponse {
         compare: moves::SyncMessage,
-        /// The replica's copy, or `None` if it rejected the request.
+        /// The replica's data for the key, or `None` if the replica rejected the request.
         copy: Option<moves::KeyCopy>,
     },
     HandoffRequest {
@@ -235,8 +235,8 @@ enum Message {
         handoff: u64,
         copy: moves::KeyCopy,
     },
-    /// A Paxos request. An acceptor also sends it to itself to simulate a delay between validation
-    /// and storage.
+    /// A Paxos request. An acceptor also sends this message to itself to simulate the delay between
+    /// validating a request and persisting it.
     PaxosRequest {
         op: u64,
         request: registers::AcceptorMessage,
@@ -255,7 +255,8 @@ enum Message {
         op: u64,
         copy: Option<Register>,
     },
-    /// A notification of a register state that was decided without the receiver's participation.
+    /// A notification that tells a replica about a register state decided by a Paxos round in which
+    /// it did not take part.
     Learn {
         key: usize,
         register: Register,
@@ -272,7 +273,7 @@ enum Message {
         under: LayoutId,
         through: u64,
     },
-    /// A message that a node sends to itself to drop its copy after a handoff.
+    /// A message that a node sends to itself to drop its data for a key after a handoff.
     Drop {
         handoff: u64,
     },
@@ -285,7 +286,7 @@ pub(crate) struct Sim {
     keyspace: KeyspaceId,
     keys: Vec<Token>,
     nodes: Vec<Node>,
-    /// The network partition of each node. Nodes in the same group can reach each other.
+    /// The network partition group of each node. Nodes in the same group can reach each other.
     group: Vec<u8>,
     net: Vec<Envelope>,
     ops: BTreeMap<u64, InFlightRequest>,
@@ -299,24 +300,26 @@ pub(crate) struct Sim {
     now: u64,
     /// For each key, the writes acknowledged so far.
     acked: Vec<WriteMask>,
-    /// For each write, the W that the request specified, if any.
+    /// The per-request write quorum of each write, or `None` if the write used the keyspace's
+    /// default.
     requested_w: Vec<Option<u8>>,
     /// For each key, the writes that were lost because only a dead node stored them.
     lost_writes: Vec<WriteMask>,
     /// For each key, the writes that gets have already returned. Every later get must also return
     /// them.
     seen: Vec<WriteMask>,
-    /// Whether unreachable nodes are treated as dead during synchronization.
+    /// Whether unreachable nodes are treated as dead when replicas are synchronized during
+    /// rebalancing.
     treats_unreachable_as_dead: bool,
     /// Whether a live but unreachable node has been treated as dead. If so, reads may miss writes
-    /// with a reduced W while that node is unreachable.
+    /// that were acknowledged with a reduced write quorum, until the node is reachable again.
     has_skipped_live_node: bool,
     commits_left: usize,
-    /// The inverse probability that a node gossips in a given step. With higher values, the nodes'
-    /// layout histories stay divergent for longer.
+    /// The gossip frequency: in each step, a node gossips with probability 1 / `gossips_one_in`.
+    /// Higher values keep the nodes' layout histories divergent for longer.
     gossips_one_in: usize,
-    /// The index of a node that receives no gossip, and learns about layouts only by requesting
-    /// them. The index may refer to no member.
+    /// The index of a node that receives no gossip and learns about layouts only by requesting
+    /// them. The index does not necessarily refer to a cluster member.
     isolated_from_gossip: usize,
     /// Whether to check that reads are monotonic. Set by `KVD_SIM_MONO`.
     monotonic: bool,
@@ -612,7 +615,7 @@ impl Sim {
         }
     }
 
-    /// Merges another history into a node's durable history.
+    /// Merges `other` into the persisted layout history of node `at`.
     fn merge_history(&mut self, at: usize, other: &Arc<History>) {
         let ours = &self.nodes[at].history;
         if Arc::ptr_eq(ours, other) || **ours == **other {
@@ -632,7 +635,7 @@ impl Sim {
         });
     }
 
-    /// Merges the histories of two nodes in both directions. Returns whether the nodes could
+    /// Merges the layout histories of two nodes in both directions. Returns whether the nodes could
     /// communicate.
     fn exchange_layouts(&mut self, one: usize, other: usize) -> bool {
         if one == other {
@@ -809,7 +812,8 @@ impl Sim {
         self.fail_pending_proposals();
     }
 
-    /// Returns whether all members have the same settled history.
+    /// Returns whether all members have the same layout history and no layout transition is in
+    /// progress.
     fn has_converged(&self) -> bool {
         let up = self.nodes.iter().filter(|node| node.is_up).map(|node| &node.history);
         // A node that was removed and has left may never learn the final layout.

@@ -6,10 +6,11 @@ use kvd_core::placement::history::SyncTask;
 use kvd_core::placement::partners::{PartnerState, select_partners};
 use std::fmt;
 
-/// A node's synchronization tasks in progress.
+/// A node's in-progress replica synchronization tasks.
 pub(super) struct SyncState {
     id: u64,
-    /// The synchronization tasks, each paired with the partner replicas that are still pending.
+    /// The synchronization tasks, each paired with the peer replicas that have not been
+    /// synchronized with yet.
     tasks: Vec<(SyncTask, BTreeSet<Uid>)>,
 }
 
@@ -18,7 +19,7 @@ pub(super) struct SyncState {
 pub(super) struct KeyCopy {
     writes: WriteMask,
     register: Register,
-    /// An upper bound on the time of every ballot that the replica has promised.
+    /// An upper bound on the timestamp of every Paxos ballot that the replica has promised.
     promised_through: u64,
 }
 
@@ -33,16 +34,17 @@ impl fmt::Debug for KeyCopy {
 /// The stage of a synchronization between two replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SyncStage {
-    /// The replicas exchange their copies.
+    /// The replicas exchange their data for the key.
     Copies,
-    /// The partner reports its highest promise. Used only for registers.
+    /// The peer replica reports its highest promised Paxos ballot. Used only in linearizable
+    /// keyspaces.
     Promises,
-    /// The partner confirms that it has not closed the replica configuration during the
-    /// synchronization.
+    /// The peer replica confirms that it has kept serving reads for the replica configuration
+    /// throughout the synchronization.
     Confirm,
 }
 
-/// One synchronization request.
+/// A request to synchronize a key between two replicas.
 #[derive(Clone, Debug)]
 pub(super) struct SyncMessage {
     pub(super) sync: u64,
@@ -50,20 +52,20 @@ pub(super) struct SyncMessage {
     pub(super) key: usize,
     pub(super) origin: LayoutId,
     pub(super) under: LayoutId,
-    /// The requester's copy.
+    /// The requesting node's data for the key.
     pub(super) copy: KeyCopy,
     pub(super) stage: SyncStage,
-    /// Whether the requester knows that the partner lost its data.
+    /// Whether the requesting node knows that the peer replica has lost its data.
     pub(super) partner_lost_data: bool,
 }
 
-/// The handoff of a copy that a node is about to drop.
+/// The handoff of a key to its new replicas by a node that is about to drop the key.
 pub(super) struct Handoff {
     id: u64,
     key: usize,
-    /// The accepted ballot when the handoff started.
+    /// The node's accepted Paxos ballot at the start of the handoff.
     accepted: Ballot,
-    /// The new replicas that have not confirmed the copy yet.
+    /// The new replicas that have not yet confirmed that they have the data.
     pending: BTreeSet<usize>,
 }
 
@@ -83,7 +85,7 @@ impl Sim {
         KeyCopy { writes: node.copies[key], register, promised_through: through }
     }
 
-    /// Merges another node's copy into this node's.
+    /// Merges `copy` into the data that node `at` stores for `key`.
     pub(super) fn merge_copy(&mut self, at: usize, key: usize, copy: &KeyCopy) {
         self.nodes[at].copies[key] |= copy.writes;
         self.nodes[at].registers.keys[key].adopt_if_newer(&copy.register);
@@ -157,7 +159,8 @@ impl Sim {
         self.mark_synced(at);
     }
 
-    /// Selects the candidates that a node synchronizes with, or returns `None` if it must wait.
+    /// Selects the replicas among `candidates` that node `at` synchronizes with. Returns `None` if
+    /// the node must wait for more replicas to become available.
     fn select_sync_partners(
         &mut self,
         at: usize,
@@ -220,7 +223,7 @@ impl Sim {
         self.finish_sync_with(at, from, request);
     }
 
-    /// Records that the synchronization with one partner is complete.
+    /// Records that node `at` has finished synchronizing with node `with`.
     pub(super) fn finish_sync_with(&mut self, at: usize, with: usize, request: &SyncMessage) {
         let sync = self.nodes[at].sync.as_mut().filter(|sync| sync.id == request.sync);
         if let Some(sync) = sync {
@@ -229,7 +232,7 @@ impl Sim {
         }
     }
 
-    /// Marks the completed tasks as synced in the node's history.
+    /// Records the completed synchronization tasks in the node's layout history.
     fn mark_synced(&mut self, at: usize) {
         let Some(sync) = self.nodes[at].sync.as_mut() else { return };
         let is_done = |(_, pending): &(SyncTask, BTreeSet<Uid>)| pending.is_empty();
@@ -246,7 +249,8 @@ impl Sim {
 
     // === Dropping copies ===
 
-    /// Returns whether an injected bug prevents the node from closing old replica configurations.
+    /// Returns whether an injected bug makes the node keep serving reads for old replica
+    /// configurations.
     fn should_skip_closing(&self, at: usize) -> bool {
         match self.bug {
             Some(Bug::NoClose) => true,

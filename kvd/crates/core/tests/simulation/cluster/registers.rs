@@ -19,28 +19,30 @@ use kvd_core::version::object::Record;
 use kvd_core::version::vector::Clock;
 use proposals::{LastDecision, ProposalPurpose};
 
-/// The maximum number of client requests in a run. It is less than 64, which is the number of
-/// clients whose latest request a register can record.
+/// The maximum number of client requests in a simulation run. It must be below 64, because a
+/// register's request history tracks at most 64 clients.
 const REQUESTS_MAX: usize = 60;
 
-/// The replicas that have promised a ballot, each mapped to its start count at the time of the
-/// promise.
+/// The replicas that have promised a Paxos ballot, each mapped to its restart count at the time of
+/// the promise.
 type Promises = BTreeMap<Uid, u64>;
 
 /// A node's registers and its other Paxos state.
 #[derive(Default)]
 pub(super) struct Registers {
     pub(super) keys: Vec<Register>,
-    /// The ballot floor. The node rejects ballots with a time at or below this value.
+    /// The Paxos ballot floor. The node rejects any ballot whose timestamp is at or below this
+    /// value.
     floor: u64,
-    /// An upper bound on the time of every ballot that the node has promised.
+    /// An upper bound on the timestamp of every Paxos ballot that the node has promised.
     promised_through: u64,
-    /// The latest start count that this node has seen for each node.
+    /// The highest restart count that this node has observed for each node.
     pub(super) starts: [u64; NODES],
-    /// The recovery progress, present only while the node is recovering from a data loss. Each peer
-    /// is mapped to the layout used for the synchronization and a bit set of the synchronized keys.
+    /// The progress of recovery from data loss, or `None` if the node is not recovering. Each peer
+    /// maps to the layout used to synchronize with it and a bitmask of the keys synchronized so
+    /// far.
     lost: Option<BTreeMap<Uid, (LayoutId, u32)>>,
-    /// The last decision for each key, which is kept only in memory.
+    /// The last Paxos decision for each key. The decisions are kept only in memory.
     last: Vec<Option<LastDecision>>,
 }
 
@@ -68,8 +70,8 @@ pub(super) struct AcceptorMessage {
 /// An acceptor's response.
 #[derive(Clone, Debug)]
 pub(super) enum AcceptorResponse {
-    /// The request succeeded. Contains the previously accepted state and the acceptor's start
-    /// count.
+    /// The request succeeded. Contains the previously accepted register state and the acceptor's
+    /// restart count.
     Done(Register, u64),
     Refused(BallotRejected),
     /// The acceptor cannot serve the request.
@@ -113,8 +115,8 @@ impl Sim {
         self.keyspace.is_linearizable()
     }
 
-    /// Records the sender's start count, and returns whether the message is from the sender's
-    /// latest known start.
+    /// Records the restart count in an incoming message. Returns `false` if the sender is known to
+    /// have restarted since it sent the message.
     pub(super) fn is_from_latest_start(&mut self, (from, to): (usize, usize), starts: u64) -> bool {
         let known = &mut self.nodes[to].registers.starts[from];
         *known = starts.max(*known);
@@ -161,7 +163,8 @@ impl Sim {
         }
     }
 
-    /// Reads every key on every node after healing, and checks that the results are linearizable.
+    /// Reads every key on every node after all faults have been healed, and checks that the results
+    /// are linearizable.
     pub(super) fn read_and_check_all_registers(&mut self) {
         for key in 0..KEYS {
             for at in self.active_nodes() {
@@ -355,8 +358,8 @@ impl Sim {
         self.send(to, proposer, Message::PaxosResponse { op, is_accept, response });
     }
 
-    /// Returns a replica's accepted register state, or `None` if the replica may not serve reads
-    /// for the layout `under`.
+    /// Returns a replica's accepted register state, or `None` if the replica is not allowed to
+    /// serve reads for the layout given in `under`.
     pub(super) fn read_accepted(
         &mut self,
         (from, to): (usize, usize),
@@ -369,7 +372,8 @@ impl Sim {
         (may && votes).then(|| ours.keys[key].clone())
     }
 
-    /// Applies a register state that was decided without this replica's participation.
+    /// Applies a register state that was decided by a Paxos round in which replica `to` did not
+    /// take part.
     pub(super) fn learn_register(&mut self, to: usize, key: usize, register: &Register) {
         let (keyspace, token) = (self.keyspace, self.keys[key]);
         if !self.nodes[to].history.is_foreign_key(uid_for_node(to), keyspace, token) {
@@ -379,8 +383,8 @@ impl Sim {
 
     // === Synchronization ===
 
-    /// Handles a synchronization response for a register. Continues to the next stage once the
-    /// local copy is up to date, running a Paxos round first if necessary.
+    /// Handles a synchronization response for a register. Runs a Paxos round if one is needed to
+    /// update the local state, and then continues to the next synchronization stage.
     pub(super) fn on_register_sync_response(
         &mut self,
         at: usize,

@@ -35,8 +35,8 @@ impl Sim {
         self.nodes[at].history.check_write((known.0, &known.1), self.keyspace, self.keys[key])
     }
 
-    /// Handles a read request. The replica responds with its copy only if it still serves reads for
-    /// the layout `under`.
+    /// Handles a read request. The replica returns its data only if it still serves reads for the
+    /// layout given in `under`.
     pub(super) fn on_read_request(
         &mut self,
         (from, to): (usize, usize),

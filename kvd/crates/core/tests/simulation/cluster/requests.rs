@@ -23,7 +23,7 @@ pub(super) struct InFlightRequest {
     attempts: u8,
     /// The coordinator's layout history when the attempt started.
     known: Arc<History>,
-    /// The origin layouts of the replica sets that the request uses.
+    /// The IDs of the layouts that introduced the request's replica sets.
     sets: Arc<[LayoutId]>,
     work: InFlightState,
 }
@@ -38,13 +38,14 @@ enum NextAction {
     Wait,
     Respond,
     Fail,
-    /// Restarts the request, after exchanging layouts with the given node, if any.
+    /// Restarts the request. If a node is given, the coordinator first exchanges layout histories
+    /// with that node.
     Restart(Option<usize>),
 }
 
 impl Sim {
-    /// Returns the replica sets for a request, modified by the injected bug if there is one. `w` is
-    /// the write quorum that a put requested, if any.
+    /// Returns the replica sets for a request, with any injected bug applied. `w` is the
+    /// per-request write quorum, if the request specified one.
     pub(super) fn replica_sets(
         &self,
         history: &History,
@@ -240,7 +241,8 @@ impl Sim {
         }
     }
 
-    /// Restarts a write with the latest layouts. The coordinator's own copy is already stored.
+    /// Retries a put using the latest layout history. The coordinator has already stored the write
+    /// locally.
     fn restart_put(&mut self, id: u64, with: Option<usize>) {
         let Some(mut op) = self.ops.remove(&id) else { return };
         let InFlightState::Put { copy, w, .. } = op.work else { return };
@@ -265,7 +267,7 @@ impl Sim {
         self.apply_write_steps(new_id, steps);
     }
 
-    /// Handles the response to a put's or a read repair's store request.
+    /// Handles the response to a store request that was sent for a put or a read repair.
     pub(super) fn on_store_response(&mut self, id: u64, from: usize, is_stale: bool) {
         let Some(op) = self.ops.get_mut(&id) else { return };
         match &mut op.work {

@@ -33,8 +33,8 @@ fn retire_actors(node: &mut Node) {
     assert!(node.copy.complete_retirement(node.copy.retirement_digest().unwrap()));
 }
 
-/// Crashes the node and then increments the counter by 1, `count` times. Each increment therefore
-/// uses a new incarnation.
+/// Increments the counter by 1 `count` times, crashing the node before each increment so that every
+/// increment uses a new incarnation.
 fn increment_across_crashes(node: &mut Node, count: u64) {
     for now_ms in 1..=count {
         node.crash();

@@ -39,7 +39,7 @@ impl Node {
         self.increments = RecentIncrements::default();
     }
 
-    /// Coordinates a write without storing the result.
+    /// Applies a write as its coordinator and returns the result without storing it.
     pub(crate) fn prepare(
         &mut self,
         intent: &WriteIntent,
@@ -127,8 +127,8 @@ pub(crate) fn collect_visible_values(object: &Object, now_ms: u64) -> Vec<(Strin
     visible.map(|it| (text(&it.record).unwrap(), it.record.expires_at_ms)).collect()
 }
 
-/// Returns the length of a context in its HTTP text form. Also asserts that the context round-trips
-/// through sealing.
+/// Returns the length of a causal context in its HTTP text encoding. Also asserts that the context
+/// is unchanged by an encode and decode round trip.
 pub(crate) fn measure_context_text_length(seen: &CausalContext) -> usize {
     let key = Key::new(KeyspaceId::from_name("default"), Bytes::from_static(b"k")).unwrap();
     let sealer = ContextSealer::new(ClusterId(1), [7; 16]);

@@ -21,26 +21,28 @@ const NODES: usize = REPLICAS + 2;
 const STEPS: u64 = 700;
 const STEP_MS: u64 = 10;
 
-/// The time after which an undelivered message is dropped. The retirement grace period must be
-/// longer than this.
+/// The time after which an undelivered message is dropped, in milliseconds. It must be shorter than
+/// the actor retirement grace period.
 const MESSAGE_LIFETIME_MS: u64 = 500;
 const GRACE_MS: u64 = MESSAGE_LIFETIME_MS + STEP_MS;
 
-/// The maximum number of increments in a run. Each increment uses one bit of a positive 64-bit sum.
+/// The maximum number of counter increments in a simulation run. Each increment adds a distinct
+/// power of two, and the sum must fit in an `i64`.
 const ADDS_MAX: usize = 62;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Workload {
     Siblings,
-    /// Values with a TTL, and touches.
+    /// A workload that writes values with a TTL and updates their TTLs.
     Sessions,
-    /// Values with a TTL and touches in a last-write-wins keyspace. Only the merge laws and
-    /// convergence are checked.
+    /// A workload that writes values with a TTL and updates their TTLs in a last-write-wins
+    /// keyspace. Only convergence and the algebraic properties of merging are checked.
     LwwSessions,
     Counter,
-    /// A counter with a TTL.
+    /// A workload that increments a counter with a TTL.
     Windows,
-    /// All operations on one key. Only the merge laws and convergence are checked.
+    /// A workload that mixes all operations on one key. Only convergence and the algebraic
+    /// properties of merging are checked.
     Mixed,
 }
 
@@ -60,7 +62,7 @@ type WriteNumbers = BTreeSet<usize>;
 struct Oracle {
     received: WriteNumbers,
     replaced: WriteNumbers,
-    /// For each write, a time until which it is guaranteed not to expire.
+    /// A lower bound on the expiry time of each write, keyed by write number.
     lasts_until: BTreeMap<usize, u64>,
 }
 
@@ -88,7 +90,8 @@ struct Message {
 struct Client {
     context: CausalContext,
     seen_writes: WriteNumbers,
-    /// The number of retirements that had completed when the client received its context.
+    /// The number of actor retirements that had completed when the client received its causal
+    /// context.
     retirements: u64,
 }
 
@@ -103,13 +106,14 @@ struct Simulation {
     clients: Vec<Client>,
     /// The node that is currently partitioned from all other nodes, if any.
     isolated: Option<usize>,
-    /// Whether the isolated node is also unreachable for clients.
+    /// Whether the isolated node is unreachable from clients as well as from other nodes.
     is_down: bool,
     writes: usize,
-    /// All writes that have been replaced by a later write, including cases where the later write
-    /// was lost.
+    /// The writes that have been superseded by a later write, even if the later write was then
+    /// lost.
     replaced: WriteNumbers,
-    /// The retirement digest that all members confirmed, and the time of the first confirmation.
+    /// The actor retirement digest that all members confirmed, and the time of the first
+    /// confirmation.
     confirmed: Option<(u128, u64)>,
     retirements: u64,
 }
@@ -189,8 +193,8 @@ impl Simulation {
         }
     }
 
-    /// Reads and merges the copies of a random set of nodes. Returns the merged object, the merged
-    /// oracle, and whether every replica was read.
+    /// Reads the key from a random set of nodes. Returns the merged object, the merged oracle
+    /// state, and whether every replica was read.
     fn read_random_nodes(&mut self) -> (Object, Oracle, bool) {
         let mask = self.below(1 << NODES) | self.below(1 << NODES);
         let responds = |node: &usize| mask >> node & 1 == 1 && self.isolated != Some(*node);
@@ -304,7 +308,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Sends a copy to a random replica, or as a hint to a fallback.
+    /// Sends an object to a random replica, or to a fallback node as a hint.
     fn send(&mut self, from: usize, object: Object, oracle: Oracle) {
         let to = if self.below(8) == 0 { self.below(NODES) } else { self.below(REPLICAS) };
         // Only a replica's write or repair creates a hint. A hint itself is sent only to a replica.
@@ -392,7 +396,8 @@ impl Simulation {
         }
     }
 
-    /// Checks the merge laws on three objects that exist at the same time.
+    /// Checks that merging is commutative, associative and idempotent, using three objects from the
+    /// current simulation state.
     fn check_merge_laws(&mut self) -> Result<(), String> {
         let count = NODES + self.network.len();
         let [a, b, c] = [(); 3].map(|()| self.below(count)).map(|index| match index {

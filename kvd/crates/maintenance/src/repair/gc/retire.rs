@@ -30,7 +30,8 @@ pub(super) fn read_retirement_status(
 }
 
 impl CollectionPass<'_> {
-    /// Advances actor retirement for every candidate key whose collection this node coordinates.
+    /// Advances actor retirement for every candidate key for which this node coordinates garbage
+    /// collection.
     pub(super) async fn retire_actors(&mut self) -> Result<(), String> {
         if !self.node.has_feature(Feature::ObjectMetadata) {
             return Ok(());

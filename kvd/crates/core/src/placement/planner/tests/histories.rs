@@ -1,5 +1,5 @@
-//! Applies random sequences of changes to a cluster. Checks that every resulting table is valid and
-//! balanced, and that it moves the minimum number of replicas.
+//! Randomized planner tests that apply sequences of changes to a cluster. Each resulting partition
+//! table must be valid and balanced, and must move the minimum number of replicas.
 
 use super::super::target::compute_tolerance_band;
 use super::super::{Plan, hash_uid, plan_table, required_partition_bits, splitmix64};
@@ -98,7 +98,8 @@ impl Cluster {
         format!("z{}", a.min(b))
     }
 
-    /// Applies a change and returns the previous table, relabelled with the new slots.
+    /// Applies `step` to the cluster. Returns the previous partition table, translated to the new
+    /// member indexes and partition count.
     fn apply_change(&mut self, step: ClusterChange) -> Table {
         let before = self.members.clone();
         let some = self.rng.next_below(before.len());
@@ -130,7 +131,9 @@ impl Cluster {
         table
     }
 
-    /// Applies, plans and checks one change. Returns the number of replicas moved.
+    /// Applies `step` to the cluster, replans the partition table and validates the result. Returns
+    /// the number of replicas moved. If `exact` is set, also asserts that this number is the
+    /// minimum possible.
     fn apply_and_check_change(&mut self, step: ClusterChange, exact: bool) -> usize {
         let before = self.apply_change(step);
         self.table = self.plan(Some(&before));
@@ -164,7 +167,8 @@ impl Cluster {
         );
     }
 
-    /// Asserts that all loads are within the bands that `target.rs` guarantees.
+    /// Asserts that each node's replica count is within the tolerance band around its fair share
+    /// (see `target.rs`).
     fn check_loads(&self) {
         let fair = compute_fair_shares(&self.members, self.n, self.bits, self.spread).unwrap();
         for (load, fair) in count_loads(&self.table, self.members.len()).into_iter().zip(fair) {
@@ -227,9 +231,9 @@ fn tables_stay_valid_and_balanced_at_all_cluster_sizes() {
     apply_random_steps(&mut cluster, 2, false);
 }
 
-/// Computes the minimum number of replica moves needed to get from `before` to any table with the
-/// targets of `plan`. This reference implementation solves min-cost flow on the explicit network,
-/// using successive shortest paths with a queue-based Bellman-Ford search.
+/// Computes the minimum number of replica moves needed to turn `before` into a table that meets the
+/// per-node load targets of `plan`. This reference implementation builds the full flow network and
+/// solves min-cost flow by successive shortest paths, using a queue-based Bellman-Ford search.
 fn compute_min_moves(plan: &Plan<'_>, before: &Table) -> usize {
     let (nodes, zones, q) = (plan.members.len(), plan.zones.sizes.len(), plan.q);
     let (source, sink) = (0, 1);
@@ -262,7 +266,7 @@ struct Arc {
     cost: i64,
 }
 
-/// A flow network. Arcs are stored in pairs, each followed by its reverse.
+/// A flow network. Edges are stored in pairs: a forward edge, then its reverse edge.
 struct FlowNetwork {
     arcs: Vec<Arc>,
     outgoing: Vec<Vec<usize>>,

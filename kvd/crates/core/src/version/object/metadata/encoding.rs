@@ -133,8 +133,8 @@ fn decode_span(bytes: &mut Bytes) -> Result<ShardSpan, DecodeError> {
     Ok(ShardSpan { from, window })
 }
 
-/// Appends an encoded shard position. The total uses a variable-length encoding to keep causal
-/// contexts short.
+/// Appends an encoded counter shard position to `out`. The running total uses a variable-length
+/// encoding to keep causal contexts short.
 pub(crate) fn encode_position(out: &mut Vec<u8>, ShardPosition { version, total }: ShardPosition) {
     let sign_bits = if total < 0 { total.leading_ones() } else { total.leading_zeros() };
     let length = (i128::BITS - sign_bits) as usize / 8 + 1;
@@ -143,7 +143,7 @@ pub(crate) fn encode_position(out: &mut Vec<u8>, ShardPosition { version, total 
     out.put_slice(&total.to_be_bytes()[size_of::<i128>() - length..]);
 }
 
-/// Decodes a shard position written by [`encode_position`].
+/// Decodes a counter shard position written by [`encode_position`].
 pub(crate) fn decode_position(bytes: &mut Bytes) -> Result<ShardPosition, DecodeError> {
     let version = Counter(bytes.try_get_u64()?);
     let length = usize::from(bytes.try_get_u8()?);

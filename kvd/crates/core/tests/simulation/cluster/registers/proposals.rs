@@ -28,12 +28,12 @@ pub(in super::super) struct Proposal {
     work: ProposalPhase,
 }
 
-/// The purpose of a proposal.
+/// The purpose of a Paxos proposal.
 #[derive(Clone)]
 pub(super) enum ProposalPurpose {
     Request(usize),
-    /// Brings the key's replicas to the same state, and then resumes the given rebalancing
-    /// synchronization, if any.
+    /// A proposal that brings the key's replicas to the same state. Optionally contains a
+    /// rebalancing synchronization request to resume afterwards.
     Sync(Option<Box<(usize, SyncMessage)>>),
 }
 
@@ -61,7 +61,7 @@ struct RoundState {
     /// The standby replicas, which are contacted only if one of the initially selected replicas
     /// fails.
     standby: Vec<Uid>,
-    /// The replicas to wait for even after a quorum has responded.
+    /// The replicas whose responses the proposer waits for even after reaching a quorum.
     awaited: BTreeSet<Uid>,
 }
 
@@ -104,7 +104,8 @@ impl Sim {
         }
     }
 
-    /// Handles the response to a fast read. `copy` is `None` if the replica cannot serve it.
+    /// Handles a replica's response to a fast-path read. `copy` is `None` if the replica could not
+    /// serve the read.
     pub(in super::super) fn on_fast_read_response(
         &mut self,
         id: u64,
@@ -302,7 +303,7 @@ impl Sim {
         self.send_paxos_request(id, &promisers, &ask);
     }
 
-    /// Completes a round once a quorum has accepted.
+    /// Completes a Paxos round after a quorum of acceptors has accepted the proposal.
     fn on_decided(&mut self, id: u64) {
         let Some(Proposal { at, key, work: ProposalPhase::Decide(attempt), .. }) =
             self.proposals.get(&id)
@@ -367,7 +368,8 @@ impl Sim {
         request.is_not_applied = !was_sent && request.change.attempt == change::Attempt::First;
     }
 
-    /// Simulates a timeout in a random proposal, either of one replica or of the whole proposal.
+    /// Simulates a timeout in a randomly chosen proposal. Either the request to one replica or the
+    /// whole proposal times out.
     pub(in super::super) fn time_out_proposal(&mut self) {
         let ids: Vec<u64> = self.proposals.keys().copied().collect();
         let Some(id) = self.rng.pick(&ids) else { return };
