@@ -32,11 +32,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum backoff before retrying a round that another proposer preempted.
+/// Maximum backoff before retrying a Paxos round that was preempted by another proposer.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
-/// Maximum encoded size of a decided value that is cached so that the key's next proposal can skip
-/// the prepare phase.
+/// Maximum encoded size of a cached Paxos decision. Caching a decision lets the next proposal for
+/// the same key skip the prepare phase.
 const CACHED_BYTES_MAX: usize = 4 * 1024;
 
 /// The result of a successful Paxos round.
@@ -54,15 +54,15 @@ pub struct Decision {
 pub enum QuorumRequirement {
     /// A majority of the key's replicas.
     Majority,
-    /// At least the given number of replicas, which must be greater than a majority.
+    /// At least the given number of replicas. The number must be greater than a majority.
     AtLeast(u8),
     /// Every replica that responds. The round then also repairs any stale replicas.
     All,
 }
 
 impl QuorumRequirement {
-    /// Returns the explicit quorum size, or `None` unless the request requires more than a
-    /// majority.
+    /// Returns the required number of replicas for [`Self::AtLeast`], or `None` for the other
+    /// variants.
     pub fn quorum(self) -> Option<u8> {
         match self {
             Self::AtLeast(replicas) => Some(replicas),
@@ -156,7 +156,8 @@ pub async fn lock_key<'a>(
     guard.map_err(|_| errors::node_overloaded("too many requests are queued for this key"))
 }
 
-/// Determines a key's decided state on behalf of a peer whose read found divergent replicas.
+/// Determines a key's decided value on behalf of a peer. Peers request this when a read finds that
+/// the replicas disagree.
 pub async fn resolve_for_peer(
     node: &Arc<Node>,
     request: DecideCall,
@@ -181,8 +182,8 @@ pub async fn resolve_for_peer(
 
 /// Brings all responsive replicas of a key to the same decided state.
 ///
-/// # Errors
-/// Returns an error if the key's lock or a quorum is not obtained in time.
+/// Returns an error if the per-key lock cannot be acquired or a quorum cannot be reached by
+/// `until`.
 pub async fn synchronize_key(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Failure> {
     let started = clock::now();
     let mut guard = lock_key(node, key, until).await?;
@@ -191,12 +192,11 @@ pub async fn synchronize_key(node: &Arc<Node>, key: &Key, until: Instant) -> Res
         .map(drop)
 }
 
-/// Deletes an expired value, provided that the key still holds the lease that was started by the
-/// write `origin`.
+/// Deletes a value whose lease has expired. `origin` identifies the write that started the lease.
+/// The key is left unchanged if it no longer holds that lease.
 ///
-/// # Errors
-/// Returns an error if the round did not complete, in which case the value may or may not have been
-/// deleted.
+/// Returns an error if the Paxos round did not complete. In that case, the value may or may not
+/// have been deleted.
 pub async fn expire_lease(
     node: &Arc<Node>,
     key: &Key,
@@ -228,15 +228,16 @@ struct RoundAttempt<'a> {
     known: &'a KnownLayouts,
     replica_sets: &'a ReplicaSets,
     ballot: Ballot,
-    /// The ballot for the next round, which each replica promises when it accepts this round's
-    /// proposal.
+    /// The ballot for the next Paxos round. A replica that accepts the current proposal also
+    /// promises this ballot.
     next: Ballot,
-    /// See [`Proposer::collected`].
+    /// An upper bound on the ballot time of any tombstone that has been garbage-collected for this
+    /// key. See [`Proposer::collected`].
     collected: u64,
     round: Round,
     promises: Promises,
     failed: BTreeMap<Uid, String>,
-    /// A replica that knows a newer layout.
+    /// A replica that reported a newer layout than this node's, if any.
     stale: Option<Uid>,
     until: Instant,
 }
@@ -244,8 +245,8 @@ struct RoundAttempt<'a> {
 type AcceptorResult = (Uid, Result<Result<AcceptorResponse, BallotRejected>, CallError>);
 
 impl RoundAttempt<'_> {
-    /// Runs the Paxos round and returns the decision, or `None` if the round failed. `sent` is set
-    /// before a new value is proposed, because another proposer may complete the proposal even if
+    /// Runs the Paxos round and returns the decision, or `None` if the round failed. Sets `sent`
+    /// before proposing a new value, because another proposer may complete the proposal even if
     /// this round fails.
     async fn run(
         &mut self,
@@ -342,9 +343,9 @@ impl RoundAttempt<'_> {
         });
     }
 
-    /// Returns the number of replicas that initially receive the prepare request. Normally this is
-    /// just a quorum, because each promise costs a disk write. During a layout transition, it is
-    /// all replicas.
+    /// Returns the number of replicas to send the initial prepare request to. Normally only a
+    /// quorum is contacted, because each promise costs a disk write. During a layout transition,
+    /// all replicas are contacted.
     fn initial_prepare_count(&self, targets: &[Uid]) -> usize {
         match &self.replica_sets.write[..] {
             [set] => usize::from(set.needed).min(targets.len()),
@@ -352,8 +353,8 @@ impl RoundAttempt<'_> {
         }
     }
 
-    /// Sends a prepare or accept to `targets` and waits for a quorum, or for every response if
-    /// `all` is set. Returns whether the quorum was reached.
+    /// Sends a Paxos prepare or accept request to `targets` and returns whether a quorum was
+    /// reached. If `all` is set, waits for every response instead of stopping at a quorum.
     async fn run_phase(
         &mut self,
         mut targets: Vec<Uid>,

@@ -11,10 +11,10 @@ use kvd_runtime::clock;
 use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
 use std::time::{Duration, Instant};
 
-/// The state of the attempts to forward one write.
+/// Forwards one write to a coordinating replica and tracks the attempts made so far.
 pub(crate) struct Forwarder {
     attempts: ForwardAttempts,
-    /// One message for each abandoned attempt.
+    /// The error message from each abandoned forwarding attempt.
     errors: Vec<String>,
 }
 
@@ -144,8 +144,8 @@ async fn call_replica(
     peer.call(body, bytes, clock::now() + timeout).await
 }
 
-/// Returns the error for a response of the wrong type. The replica received the write, so it may
-/// have applied it.
+/// Returns the error to report when a replica answers a forwarded write with an unexpected message
+/// type. The replica received the write, so it may have applied it.
 fn unexpected_response_error() -> CallError {
     CallError::Lost("sent an unexpected response type".into())
 }

@@ -35,7 +35,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Delay before a get is retried while it waits for a layout exchange or for a new member to
+/// Delay between retries of a get that is waiting for a layout exchange or for a new member to
 /// connect.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -48,7 +48,7 @@ pub async fn get(
     get_with_purpose(ReadPurpose::ReturnValues, node, request, started).await
 }
 
-/// Performs a get and returns a context that is suitable for `purpose`.
+/// Performs a get. `purpose` determines how the returned causal context is computed.
 pub(super) async fn get_with_purpose(
     purpose: ReadPurpose,
     node: &Arc<Node>,
@@ -104,9 +104,11 @@ async fn execute_get(
     reply
 }
 
-/// Reads the causal context for a write that replaces a key's current values. In sloppy mode, the
-/// context covers whichever replicas responded. Returns `None` if no value was found and the read
-/// quorum was not met, so that it is unknown whether the key exists.
+/// Reads the causal context for a write that overwrites a key's current values. In sloppy mode, the
+/// context covers the versions on the replicas that responded.
+///
+/// Returns `None` if no value was found and the read quorum was not met. In that case, it is
+/// unknown whether the key exists.
 pub(super) async fn read_context(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -122,9 +124,11 @@ pub(super) async fn read_context(
     Ok((is_met || !context.is_empty()).then_some(context))
 }
 
-/// Reads a key on behalf of a write's coordinator. If `is_required` is false, the read succeeds
-/// even without a quorum and returns the merge of the responses received. If `durable_on` is set,
-/// the read is strict and first repairs the key on that many replicas.
+/// Performs the read-before-write for a write coordinator.
+///
+/// If `is_required` is false, a missed quorum is not an error, and the responses received so far
+/// are merged. If `durable_on` is `Some(n)`, the read uses a strict quorum and persists its result
+/// on `n` replicas before returning.
 pub(super) async fn read_before_write(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -162,7 +166,8 @@ pub(super) async fn read_live_records(
     Ok(result)
 }
 
-/// Returns the merged object of a key in its stored form, including tombstones.
+/// Reads a key from its replicas and returns the merged object in its stored form, including
+/// tombstones.
 pub(super) async fn read_merged(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -186,7 +191,8 @@ pub(super) async fn read_merged(
     Ok(merged)
 }
 
-/// Reads the replicas of a key. Returns the final attempt, and whether it reached the read quorum.
+/// Reads a key from its replicas, with retries. Returns the state of the last attempt and whether
+/// that attempt reached the read quorum.
 async fn read_replicas(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -252,13 +258,14 @@ struct GetAttempt {
     /// The number of replicas that must store the merged object before a strict get returns.
     repair_first: Option<u8>,
     read: Read,
-    /// The initial steps, which are consumed when the attempt starts.
+    /// The first steps produced by the read state machine. They are consumed when the attempt
+    /// starts.
     initial_steps: Vec<ReadStep>,
-    /// A replica that knows a newer layout.
+    /// A replica that reported a newer layout than this node's, if any.
     stale: Option<Uid>,
     in_flight: FuturesUnordered<BoxFuture<'static, ReplicaEvent>>,
     sources: ValueSources,
-    /// The latency of each replica's response, and its error if it failed.
+    /// The response latency of each replica, with an error message if the request failed.
     responses: SmallMap<Uid, (Duration, Option<String>)>,
     started: Instant,
     deadline: Instant,
@@ -360,15 +367,15 @@ impl GetAttempt {
         }
     }
 
-    /// Returns whether the get should wait and retry. This is the case if a newly added member is
-    /// still connecting and more than half of the timeout remains.
+    /// Returns whether the get should be retried after a delay because a newly added member is
+    /// still connecting. A retry requires that more than half of the timeout remains.
     fn should_wait_for_new_member(&self) -> bool {
         let left = self.deadline.saturating_duration_since(clock::now());
         left > self.started.elapsed() && self.cluster.peers.values().any(|peer| peer.is_new())
     }
 
-    /// Returns whether the attempt covered every replica set in this node's current layouts. This
-    /// is always true for a get that is not strict.
+    /// Returns whether this read attempt covered every replica set in the node's current layouts.
+    /// Always returns `true` for a non-strict get.
     fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
         self.repair_first.is_none()
@@ -584,7 +591,7 @@ impl GetAttempt {
         }
     }
 
-    /// Returns the result from each replica.
+    /// Returns the per-replica results of this read attempt.
     fn replica_statuses(&self) -> Vec<ReplicaAnswer> {
         use replica_answer::Verdict;
         let merged = self.read.merged();

@@ -19,7 +19,7 @@ use kvd_runtime::clock;
 use proto::v1::{self, ReplicaAnswer, replica_answer};
 use std::time::Instant;
 
-/// Sets a timeout error on each replica that has not responded, if the deadline has passed.
+/// Marks each replica that has not responded as timed out. Does nothing before `deadline`.
 fn mark_timed_out(replicas: &mut [ReplicaAnswer], started: Instant, deadline: Instant) {
     if clock::now() < deadline {
         return; // other replicas' failures ended the request before the deadline
@@ -32,7 +32,7 @@ fn mark_timed_out(replicas: &mut [ReplicaAnswer], started: Instant, deadline: In
     }
 }
 
-/// Converts a dot to its wire form.
+/// Converts a dot (a version identifier) to its protobuf form.
 pub fn dot_to_wire(dot: Dot) -> v1::Dot {
     v1::Dot { actor: dot.actor.0, counter: dot.counter.0 }
 }

@@ -18,8 +18,8 @@ use std::time::Duration;
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ValidatedWrite {
-    /// Reads the causal context of the key's current values, using at most half of the remaining
-    /// time.
+    /// Reads the causal context of the key's current values. The read may use at most half of the
+    /// time left until the request's deadline.
     pub(super) async fn read_current_context(
         &self,
         node: &Arc<Node>,
@@ -35,8 +35,8 @@ impl ValidatedWrite {
         context.map_err(errors::read_before_write_failed)
     }
 
-    /// Reads the key from a read quorum before the write. If the quorum is not met, a touch fails,
-    /// and so does an increment in strict mode. Other writes proceed.
+    /// Reads the key from a read quorum before the write. If the quorum is not met, touch requests
+    /// and strict-mode increments fail. All other writes proceed.
     pub(super) async fn read_from_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
         let is_required = match self.intent.action {
             WriteAction::Write => false,
@@ -49,8 +49,8 @@ impl ValidatedWrite {
         self.read_into_intent(node, (r, majority), is_required).await
     }
 
-    /// Reads the key from every reachable replica, to determine whether the TTL of a locally
-    /// expired value was extended elsewhere.
+    /// Reads the key from every reachable replica. Used when a value has expired locally, to check
+    /// whether its TTL was extended on another replica.
     pub(super) async fn read_from_reachable_replicas(
         &mut self,
         node: &Arc<Node>,
@@ -62,9 +62,9 @@ impl ValidatedWrite {
         self.read_into_intent(node, (Some(r), None), false).await
     }
 
-    /// Reads the key and stores the result in the write's intent. If `durable_on` is set, fallbacks
-    /// do not count toward the quorum, and the result must first be persisted on that many
-    /// replicas.
+    /// Reads the key and attaches the result to the pending write. If `durable_on` is `Some(n)`,
+    /// fallback nodes do not count toward the quorum, and the result is persisted on `n` replicas
+    /// before it is used.
     async fn read_into_intent(
         &mut self,
         node: &Arc<Node>,

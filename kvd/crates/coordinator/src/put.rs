@@ -1,7 +1,7 @@
-//! Entry points for single-key writes, and coordinator selection.
+//! Entry points and coordinator selection for single-key writes.
 //!
-//! A write is coordinated by one of the key's replicas, because only a replica has an actor with
-//! which to version the write. Other nodes forward the write to a replica.
+//! A write must be coordinated by one of the key's replicas, because only a replica has an actor ID
+//! for versioning the write. Other nodes forward the write to a replica.
 
 use super::forward::Forwarder;
 use super::replication::{self, WritePlan};
@@ -28,8 +28,8 @@ use proto::v1::{
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The maximum number of attempts for a write without a client-supplied context. The write is
-/// retried whenever the context that it read has become stale.
+/// Maximum number of attempts for a write without a client-supplied causal context. The coordinator
+/// reads the context itself and retries if that context becomes stale.
 const READS_MAX: u32 = 4;
 
 /// Stores a value. `started` is the time at which the request arrived.
@@ -90,9 +90,9 @@ pub async fn touch(
     record_result(node, result, started)
 }
 
-/// Implements a touch by rewriting the current value, for clusters in which some members do not
-/// support object metadata. In a last-write-wins keyspace, the rewrite is ranked immediately above
-/// the original value, so that any concurrent put wins.
+/// Changes a value's expiry by rewriting the value. Used when some cluster members do not support
+/// object metadata. In a last-write-wins keyspace, the rewrite is ordered immediately after the
+/// original value, so that any concurrent put wins.
 async fn touch_by_rewriting(
     node: &Arc<Node>,
     request: TouchRequest,
@@ -122,8 +122,8 @@ async fn touch_by_rewriting(
     })
 }
 
-/// Coordinates a write that another node forwarded. The write is counted in the metrics of the
-/// forwarding node, not of this node.
+/// Coordinates a write that another node forwarded. Only the forwarding node counts the write in
+/// its metrics.
 pub async fn coordinate(node: &Arc<Node>, call: CoordinateCall) -> Result<WriteReply, Failure> {
     let admitted = node.admission.admit()?;
     let (request, precedence) = ClientWrite::from_call(call)?;
@@ -186,11 +186,11 @@ pub(crate) async fn write(
     finalize_write(node, &request, result, may_forward, started).await
 }
 
-/// Finalizes the result of a write, retrying the write once if it was outranked.
+/// Finalizes the result of a write. Retries the write once if it lost to an earlier write under
+/// last-write-wins (LWW).
 ///
-/// In a last-write-wins keyspace, a node whose clock is ahead may have stored an earlier write with
-/// a higher rank. In that case, the node that received the client's request repeats the write with
-/// a rank above the stored one.
+/// This can happen when the earlier write was made by a node whose clock is ahead. The node that
+/// received the client's request then repeats the write with an LWW rank above the stored one.
 pub(crate) async fn finalize_write(
     node: &Arc<Node>,
     request: &ClientWrite,

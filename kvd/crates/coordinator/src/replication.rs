@@ -36,7 +36,7 @@ use std::time::Duration;
 /// The polling interval while waiting for a new member to connect.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The delay before replication restarts, if a layout exchange did not change the layout.
+/// Delay before retrying replication after a layout exchange that left the local layout unchanged.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum number of hints that are stored concurrently for one group of puts.
@@ -45,17 +45,17 @@ const CONCURRENT_HINTS_MAX: usize = 64;
 /// A future that completes when the write has been synced to the coordinator's local disk.
 pub(crate) type LocalSync = Shared<BoxFuture<'static, Result<(), CallError>>>;
 
-/// A shared future for one batched merge call to a replica, which may carry objects from several
-/// groups. For each object, it yields the LWW rank of a newer write on the replica, or 0 if there
-/// is none.
+/// A shared future for one batched merge RPC to a replica. The RPC may carry objects from several
+/// groups of puts. For each object, the future yields the last-write-wins rank of a newer write on
+/// the replica, or 0 if there is none.
 type BatchCall = Shared<BoxFuture<'static, Result<Arc<[u64]>, CallError>>>;
 
 /// A replica's response to a write. On success, it includes the LWW rank of a newer write on that
 /// replica, if there is one.
 type ReplicaAck = (Uid, Result<Option<Rank>, CallError>);
 
-/// The replication plan for a write. Enough nodes are up to reach its quorum, but the write has not
-/// been applied locally yet.
+/// The replication plan for a write that has not been applied locally yet. A plan is created only
+/// if enough nodes are up to reach the write quorum.
 #[derive(Clone)]
 pub(crate) struct WritePlan {
     pub(crate) write: ValidatedWrite,
@@ -123,8 +123,9 @@ pub(crate) fn replicate(
     }
 }
 
-/// Replicates puts to one keyspace with a single call to each replica. Returns one result for each
-/// put, in order. None of the plans may [use fallbacks](Write::may_use_fallbacks).
+/// Replicates a batch of puts with a single RPC to each replica, and returns one result per put, in
+/// order. All puts must belong to the same keyspace, and their plans must not [use
+/// fallbacks](Write::may_use_fallbacks).
 pub(crate) async fn replicate_batch(
     node: &Arc<Node>,
     puts: Vec<(WritePlan, PreparedWrite)>,
@@ -230,7 +231,7 @@ pub(crate) fn abandon_writes(
 
 /// The outcome of one replication attempt.
 enum AttemptOutcome {
-    /// W nodes of every replica set have the write on disk.
+    /// In every replica set, W nodes have persisted the write.
     Met,
     /// Too many nodes failed, or the deadline passed.
     Unmet,
@@ -243,37 +244,37 @@ enum AttemptOutcome {
 enum RetryTrigger {
     /// The given replica was considered down, but now accepts writes.
     Replica(Uid),
-    /// The layout has changed, so other nodes may be replicas.
+    /// The layout has changed, so the key may have different replicas.
     Layout,
 }
 
 struct Replication {
     node: Arc<Node>,
-    /// The write being replicated. For a group, this is the group's first write.
+    /// The write being replicated, or the first write if a batch of puts is being replicated.
     write: ValidatedWrite,
     replicas: Vec<Uid>,
     /// The layouts that the current attempt is based on.
     known: KnownLayouts,
     state: Write,
-    /// The steps that the next attempt starts with.
+    /// The initial state machine steps for the next replication attempt.
     steps: Vec<WriteStep>,
     /// The encoded object of a single write.
     object: Bytes,
-    /// The encoded object metadata without values. It is set if the replicas probably already store
-    /// the values.
+    /// The encoded object metadata, without values. Set only if the replicas are likely to have the
+    /// values already.
     outline: Option<Bytes>,
-    /// The keys and encoded objects of a group. Empty for a single write.
+    /// The keys and encoded objects of a batch of puts. Empty for a single write.
     batch: Vec<(Key, Bytes)>,
-    /// The replicas that need hints. Storing these hints is deferred while the group may still be
-    /// split, because after a split each put stores its own hints.
+    /// The replicas for which hints still have to be stored. Hints are deferred while a batch may
+    /// still be split into single writes, because each of those writes stores its own hints.
     deferred_hints: Option<Vec<Uid>>,
     in_flight: FuturesUnordered<BoxFuture<'static, ReplicaAck>>,
     sent: BTreeSet<Uid>,
-    /// The latency and the error of each response.
+    /// The response latency of each replica, with an error message if the request failed.
     responses: SmallMap<Uid, (Duration, Option<String>)>,
     /// The highest LWW rank of any newer write that a replica reported.
     outranked_by: Option<Rank>,
-    /// A replica that knows a newer layout.
+    /// A replica that reported a newer layout than this node's, if any.
     stale: Option<Uid>,
 }
 
@@ -324,8 +325,8 @@ impl Replication {
         }
     }
 
-    /// Runs a single replication attempt for a group of puts. The group's objects are sent by the
-    /// shared batch calls in `calls`.
+    /// Runs a single replication attempt for a group of puts. `calls` holds the shared batch RPCs
+    /// that carry the group's objects.
     fn run_group(
         &mut self,
         calls: &BTreeMap<Uid, BatchCall>,
@@ -402,9 +403,9 @@ impl Replication {
         Ok(())
     }
 
-    /// Returns a change that allows a failed attempt to be retried, or `None` if there is none.
-    /// Waits only if a new member is still connecting, and only while more than half of the timeout
-    /// remains.
+    /// Returns the cluster state change that allows a failed replication attempt to be retried, or
+    /// `None` if there is none. If a new member is still connecting, waits for it as long as more
+    /// than half of the timeout remains.
     async fn wait_for_retry_trigger(&mut self) -> Option<RetryTrigger> {
         while self.write.has_half_timeout_left() {
             if self.node.cluster().is_ok_and(|now| now.digest != self.write.cluster.digest) {
@@ -434,7 +435,8 @@ impl Replication {
         })
     }
 
-    /// Waits for the remaining replicas until the deadline, and stores hints for those that fail.
+    /// Spawns a background task that waits for the remaining replicas until the deadline and stores
+    /// hints for those that fail.
     fn finish_in_background(mut self: Box<Self>) {
         if self.state.is_finished() {
             return;
@@ -508,7 +510,8 @@ impl Replication {
         }));
     }
 
-    /// Stores hints in the background, because they do not count toward W.
+    /// Stores a hint for `replica`. The hint is written in the background, because it does not
+    /// count toward the write quorum.
     fn store_hint(&mut self, replica: Uid) {
         if let Some(deferred) = &mut self.deferred_hints {
             return deferred.push(replica);

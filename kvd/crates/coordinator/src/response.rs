@@ -10,12 +10,12 @@ use kvd_core::version::object::{ContextScope, Object, VisibleValue};
 use kvd_storage::record::compute_value_checksum;
 use proto::v1::Sibling;
 
-/// The reason for reading a key, which determines the scope of the returned context.
+/// The reason for reading a key. It determines which versions the returned causal context covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReadPurpose {
     /// The values are returned to a client.
     ReturnValues,
-    /// The context is needed for a write that replaces all values.
+    /// The read obtains the causal context for a write that overwrites all values of the key.
     Replace,
 }
 

@@ -16,8 +16,8 @@ use zstd::bulk::{Compressor, Decompressor};
 /// compression.
 pub const COMPRESS_BYTES_MIN: usize = 64;
 
-/// The zstd compression level (the maximum is 22). Level 3 takes 50% longer without making JSON
-/// records any smaller.
+/// The zstd compression level, on a scale up to 22. Level 1 is used because level 3 takes 50%
+/// longer and does not make JSON records any smaller.
 const ZSTD_LEVEL: i32 = 1;
 
 /// Maximum size of a value that is compressed or decompressed inline on a request thread. Larger
@@ -60,8 +60,8 @@ pub fn compress(codec: Codec, value: &Bytes) -> Value {
     }
 }
 
-/// Returns the original bytes of a stored value. The output never exceeds the declared length,
-/// whatever the compressed data contains.
+/// Decompresses a stored value. The output is limited to the value's declared length, even if the
+/// compressed data is malformed.
 pub fn decompress(value: &Value) -> Result<Bytes, DecompressError> {
     let Value::Compressed { codec, bytes, length } = value else {
         return Ok(value.stored_bytes().clone());
@@ -154,7 +154,7 @@ mod tests {
         b"to be compressed or not to be ".iter().copied().cycle().take(length).collect()
     }
 
-    /// Returns incompressible bytes from a linear congruential generator.
+    /// Generates `length` pseudo-random bytes that do not compress.
     fn make_incompressible_bytes(length: usize) -> Bytes {
         let mut state = 1u64;
         let step = || {

@@ -31,21 +31,22 @@ use std::time::{Duration, Instant};
 /// The ordering of a write relative to other writes to the same key in a last-write-wins keyspace.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Precedence {
-    /// The LWW rank of the write, or 0 if it has none.
+    /// The write's sort key for last-write-wins conflict resolution, or 0 if it has none. The
+    /// highest rank wins.
     rank: u64,
-    /// Whether the rank is known to exceed that of every earlier write. If so, a write with a
-    /// higher rank must have happened later.
+    /// Whether `rank` is known to exceed the rank of every earlier write to the key. If true, any
+    /// write with a higher rank must have happened later.
     is_above: bool,
 }
 
 impl Precedence {
-    /// Returns the precedence of a write that arrives now.
+    /// Returns the last-write-wins precedence for a new write, based on the current time.
     pub(crate) fn now() -> Self {
         Self { rank: Rank::now(clock::now_ms(), None).0, is_above: false }
     }
 
-    /// Returns the precedence for retrying a write that was outranked. The new rank is greater than
-    /// `rank`.
+    /// Returns a precedence greater than `rank`. Used to retry a write that lost to a stored value
+    /// with that rank.
     pub(crate) fn above(rank: Rank) -> Self {
         Self { rank: Rank::now(clock::now_ms(), Some(rank)).0, is_above: true }
     }
@@ -62,8 +63,8 @@ impl Precedence {
 pub(crate) enum ClientWrite {
     Put(PutRequest),
     Delete(DeleteRequest),
-    /// An increment in a linearizable keyspace. In other keyspaces, an increment is represented as
-    /// a put with the `adds` field set, which is also how it is sent between nodes.
+    /// A counter increment in a linearizable keyspace. In other keyspaces and in peer RPCs, an
+    /// increment is represented as a put with the `adds` field set.
     Add(AddRequest),
     Touch(TouchRequest),
 }
@@ -76,7 +77,7 @@ pub(crate) struct WriteFields<'a> {
     pub(crate) action: WriteAction,
     pub(crate) keyspace: &'a str,
     pub(crate) key: &'a Bytes,
-    /// The value to write, which is `None` only for a delete.
+    /// The value to write, or `None` for a delete.
     pub(crate) value: Option<&'a Bytes>,
     pub(crate) context: &'a Bytes,
     pub(crate) replace: bool,
@@ -95,7 +96,8 @@ impl WriteFields<'_> {
         self.value.map_or(0, Bytes::len)
     }
 
-    /// Checks the key and the size of the value against the keyspace, and returns the key.
+    /// Validates the key and the value size against the keyspace's limits, and returns the parsed
+    /// key.
     pub(crate) fn validate_key_and_value(&self, keyspace: &Keyspace) -> Result<Key, Failure> {
         let key = Key::new(keyspace.id(), self.key.clone())
             .map_err(|error| errors::invalid_key(&error))?;
@@ -132,7 +134,8 @@ pub(crate) struct ValidatedWrite {
     strict: Option<bool>,
     pub(crate) compression: Option<Codec>,
     pub(crate) intent: WriteIntent,
-    /// See [`Precedence::is_above`].
+    /// Whether the write's last-write-wins rank is known to exceed the rank of every earlier write
+    /// to the key. See [`Precedence::is_above`].
     pub(crate) is_above: bool,
     pub(crate) explain: bool,
     pub(crate) started: Instant,
@@ -171,7 +174,8 @@ impl ClientWrite {
         fields.key.len() + fields.value_len()
     }
 
-    /// Generates a request ID if the client sent none, so that all attempts are recognised as one write.
+    /// Generates a request ID if the client did not send one, so that retries can be recognized as
+    /// the same write.
     pub(crate) fn ensure_request_id(&mut self) {
         let id = match self {
             Self::Put(put) => &mut put.request_id,
@@ -190,8 +194,8 @@ impl ClientWrite {
         fields.replace && fields.context.is_empty()
     }
 
-    /// Pins the causal context for this and all later attempts. Reading the context again could
-    /// return values written after the first read, which the write would then wrongly overwrite.
+    /// Fixes the write's causal context so that retries reuse it. If a retry read the context
+    /// again, it could wrongly overwrite values written since the first read.
     pub(crate) fn pin_context(
         &mut self,
         context: Bytes,
@@ -211,8 +215,8 @@ impl ClientWrite {
         }
     }
 
-    /// Attaches the context and request ID needed for a retry to `failure`, if the write's outcome
-    /// is unknown.
+    /// Adds the causal context and request ID to `failure` so that the client can retry the write.
+    /// Does nothing unless the outcome of the write is unknown.
     pub(crate) fn with_retry_details(&self, failure: Failure) -> Failure {
         let WriteFields { context, request_id, .. } = self.fields();
         errors::with_retry_info(failure, context.clone(), request_id.clone())
@@ -364,8 +368,8 @@ fn resolve_mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
 }
 
 impl ValidatedWrite {
-    /// Updates the write for a newer layout, in which N, W and the quorum mode may differ. An
-    /// explicitly requested W is capped at N.
+    /// Updates the write to use a newer layout, which may change N, W and the quorum mode. A
+    /// client-specified W is capped at the new N.
     pub(crate) fn adopt_layout(&mut self, cluster: Arc<Cluster>) {
         if let Some(keyspace) = cluster.layout.keyspace_by_id(self.key.keyspace()) {
             let needed = self.w.unwrap_or(keyspace.w).min(keyspace.n);
@@ -438,8 +442,9 @@ impl ValidatedWrite {
         self.cluster.peers.get(&uid).is_some_and(|peer| peer.is_usable())
     }
 
-    /// Repairs the local copy, if it is corrupt, before a blind delete. Otherwise the delete would
-    /// supersede no versions, and the values would survive on the other replicas.
+    /// Repairs a corrupt local record before a blind delete (a delete without a causal context).
+    /// Without the repair, the delete would supersede no versions, and the values would survive on
+    /// the other replicas.
     pub(crate) async fn repair_local_copy(&self, node: &Arc<Node>) -> Result<(), Failure> {
         if self.is_blind_delete() {
             let until = corrupt::compute_repair_deadline(self.deadline);

@@ -42,13 +42,14 @@ macro_rules! name_128 {
 }
 
 name_128! {
-    /// The unique ID of a node. It is generated with the data directory and never reused.
+    /// The unique ID of a node. It is generated when the node's data directory is created and is
+    /// never reused.
     Uid
 }
 name_128! {
-    /// The ID of an incarnation: a period during which a node has not lost any state. A new
-    /// incarnation begins when the data directory is new or the last shutdown was unclean. Starting
-    /// one invalidates every actor created in an earlier incarnation.
+    /// The ID of a node incarnation, which is a period during which the node has not lost any
+    /// state. A new incarnation begins when the data directory is new or the last shutdown was
+    /// unclean. It invalidates every actor ID created in an earlier incarnation.
     Incarnation
 }
 name_128! {
@@ -65,9 +66,9 @@ name_128! {
     RequestId
 }
 
-/// The ID of a keyspace. The ID is derived from the keyspace name. If the same name is created on
-/// both sides of a network partition, both sides therefore assign the same ID, and no records have
-/// to be rewritten when the partition heals.
+/// The ID of a keyspace, derived from the keyspace name. If the same keyspace is created on both
+/// sides of a network partition, both sides assign the same ID, so no records have to be rewritten
+/// when the partition heals.
 ///
 /// The ID also encodes the key group separator, if any, and whether the keyspace is linearizable. A
 /// node can therefore determine a key's placement and type from the key and its keyspace ID, even
@@ -75,22 +76,25 @@ name_128! {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyspaceId(pub u64);
 
-/// Markers (ASCII "grp" and "cas") that identify the ID of a grouped or linearizable keyspace. The
-/// last four bytes of such an ID are the marker followed by the separator, or by 0 if there is
-/// none. The hash of a plain keyspace name matches this pattern with a probability of one in
-/// several million; such an ID is never assigned.
+/// Three-byte markers that identify the ID of a keyspace with key groups (ASCII "grp") or of a
+/// linearizable keyspace (ASCII "cas"). Such an ID ends with the marker, followed by the key group
+/// separator (0 if there is none).
+///
+/// The hash of an ordinary keyspace's name matches this pattern with a probability of one in
+/// several million. A matching hash is never assigned as an ID.
 const GROUPED_MARKER: u64 = 0x67_7270;
 const LINEARIZABLE_MARKER: u64 = 0x63_6173;
 
 impl KeyspaceId {
-    /// Returns the ID of a keyspace that is neither grouped nor linearizable. The ID is the first
-    /// eight bytes of MD5(`name`).
+    /// Derives the ID of a non-linearizable keyspace without key groups. The ID is the first eight
+    /// bytes of the MD5 hash of `name`.
     pub fn from_name(name: &str) -> Self {
         Self((proto_base::token::Token::of(name.as_bytes()).0 >> 64) as u64)
     }
 
-    /// Returns the ID of a grouped or linearizable keyspace. The ID consists of the first four
-    /// bytes of MD5(`name`), the marker and the key group separator.
+    /// Derives the ID of a keyspace that is linearizable or uses key groups. The ID consists of the
+    /// first four bytes of the MD5 hash of `name`, a three-byte type marker, and the key group
+    /// separator.
     pub fn with_marker(name: &str, separator: Option<u8>, is_linearizable: bool) -> Self {
         let mark = if is_linearizable { LINEARIZABLE_MARKER } else { GROUPED_MARKER };
         Self(Self::from_name(name).0 >> 32 << 32 | mark << 8 | u64::from(separator.unwrap_or(0)))

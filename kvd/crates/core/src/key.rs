@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proto_base::KEY_BYTES_MAX;
 use proto_base::token::Token;
 
-/// A key in a keyspace: between 1 B and 4 KiB of arbitrary bytes.
+/// A validated key and its keyspace. A key consists of 1 to 4096 arbitrary bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Key {
     keyspace: KeyspaceId,
@@ -48,7 +48,7 @@ impl Key {
         self.token
     }
 
-    /// Returns the key as the client supplied it.
+    /// Returns the raw key bytes, exactly as supplied by the client.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -62,7 +62,8 @@ pub fn extract_group_prefix(keyspace: KeyspaceId, key: &[u8]) -> Option<&[u8]> {
     Some(&key[..=end])
 }
 
-/// Computes a key's token: the MD5 hash of its group, or of the whole key if it has no group.
+/// Computes a key's token (its position on the ring). The token is the MD5 hash of the key group
+/// prefix, or of the whole key if the key is not in a group.
 pub fn compute_token(keyspace: KeyspaceId, key: &[u8]) -> Token {
     Token::of(extract_group_prefix(keyspace, key).unwrap_or(key))
 }

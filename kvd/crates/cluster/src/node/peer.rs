@@ -1,5 +1,6 @@
-//! The state of another member, and the API for calling it. The `link` module provides the
-//! transport. Without a link, every call fails immediately, so a dead peer never delays a request.
+//! Tracks the state of a peer and provides the API for sending RPCs to it. The `link` module
+//! provides the transport. While a peer is disconnected, RPCs to it fail immediately, so a dead
+//! peer never delays a request.
 
 use super::lane::{CallError, CallQueue, CallReceiver, Lane};
 use super::latency::LatencyTracker;
@@ -17,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 /// Time for which the statistics in a peer's heartbeat remain valid.
 const HEARTBEAT_TTL: Duration = Duration::from_secs(5);
 
-/// Grace period during which a member that has never been connected is considered new rather than
-/// down.
+/// Grace period for the first connection to a new member. The member is not considered down during
+/// this period.
 const NEW_MEMBER_GRACE: Duration = Duration::from_secs(5);
 
 /// The health of the connection to a peer. The failure detector's view is tracked separately in
@@ -35,7 +36,8 @@ pub struct PeerHealth {
     pub beat: Option<(Beat, u64)>,
 }
 
-/// The receiving ends of a peer's two lanes, from which its links take calls.
+/// The receiving ends of a peer's two outgoing RPC queues (lanes). Each queue is consumed by its
+/// own connection to the peer.
 pub struct LaneReceivers {
     /// The receiver for latency-sensitive calls.
     pub requests: CallReceiver,
@@ -45,39 +47,40 @@ pub struct LaneReceivers {
 
 /// Another member of the cluster.
 pub struct Peer {
-    /// The peer's UID.
     pub uid: Uid,
-    /// The peer's address.
     pub address: String,
-    /// The peer's latest start record, as persisted on this node. The lock is held while a newer
-    /// record is being written.
+    /// The persisted record of the peer's most recent startup (start count, incarnation and WAL
+    /// position). The lock is held while a newer record is being written.
     pub start: tokio::sync::Mutex<Option<RecordedStart>>,
-    /// The peer's latest start record, updated in memory with the most recent WAL position that the
-    /// peer reported.
+    /// The in-memory record of the peer's most recent startup, updated with each WAL position that
+    /// the peer reports.
     latest_start: Mutex<Option<RecordedStart>>,
-    /// Whether the peer has confirmed that this node has not been rolled back to an earlier start.
+    /// Whether the peer has confirmed that this node's data directory has not been rolled back to
+    /// an older state.
     confirmed: AtomicBool,
     requests: CallQueue,
     bulk: CallQueue,
-    /// The lane receivers, until the link task takes them.
+    /// The receiving ends of the outgoing RPC queues, or `None` once the connection task has taken
+    /// them.
     receivers: Mutex<Option<LaneReceivers>>,
     usable: AtomicBool,
-    /// Whether a request to the peer was hedged and the peer has not responded since.
+    /// Whether the peer was slow enough to trigger a hedged request and has not responded since.
     late: AtomicBool,
-    /// The latency of all calls that clients wait for. `reads` tracks read calls separately,
-    /// because they do not wait for a disk sync.
+    /// The latency of the read and write RPCs that clients wait for. `reads` also tracks read RPCs
+    /// separately, because they do not wait for a disk sync.
     latency: LatencyTracker,
     reads: LatencyTracker,
-    /// Notified when the peer connects to this node, which cancels the reconnect backoff.
+    /// Cancels the reconnect backoff. Notified when the peer connects to this node.
     pub reconnect: Notify,
-    /// Notified when the request link fails, which also closes the bulk link.
+    /// Notified when the connection for client requests fails, so that the connection for
+    /// background traffic is closed too.
     pub disconnected: Notify,
-    /// Cancelled when the peer leaves the cluster or changes its address, which closes its links.
+    /// Cancellation token that closes the connections to the peer. It is cancelled when the peer
+    /// leaves the cluster or changes its address.
     pub retired: CancellationToken,
     /// Whether a layout exchange with the peer is in progress.
     pub exchanging: AtomicBool,
-    /// The time at which this node learned of the member. `ever_usable` records whether the member
-    /// has been connected since.
+    /// The time at which this node learned of the peer.
     created_at: Instant,
     ever_usable: AtomicBool,
     /// The digest of the layout history that the peer last reported, or 0 if it has reported none.
@@ -88,7 +91,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer at `address`. `start` is the peer's last persisted start record.
+    /// Creates a peer at `address`. `start` is the persisted record of the peer's most recent
+    /// startup, if any.
     pub fn new(uid: Uid, address: String, start: Option<RecordedStart>) -> Arc<Self> {
         let (to_requests, requests) = CallQueue::new(Lane::Requests);
         let (to_bulk, bulk) = CallQueue::new(Lane::Bulk);
@@ -122,7 +126,8 @@ impl Peer {
         })
     }
 
-    /// Takes the receivers of the peer's lanes. Returns `None` if they have already been taken.
+    /// Takes the receiving ends of the peer's outgoing RPC queues. Returns `None` if they have
+    /// already been taken.
     pub fn take_receivers(&self) -> Option<LaneReceivers> {
         lock_ignoring_poison(&self.receivers).take()
     }
@@ -132,7 +137,8 @@ impl Peer {
         self.usable.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a request to the peer was hedged and the peer has not responded since.
+    /// Returns whether the peer was slow enough to trigger a hedged request and has not responded
+    /// since.
     pub fn is_late(&self) -> bool {
         self.late.load(Ordering::Relaxed)
     }
@@ -164,7 +170,7 @@ impl Peer {
         self.latency.is_busy()
     }
 
-    /// Returns whether client puts should be sent to the peer: it is usable and has not reported a
+    /// Returns whether the peer can accept puts, meaning that it is usable and has not reported a
     /// full disk.
     pub fn accepts_puts(&self) -> bool {
         self.is_usable() && !self.is_disk_full()
@@ -202,7 +208,7 @@ impl Peer {
         fresh && beat.stats.as_ref().is_some_and(predicate)
     }
 
-    /// Returns a short reason why the peer is unusable or rejects puts.
+    /// Returns a short message that explains why the peer is unusable or is rejecting puts.
     pub fn unavailable_reason(&self) -> String {
         if self.is_usable() && self.is_disk_full() {
             return "has a full disk".into();
@@ -215,7 +221,8 @@ impl Peer {
         }
     }
 
-    /// Returns the peer's latest known start record, including its last reported WAL position.
+    /// Returns the record of the peer's most recent known startup, including the last WAL position
+    /// that the peer reported.
     pub fn latest_start(&self) -> Option<RecordedStart> {
         *lock_ignoring_poison(&self.latest_start)
     }
@@ -225,8 +232,8 @@ impl Peer {
         *lock_ignoring_poison(&self.latest_start) = Some(start);
     }
 
-    /// Records the WAL position that the peer reported, provided that `count` is its current start
-    /// count.
+    /// Records the WAL position that the peer reported. Does nothing if `count` is not the peer's
+    /// current start count.
     pub fn record_wal_position(&self, count: u64, position: u64) {
         if let Some(seen) = &mut *lock_ignoring_poison(&self.latest_start)
             && seen.count == count
@@ -235,14 +242,14 @@ impl Peer {
         }
     }
 
-    /// Returns whether the peer has confirmed that this node has not been rolled back to an earlier
-    /// start.
+    /// Returns whether the peer has confirmed that this node's data directory has not been rolled
+    /// back to an older state.
     pub fn has_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire)
     }
 
-    /// Records the peer's confirmation that this node has not been rolled back. Returns `true` if
-    /// the peer had already confirmed.
+    /// Records the peer's confirmation that this node's data directory has not been rolled back.
+    /// Returns `true` if the peer had already confirmed it.
     pub fn mark_confirmed(&self) -> bool {
         self.confirmed.swap(true, Ordering::AcqRel)
     }
@@ -290,19 +297,20 @@ impl Peer {
         Some(Duration::from_millis(beat.now_ms.abs_diff(*received_ms)))
     }
 
-    /// Returns the announcements digest from the peer's last heartbeat, or `None` if it sent none.
+    /// Returns the digest of the gossiped announcements from the peer's last heartbeat, or `None`
+    /// if no digest was received.
     pub fn announcements_digest(&self) -> Option<u64> {
         let health = lock_ignoring_poison(&self.health);
         health.beat.as_ref().map(|(beat, _)| beat.announcements_digest).filter(|it| *it != 0)
     }
 
-    /// Records a heartbeat that the peer sent in response to a query.
+    /// Records a heartbeat that this node obtained by polling the peer.
     pub fn record_polled_heartbeat(&self, beat: Beat) {
         lock_ignoring_poison(&self.health).beat = Some((beat, clock::now_ms()));
     }
 
-    /// Sends a call of approximately `bytes` bytes on the request lane, and waits for the response
-    /// until `deadline`.
+    /// Sends an RPC on the latency-sensitive connection and waits for the response until
+    /// `deadline`. `bytes` is the approximate size of the request.
     pub async fn call(
         &self,
         body: call::Body,
@@ -312,7 +320,8 @@ impl Peer {
         self.call_on(Lane::Requests, body, bytes, deadline).await
     }
 
-    /// Sends a call like [`Self::call`], on the given lane.
+    /// Sends an RPC on the connection selected by `lane` and waits for the response until
+    /// `deadline`. `bytes` is the approximate size of the request.
     pub async fn call_on(
         &self,
         lane: Lane,
@@ -347,13 +356,14 @@ impl Peer {
         !self.ever_usable.load(Ordering::Relaxed) && self.created_at.elapsed() < NEW_MEMBER_GRACE
     }
 
-    /// Closes the peer's links because it was removed or replaced by an entry with a new address.
+    /// Closes the connections to the peer. Called when the peer leaves the cluster or changes its
+    /// address.
     pub fn retire(&self) {
         self.usable.store(false, Ordering::Relaxed);
         self.retired.cancel();
     }
 
-    /// Marks the peer as usable after a message on its request link.
+    /// Marks the peer as usable. Called when a message arrives on the latency-sensitive connection.
     pub fn mark_responsive(&self) {
         self.ever_usable.store(true, Ordering::Relaxed);
         self.late.store(false, Ordering::Relaxed);
@@ -366,8 +376,8 @@ impl Peer {
         }
     }
 
-    /// Marks the peer as unusable because it has not responded for the duration `silent`. The peer
-    /// becomes usable again when it next sends a message.
+    /// Marks the peer as unusable until its next message arrives. `silent` is the time that has
+    /// passed without a response.
     pub fn mark_silent(&self, silent: Duration) {
         if self.usable.swap(false, Ordering::Relaxed) {
             lock_ignoring_poison(&self.health).unavailable_reason =
@@ -375,8 +385,8 @@ impl Peer {
         }
     }
 
-    /// Records that the request link failed or could not be opened. Returns whether a link had been
-    /// established.
+    /// Records that the latency-sensitive connection failed or could not be opened. Returns whether
+    /// the peer was connected before the failure.
     pub fn mark_disconnected(&self, reason: &str) -> bool {
         self.usable.store(false, Ordering::Relaxed);
         self.disconnected.notify_waiters();
@@ -390,7 +400,8 @@ impl Peer {
         Some(self.history_digest.load(Ordering::Relaxed)).filter(|digest| *digest != 0)
     }
 
-    /// Records the layout and history digest from a message's stamp.
+    /// Records the peer's layout and layout history digest, as reported in the `stamp` of one of
+    /// its messages.
     pub fn record_layout(&self, stamp: &Stamp) {
         self.history_digest.store(stamp.history, Ordering::Relaxed);
         let mut health = lock_ignoring_poison(&self.health);

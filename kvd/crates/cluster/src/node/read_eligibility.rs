@@ -1,4 +1,4 @@
-//! Tracks whether this node's copies count toward read quorums. After data loss, the node is
+//! Tracks whether this node's replicas count toward read quorums. After data loss, the node is
 //! excluded from read quorums until it is in sync again.
 
 use kvd_runtime::clock;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// The state that records whether a node's copies count toward read quorums.
+/// Tracks whether this node counts toward read quorums.
 #[derive(Debug)]
 pub struct ReadEligibility {
     eligible: AtomicBool,
@@ -17,13 +17,13 @@ pub struct ReadEligibility {
 }
 
 impl ReadEligibility {
-    /// Creates the state from the data-loss flag in the data directory.
+    /// Initializes read eligibility from the data-loss flag in the data directory.
     pub fn from_directory(directory: &DataDirectory) -> Self {
         let eligible = AtomicBool::new(!directory.has_lost_data());
         Self { eligible, revoked_at: Mutex::new(clock::now()) }
     }
 
-    /// Returns whether the node's copies count toward read quorums.
+    /// Returns whether this node counts toward read quorums.
     pub fn is_eligible(&self) -> bool {
         self.eligible.load(Ordering::Acquire)
     }

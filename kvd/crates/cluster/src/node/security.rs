@@ -22,7 +22,7 @@ pub struct Security {
     pub access_file: Option<PathBuf>,
     /// The audit log of administrative actions on this node.
     pub audit: AuditLog,
-    /// The age at which a connection to a peer is replaced.
+    /// Maximum age of a peer connection. Older connections are replaced.
     pub link_age: Duration,
     /// The source address for connections to peers, or `None` to let the operating system choose.
     outgoing: Option<IpAddr>,
@@ -30,8 +30,8 @@ pub struct Security {
 }
 
 impl Security {
-    /// Creates the state from freshly loaded certificates and permissions. `age_max` is the maximum
-    /// connection age.
+    /// Creates the security state from the loaded certificates and access control list. `age_max`
+    /// is the maximum connection age.
     pub fn new(
         tls: Option<Arc<Tls>>,
         (access, access_file): (Access, Option<PathBuf>),
@@ -57,9 +57,9 @@ impl Security {
         Dial { tls, from: self.source_address_for(address) }
     }
 
-    /// Returns the source address for a connection to `address`. Returns `None`, which lets the
-    /// operating system choose, if `address` is in a different address family or is a host name
-    /// whose family is unknown.
+    /// Returns the source IP address to bind when connecting to `address`, or `None` to let the
+    /// operating system choose. The configured source address is not used if `address` is a host
+    /// name or belongs to a different address family.
     fn source_address_for(&self, address: &str) -> Option<IpAddr> {
         let to: SocketAddr = address.parse().ok()?;
         self.outgoing.filter(|from| from.is_ipv4() == to.is_ipv4())

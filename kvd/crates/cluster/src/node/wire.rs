@@ -25,18 +25,18 @@ pub fn parse_layout_id(bytes: &[u8]) -> Option<LayoutId> {
     bytes.try_into().map(LayoutId::from_bytes).ok()
 }
 
-/// Returns the ID and depth that identify a layout.
+/// Returns a reference to `layout`, consisting of its ID and its depth in the layout history.
 pub fn layout_to_ref(layout: &Layout) -> LayoutRef {
     LayoutRef { id: layout.id().to_bytes().to_vec().into(), depth: layout.depth() }
 }
 
-/// Converts a node's start record to its wire form.
+/// Converts a node's startup announcement to its protobuf form.
 pub fn start_to_wire(start: StartAnnouncement) -> NodeStart {
     let StartAnnouncement { count, incarnation, recovered, knows_loss } = start;
     NodeStart { count, incarnation: incarnation.to_bytes().to_vec().into(), recovered, knows_loss }
 }
 
-/// Decodes a node's start record. Returns `None` if the record is absent or malformed.
+/// Decodes a node's startup announcement. Returns `None` if it is absent or malformed.
 pub fn start_from_wire(start: Option<&NodeStart>) -> Option<StartAnnouncement> {
     let NodeStart { count, incarnation, recovered, knows_loss } = start?;
     let incarnation = Incarnation::from_slice(incarnation)?;
@@ -48,7 +48,7 @@ pub fn start_from_wire(start: Option<&NodeStart>) -> Option<StartAnnouncement> {
     })
 }
 
-/// Returns whether two start records have the same start count and incarnation.
+/// Returns whether two startup announcements have the same start count and incarnation.
 pub fn is_same_start(start: Option<&NodeStart>, other: Option<&NodeStart>) -> bool {
     let name = |start: &NodeStart| (start.count, start.incarnation.clone());
     start.map(name) == other.map(name)
@@ -169,8 +169,8 @@ pub fn mode_from_wire(requested: Option<i32>, current: Mode) -> Mode {
     }
 }
 
-/// Returns the requested N, R or W, or `current` if none is specified. A value that is too large is
-/// rejected later by [`Keyspace::validate`].
+/// Returns the requested value of N, R or W, or `current` if none is specified. The range is not
+/// checked here; [`Keyspace::validate`] rejects values that are too large.
 pub fn replica_count_from_wire(requested: Option<u32>, current: u8) -> u8 {
     requested.map_or(current, |requested| u8::try_from(requested).unwrap_or(u8::MAX))
 }

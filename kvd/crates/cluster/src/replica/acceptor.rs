@@ -27,15 +27,17 @@ pub struct AcceptorResponse {
     pub register: Register,
     /// The number of times that the acceptor's node has started.
     pub starts: u64,
-    /// See [`kvd_storage::Store::max_collected_ballot_time`].
+    /// An upper bound on the ballot time of any tombstone that the acceptor has garbage-collected
+    /// for this key. See [`kvd_storage::Store::max_collected_ballot_time`].
     pub collected: u64,
 }
 
-/// The acceptors whose promises a proposal is based on, each mapped to its start count at the time
-/// of the promise.
+/// The Paxos promises that a proposal relies on. Maps each acceptor to its start count (number of
+/// process starts) at the time of its promise.
 pub type Promises = BTreeMap<Uid, u64>;
 
-/// Sends a prepare or accept to one replica of a key. `known` holds the proposer's layouts.
+/// Sends a Paxos prepare or accept request to one replica of a key. `known` lists the layouts that
+/// the proposer knows.
 pub async fn call_acceptor(
     node: &Arc<Node>,
     (cluster, known): (&Cluster, &KnownLayouts),
@@ -87,7 +89,8 @@ pub async fn call_acceptor(
     }
 }
 
-/// Decodes a register from a message. Empty bytes mean an unwritten register.
+/// Decodes a Paxos register from a peer message. An empty buffer represents a register that has
+/// never been written.
 pub fn decode_register(object: Bytes) -> Result<Register, Failure> {
     if object.is_empty() {
         return Ok(Register::default());
@@ -98,7 +101,8 @@ pub fn decode_register(object: Bytes) -> Result<Register, Failure> {
         .map_err(|error| errors::invalid_argument("failed to decode the object", error.to_string()))
 }
 
-/// Encodes a register for a message. An unwritten register becomes empty bytes.
+/// Encodes a Paxos register for a peer message. A register that has never been written is encoded
+/// as an empty buffer.
 pub fn encode_register(register: &Register) -> Bytes {
     match register.object().clock().is_empty() {
         true => Bytes::new(),
@@ -106,7 +110,7 @@ pub fn encode_register(register: &Register) -> Bytes {
     }
 }
 
-/// Handles a prepare or accept from a peer.
+/// Handles a Paxos prepare or accept request from a peer.
 pub async fn handle_call(
     node: &Arc<Node>,
     from: Uid,

@@ -1,4 +1,5 @@
-//! Repairs this node's corrupt copies from the other replicas. Drives `kvd_core::repair::heal`.
+//! Repairs corrupt local records by fetching them from the other replicas. The repair logic is in
+//! `kvd_core::repair::heal`.
 
 use super::{ReplicaCopy, build_read_call, read_copy, read_remote};
 use crate::node::lane::{CallError, Lane};
@@ -21,10 +22,10 @@ use std::time::{Duration, Instant};
 /// lower W than the keyspace default may exist only on one of the slower replicas.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 
-/// Maximum number of copies that are repaired concurrently. The limit bounds memory use.
+/// Maximum number of keys that are repaired concurrently. The limit bounds memory use.
 const KEYS_MAX: usize = 16;
 
-/// Number of keys in a background repair that share one deadline.
+/// Batch size for background repair, in keys. Each batch has its own deadline.
 const BATCH_KEYS: usize = 64;
 
 /// Returns the deadline for a repair that runs as part of a request. The repair gets half of the
@@ -34,11 +35,11 @@ pub fn compute_repair_deadline(deadline: Instant) -> Instant {
     now + deadline.saturating_duration_since(now) / 2
 }
 
-/// Returns the local copy of a key, repairing it first if it is corrupt or partial. If no other
-/// node has the key, the result is an empty object that is still marked as partial.
+/// Returns the local object for a key, repairing it first if it is corrupt or marked as partial
+/// (possibly missing versions). If no other node has the key, returns an empty object that is still
+/// marked as partial.
 ///
-/// # Errors
-/// Returns `RECORD_BAD` if too few other replicas responded to rebuild the copy.
+/// Fails with `RECORD_BAD` if too few other replicas responded to rebuild the object.
 pub async fn repair_copy(
     node: &Arc<Node>,
     key: &Key,
@@ -96,9 +97,11 @@ pub async fn repair_copy(
     }
 }
 
-/// Reads a replica's copy like [`read_copy`], repairing it first if it is corrupt or partial. The
-/// result remains partial in two cases: no other node has the key, or the key was written after the
-/// corruption and too few replicas respond to rebuild it.
+/// Reads an object from a replica with [`read_copy`], repairing it first if it is corrupt or marked
+/// as partial (possibly missing versions). The result remains partial in two cases:
+///
+/// - No other node has the key.
+/// - The key was written after the corruption, and too few replicas responded to rebuild it.
 pub async fn read_with_repair(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -129,8 +132,8 @@ pub async fn read_with_repair(
     }
 }
 
-/// Repairs the local copies of `keys` over the bulk lane, and returns the [`repair_copy`] result
-/// for each key. Each batch of `BATCH_KEYS` keys gets its own deadline.
+/// Repairs the local records for `keys` using the background peer connections, and returns the
+/// [`repair_copy`] result for each key. Each batch of `BATCH_KEYS` keys has its own deadline.
 pub async fn repair_in_background(node: &Arc<Node>, keys: &[Key]) -> Vec<Result<Object, Failure>> {
     let mut copies = Vec::with_capacity(keys.len());
     for keys in keys.chunks(BATCH_KEYS) {
@@ -155,8 +158,8 @@ pub async fn repair_copies(
     copies
 }
 
-/// Fetches another node's copy of the key, along with whether that copy counts toward the repair
-/// quorum. The result is `None` if the fetch fails.
+/// Fetches a key's object from another node. Returns the object and whether it counts toward the
+/// repair quorum, or `None` if the fetch fails.
 async fn fetch_copy(
     node: &Arc<Node>,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! Handles calls from peers that read or write this node's copy of a key.
+//! Handles peer RPCs that read or write the local replica of a key.
 
 use super::{corrupt, load_merged_hints, store_hint_local};
 use crate::membership::exchange;
@@ -19,9 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Handles a peer's read by returning the local copy of a key, or the hints stored for it. Fails if
-/// this node no longer serves reads for the caller's layout. Returns `None` if the read must take
-/// the slow path, because the caller has a newer layout or the copy must be repaired first.
+/// Handles a read RPC from a peer by returning the local object or the stored hints for a key.
+/// Fails if this node no longer serves reads for the caller's layout.
+///
+/// Returns `None` if the caller has a newer layout or the local object needs repair. Use
+/// [`read_slow_path`] in that case.
 pub fn read_fast_path(
     node: &Node,
     cluster: &Cluster,
@@ -68,8 +70,8 @@ pub fn read_fast_path(
     Some(Ok(answer::Body::Read(answer)))
 }
 
-/// Handles a peer's read like [`read_fast_path`], but first fetches the caller's layout and repairs
-/// the local copy if necessary.
+/// Handles a read RPC that [`read_fast_path`] could not serve. Fetches the caller's layout and
+/// repairs the local object, as needed, before reading.
 pub async fn read_slow_path(
     node: &Arc<Node>,
     from: Uid,
@@ -99,8 +101,8 @@ pub async fn read_slow_path(
     }
 }
 
-/// Merges all objects from one message into the local copies as a batch, so that they share one
-/// disk sync. Each request and result is paired with its call ID.
+/// Merges all objects from one peer message into the local store as a batch, so that they share one
+/// disk sync. Each request and each result is paired with its call ID.
 pub async fn merge_all(
     node: &Arc<Node>,
     from: Uid,
@@ -184,8 +186,9 @@ async fn await_store<T>(answer: Completion<T>) -> Result<T, Failure> {
         .map_err(|error| store_error_to_failure(&error))
 }
 
-/// Checks that reads will still find a merged object on this node. The check must run after the
-/// write, because a layout change during the write may have moved reads to other replicas.
+/// Checks that this node is still a valid location for an object that it has just merged. The check
+/// must run after the write, because a layout change during the write may have redirected reads to
+/// other replicas.
 async fn check_placement(
     node: &Arc<Node>,
     from: Uid,

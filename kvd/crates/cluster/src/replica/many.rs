@@ -1,6 +1,5 @@
-//! Handles batched reads and writes from peers. A batched call succeeds only if no layout
-//! transition is in progress and the copies are intact. Otherwise, the peer falls back to one call
-//! per key.
+//! Handles batched read and write RPCs from peers. A batched RPC fails if a layout transition is in
+//! progress or a local record is not intact. The peer then falls back to one RPC per key.
 
 use crate::node::Node;
 use crate::node::wire::{key_from_peer, parse_layout_id};
@@ -16,7 +15,8 @@ use proto::v1::{MergeManyAnswer, MergeManyCall, ReadManyAnswer, ReadManyCall, an
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Maximum total size of the copies in one response. A single larger copy is still returned.
+/// Maximum total size, in bytes, of the objects in one response. The response may exceed this limit
+/// if it contains only one object.
 const RESPONSE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// Returns whether `id` is the only active layout on this node.
@@ -24,7 +24,7 @@ fn is_only_active_layout(node: &Node, id: Option<LayoutId>) -> bool {
     node.cluster().is_ok_and(|now| now.history.is_settled() && id == Some(now.layout.id()))
 }
 
-/// Merges objects into the local copies, and waits until they are durable.
+/// Merges a batch of objects from a peer into the local store and waits until they are durable.
 pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::Body, Failure> {
     let layout = parse_layout_id(&request.layout_id);
     if !is_only_active_layout(node, layout) {
@@ -62,7 +62,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     Ok(answer::Body::MergeMany(MergeManyAnswer { newest: newer.collect() }))
 }
 
-/// Handles a peer's batched read by returning the local copies.
+/// Handles a batched read RPC from a peer by returning the locally stored objects.
 pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Body, Failure> {
     let keys = request.keys.into_iter().map(|key| key_from_peer(request.keyspace, key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
@@ -76,7 +76,7 @@ pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Bod
     Ok(answer::Body::ReadMany(ReadManyAnswer { objects: objects.await? }))
 }
 
-/// Reads the local copies of many keys for a request that this node coordinates.
+/// Reads a batch of keys from the local store for a request that this node coordinates.
 pub async fn read_local(
     node: &Arc<Node>,
     keys: Vec<Key>,
@@ -92,8 +92,8 @@ pub async fn read_local(
     .await
 }
 
-/// Reads the local copies of `keys` in order, stopping when the response size limit is reached.
-/// Fails unless this node counts toward read quorums and `layout` is its only active layout.
+/// Reads `keys` from the local store in order, stopping at the response size limit. Fails if this
+/// node is excluded from read quorums or if `layout` is not the only active layout.
 async fn read_copies<T: Send + 'static>(
     node: &Arc<Node>,
     keys: Vec<Key>,

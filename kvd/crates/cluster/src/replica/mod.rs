@@ -1,12 +1,11 @@
-//! Operations on one replica's copy of a key, local or remote: reading it, merging into it and storing
-//! hints for it.
+//! Read, merge and hint operations on a single replica, which may be local or remote.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `handlers` | Handles a peer's calls for one key |
-//! | `many` | Handles a peer's calls for many keys |
+//! | `handlers` | Handlers for single-key peer RPCs |
+//! | `many` | Handlers for batched peer RPCs |
 //! | `acceptor` | The Paxos acceptor |
-//! | `corrupt` | Rebuilds corrupt copies from other replicas |
+//! | `corrupt` | Repair of corrupt records from other replicas |
 //! | `selection` | Replica ordering and hedging |
 
 pub mod acceptor;
@@ -36,7 +35,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Returns whether an error was caused by a layout change, so that a retry with the current layout
+/// Returns whether `error` was caused by a layout change. If so, a retry with the current layout
 /// may succeed.
 pub fn is_layout_error(error: &CallError) -> bool {
     use ErrorCode::{LayoutStale, ReplicaClosed};
@@ -46,17 +45,17 @@ pub fn is_layout_error(error: &CallError) -> bool {
     }
 }
 
-/// One replica's copy of a key. A missing key is represented by an empty object.
+/// The result of reading a key from one replica. A missing key is represented by an empty object.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaCopy {
     /// The stored object.
     pub object: Object,
-    /// Whether the copy counts toward read quorums. This is false if the copy is partial or its
-    /// node has lost data.
+    /// Whether this response counts toward the read quorum. False if the object is marked as
+    /// partial or the replica has lost data.
     pub counts_for_quorum: bool,
 }
 
-/// Reads the hints that a fallback node stores for a key, merged into one object.
+/// Reads the hints for a key from a fallback node and merges them into one object.
 pub async fn read_hints(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -72,9 +71,9 @@ pub async fn read_hints(
     read_remote(cluster, (Lane::Requests, target), request, deadline).await
 }
 
-/// Reads a replica's copy of a key as stored, without merging or repair. A remote replica is read
-/// over `lane`. If `read_layout` is set, the read fails unless the replica still serves reads for
-/// that layout.
+/// Reads a key from one replica, without merging or repair. `lane` selects the peer connection if
+/// the replica is remote. If `read_layout` is set, the read fails when the replica no longer serves
+/// reads for that layout.
 pub async fn read_copy(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -142,7 +141,8 @@ fn decode_copy(answer: ReadAnswer) -> Result<ReplicaCopy, CallError> {
     Ok(ReplicaCopy { object, counts_for_quorum: !answer.no_vote })
 }
 
-/// Decodes an object from a peer. Empty bytes mean that the peer has no copy.
+/// Decodes an object received from a peer. An empty buffer means that the peer does not have the
+/// key.
 fn decode_object(bytes: Bytes) -> Result<Object, CallError> {
     match bytes.is_empty() {
         true => Ok(Object::default()),
@@ -154,16 +154,18 @@ fn decode_error_to_call_error(error: DecodeError) -> CallError {
     CallError::Lost(format!("sent an invalid copy: {error}"))
 }
 
-/// A replica's response to a metadata-only read, in which the values are fetched from another
-/// replica.
+/// A replica's response to a metadata-only read. The coordinator uses such reads when it fetches
+/// the values from another replica.
 pub enum OutlineOrCopy {
-    /// The full copy, which the replica sends if it is no more expensive than the metadata alone.
+    /// The full object. The replica sends it when omitting the values would save nothing.
     Copy(ReplicaCopy),
-    /// The object without its values, and whether the copy counts toward read quorums.
+    /// The object's metadata, and a flag that indicates whether the response counts toward the read
+    /// quorum.
     Outline(Outline, bool),
 }
 
-/// Reads a peer's copy like [`corrupt::read_with_repair`], but lets the peer omit the values.
+/// Reads an object's metadata from a peer, which may return the full object instead. Corrupt and
+/// partial objects are repaired as in [`corrupt::read_with_repair`].
 pub async fn read_outline(
     cluster: &Cluster,
     target: Uid,
@@ -180,12 +182,12 @@ pub async fn read_outline(
     Ok(OutlineOrCopy::Outline(outline, !answer.no_vote))
 }
 
-/// Sends an encoded object over `lane` to be merged into a peer's copy, and waits until the peer
-/// has persisted it.
+/// Sends an encoded object to a peer for merging and waits until the peer has persisted it. `lane`
+/// selects the peer connection.
 ///
-/// For a client write, `known` holds the coordinator's layouts. The call fails if the peer knows of
-/// replicas that those layouts omit, although the object may still be stored. For a repair, `known`
-/// is `None`.
+/// `known` lists the coordinator's layouts for a client write, and is `None` for a repair. The RPC
+/// fails if the peer knows of replicas that are missing from those layouts. The object may be
+/// stored despite that failure.
 pub async fn merge_remote(
     cluster: &Cluster,
     (lane, target): (Lane, Uid),
@@ -197,9 +199,11 @@ pub async fn merge_remote(
     write_remote(cluster, (lane, target), key, (object, None), known, deadline).await.map(drop)
 }
 
-/// Merges an object into a peer's copy like [`merge_remote`]. In a last-write-wins keyspace,
-/// returns the rank of the peer's value if that is newer. If an `outline` is given, it is sent
-/// first, and the full object follows only if the peer needs it.
+/// Writes an object to a remote replica, with the same checks as [`merge_remote`]. If `outline` is
+/// set, sends only that metadata first, and sends the full object only if the peer needs it.
+///
+/// In a last-write-wins keyspace, returns the LWW rank of the peer's value if the peer's value is
+/// newer than the one sent.
 pub async fn write_remote(
     cluster: &Cluster,
     (lane, target): (Lane, Uid),
@@ -230,9 +234,9 @@ fn extract_newer_rank(stored: &MergeAnswer) -> Option<Rank> {
     (stored.newest > 0).then_some(Rank(stored.newest))
 }
 
-/// Merges objects for several keys into a peer's copies in one call. The call is valid only outside
-/// layout transitions. For each key, returns the LWW rank of the peer's value if that value is
-/// newer, and 0 otherwise.
+/// Writes several keys to a remote replica in one RPC. Must not be used during a layout transition.
+/// For each key, returns the last-write-wins rank of the peer's value if it is newer than the value
+/// sent, and 0 otherwise.
 pub async fn merge_many_remote(
     cluster: &Cluster,
     target: Uid,
@@ -257,8 +261,8 @@ pub async fn merge_many_remote(
     }
 }
 
-/// Reads a peer's copies of several keys in one call. Valid only outside layout transitions, and
-/// only if the peer counts toward read quorums. The response may cover only a prefix of `keys`.
+/// Reads several keys from a remote replica in one RPC. Fails during a layout transition or if the
+/// peer is excluded from read quorums. The response may cover only the first few entries of `keys`.
 pub async fn read_many_remote(
     cluster: &Cluster,
     target: Uid,
@@ -281,7 +285,8 @@ pub async fn read_many_remote(
     }
 }
 
-/// Stores an encoded object on a fallback as a hint for `primary`, and waits until it is durable.
+/// Stores an encoded object on a fallback node as a hint for the replica `primary`, and waits until
+/// the hint is durable.
 pub async fn store_hint_remote(
     cluster: &Cluster,
     target: Uid,
@@ -301,7 +306,7 @@ fn layout_id_to_wire(layout: Option<LayoutId>) -> Bytes {
     layout.map(|id| id.to_bytes().to_vec().into()).unwrap_or_default()
 }
 
-/// Sends a merge or hint call, and waits until the peer has made it durable.
+/// Sends a merge or hint RPC and waits until the peer has persisted the write.
 async fn send_write(
     cluster: &Cluster,
     (lane, target): (Lane, Uid),
@@ -333,7 +338,7 @@ pub async fn store_hint_local(
         .map_err(|error| store_error_to_failure(&error))
 }
 
-/// Merges an object into the local copy, and waits until it is durable.
+/// Merges an object into the local store and waits until it is durable.
 pub async fn merge_local(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
     node.leases.record_copy(key, &object);
     let synced = node.store.merge(key.clone(), object).await;

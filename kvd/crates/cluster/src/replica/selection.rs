@@ -41,9 +41,11 @@ pub fn compute_hedge_delay(
     Duration::from_micros(usual_us.unwrap_or(0) * 4).clamp(HEDGE_MIN, HEDGE_MAX)
 }
 
-/// Marks nodes as late, so that other replicas are preferred for reads and as coordinators until
-/// the nodes respond again. Avoiding late coordinators matters because a put forwarded to a hung
-/// node cannot be retried promptly: the node may still apply it.
+/// Marks nodes as slow to respond. Until they respond again, other replicas are preferred for reads
+/// and as write coordinators.
+///
+/// Avoiding a slow coordinator matters because a put forwarded to a hung node cannot be retried
+/// promptly, since that node may still apply it.
 pub fn mark_late<'a>(cluster: &Cluster, nodes: impl IntoIterator<Item = &'a Uid>) {
     nodes.into_iter().filter_map(|uid| cluster.peers.get(uid)).for_each(|peer| peer.mark_late());
 }

@@ -28,7 +28,8 @@ use proto::v1::{
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum size of a reply, unless it contains a single key. gRPC clients accept 4 MiB by default.
+/// Maximum size of a batched get response, in bytes. A response that contains only one key may be
+/// larger. gRPC clients accept up to 4 MiB by default.
 const REPLY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The latency assumed for a peer that has no recent read samples. It is high enough to result in
@@ -41,8 +42,8 @@ type IndexedKey = (usize, Key);
 /// The index and outcome of one get.
 type IndexedOutcome = (usize, GetOutcome);
 
-/// A replica's response: its UID, the indexes of the requested keys, and the copies, or `None` if
-/// the call failed.
+/// A replica's response to a batched read, as `(replica UID, batch indexes of the requested keys,
+/// objects)`. The objects are `None` if the RPC failed.
 type ReplicaResponse = (Uid, Vec<usize>, Option<Vec<Object>>);
 
 /// A reader that fetches many keys from one keyspace, with the same semantics as individual gets.
@@ -129,8 +130,9 @@ impl BatchReader {
         route::select_batch_readers(&replica_sets, mode, needed, rank_of)
     }
 
-    /// Reads many keys with batched calls to each replica. Returns the completed gets, and the keys
-    /// that must be read individually because their copies differ or too few replicas responded.
+    /// Reads many keys using batched RPCs to each replica. Returns the completed gets and the keys
+    /// that must be retried individually. A key needs a retry if its replicas disagree or too few
+    /// of them responded.
     async fn read_batched(
         &self,
         requested: Vec<IndexedKey>,
@@ -207,8 +209,8 @@ impl BatchReader {
         compute_hedge_delay(&self.cluster, &peers, usual_us)
     }
 
-    /// Requests the copies of `keys` from one node. `indexes` holds their positions in the batch.
-    /// The response may cover only a prefix of the keys.
+    /// Requests the objects for `keys` from one replica. `indexes` holds the position of each key
+    /// in the batch. The response may cover only the first few keys.
     fn request_copies(
         &self,
         target: Uid,

@@ -1,9 +1,9 @@
-//! Batched puts and gets, in which each key has its own result.
+//! Batched puts and gets. Each key in a batch succeeds or fails independently.
 //!
-//! The keys in a batch share one storage job and one call to each replica. Puts for keys that this
-//! node does not replicate are forwarded with one call to each coordinator. A key that cannot be
-//! handled this way, for example because a replica failed or rebalancing is in progress, falls back
-//! to a single-key request.
+//! The keys in a batch share one storage job and one RPC to each replica. Puts for keys that this
+//! node does not replicate are forwarded with one RPC to each coordinator. If a key cannot be
+//! batched, for example because a replica failed or rebalancing is in progress, it falls back to a
+//! single-key request.
 
 mod gets;
 mod puts;
@@ -28,13 +28,14 @@ pub const KEYS_MAX: usize = 1024;
 /// other requests.
 const CALL_KEYS_MAX: usize = 256;
 
-/// The maximum number of single-key fallback requests that run concurrently for one group of keys.
+/// Maximum number of concurrent single-key requests when a group of keys falls back to individual
+/// execution.
 const CONCURRENCY_MAX: usize = 64;
 
 /// The maximum number of concurrently executing batches. Additional batches are queued.
 const BATCHES_MAX: usize = 16;
 
-/// The executor for batched puts and gets, which limits the number of concurrent batches on a node.
+/// Executes batched puts and gets, and limits the number of concurrent batches on a node.
 pub struct BatchExecutor {
     node: Arc<Node>,
     permits: Semaphore,

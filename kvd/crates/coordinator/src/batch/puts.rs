@@ -26,8 +26,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Maximum size of a value that is written as part of a group. Larger values are written
-/// individually, because they gain little from batching and would delay the rest of the group.
+/// Maximum size, in bytes, of a value that is batched with other puts. Larger values are written
+/// individually, because they gain little from batching and would delay the other puts.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The maximum total size of the values in one call to a replica.
@@ -38,7 +38,8 @@ pub(super) struct BatchPut {
     /// The index of the put within the batch.
     pub(super) index: usize,
     pub(super) request: ClientWrite,
-    /// The precedence that the forwarding node assigned, or `None` if the put came from a client.
+    /// The last-write-wins precedence assigned by the node that forwarded this put, or `None` if
+    /// the put came directly from a client.
     pub(super) forwarded: Option<Precedence>,
     pub(super) started: Instant,
 }
@@ -46,16 +47,17 @@ pub(super) struct BatchPut {
 /// The index of a put within its batch, and the put's result.
 type IndexedResult = (usize, Result<WriteReply, Failure>);
 
-/// The route that a put takes: a local group, a forwarded group, or an individual write.
+/// The execution route for one put in a batch: batched locally, batched and forwarded, or written
+/// individually.
 enum PutRoute {
-    /// This node coordinates the put as part of a group.
+    /// This node coordinates the put together with other puts from the batch.
     Local(Box<WritePlan>),
-    /// The given replica coordinates the put as part of a group.
+    /// The put is forwarded to the given replica together with other puts from the batch.
     Forward(Uid, Box<ValidatedWrite>),
     Individual,
 }
 
-/// The work that remains for a put after its group has been processed.
+/// The work that remains for a put after the batched write step.
 enum RemainingWork {
     /// The put has not been attempted, and must run as a single-key put.
     Write,
@@ -66,7 +68,8 @@ enum RemainingWork {
     Done(Result<WriteReply, Failure>),
 }
 
-/// Executes the puts and returns their results in order. Puts to the same key run sequentially.
+/// Executes a batch of puts and returns their results in order. Puts to the same key run
+/// sequentially.
 pub(super) async fn put_all(
     node: &Arc<Node>,
     mut items: Vec<BatchPut>,
@@ -119,9 +122,9 @@ async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<BatchPut>) -> Vec<Ve
     join_all(groups.into_iter().map(|group| complete_group(node, group))).await
 }
 
-/// Reads the causal contexts for puts that replace the current values, using one batched get per
-/// keyspace. If the read for a put fails, that put later performs its own read. Forwarded puts are
-/// skipped, because they already have their contexts.
+/// Reads the causal contexts for puts that overwrite the current values, using one batched get per
+/// keyspace. If a key cannot be read, its put reads the context individually later. Forwarded puts
+/// are skipped because they already carry a context.
 async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
     let Ok(cluster) = node.cluster() else { return };
     let mut keyspaces = BTreeMap::<String, Vec<&mut BatchPut>>::new();
@@ -161,8 +164,8 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
     }
 }
 
-/// Chooses the route for a put. A put can join a group only if it needs neither a preliminary read
-/// nor a fallback, and no layout transition is in progress.
+/// Chooses the execution route for a put. A put can be batched only if it needs no
+/// read-before-write, needs no fallback node, and does not run during a layout transition.
 fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
     let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
@@ -207,7 +210,7 @@ fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
     Ok(PutRoute::Individual)
 }
 
-/// Splits puts into non-empty groups that each fit into one call.
+/// Splits puts into non-empty groups, each small enough for one RPC.
 fn split_into_groups<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
     let (mut groups, mut bytes) = (Vec::<Vec<_>>::new(), 0);
     for put in puts {
@@ -224,7 +227,8 @@ fn split_into_groups<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
     groups
 }
 
-/// Applies a group of puts to one keyspace in a single storage job, and replicates them.
+/// Applies a group of puts in a single storage job and replicates them. All of the puts must belong
+/// to the same keyspace.
 async fn coordinate_group(
     node: &Arc<Node>,
     puts: Vec<(BatchPut, WritePlan)>,

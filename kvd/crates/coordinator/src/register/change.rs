@@ -82,9 +82,9 @@ pub(super) async fn build_change(
     Ok(Change { request, attempt, condition, operation: what })
 }
 
-/// Returns the context that a client must send when it retries this write. An unconditional write
-/// gets a context that matches any version, because over HTTP an empty context would require the
-/// key to be absent.
+/// Returns the causal context that a client must send when it retries this write. For an
+/// unconditional write, the context matches any version. An empty context cannot be used, because
+/// over HTTP it would require the key to be absent.
 pub(super) fn build_retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     let WriteFields { action, keyspace, key, only_if, context, .. } = write.fields();
     let any_version = || {
@@ -115,9 +115,8 @@ pub(super) fn resolve_quorum_requirement(
     })
 }
 
-/// Combines `contexts` into one context that matches a version if any of them does. Contexts that
-/// are invalid for the key are ignored, unless all of them are invalid, in which case an error is
-/// returned.
+/// Merges `contexts` into one causal context that matches every version matched by any of them.
+/// Contexts that are invalid for the key are ignored. Returns an error if all of them are invalid.
 pub fn merge_contexts(
     node: &Node,
     keyspace: &str,

@@ -1,6 +1,8 @@
-//! Requests to linearizable keyspaces. Writes to a key are forwarded to one of its replicas, the
-//! preferred proposer, which runs them sequentially so that proposals do not compete. Any other
-//! node may take over as the proposer without coordination.
+//! Handles requests to linearizable keyspaces.
+//!
+//! Each key has a preferred Paxos proposer among its replicas. Writes are forwarded to that node,
+//! which runs them sequentially so that proposals do not compete. Any other node may take over as
+//! the proposer without coordination.
 
 mod change;
 
@@ -37,11 +39,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Maximum size of the current value that is included in a failed precondition error.
+/// Maximum size, in bytes, of a value that is included in a failed-precondition error.
 const ERROR_VALUE_BYTES_MAX: usize = 1024;
 
-/// Divisor applied to the remaining time to obtain the timeout of one read attempt, so that time is
-/// left for another attempt.
+/// Each read attempt may use the remaining request time divided by this number, which leaves time
+/// for another attempt.
 const READ_TIMEOUT_DIVISOR: u32 = 2;
 
 /// Commits a client's write through Paxos, or forwards it to the key's preferred proposer.
@@ -201,8 +203,8 @@ fn build_quorum(replica_sets: &ReplicaSets, cluster: &Cluster, holders: &[Uid]) 
     }
 }
 
-/// Returns the status of each replica if `explain` is set, and an empty list otherwise. The
-/// replicas that formed the quorum are reported with `verdict`.
+/// Returns the per-replica status report, or an empty list if `explain` is false. Each replica in
+/// the quorum is given the status `verdict`.
 fn build_replica_statuses(
     quorum: &Quorum,
     verdict: replica_answer::Verdict,
@@ -288,8 +290,8 @@ pub async fn get(
     })
 }
 
-/// Returns the decided state of a key. Scans use this to resolve keys on which the replicas
-/// diverge.
+/// Returns the state of a key as decided by Paxos. Scans call this function for keys whose replicas
+/// disagree.
 pub(super) async fn read_decided(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
@@ -299,8 +301,8 @@ pub(super) async fn read_decided(
     Ok(read_register(node, cluster, (key, QuorumRequirement::Majority), times).await?.0)
 }
 
-/// Reads the decided state of a key. If a majority already agrees, no Paxos round or write is
-/// needed.
+/// Reads the state of a key as decided by Paxos. Skips the Paxos round, and therefore all writes,
+/// if a majority of the replicas already agree.
 async fn read_register(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,

@@ -6,8 +6,8 @@ use kvd_runtime::clock;
 use std::time::Instant;
 
 /// The time budget for building one scan page. A non-empty page is returned once half of the
-/// timeout has elapsed. An empty page is useless to the client, so the scan then continues
-/// ("overtime") until 7/8 of the timeout has elapsed.
+/// timeout has elapsed. If the page is still empty at that point, the scan continues in "overtime"
+/// until 7/8 of the timeout has elapsed, because an empty page is useless to the client.
 #[derive(Clone, Copy)]
 pub(super) struct ScanTimeBudget {
     half: Instant,
@@ -31,9 +31,9 @@ impl ScanTimeBudget {
         clock::now() >= self.half
     }
 
-    /// Runs one scan round in the second half of the timeout, when little time remains for replicas
-    /// to respond. Returns `None` if the round fails or misses its quorum, in which case the next
-    /// page repeats the round with a full timeout.
+    /// Runs one scan round during the second half of the request timeout, when replicas have little
+    /// time left to respond. Returns `None` if the round fails or misses its quorum. The request
+    /// for the next page then repeats the round with a full timeout.
     pub(super) async fn run_in_overtime<T, E>(
         self,
         round: impl Future<Output = Result<(T, ResponseSummary), E>>,

@@ -1,6 +1,6 @@
-//! Resolves keys on which the replicas' scan pages diverge. The merged copy of such a key may
-//! contain a write that later reads would not return. Each divergent key is therefore read again
-//! with a regular get, which also performs read repair.
+//! Resolves keys on which the replicas disagree during a scan. Merging the replicas' versions of
+//! such a key could expose a write that later reads would not return. Each divergent key is
+//! therefore read again with a regular get, which also performs read repair.
 
 use crate::get;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The maximum number of concurrent gets for one page.
+/// Maximum number of concurrent gets used to resolve the divergent keys of one scan page.
 const CONCURRENT_GETS_MAX: usize = 16;
 
 /// Returns the page with every divergent key replaced by the result of a get.

@@ -33,14 +33,14 @@ const LIMIT_MAX: u32 = 1024;
 /// reply.
 const PAGE_BUILD_BYTES: usize = 16 * 1024 * 1024;
 
-/// Maximum number of pages built concurrently. Further scans wait.
+/// Maximum number of scan pages that are built concurrently. Additional scan requests are queued.
 const PAGE_BUILDS_MAX: usize = 16;
 
 /// Maximum number of concurrent page reads from the local store. The limit is shared by scans
 /// coordinated on this node and on its peers.
 const LOCAL_READS_MAX: usize = 32;
 
-/// The executor for scans, which limits the number of concurrent scans on a node.
+/// Executes scans and limits the number of concurrent scans on a node.
 pub struct ScanExecutor {
     node: Arc<Node>,
     build_permits: Semaphore,
@@ -48,8 +48,8 @@ pub struct ScanExecutor {
 }
 
 impl ScanExecutor {
-    /// Creates the executor. `client_bytes` is the node's client memory budget, which limits
-    /// concurrency.
+    /// Creates the scan executor. `client_bytes` is the node's memory budget for client requests,
+    /// and is used to derive the concurrency limit.
     pub fn new(node: &Arc<Node>, client_bytes: usize) -> Arc<Self> {
         let concurrency = (client_bytes / PAGE_BUILD_BYTES).clamp(1, PAGE_BUILDS_MAX);
         let (build_permits, read_permits) =
@@ -125,7 +125,8 @@ async fn scan_page(
     value::run_or_offload(deadline, bytes, reply).await?
 }
 
-/// Returns the first and last token of one partition, or of the whole ring if none is specified.
+/// Returns the first and last token of the requested partition, or of the whole ring if no
+/// partition is specified.
 fn resolve_token_range(
     cluster: &Cluster,
     partition_filter: Option<u32>,
@@ -142,8 +143,8 @@ fn resolve_token_range(
     }
 }
 
-/// Returns the token and the requested range of a key group, or `None` if the scan is not limited
-/// to one group.
+/// Returns the token of the requested key group and the key range to scan within it. Returns `None`
+/// if the scan is not limited to one key group.
 fn resolve_group_range(
     keyspace: &Keyspace,
     request: &ScanRequest,

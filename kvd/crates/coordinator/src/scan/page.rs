@@ -15,8 +15,8 @@ use prost::Message;
 use proto::v1::{ScanItem, ScanReply};
 use std::collections::BTreeMap;
 
-/// Maximum encoded size of a page, unless it contains a single record. gRPC clients accept 4 MiB by
-/// default.
+/// Maximum encoded size of a scan page, in bytes. A page that contains only one record may be
+/// larger. gRPC clients accept up to 4 MiB by default.
 const PAGE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The protobuf encoding overhead of each item in a page: its field tag and length prefix.
@@ -76,9 +76,9 @@ impl PageBuilder {
         compute_fetch_limit(self.remaining_capacity(), self.skipped).min(LIMIT_MAX as usize) as u32
     }
 
-    /// Adds the entries that have live values to the page. If the page fills up first, returns the
-    /// scan position at which the page ends. The page can fill up early because values may be much
-    /// larger after decompression.
+    /// Adds entries to the page, skipping those without live values. If the page fills up before
+    /// all entries are added, returns the scan position at which the page ends. This can happen
+    /// because values may be much larger after decompression.
     pub(super) fn add_entries(&mut self, entries: Vec<(Bytes, Object)>) -> Option<ScanPosition> {
         for (key, object) in entries {
             if !object.has_value(self.now_ms) {

@@ -21,11 +21,11 @@ use proto::v1::{KeyRange, ScanAnswer, ScanCall, ScanEntry, answer, call};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time limit for repairing the corrupt records in a page before it is returned.
+/// Timeout for repairing the corrupt records in a scan page before the page is returned.
 const REPAIR_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A request for one page of a replica's records, starting after `from` and ending at token `to`,
-/// inclusive.
+/// A request for one page of a replica's records. The range starts after the position `from` and
+/// extends up to and including the token `to`.
 #[derive(Clone, Debug)]
 pub(super) struct PageRequest {
     pub(super) keyspace: KeyspaceId,
@@ -46,9 +46,9 @@ pub(super) enum KeySelection {
     Group(Range),
 }
 
-/// A page of records from a replica, and an optional token. The token is set if the page reaches
-/// the end of the requested range, and indicates that the replica has no further records up to and
-/// including that token.
+/// A page of records from a replica, and an optional end token. The end token is set if the page
+/// reaches the end of the requested range. It indicates that the replica has no further records up
+/// to and including that token.
 pub(super) type PageResponse = (Page<PageEntry>, Option<Token>);
 
 impl PageRequest {
@@ -101,7 +101,7 @@ impl PageRequest {
     }
 }
 
-/// Handles a peer's request for a page of this node's copies.
+/// Handles a scan RPC from a peer by returning one page of local records.
 pub async fn handle_scan_call(
     scans: &Arc<ScanExecutor>,
     sender: Uid,
@@ -190,7 +190,7 @@ pub(super) async fn read_page(
     }
 }
 
-/// Returns whether `read_layout` is the only active layout, so that it determines the read replicas
+/// Returns whether `read_layout` is the only active layout. If so, it determines the read replicas
 /// of every partition.
 fn is_only_read_layout(cluster: &Cluster, read_layout: LayoutId) -> bool {
     cluster.history.is_settled() && cluster.layout.id() == read_layout

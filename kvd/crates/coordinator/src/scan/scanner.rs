@@ -1,13 +1,15 @@
-//! The scan loop. Each round reads one page from R replicas of a partition and merges their results.
+//! The scan loop. Each round reads one page from R replicas of a partition and merges their
+//! results.
 //!
-//! A scan covers either partitions in token order, or one key group in key order:
+//! A scan covers either partitions in token order or one key group in key order. The two kinds of
+//! scan handle failures differently:
 //!
-//! | | Partitions | Key group |
+//! | Condition | Partition scan | Key group scan |
 //! |---|---|---|
-//! | fewer than R replicas respond | the page is marked incomplete | the same, but a strict keyspace fails |
-//! | a replica has corrupt copies | its page is merged and does not count toward R | its page is dropped |
-//! | a replica has a newer layout | it counts as missing | the round restarts under that layout |
-//! | the replicas disagree on a key | the merged copy is used, except for registers | the key is read with a get |
+//! | Fewer than R replicas respond | The page is marked incomplete | The page is marked incomplete, or the scan fails in a strict keyspace |
+//! | A replica has corrupt records | Its page is merged but does not count toward R | Its page is dropped |
+//! | A replica has a newer layout | The replica counts as missing | The round restarts with the newer layout |
+//! | The replicas disagree on a key | The merged object is used, except in linearizable keyspaces | The key is read again with a get |
 
 use super::budget::ScanTimeBudget;
 use super::page::{PageBuilder, ResponseSummary};
@@ -35,7 +37,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The delay before a scan round is retried, if a layout exchange did not change the layout.
+/// Delay before retrying a scan round after a layout exchange that left the local layout unchanged.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The state of one scan request.
@@ -43,10 +45,11 @@ pub(super) struct Scanner {
     pub(super) scans: Arc<ScanExecutor>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) keyspace: Keyspace,
-    /// The keys to return. The range of a key group shrinks as the scan advances.
+    /// The filter that selects the keys to return. In a key group scan, the key range shrinks as
+    /// the scan advances.
     pub(super) selection: KeySelection,
-    /// The position after which the next round starts. In a key group scan, this stays at the
-    /// group's token.
+    /// The position after which the next scan round starts. In a key group scan, the position stays
+    /// at the group's token.
     pub(super) from: ScanPosition,
     /// The last token to scan.
     pub(super) end: Token,
@@ -54,15 +57,15 @@ pub(super) struct Scanner {
     pub(super) require_complete: bool,
     pub(super) page: PageBuilder,
     pub(super) responses: ResponseSummary,
-    /// The token range that each replica has reported as empty, and the layout for which the report
-    /// holds. The scanner skips requests for these ranges.
+    /// The token range that each replica has reported as empty, with the ID of the layout under
+    /// which it was reported. The scanner does not request these ranges.
     pub(super) empty_ranges: BTreeMap<Uid, (LayoutId, EmptyRange)>,
 }
 
 /// The result of one scan round.
 enum RoundResult {
     Page(Page),
-    /// The given node knows a newer layout.
+    /// The given node reported a newer layout than this node's.
     Stale(Uid),
 }
 

@@ -8,11 +8,12 @@ use crate::id::Uid;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// The base-2 logarithm of the number of equal arcs into which the ring is divided for counting
-/// hints. The number of arcs is independent of the number of partitions.
+/// The base-2 logarithm of the number of arcs. Arcs are equal segments of the token ring for which
+/// hints are counted. Their number is independent of the number of partitions.
 pub const ARC_BITS: u32 = 10;
 
-/// The hint statistics that one node reports, by target node and arc.
+/// The hint statistics reported by one node, indexed by target node and then by arc (segment of the
+/// token ring).
 pub type HintsByArc = BTreeMap<Uid, BTreeMap<u16, HintStats>>;
 
 /// A cluster member and its response to a lag query.
@@ -22,16 +23,16 @@ pub struct MemberReport {
     pub node: Uid,
     /// The member's name.
     pub name: String,
-    /// The member's lag report and per-arc hint counts, or `None` if the query failed.
+    /// The member's lag report and its hint counts for each segment of the token ring, or `None` if
+    /// the query failed.
     pub report: Option<(LagReport, HintsByArc)>,
 }
 
-/// The replication lag of one replica of a partition, as far as it can be determined from the
-/// members' reports.
+/// The replication lag of one replica of a partition, estimated from the members' lag reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaLag {
-    /// The time from which the replica may be missing writes, in Unix milliseconds; 0 if no hints
-    /// are pending for the replica.
+    /// The time since which the replica may have been missing writes, in Unix milliseconds, or 0 if
+    /// it has no pending hints.
     pub since_ms: u64,
     /// The number of hints pending for the replica.
     pub keys: u64,
@@ -44,8 +45,8 @@ pub struct ReplicaLag {
     /// replicas, in Unix milliseconds. Anti-entropy verifies each pair separately, so the oldest of
     /// the pairwise times is used. `None` if any pair has not been verified.
     pub checked_at_ms: Option<u64>,
-    /// The number of keys, across the whole ring, that still diverge after anti-entropy with the
-    /// partition's other replicas.
+    /// The number of keys that still differ after anti-entropy between this node and the
+    /// partition's other replicas. The count covers the whole ring, not only this partition.
     pub differing: u64,
 }
 
@@ -73,9 +74,11 @@ impl<'a> PartitionLags<'a> {
         Self { reports: member_reports, checks }
     }
 
-    /// Returns the replication lag of `target` in `partition`. The ring has 2^`bits` partitions,
-    /// and `replicas` lists the nodes that store this one. If an arc spans several partitions, the
-    /// arc's lag is attributed to each of them.
+    /// Returns the replication lag of node `target` in `partition`. The ring has 2^`bits`
+    /// partitions, and `replicas` lists the replicas of `partition`.
+    ///
+    /// Hints are counted per ring segment (arc). If an arc spans several partitions, its lag is
+    /// attributed to each of them.
     pub fn lag(&self, target: Uid, partition: u32, bits: u32, replicas: &[Uid]) -> ReplicaLag {
         let mut lag = ReplicaLag { is_complete: true, ..ReplicaLag::default() };
         for member_reports in
@@ -109,7 +112,8 @@ impl<'a> PartitionLags<'a> {
     }
 }
 
-/// Returns the range of arcs that overlap `partition` on a ring with 2^`bits` partitions.
+/// Returns the indexes of the ring segments (arcs) that overlap `partition`. The ring has 2^`bits`
+/// partitions.
 fn find_overlapping_arcs(partition: u32, bits: u32) -> RangeInclusive<u16> {
     let (first, last) = match bits <= ARC_BITS {
         true => {
@@ -131,8 +135,8 @@ mod tests {
         HintStats { keys, bytes: keys * 10, since_ms, ..HintStats::default() }
     }
 
-    /// Returns a report in which node `i` holds the hints in `arcs` for node 9 and was last in sync
-    /// with it at time 100 + `i`.
+    /// Builds a test report from node `i`. The report lists `arcs` as the pending hints for node 9,
+    /// and `100 + i` as the time at which the two nodes were last in sync.
     fn make_member_report(i: u64, arcs: &[(u16, HintStats)]) -> MemberReport {
         let total = HintStats {
             keys: arcs.iter().map(|(_, stats)| stats.keys).sum(),

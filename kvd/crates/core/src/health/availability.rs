@@ -40,7 +40,7 @@ pub struct NodeStatesView<'a> {
 }
 
 impl<'a> NodeStatesView<'a> {
-    /// Creates a view of the node states with no node additionally treated as down.
+    /// Creates a view that reflects `node_states` unchanged.
     pub fn new(node_states: &'a NodeStates) -> Self {
         let serving =
             node_states.up.iter().filter(|uid| !node_states.drained.contains(uid)).count();
@@ -73,8 +73,8 @@ impl<'a> NodeStatesView<'a> {
         self.is_up(uid) && !self.states.drained.contains(&uid)
     }
 
-    /// Returns whether the node can coordinate a put sent by a client or forwarded by a
-    /// non-replica.
+    /// Returns whether the node can coordinate a put, either received from a client or forwarded by
+    /// a non-replica node.
     fn can_coordinate(&self, uid: Uid) -> bool {
         self.accepts_clients(uid) && self.accepts_puts(uid)
     }
@@ -83,7 +83,7 @@ impl<'a> NodeStatesView<'a> {
 /// The availability of one request type (gets or puts) in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestAvailability {
-    /// Whether at least some requests of this type fail.
+    /// Whether any requests of this type (gets or puts) would fail.
     pub fail: bool,
     /// The number of available replicas in excess of the quorum. A negative value means that
     /// requests fail unless fallbacks cover the shortfall.
@@ -93,12 +93,14 @@ pub struct RequestAvailability {
 /// The availability of one partition of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartitionAvailability {
-    /// The availability of gets for existing keys. In a strict keyspace with fewer than W replicas
-    /// up, a get can also fail if the key's copies diverge. That case is not reflected here, but it
-    /// is reported under `puts`, because puts fail too.
+    /// The availability of gets for existing keys.
+    ///
+    /// In a strict keyspace with fewer than W replicas up, a get can also fail if the replicas
+    /// disagree on the key. This field ignores that case. The `puts` field reports it, because puts
+    /// fail under the same condition.
     pub gets: RequestAvailability,
-    /// The availability of puts. Deletes can be more available, because nodes with full disks still
-    /// accept them.
+    /// The availability of puts. Deletes may succeed when puts fail, because nodes with full disks
+    /// still accept deletes.
     pub puts: RequestAvailability,
 }
 
@@ -113,8 +115,8 @@ impl PartitionAvailability {
         self.spare() < 0
     }
 
-    /// Returns the number of available replicas in excess of the read or write quorum, whichever is
-    /// smaller.
+    /// Returns the quorum margin, which is the number of available replicas in excess of the
+    /// quorum. The smaller of the read and write margins is returned.
     pub fn spare(&self) -> i32 {
         self.gets.spare.min(self.puts.spare)
     }
@@ -132,8 +134,8 @@ pub struct Partition<'a> {
     replica_sets: ReplicaSets,
 }
 
-/// Returns an iterator over the partitions of a keyspace, in ring order. `keyspace` is the
-/// definition from the newest layout, optionally with a different R, W or mode.
+/// Returns an iterator over the partitions of a keyspace, in ring order. `keyspace` must be the
+/// definition from the newest layout, but the caller may override its R, W or mode.
 pub fn iter_partitions<'a>(
     history: &'a History,
     keyspace: &'a Keyspace,
@@ -175,7 +177,7 @@ impl<'a> Partition<'a> {
         &self.replica_sets.primaries
     }
 
-    /// Returns the number of complete copies of the partition on the nodes in `up`.
+    /// Returns the number of nodes in `up` that hold a complete replica of the partition.
     pub fn count_live_copies(&self, up: &BTreeSet<Uid>) -> u8 {
         self.replica_sets.read.iter().filter(|uid| up.contains(uid)).count() as u8
     }
@@ -234,8 +236,8 @@ impl<'a> Partition<'a> {
         RequestAvailability { fail, spare }
     }
 
-    /// Returns the number of non-replica nodes that are guaranteed to store a put when all replicas
-    /// are down, regardless of which node coordinates the put.
+    /// Returns the minimum number of fallback nodes that store a put when all replicas are down.
+    /// The minimum is taken over all possible coordinators.
     fn count_fallback_only_copies(&self, nodes: &NodeStatesView<'_>) -> i32 {
         let fallback_nodes = self.fallbacks();
         let stored = count_matching(&fallback_nodes, |uid| nodes.accepts_puts(uid));
@@ -341,7 +343,8 @@ fn count_matching(uids: &[Uid], predicate: impl Fn(Uid) -> bool) -> i32 {
     uids.iter().filter(|uid| predicate(**uid)).count() as i32
 }
 
-/// Returns the number of members of `set` that satisfy `predicate`, minus the set's write quorum.
+/// Returns the write quorum margin of `set`, counting only the members that satisfy `predicate`.
+/// The result is negative if there are too few such members.
 fn compute_quorum_surplus(set: &WriteSet, predicate: impl Fn(Uid) -> bool) -> i32 {
     count_matching(&set.members, predicate) - i32::from(set.needed)
 }
@@ -361,8 +364,9 @@ mod tests {
     use proptest::prelude::*;
     use std::sync::LazyLock;
 
-    /// A simulated cluster that drives the real read and write state machines as the coordinator
-    /// does. Nodes respond immediately, according to their state.
+    /// A simulated cluster for testing availability predictions. It drives the real read and write
+    /// state machines in the same way as the coordinator. Each node responds immediately, according
+    /// to its configured state.
     struct TestCluster<'a> {
         history: &'a History,
         keyspace: &'a Keyspace,
@@ -390,13 +394,13 @@ mod tests {
                 .unwrap()
         }
 
-        /// Returns the layout, keyspace and token that locate the key.
+        /// Returns the layout, keyspace ID and token of the key under test.
         fn key_location(&self) -> (&Layout, KeyspaceId, Token) {
             (self.history.head(), self.keyspace.id(), self.token)
         }
 
-        /// Sends a put to node `at` and returns whether it is stored. Returns `None` if the node
-        /// rejects the put and another node may accept it.
+        /// Sends a put to node `at` and returns whether the put succeeded. Returns `None` if the
+        /// node rejected the put but another node might accept it.
         fn put(&self, at: Uid, is_forwarded: bool) -> Option<bool> {
             let replica_sets = self.replica_sets();
             let writer = WriteRouting {
@@ -447,8 +451,8 @@ mod tests {
             Some(ends.any(|step| step == WriteStep::Respond))
         }
 
-        /// Sends a get to node `at` for a key that is stored on `holders`, and returns whether the
-        /// get succeeds.
+        /// Sends a get to node `at` and returns whether the get succeeded. `holders` lists the
+        /// nodes that store the key.
         fn get(&self, at: Uid, holders: &BTreeSet<Uid>) -> bool {
             let replica_sets = self.replica_sets();
             let own = (self.keyspace.r, self.keyspace.w);

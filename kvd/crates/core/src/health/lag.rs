@@ -60,8 +60,8 @@ pub struct Lag {
     /// zero does not prove that the node is up to date.
     pub unresponsive: Vec<String>,
     /// The time at which this node was last verified to be in sync with all nodes that share its
-    /// partitions, in Unix milliseconds. Anti-entropy verifies each pair separately, so the oldest
-    /// of the pairwise times is used. `None` if any pair has not been verified.
+    /// partitions, in Unix milliseconds. Anti-entropy verifies each pair of nodes separately, so
+    /// this is the oldest of the pairwise times. `None` if any pair has not been verified.
     pub checked_at_ms: Option<u64>,
     /// The number of divergent keys that anti-entropy could not repair.
     pub differing: u64,
@@ -101,8 +101,9 @@ pub fn estimate_lag(target: Uid, reports: &[(Uid, String, Option<LagReport>)]) -
 }
 
 /// Returns the anti-entropy status between `target` and each node that shares a partition with it.
-/// Either node of a pair can run a round, so the two reports are merged: the result has the more
-/// recent in-sync time, and the divergent key count from the more recent round.
+///
+/// Either node of a pair can run an anti-entropy round, so their two reports are merged. The merged
+/// status uses the later in-sync time and the divergent key count from the later round.
 pub(super) fn collect_sync_status_by_peer(
     target: Uid,
     reports: &[(Uid, String, Option<LagReport>)],
@@ -132,15 +133,15 @@ pub(super) fn collect_sync_status_by_peer(
 pub struct DataGap {
     /// The kind of evidence.
     pub evidence: Evidence,
-    /// The time at which the two replicas were last in sync, in Unix milliseconds. `None` if they
-    /// have not been in sync since they started.
+    /// The time at which the two replicas were last verified to be in sync, in Unix milliseconds.
+    /// `None` if they have not been verified since startup.
     pub matched_at_ms: Option<u64>,
 }
 
 /// The reason to believe that one replica lacks data that another has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Evidence {
-    /// The source replica held or dropped hints for the target replica.
+    /// The source replica had pending hints for the target replica, or dropped such hints.
     Hints,
     /// Some keys still diverged after anti-entropy between the two replicas.
     Divergence,
@@ -148,9 +149,9 @@ pub enum Evidence {
     NoReport,
 }
 
-/// Returns the evidence, if any, that `target` lacks data that was stored on the dead node `other`.
-/// `reports` holds the latest report of every member. `received_at_ms` is the time at which the
-/// report from `other` was received.
+/// Returns evidence that node `target` lacks data that was stored on the dead node `other`, or
+/// `None` if there is no such evidence. `reports` holds the latest lag report from each member.
+/// `received_at_ms` is the time at which the report from `other` was received.
 pub fn find_data_gap(
     target: Uid,
     (other, received_at_ms): (Uid, u64),
@@ -190,8 +191,8 @@ mod tests {
         HintStats { keys, bytes: keys * 10, since_ms, ..HintStats::default() }
     }
 
-    /// Returns the lag of node 9. Each element gives the hints that one node holds for node 9 and
-    /// the time the two were last in sync.
+    /// Estimates the lag of node 9 from test reports. Each element of `reports` describes one other
+    /// node: its pending hints for node 9, and the time at which it was last in sync with node 9.
     fn estimate_test_lag(reports: &[Option<(HintStats, Option<u64>)>]) -> Lag {
         let one = |(i, reports): (usize, &Option<(HintStats, Option<u64>)>)| {
             let reports = reports.map(|(hints_held, matched_at_ms)| LagReport {

@@ -1,6 +1,6 @@
 //! Determines which nodes are safe to stop, how many failures a quorum setting tolerates, and which
-//! data is lost with dead nodes. During rebalancing, every active replica set is taken into
-//! account.
+//! data would be lost by removing dead nodes. During rebalancing, every active replica set is taken
+//! into account.
 
 use crate::health::availability::{NodeStates, NodeStatesView, iter_partitions};
 use crate::health::lag::{DataGap, Evidence};
@@ -13,14 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StopImpact {
     /// The number of partitions that would be below their read or write quorum in at least one
-    /// keyspace. Partitions that are already below quorum are included.
+    /// keyspace if the node were stopped. Includes partitions that are already below quorum.
     pub partitions: u32,
     /// The names of the affected keyspaces.
     pub keyspaces: BTreeSet<String>,
 }
 
 impl StopImpact {
-    /// Returns whether every partition would keep its read and write quorums.
+    /// Returns whether every partition would keep its read and write quorums if the node were
+    /// stopped.
     pub fn is_safe(&self) -> bool {
         self.partitions == 0
     }
@@ -37,9 +38,8 @@ fn record_below_quorum(below: &mut PartitionsBelowQuorum, partition: u32, keyspa
     }
 }
 
-/// Computes, for each node that is up, the effect on availability of stopping only that node.
-/// Fallbacks are not counted, because hinted writes on other nodes do not make it safe to stop a
-/// replica.
+/// Computes the availability impact of stopping each live node, one node at a time. Fallback nodes
+/// are not counted, because hinted writes do not make it safe to stop a replica.
 pub fn compute_stop_impact_by_node(
     history: &History,
     node_states: &NodeStates,
@@ -72,7 +72,7 @@ pub fn compute_stop_impact_by_node(
     node_states.up.iter().map(safety).collect()
 }
 
-/// The availability that a keyspace's R and W provide, given the current node states.
+/// The availability of a keyspace with given R and W values, under the current node states.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct QuorumAvailability {
     /// The number of partitions in which gets fail.
@@ -85,8 +85,8 @@ pub struct QuorumAvailability {
     pub put_fault_tolerance: u8,
 }
 
-/// Evaluates the R and W of `keyspace` against the current replica placement. N is taken from the
-/// newest layout.
+/// Computes the availability of `keyspace` from its R and W values and the current replica
+/// placement. N is taken from the newest layout.
 pub fn compute_quorum_availability(
     history: &History,
     keyspace: &Keyspace,
@@ -110,13 +110,13 @@ pub fn compute_quorum_availability(
     })
 }
 
-/// Returns, for each partition of a keyspace, the number of complete copies on nodes that are up.
+/// Returns the number of live, complete replicas of each partition of a keyspace.
 pub fn count_live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -> Vec<u8> {
     iter_partitions(history, keyspace).map(|partition| partition.count_live_copies(up)).collect()
 }
 
-/// Returns the minimum number of live copies across all partitions and keyspaces. A copy is live if
-/// its node is in `up` and not in `dead`.
+/// Returns the minimum number of live replicas across all partitions and keyspaces. A replica is
+/// live if its node is in `up` and not in `dead`.
 pub fn min_live_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u32 {
     let left = up.iter().copied().filter(|uid| !dead.contains(uid)).collect();
     let keyspaces = history.head().keyspaces().values();
@@ -124,7 +124,7 @@ pub fn min_live_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u
     least.unwrap_or(0).into()
 }
 
-/// Returns the minimum number of live copies that any partition will have after the transition to
+/// Returns the minimum number of live replicas that any partition will have after the transition to
 /// layout `child`. Joining nodes are assumed to be up.
 pub fn min_live_copies_after_transition(
     history: &History,
@@ -144,7 +144,7 @@ pub fn min_live_copies_after_transition(
 /// The data that is lost or at risk if dead nodes are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DataLoss {
-    /// The number of partitions that have no live copy left.
+    /// The number of partitions that have no surviving replica.
     pub without_copy: u32,
     /// The number of partitions that may lose acknowledged writes, because the surviving replicas
     /// no longer overlap every write quorum.
@@ -154,10 +154,11 @@ pub struct DataLoss {
     pub missing_writes: u32,
 }
 
-/// Estimates the data loss caused by removing the nodes in `dead`. Every readable replica set is
-/// considered, because the oldest set may already have dropped its copies. `gaps` maps each
-/// (surviving node, dead node) pair to evidence that the survivor lacks some of the dead node's
-/// data.
+/// Estimates the data loss caused by removing the nodes in `dead`. `gaps` maps each (surviving
+/// node, dead node) pair to evidence that the survivor lacks some of the dead node's data.
+///
+/// Every readable replica set is considered, because the nodes in the oldest set may already have
+/// dropped their data.
 pub fn estimate_data_loss(
     history: &History,
     keyspace: KeyspaceId,
@@ -238,8 +239,7 @@ mod tests {
         History::new(Layout::genesis("test", members, default).unwrap())
     }
 
-    /// Returns a three-node cluster with R=W=2 and a fourth node that was just added and has no
-    /// data yet.
+    /// Builds a three-node test cluster with R=W=2, then adds a fourth node that has no data yet.
     fn make_cluster_with_joining_node() -> (History, Member) {
         let first = sample_layout(&[1, 1, 1], 1);
         let mut fourth = sample_members(&[1; 4], 1, 0);

@@ -26,8 +26,8 @@ pub struct MissingMember {
     pub was_seen: bool,
 }
 
-/// The health of the cluster's members: their total number, and the unhealthy members grouped by
-/// problem.
+/// The health of the cluster's members. Holds the member count and lists the unhealthy members by
+/// type of problem.
 #[derive(Clone, Debug, Default)]
 pub struct MemberHealth {
     /// The total number of members.
@@ -147,8 +147,8 @@ fn format_headline(members: &MemberHealth) -> String {
     }
 }
 
-/// Formats a list of names, followed by the singular or plural suffix. Lists longer than two are
-/// abbreviated, as in "a, b and 3 more". Returns `None` for an empty list.
+/// Formats a list of names, followed by the `singular` or `plural` suffix. A list of more than two
+/// names is abbreviated, as in "a, b and 3 more". Returns `None` for an empty list.
 fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String> {
     match names {
         [] => None,
@@ -239,8 +239,8 @@ mod tests {
         }
     }
 
-    /// Returns the margins for partitions in which `live` replicas accept puts and `readable`
-    /// replicas serve gets.
+    /// Computes the quorum margins. `live[i]` and `readable[i]` are the numbers of replicas of
+    /// partition `i` that can serve writes and reads, respectively.
     fn make_margins(keyspace: &Keyspace, live: &[u8], readable: &[u8]) -> QuorumMargins {
         let answers = |there: u8, needed: u8| {
             let spare = i32::from(there) - i32::from(needed);

@@ -1,14 +1,14 @@
-//! Feature gates, which track the protocol level that each member supports and the level that the
+//! Feature gates. Tracks the protocol level that each member supports and the level that the
 //! cluster may use.
 //!
 //! Every member announces the highest level it supports. Once all members support a level above
 //! [`Level::UNANNOUNCED`], any node may activate that level. Activation is permanent, and every
 //! message between nodes carries the active level.
 //!
-//! Safety does not depend on the announcements being current. A node persists a higher active level
-//! before it processes the message that carries it, and rejects peers below its active level. A
-//! stale announcement can therefore lock out a member that was just rolled back, but it cannot make
-//! that member misread data.
+//! Safety does not depend on the announcements being current. When a message carries a higher
+//! active level, the receiver persists that level before processing the message. Nodes also reject
+//! peers that do not support the active level. A stale announcement can therefore lock out a member
+//! that was just downgraded, but it cannot make that member misread data.
 
 use crate::id::Uid;
 use sha2::{Digest, Sha256};
@@ -25,11 +25,12 @@ impl Level {
     /// heartbeats do not include the wall clock time.
     pub const FIRST: Self = Self(1);
 
-    /// The protocol level of the last release that does not announce its level. A member is assumed
-    /// to be at this level until it reports otherwise. This level does not require activation.
+    /// The protocol level of the last release that predates level announcements. A member is
+    /// assumed to be at this level until it reports otherwise. This level does not require
+    /// activation.
     pub const UNANNOUNCED: Self = Self(2);
 
-    /// The highest level that this build supports.
+    /// The highest protocol level that this build supports.
     pub const NEWEST: Self = Self(proto_base::PROTOCOL_LEVEL);
 
     /// Decodes a protocol level from a message field. A value of 0 means that the sender is too old
@@ -38,14 +39,15 @@ impl Level {
         if level == 0 { Self::UNANNOUNCED } else { Self(level) }
     }
 
-    /// Determines the protocol level of a heartbeat's sender. Two releases do not announce a level;
-    /// they are distinguished by whether the heartbeat includes the wall clock time.
+    /// Determines the protocol level of a heartbeat's sender. The two oldest protocol levels are
+    /// not announced, so they are distinguished by `has_clock`, which indicates whether the
+    /// heartbeat includes the wall clock time.
     pub fn from_heartbeat(level: u32, has_clock: bool) -> Self {
         if level == 0 && !has_clock { Self::FIRST } else { Self::from_wire(level) }
     }
 
-    /// Returns the highest level whose features may be used, given that `self` is the active level
-    /// and `lowest` is the lowest level that any member supports.
+    /// Returns the highest protocol level whose features may be used. `self` is the cluster's
+    /// active level, and `lowest` is the level supported by the least capable member.
     pub fn usable_level(self, lowest: Self) -> Self {
         if self > Self::UNANNOUNCED { self } else { self.min(lowest) }
     }
@@ -72,17 +74,19 @@ pub enum Feature {
     Expiry,
     /// Counter increments in keyspaces that are not linearizable.
     Counters,
-    /// Linearizable registers store a request history, in an object encoding that lower levels cannot
-    /// decode.
+    /// Request history in linearizable registers. It uses an object encoding that nodes at lower
+    /// protocol levels cannot decode.
     RequestHistory,
-    /// Objects carry mergeable metadata: typed counters, touches and actor retirement.
+    /// Mergeable object metadata, which is used for typed counters, touch (TTL update) requests and
+    /// actor retirement.
     ObjectMetadata,
-    /// An increment may set the TTL of the counter that it creates, and does not extend an existing TTL.
+    /// Counters with a TTL. The increment that creates a counter may set its TTL, and later
+    /// increments do not extend it.
     CounterTtl,
 }
 
 impl Feature {
-    /// Returns the lowest level that supports the feature.
+    /// Returns the lowest protocol level that supports the feature.
     pub const fn level(self) -> Level {
         match self {
             Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
@@ -109,8 +113,9 @@ impl Feature {
 /// The protocol level and build information that a member announced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Announcement {
-    /// The member's start count when it made the announcement. Announcements are ordered by this
-    /// count, because the level can decrease as well as increase across restarts.
+    /// The member's start count (number of process starts) at the time of the announcement.
+    /// Announcements are ordered by this count rather than by protocol level, because a restart may
+    /// be either an upgrade or a downgrade.
     pub start: u64,
     /// The highest protocol level that the member supports.
     pub level: Level,
@@ -121,15 +126,15 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// Returns a sort key that totally orders announcements, so that all nodes keep the same
-    /// announcement. If the start counts are equal, the lower level wins, because choosing it can
-    /// only delay activation.
+    /// Returns a sort key that totally orders announcements, so that all nodes choose the same one.
+    /// If two announcements have the same start count, the lower protocol level wins, because that
+    /// choice can only delay activation.
     fn precedence(&self) -> impl Ord {
         (self.start, Reverse(self.level), &self.version, &self.commit)
     }
 }
 
-/// The latest announcement of each member.
+/// The latest protocol level announcement from each member.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Announcements(BTreeMap<Uid, Announcement>);
 
@@ -145,8 +150,9 @@ impl Announcements {
         is_newer
     }
 
-    /// Returns a member's announcement, or `None` if there is none or it predates `last_start`. A
-    /// member that has restarted may be running a different build.
+    /// Returns a member's protocol level announcement. Returns `None` if there is none, or if it
+    /// was made before the member's most recent startup (`last_start`), because the member may now
+    /// be running a different build.
     pub fn current(&self, member: Uid, last_start: u64) -> Option<&Announcement> {
         self.0.get(&member).filter(|announcement| announcement.start >= last_start)
     }
@@ -186,7 +192,8 @@ impl Announcements {
 /// The cluster state that a node uses to decide whether to activate a protocol level.
 #[derive(Clone, Copy, Debug)]
 pub struct ActivationReadiness {
-    /// The lowest level among all members, including those that are down, joining or leaving.
+    /// The lowest protocol level among all members, including those that are down, joining or
+    /// leaving.
     pub lowest: Level,
     /// The number of members.
     pub members: usize,
@@ -197,9 +204,9 @@ pub struct ActivationReadiness {
 }
 
 impl ActivationReadiness {
-    /// Returns the protocol level to activate, if any. A node that is isolated or out of date does
-    /// not activate a level, because it may have missed a member's rollback or the addition of an
-    /// older node.
+    /// Returns the protocol level to activate, if any. Returns `None` if this node is isolated or
+    /// out of date, because it may have missed a member's downgrade or the addition of a node that
+    /// runs an older release.
     pub fn level_to_activate(self, active: Level) -> Option<Level> {
         let is_informed = self.peers_agree && 2 * self.up > self.members;
         (is_informed && self.lowest > active).then_some(self.lowest)

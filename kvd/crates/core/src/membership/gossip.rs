@@ -15,14 +15,15 @@ pub const PACKET_BYTES_MAX: usize = 1400;
 const IDENTITY_BYTES: usize = 16 + 8 + 4;
 const MEMBER_BYTES: usize = IDENTITY_BYTES + 2 + 1;
 
-/// The identity of a member in gossip. In SWIM, an identity that is declared down stays down, so a
-/// returning member needs a new one. A restart increments `start`; a member that was only
-/// unreachable increments `rejoins`.
+/// The identity of a member in the gossip protocol. In SWIM, an identity that is declared down
+/// stays down, so a returning member needs a new identity. A member increments `start` when it
+/// restarts, and increments `rejoins` when it returns without having restarted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct GossipIdentity {
     /// The member's node ID.
     pub uid: Uid,
-    /// The member's start count; 0 if the member is known only from the layout.
+    /// The number of times the member's process has started, or 0 if the member is known only from
+    /// the layout.
     pub start: u64,
     /// The number of times the member has rejoined after being wrongly declared down. The count
     /// resets when the member restarts.
@@ -30,8 +31,8 @@ pub struct GossipIdentity {
 }
 
 impl GossipIdentity {
-    /// Returns the identity used for a member before first contact. Any other identity of the
-    /// member supersedes it.
+    /// Returns a placeholder identity for a member that has not been contacted yet. Any real
+    /// identity of that member supersedes the placeholder.
     pub fn placeholder(uid: Uid) -> Self {
         Self { uid, start: 0, rejoins: 0 }
     }

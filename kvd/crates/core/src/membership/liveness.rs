@@ -13,26 +13,27 @@
 /// How long a suspect member has to refute the suspicion before it is declared down.
 pub const SUSPICION_TIMEOUT_MS: u64 = 2_500;
 
-/// The timeout for establishing the first connection to a member after monitoring begins. When it
-/// expires, the member is marked as suspect.
+/// Timeout for the first connection to a member, measured from the start of monitoring. If the
+/// timeout expires, the member is marked as suspect.
 pub const FIRST_LINK_TIMEOUT_MS: u64 = 1_000;
 
-/// How long this node can be disconnected from all other members before it stops trusting their
-/// earlier reports that an unreachable member is alive.
+/// Maximum time for which this node trusts gossip while it is disconnected from all other members.
+/// After this time, it ignores earlier reports that an unreachable member is alive.
 pub const NO_WITNESS_TIMEOUT_MS: u64 = 1_000;
 
-/// How long gossip must report a down or unknown member as alive before the member is marked up
-/// without a direct connection. A recovering node usually connects within this time, so it is able
-/// to serve requests as soon as it is marked up.
+/// Delay before a down or unknown member is marked up based on gossip alone, without a direct
+/// connection. A recovering node usually connects within this time, so it can serve requests as
+/// soon as it is marked up.
 pub const INDIRECT_UP_DELAY_MS: u64 = 500;
 
-/// The interval between SWIM announcements to a member that responds to calls although gossip
-/// reports it as down or unknown. The announcement makes the member discover its gossip state and
-/// renew its identity.
+/// Interval between SWIM announcements to a member that responds to RPCs but is down or unknown
+/// according to gossip. An announcement lets the member discover its gossip state and renew its
+/// identity.
 pub const ANNOUNCE_INTERVAL_MS: u64 = 500;
 
-/// The minimum gap between observations that indicates that this node was paused or starved of CPU.
-/// A lack of responses during such a gap is not treated as evidence of failure.
+/// Threshold for detecting that this node was paused or starved of CPU, as a gap between
+/// consecutive liveness observations. Missing responses during such a gap are not treated as
+/// evidence of a peer failure.
 pub const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 /// The state of a member according to gossip.
@@ -73,9 +74,9 @@ impl State {
 /// A gossip action that the caller must perform for a monitored member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LivenessAction {
-    /// Gossip that the member is suspect.
+    /// Report the member as suspect through gossip.
     Suspect,
-    /// Gossip that the member is down.
+    /// Report the member as down through gossip.
     DeclareDown,
     /// Announce this node to the member and learn the member's current identity.
     Announce,
@@ -91,8 +92,8 @@ pub struct Observation {
     pub seen: bool,
     /// Whether the member responds to this node's calls.
     pub linked: bool,
-    /// Whether this node is connected to at least one other member, which could confirm that the
-    /// monitored member is alive.
+    /// Whether this node is connected to at least one other member that could confirm the monitored
+    /// member's liveness.
     pub witnessed: bool,
     /// The time of the observation, in milliseconds on a monotonic clock.
     pub now_ms: u64,
@@ -105,7 +106,8 @@ pub struct LivenessMonitor {
     linked: bool,
     /// The time of the last observation. All times in this struct are monotonic milliseconds.
     observed_ms: u64,
-    /// The deadline after which the member is suspected if it is not connected.
+    /// The time after which the member becomes suspect if there is no connection to it, in
+    /// monotonic milliseconds.
     suspect_from_ms: u64,
     suspicion: Suspicion,
     /// The time since which gossip has reported the member as alive.
@@ -171,7 +173,8 @@ impl LivenessMonitor {
         step
     }
 
-    /// Extends the deadlines by any period in which this node was paused and made no observations.
+    /// Extends the liveness deadlines by the length of any local process pause, detected as a gap
+    /// between observations.
     fn compensate_for_pause(&mut self, now_ms: u64) {
         let paused_ms = now_ms.saturating_sub(self.observed_ms);
         self.observed_ms = now_ms;
@@ -247,8 +250,8 @@ impl LivenessMonitor {
 mod tests {
     use super::*;
 
-    /// A monitor and the gossip state it observes. The monitor's own actions feed back into that
-    /// state.
+    /// A test fixture that pairs a liveness monitor with simulated gossip. The monitor's actions
+    /// update the simulated gossip state.
     struct Scenario {
         monitor: LivenessMonitor,
         gossip: GossipState,

@@ -2,10 +2,10 @@
 //!
 //! A node cannot detect locally that its whole directory was restored from an older copy, because
 //! the identity file and the database are still consistent with each other. Its peers can detect
-//! the rollback, because each node persists the most recent start that it has seen from every other
-//! member. A node resumes its previous incarnation only after every other member has confirmed that
-//! it has not seen a later start. Until then, and in any ambiguous case, the node versions its
-//! writes under an incarnation that is unique to the current start. This adds one actor to each key
+//! the rollback, because each node persists a record of every other member's most recent startup. A
+//! node resumes its previous incarnation only after every other member has confirmed that it has
+//! not seen a later startup. Until then, and in any ambiguous case, the node versions its writes
+//! under an incarnation that is unique to the current process. This adds one actor to each key
 //! written, but cannot cause data loss.
 //!
 //! A copy taken while the node was running has the same start count that the peers recorded, so a
@@ -16,49 +16,53 @@
 use crate::id::Incarnation;
 use std::cmp::Ordering;
 
-/// The information about one process start that a node announces to its peers.
+/// The startup information that a node announces to its peers so that they can detect a rollback of
+/// its data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StartAnnouncement {
-    /// The number of times the node has started, including this start.
+    /// The number of times the node's process has started, including the current startup.
     pub count: u64,
-    /// The incarnation created by this start. It distinguishes two starts with the same count.
+    /// The incarnation created at this startup. It distinguishes two startups that have the same
+    /// start count.
     pub incarnation: Incarnation,
-    /// The WAL position recovered at this start; 0 if not reported.
+    /// The WAL position that the node recovered at startup, or 0 if it was not reported.
     pub recovered: u64,
     /// Whether the node has already detected that it lost data.
     pub knows_loss: bool,
 }
 
-/// A peer's record of a node's most recent start.
+/// A peer's record of a node's most recent startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecordedStart {
-    /// The node's start count.
+    /// The number of times the node's process has started.
     pub count: u64,
-    /// The incarnation created by the recorded start.
+    /// The incarnation that the node created at startup.
     pub incarnation: Incarnation,
     /// The latest WAL position that the node reported as synced.
     pub position: u64,
 }
 
-/// The result of comparing the start that a node announces with the most recent start recorded for
-/// it.
+/// The result of comparing a node's startup announcement with the recorded startup of that node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StartCheck {
-    /// The announced start is newer than the recorded start. It must be persisted before a response
-    /// is sent to the node.
+    /// The announced startup is newer than the recorded one. The announcement must be persisted
+    /// before responding to the node.
     Newer,
-    /// The announced start is identical to the recorded start.
+    /// The announced startup is already recorded.
     Known,
-    /// The node's data directory was rolled back: a different start with an equal or higher count
-    /// is already recorded. Contains the recorded start count, which the node must exceed.
+    /// The node's data directory was rolled back, because a different startup with an equal or
+    /// higher start count is already recorded. Contains the recorded start count, which the node
+    /// must exceed.
     RolledBack(u64),
-    /// The announced start is newer, but the node recovered to a lower WAL position than it had
-    /// synced, and must be notified of the loss. The start must not be recorded until the node has
-    /// acknowledged the loss. Otherwise, no peer would repeat the notification after a `kill -9`.
+    /// The node restarted and lost writes, because it recovered to a lower WAL position than it had
+    /// previously synced. The node must be notified of the loss.
+    ///
+    /// The new startup must not be recorded until the node acknowledges the loss. Otherwise, no
+    /// peer would repeat the notification if the node were killed first.
     LostWrites,
 }
 
-/// Compares the start that a node announces with the newest start recorded for that node.
+/// Compares a node's startup announcement with the most recent startup recorded for that node.
 pub fn check_start(recorded: Option<RecordedStart>, announced: StartAnnouncement) -> StartCheck {
     let Some(recorded) = recorded else { return StartCheck::Newer };
     let is_the_same = recorded.incarnation == announced.incarnation;
@@ -72,8 +76,9 @@ pub fn check_start(recorded: Option<RecordedStart>, announced: StartAnnouncement
     }
 }
 
-/// Returns whether the announced start recovered to a WAL position below the synced `position`, and
-/// the node has not yet detected the loss.
+/// Returns whether a restarted node has lost writes without detecting the loss. `position` is the
+/// last WAL position that the node reported as synced. Writes were lost if the node recovered to a
+/// lower position.
 fn has_undetected_loss(position: u64, announced: StartAnnouncement) -> bool {
     announced.recovered != 0 && announced.recovered < position && !announced.knows_loss
 }

@@ -13,8 +13,8 @@ use crate::version::object::{self, Record, encoding};
 use crate::version::vector::{Clock, Dot};
 use bytes::Bytes;
 
-/// The deduplication window for client retries. Within this time after the first attempt, a retry
-/// is either recognized as a duplicate or reported as having an unknown outcome.
+/// The deduplication window for client retries, measured from the first attempt. A retry within the
+/// window is either recognized as a duplicate or reported as having an unknown outcome.
 pub const RETRY_WINDOW_MS: u64 = 60 * 60 * 1000;
 
 /// A client request to read or modify a register.
@@ -52,7 +52,7 @@ pub enum Condition {
     Present,
     /// The key's current version must be covered by this causal context.
     Unchanged(Clock),
-    /// The value must still hold the lease that was started by the given version.
+    /// The key must still hold the lease that the given version started.
     Leased(Dot),
 }
 
@@ -70,8 +70,8 @@ pub enum Operation {
         /// The TTL of the counter if this request creates it, encoded by [`encode_ttl`].
         ends_ms: Option<u64>,
     },
-    /// Replaces an expired value with this tombstone. The condition makes the operation idempotent,
-    /// so it needs no deduplication.
+    /// Replaces an expired value with the given tombstone. The request's precondition makes this
+    /// operation idempotent, so it needs no deduplication.
     Expire(Record),
 }
 
@@ -80,12 +80,12 @@ pub enum Operation {
 pub enum Outcome {
     /// The request was a read, or a delete of a key that has no value.
     Read,
-    /// The write succeeded and created the given version. If a retry finds that the key has been
-    /// written again since, the version is [`SUPERSEDED`], because the client has not seen the
+    /// The write succeeded and created the given version. If the request is a retry and the key has
+    /// since been overwritten, the version is [`SUPERSEDED`], because the client has not seen the
     /// current value.
     Written(Dot),
-    /// The increment succeeded. Contains the new version and the new counter value. The version
-    /// follows the same rules as in `Written`.
+    /// The increment succeeded. Contains the new version and the new counter value. The version is
+    /// [`SUPERSEDED`] if the request is a retry and the key has since been overwritten.
     Added(Dot, i64),
     /// The precondition failed.
     ConditionFailed,
@@ -100,40 +100,41 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns whether the request completed without changing the value, as a read or a failed
-    /// precondition does.
+    /// Returns whether the request completed without changing the value. This is true for reads and
+    /// failed preconditions.
     pub fn is_decided_without_write(&self) -> bool {
         matches!(self, Self::Read | Self::ConditionFailed | Self::NotANumber)
     }
 }
 
-/// The proposer's state when it applies a request.
+/// The Paxos proposer's state, used as input when a request is applied to a register.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Proposer {
     /// The ballot of this round.
     pub ballot: Ballot,
-    /// The wall clock, in Unix milliseconds.
+    /// The current wall clock time, in Unix milliseconds.
     pub now_ms: u64,
     /// Whether every member can decode a request history.
     pub keeps_history: bool,
-    /// Whether every member can decode the TTL origin stored in a request history. If `false`, an
-    /// increment restarts the counter's TTL.
+    /// Whether every member can decode the TTL origin (the version that started a value's TTL) in a
+    /// request history. If `false`, an increment restarts the counter's TTL.
     pub keeps_ttl_origin: bool,
-    /// The origin version of this key's lease, if the lease has expired according to this node's
-    /// monotonic clock.
+    /// The version that started this key's lease. Set only if the lease has expired according to
+    /// this node's monotonic clock.
     pub expired: Option<Dot>,
-    /// The newest ballot time among the collected tombstones that may have belonged to this key.
+    /// An upper bound on the ballot time of any tombstone that has been garbage-collected for this
+    /// key.
     pub collected: u64,
-    /// The earlier proposal of this write, if a previous round sent one. That proposal may have
-    /// been decided.
+    /// The proposal that an earlier Paxos round sent for this write, if any. That proposal may
+    /// already have been decided.
     pub sent: Option<PriorProposal>,
 }
 
-/// A write that an earlier round proposed.
+/// A write that was proposed in an earlier Paxos round.
 #[derive(Clone, Copy, Debug)]
 pub struct PriorProposal {
-    /// The request ID of the write that preceded the proposed write. If the register still records
-    /// the preceding write, it cannot have evicted the proposed write.
+    /// The request ID of the write that preceded this proposal. If that ID is still in the
+    /// register's request history, the entry for this proposal cannot have been evicted.
     pub after: Option<RequestId>,
 }
 
@@ -159,8 +160,8 @@ pub struct ApplyResult {
     pub effect: Effect,
 }
 
-/// The offset added to a register's TTL when the TTL is stored in the record's expiry field. The
-/// result is so far in the future that the value never expires by wall clock time, but it still
+/// The offset added to a register's TTL before it is stored in the record's expiry field. The sum
+/// is so far in the future that the value never expires by wall clock time, but the value still
 /// appears in the expiry index.
 const TTL_OFFSET: u64 = 1 << 62;
 
@@ -269,9 +270,9 @@ impl Change {
         }
     }
 
-    /// Checks whether a request that is not in the history must be answered without being
-    /// evaluated, for example because it is fenced or its entry may have been evicted. Returns the
-    /// outcome in that case, and `None` if the request can be evaluated.
+    /// Checks whether a request that is missing from the request history can be evaluated safely.
+    /// Returns `None` if it can. Otherwise, returns the outcome to report, for example that the
+    /// request is fenced or that its history entry may have been evicted.
     fn check_unrecorded_request(
         &self,
         proposer: &Proposer,
@@ -320,8 +321,8 @@ impl Change {
         may_be_forgotten.then_some(Outcome::Evicted)
     }
 
-    /// Evaluates a new request and returns its verdict and the record to write, if any. `counter`
-    /// is the value that an increment starts from.
+    /// Evaluates a new request against the register. Returns the result and the record to write, if
+    /// any. For an increment, `counter` is the current counter value.
     fn evaluate(
         &self,
         current: &Register,
@@ -358,8 +359,8 @@ impl Change {
         }
     }
 
-    /// Converts a recorded verdict into the result for the client, given the register's current
-    /// state.
+    /// Converts a result from the request history into the outcome for the client, based on the
+    /// register's current state.
     fn verdict_to_outcome(&self, verdict: RecordedResult, register: &Register) -> Outcome {
         match verdict {
             RecordedResult::Written => Outcome::Written(register.version_of(self.request)),
@@ -373,9 +374,11 @@ impl Change {
         }
     }
 
-    /// Returns a hash of the request's content, used to recognize duplicates. The precondition is
-    /// hashed only if it failed. A client that rereads the key and retries with the same request ID
-    /// is therefore treated as making a new request, unless its first attempt succeeded.
+    /// Returns a hash of the request's content, used to detect duplicates.
+    ///
+    /// The hash includes the precondition only if the precondition failed. If a client rereads the
+    /// key and retries with the same request ID, the retry therefore counts as a new request,
+    /// unless the first attempt succeeded.
     fn fingerprint(&self, verdict: RecordedResult) -> u32 {
         let mut bytes = match &self.operation {
             Operation::Read => Vec::new(),

@@ -13,14 +13,15 @@ use crate::small_map::SmallMap;
 use crate::version::hlc::Counter;
 use crate::version::vector::Actor;
 
-/// The maximum number of clients in the table. Adding another evicts the client that wrote least
-/// recently.
+/// Maximum number of clients in a register's client table. When the table is full, the client that
+/// wrote least recently is evicted.
 pub(super) const CLIENTS_MAX: usize = 64;
 
 const AGE_BITS: u32 = CLIENTS_MAX.ilog2();
 const HASH_BITS: u32 = u64::BITS - AGE_BITS;
 
-/// The stored client table, ordered by most recent write first.
+/// A register's table of each client's last request, ordered from the most recent write to the
+/// oldest.
 pub(super) type ClientTable = SmallMap<Actor, Counter>;
 
 /// Returns whether `request` is fenced, which means that its client has since sent a later request.
@@ -30,13 +31,13 @@ pub(super) fn is_fenced(clients: &ClientTable, request: RequestId) -> bool {
     iter_entries(clients).any(|(known, last)| known == client && number < last)
 }
 
-/// Returns whether `request` is the last applied request of its client. In that case, the table
-/// also contains every client that has written since.
+/// Returns whether `request` is the last request applied for its client. If so, the table also
+/// contains every client that has written since that request.
 pub(super) fn is_last_request_of_client(clients: &ClientTable, request: RequestId) -> bool {
     iter_entries(clients).any(|entry| entry == split_request_id(request))
 }
 
-/// Returns whether the table is at capacity, in which case it may have evicted a client.
+/// Returns whether the client table is full. A full table may have evicted a client.
 pub(super) fn is_full(clients: &ClientTable) -> bool {
     clients.len() >= CLIENTS_MAX
 }

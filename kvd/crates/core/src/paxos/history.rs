@@ -24,13 +24,13 @@ use bytes::{Buf, BufMut, Bytes};
 const HAS_EVICTED_WRITES: u8 = 1;
 const HAS_TTL_ORIGIN: u8 = 2;
 
-/// Maximum number of applied writes in a history.
+/// Maximum number of applied writes in a register's request history.
 pub(super) const WRITES_MAX: usize = 64;
 
-/// Maximum number of rejected and no-op requests in a history.
+/// Maximum number of rejected and no-op requests in a register's request history.
 pub(super) const REFUSALS_MAX: usize = 32;
 
-/// Maximum number of retried requests in a history.
+/// Maximum number of retried requests in a register's request history.
 pub(super) const RETRIES_MAX: usize = 32;
 
 /// The result of a request, as recorded in the request history.
@@ -62,8 +62,8 @@ pub(super) struct Entry {
 /// The request history of one register.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct History {
-    /// The version of the write that started the value's TTL. `None` if the current version started
-    /// it or there is no TTL.
+    /// The version of the write that started the value's TTL. `None` if the value has no TTL or if
+    /// the TTL was started by the current version.
     pub(super) ttl_origin: Option<Dot>,
     has_evicted_writes: bool,
     writes: Vec<Entry>,
@@ -83,8 +83,9 @@ impl History {
         self.entries().any(|entry| supersedes(entry.request, request))
     }
 
-    /// Returns whether an applied write may have been evicted without being fenced. A retry of such
-    /// a write cannot be recognized.
+    /// Returns whether the history may have evicted an applied write that is not fenced (superseded
+    /// by a later request from the same client). A retry of such a write cannot be recognized as a
+    /// duplicate.
     pub(super) fn has_evicted_writes(&self) -> bool {
         self.has_evicted_writes
     }
@@ -112,8 +113,8 @@ impl History {
         }
     }
 
-    /// Adds an entry to the list of retried requests, where first attempts cannot evict it. Returns
-    /// `false` if the entry is already in the list.
+    /// Adds an entry to the list of retried requests. That list is separate so that first attempts
+    /// of other requests cannot evict the entry. Returns `false` if the entry is already present.
     pub(super) fn record_retry(&mut self, entry: Entry) -> bool {
         let is_new = !self.retries.contains(&entry);
         if is_new {
@@ -162,7 +163,8 @@ impl History {
         Self::parse(bytes).unwrap_or(Self { has_evicted_writes: true, ..Self::default() })
     }
 
-    /// Returns the TTL origin of an encoded history without decoding its lists.
+    /// Returns the version that started the value's TTL, reading only the header of an encoded
+    /// request history.
     pub(super) fn decode_ttl_origin(mut bytes: &[u8]) -> Option<Dot> {
         Self::parse_header(&mut bytes)?.ttl_origin
     }

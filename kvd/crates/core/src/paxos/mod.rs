@@ -16,10 +16,10 @@
 //! | `round` | One Paxos round, from the proposer's side |
 //!
 //! A register is stored as an [`Object`] with one sibling, whose rank and dot encode the accepted
-//! ballot. Of two copies, the one with the higher ballot is therefore the newer, as in a
+//! ballot. When two replicas are compared, the state with the higher ballot therefore wins, as in a
 //! last-write-wins keyspace. The object also carries the request history that deduplicates retries.
-//! The promised ballot is stored in the field where other objects keep their local actor, because
-//! it too is local to the replica and never copied from a peer.
+//! The promised ballot is stored in the field that other objects use for their local actor, because
+//! both are local to the replica and are never copied from a peer.
 
 pub mod change;
 mod clients;
@@ -36,19 +36,19 @@ use bytes::Bytes;
 use clients::ClientTable;
 use history::History;
 
-/// The version of a key that was never written, or whose tombstone has been collected.
+/// The version of a key that has never been written or whose tombstone has been garbage-collected.
 pub const UNWRITTEN: Dot = Dot { actor: Actor(0), counter: Counter(0) };
 
 /// The placeholder version reported for a write that has since been overwritten. No register ever
 /// has this version, so a context that contains only this version never satisfies a precondition.
 pub const SUPERSEDED: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(0) };
 
-/// A wildcard version: a context that contains it imposes no precondition. If an unconditional
-/// write has an unknown outcome, the response uses this version to give the client a context for
-/// its retry.
+/// A wildcard version. A causal context that contains it imposes no precondition. If an
+/// unconditional write has an unknown outcome, the client receives such a context to use for its
+/// retry.
 pub const ANY_VERSION: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(1) };
 
-/// A Paxos ballot. Ballots totally order the rounds for a key, and no two rounds share one.
+/// A Paxos ballot. Each round has a unique ballot, and ballots totally order the rounds for a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Ballot {
     /// The ballot's timestamp, as a [`Counter`] value. This is normally the creation time, but it
@@ -73,8 +73,8 @@ impl Ballot {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Register(Object);
 
-/// The TTL of a register's value. A lease is started by a put, or by an increment that creates a
-/// counter. Later increments change the value but keep the lease.
+/// A lease, which represents the TTL of a register's value. A lease is started by a put, or by an
+/// increment that creates a counter. Later increments change the value but keep the lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lease {
     /// The version of the write that started the lease. Versions are unique, so this also
@@ -114,7 +114,8 @@ pub enum AcceptorRequest {
 pub struct BallotRejected(pub Ballot);
 
 impl Register {
-    /// Creates a register from a stored object. The object must be either empty or a complete copy.
+    /// Creates a register from a stored object. The object must be either empty or complete (not
+    /// marked as partial).
     pub fn from_object(copy: Object) -> Self {
         Self(copy)
     }
@@ -151,9 +152,9 @@ impl Register {
         Self(self.0.with_local_actor(Some(LocalActor { incarnation, actor: Actor(0) })))
     }
 
-    /// Processes a proposer's request and returns the new state to persist. `floor` is the newest
-    /// ballot time that this replica may have discarded for any key; promises at or below it are
-    /// rejected.
+    /// Processes a proposer's request and returns the new acceptor state to persist. `floor` is the
+    /// highest ballot time that this replica may have discarded for any key. Prepare requests with
+    /// a ballot time at or below `floor` are rejected.
     pub fn handle_request(
         self,
         request: AcceptorRequest,
@@ -188,7 +189,7 @@ impl Register {
         is_newer
     }
 
-    /// Returns the current value, or `None` if the key is unwritten or deleted.
+    /// Returns the current value, or `None` if the key was deleted or has never been written.
     pub fn value(&self) -> Option<&Record> {
         self.0.siblings().values().next().filter(|record| record.value.is_some())
     }
@@ -220,8 +221,8 @@ impl Register {
     }
 
     /// Returns the causal context for the register's current state. The context of a deleted key
-    /// remains valid after the tombstone is collected, because collection must not be visible to
-    /// clients.
+    /// remains valid after its tombstone is garbage-collected, because tombstone collection must
+    /// not be visible to clients.
     pub fn context(&self) -> Clock {
         match self.version() {
             None => Clock::new(),
@@ -230,8 +231,8 @@ impl Register {
         }
     }
 
-    /// Returns the newest timestamp among the register's ballots and version. After a replica drops
-    /// the register, it must promise only ballots with a later timestamp.
+    /// Returns the latest timestamp in the register's ballots and version. After a replica deletes
+    /// the register, it may promise only ballots with a later timestamp.
     pub fn newest_time(&self) -> u64 {
         self.accepted_ballot()
             .max(self.promised_ballot())
@@ -249,8 +250,8 @@ impl Register {
         self.version().and(self.0.siblings().values().next()).map(|record| record.request)
     }
 
-    /// Returns whether the register has a request history. Only registers with a history record
-    /// rejected requests.
+    /// Returns whether the register has a request history. Rejected requests are recorded only if
+    /// it has one.
     pub fn has_history(&self) -> bool {
         !self.0.history().is_empty()
     }

@@ -43,8 +43,9 @@ impl Round {
         }
     }
 
-    /// Starts a round that skips the prepare phase. `acceptors` are the replicas that accepted the
-    /// state `decided` in the previous round, and thereby also promised this round's ballot.
+    /// Starts a Paxos round that skips the prepare phase. `decided` is the state decided in the
+    /// previous round, and `acceptors` lists the replicas that accepted it. By accepting it, they
+    /// also promised the new round's ballot.
     pub fn continue_from(sets: Vec<WriteSet>, acceptors: &[Uid], decided: &Register) -> Self {
         let mut round = Self::new(sets);
         round.highest_ballot = decided.accepted_ballot();

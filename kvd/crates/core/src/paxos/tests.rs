@@ -1,6 +1,6 @@
-//! A seeded simulation of acceptors and proposers on a network that drops and reorders messages.
-//! Each client either reads the value or appends its own number to it, so every result shows
-//! exactly which writes preceded it.
+//! A seeded simulation of Paxos acceptors and proposers on a network that drops and reorders
+//! messages. Each client either reads the value or appends its client ID to it, so every result
+//! shows exactly which writes preceded it.
 
 use super::round::{Round, RoundStatus};
 use super::*;
@@ -76,7 +76,7 @@ struct Client {
     round: Round,
     number: usize,
     ballot: Ballot,
-    /// The incarnations of the replicas that promised.
+    /// The incarnation of each replica at the time of its promise.
     incarnations: BTreeMap<usize, u32>,
     proposed: Option<Register>,
     ended: Option<(usize, Vec<u8>)>,
@@ -123,7 +123,8 @@ fn decode_list(register: &Register) -> Vec<u8> {
     }
 }
 
-/// Returns the state after `client` appends its number to `current`.
+/// Returns the register state that results from appending the client ID `client` to the value in
+/// `current`.
 fn append_client_number(current: &Register, client: usize, ballot: Ballot) -> Register {
     let value = [&decode_list(current)[..], &[client as u8]].concat();
     let record = Record {
@@ -356,8 +357,8 @@ impl Simulation {
         }
     }
 
-    /// Starts a client that skips the prepare phase. It reuses the ballot that the acceptors
-    /// promised in the completed round of client `from`, which runs on the same node.
+    /// Starts a client that skips the prepare phase by reusing a promised ballot. The ballot comes
+    /// from the completed round of client `from`, which is modeled as running on the same node.
     fn continue_from(&mut self, from: usize) {
         let before = &mut self.clients[from];
         let Some((ballot, current)) = before.next.take() else { return };
@@ -415,8 +416,8 @@ impl Simulation {
             Replica { incarnation, incarnations, is_recovering, ..Replica::default() };
     }
 
-    /// Completes the recovery of a wiped replica: it synchronizes with all other replicas, which
-    /// learn of its new incarnation.
+    /// Completes the recovery of a wiped replica. The replica synchronizes with all other replicas,
+    /// and they learn its new incarnation.
     fn recover_replica(&mut self) {
         let Some(at) = (0..REPLICAS).find(|at| self.replicas[*at].is_recovering) else { return };
         for other in (0..REPLICAS).filter(|other| *other != at) {

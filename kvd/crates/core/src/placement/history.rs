@@ -44,35 +44,38 @@ use crate::placement::layout::{Layout, LayoutError, Member, PARENTS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-/// The maximum number of active layouts. At this limit, all changes except node removals are
-/// rejected. Removals are exempt because an operator may need one to unblock a stalled transition.
+/// Maximum number of active layouts. When this limit is reached, all layout changes except node
+/// removals are rejected. Removals are exempt because an operator may need to remove a node to
+/// unblock a stalled transition.
 pub const ACTIVE_LAYOUTS_MAX: usize = 16;
 
-/// The maximum number of active layouts for a change that only updates node addresses. The limit is
-/// higher than usual because nodes make these changes automatically. A node that changed its
-/// address must not stay unreachable just because another node is down and stalls the transitions.
+/// Limit on the number of active layouts that applies to address-only changes. It is higher than
+/// [`ACTIVE_LAYOUTS_MAX`] because nodes make these changes automatically. A node with a new address
+/// must not stay unreachable just because another node is down and is stalling layout transitions.
 pub const ACTIVE_LAYOUTS_FOR_ADDRESS_MAX: usize = 32;
 
-/// The maximum number of layouts that a node can track, which is the width of the bit set. It must
-/// be well above [`ACTIVE_LAYOUTS_MAX`], because each side of a network partition may reach that
-/// limit. Concurrent changes also produce intermediate merge layouts, since each node merges the
-/// changes that it has received so far. The intermediate layouts can differ between nodes and
-/// remain active until the history settles.
+/// Maximum number of layouts that a node can track, equal to the width of [`BitSet`].
+///
+/// This limit must be well above [`ACTIVE_LAYOUTS_MAX`], because each side of a network partition
+/// may create that many layouts. Concurrent changes also produce intermediate merge layouts,
+/// because each node merges the changes that it has received so far. These intermediate layouts can
+/// differ between nodes and remain active until the layout transition completes.
 const LAYOUTS_MAX: usize = BitSet::BITS as usize;
 
-/// A bit set of layouts or configs, indexed by position.
+/// A set of layouts or replica configurations, in which bit `i` represents the item at index `i`.
 type BitSet = u128;
 
-/// The number of superseded layouts whose IDs are retained. A node that misses more layouts than
-/// this must be removed and added again.
+/// Maximum number of superseded layout IDs to retain. A node that falls behind by more than this
+/// many layouts must be removed from the cluster and added again.
 pub const PAST_LAYOUTS_MAX: usize = 1024;
 
-/// The number of most recent superseded layouts whose notes are retained.
+/// Maximum number of superseded layouts whose attached notes are retained. The most recent layouts
+/// are kept.
 pub const NOTES_MAX: usize = 64;
 
-/// The amount by which the stamp of the rebalancing settings is advanced when a layout settles. The
-/// large increment makes the reset win over any concurrent update that another node made for the
-/// transition that just ended.
+/// The amount added to the logical clock of the rebalancing settings when they are reset at the end
+/// of a layout transition. The increment is large so that the reset wins over any concurrent update
+/// that another node made for the finished transition.
 const SETTLE_STAMP_INCREMENT: u64 = 1 << 16;
 
 /// The reason a layout history cannot be built or extended.
@@ -111,7 +114,8 @@ pub struct PastLayout {
     pub ended_at_ms: u64,
 }
 
-/// Metadata about a settled layout: when it settled and which layouts it superseded.
+/// Metadata about a settled layout (one whose transition is complete). Records when the layout
+/// settled and which layouts it superseded.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SettledLayout {
     /// The time the layout settled, in Unix milliseconds.
@@ -122,8 +126,8 @@ pub struct SettledLayout {
 
 /// The rebalancing settings that an operator can change.
 ///
-/// Conflicting versions are resolved by this type's ordering: the version with the higher stamp
-/// wins, and ties are broken identically on all nodes.
+/// Conflicting updates are resolved by this type's `Ord` implementation. The update with the higher
+/// `stamp` wins, and ties are broken identically on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct RebalanceControl {
     /// A logical clock that increases with every change to the settings.
@@ -151,9 +155,9 @@ pub struct History {
     /// that removes it only after handing off all its data.
     acknowledged: BTreeMap<Uid, LayoutId>,
     control: RebalanceControl,
-    /// A lazily computed list of the partitions that have more than one replica config. The list is
-    /// cached because a change usually affects few partitions, and the list stays constant while a
-    /// transition progresses.
+    /// The partitions that have more than one replica configuration, computed lazily. The list is
+    /// cached because a layout change usually affects few partitions, and the list does not change
+    /// during a transition.
     in_transition: Arc<OnceLock<Vec<KeyspacePartition>>>,
 }
 
@@ -262,19 +266,19 @@ impl History {
         self.layouts.len() == 1
     }
 
-    /// Returns the settled layouts, by ID.
+    /// Returns the layouts whose transitions are complete, indexed by ID.
     pub fn settled(&self) -> &BTreeMap<LayoutId, SettledLayout> {
         &self.settled
     }
 
-    /// Returns the transition marks, which record the partitions that each node has synced or
-    /// closed.
+    /// Returns each node's progress in the layout transition, as the partitions that it has synced
+    /// and the partitions that it has closed for reads.
     pub fn marks(&self) -> &TransitionMarks {
         &self.marks
     }
 
-    /// Returns the newest layout that each node has acknowledged. If a node is not a member of the
-    /// acknowledged layout, the entry means that the node has handed off all its data.
+    /// Returns the newest layout that each node has acknowledged. A node that acknowledges a layout
+    /// in which it is not a member has handed off all its data.
     pub fn acknowledged(&self) -> &BTreeMap<Uid, LayoutId> {
         &self.acknowledged
     }
@@ -298,13 +302,14 @@ impl History {
         self.layouts.iter().position(|layout| layout.id() == id)
     }
 
-    /// Returns the largest number of partition bits among the active layouts.
+    /// Returns the base-2 logarithm of the largest partition count among the active layouts.
     pub fn partition_bits(&self) -> u32 {
         let bits = self.layouts.iter().map(|layout| layout.partition_bits()).max();
         bits.expect("history should contain at least one layout")
     }
 
-    /// Returns the members of all active layouts, except lost nodes, ordered by UID.
+    /// Returns the members of all active layouts, ordered by UID. Nodes that were removed as dead
+    /// are excluded.
     pub fn members(&self) -> Vec<Member> {
         let mut all: BTreeMap<Uid, &Member> = BTreeMap::new();
         for layout in &self.layouts {
@@ -316,7 +321,8 @@ impl History {
         there.cloned().collect()
     }
 
-    /// Returns whether the node was removed as dead. No transition waits for a lost node.
+    /// Returns whether node `uid` was removed from the cluster as dead. Layout transitions do not
+    /// wait for such nodes.
     pub fn is_lost(&self, uid: Uid) -> bool {
         self.layouts.iter().any(|layout| layout.is_lost(uid))
     }
@@ -345,7 +351,8 @@ impl History {
     ///
     /// # Errors
     ///
-    /// Fails if too many layouts would be active, unless the child removes a node.
+    /// Fails if too many layouts would be active. The limit does not apply if `child` removes a
+    /// node.
     pub fn with_child(&self, child: Layout) -> Result<Self, HistoryError> {
         let (found, head) = (self.layouts.len() + 1, self.head());
         let allowed = if child.differs_only_by_addresses(head) {
@@ -405,8 +412,8 @@ impl History {
         Ok(next)
     }
 
-    /// Merges layout acknowledgements, keeping the most recent one for each node. Recency is
-    /// determined by the layouts' order in the lattice, not by their depth or ID.
+    /// Merges layout acknowledgements, keeping the most recent one for each node. Layouts are
+    /// compared by ancestry, not by depth or ID.
     fn merge_acknowledgements(&mut self, other: &BTreeMap<Uid, LayoutId>) {
         for (uid, theirs) in other {
             let ours = self.acknowledged.get(uid).and_then(|ours| self.position(*ours));
@@ -434,8 +441,8 @@ impl History {
         self.layouts.iter().map(|layout| (layout.id(), Arc::clone(layout))).collect()
     }
 
-    /// Settles the newest layout if all transitions to it are complete. Returns whether it was
-    /// settled by this call.
+    /// Marks the newest layout as settled if all transitions to it are complete. Returns `true` if
+    /// this call settled the layout.
     pub fn settle(&mut self, now_ms: u64) -> bool {
         let waits = self.is_settled()
             || self.has_pending_transition(self.partitions_in_transition().iter().copied());
@@ -506,8 +513,8 @@ impl History {
         self.drop_stale_progress();
     }
 
-    /// Drops acknowledgements of inactive layouts, and all progress records once no transition is
-    /// in progress.
+    /// Drops acknowledgements of inactive layouts. If no layout transition is in progress, also
+    /// drops all transition progress records.
     fn drop_stale_progress(&mut self) {
         let known: BTreeSet<LayoutId> = self.layouts.iter().map(|it| it.id()).collect();
         self.acknowledged.retain(|_, id| known.contains(id));

@@ -1,5 +1,5 @@
-//! Selects the replicas that a node must synchronize with before its copy of a partition counts as
-//! complete, or before it drops an old copy.
+//! Selects the replicas that a node must synchronize with before its new replica of a partition
+//! counts as complete, or before it drops a partition that it no longer owns.
 //!
 //! Any N-W+1 replicas together hold every write that was acknowledged with the keyspace's W.
 //! However, a request may use a smaller W, and its write may then exist on only one replica. A node

@@ -44,12 +44,12 @@ pub const BITS_MAX: u32 = 20;
 /// data loss.
 const REPLICAS_PER_NODE_MIN: u64 = 64;
 
-/// The number of random candidates to try for an empty table entry before falling back to a
-/// sequential scan of the candidate pool.
+/// Number of random nodes to try for an empty partition table entry before falling back to a
+/// sequential scan of the candidates.
 const DRAWS_MAX: usize = 16;
 
-/// The maximum number of candidates to scan for one empty table entry. Entries that remain empty
-/// are filled later by augmenting paths.
+/// Maximum number of candidate nodes to scan for one empty partition table entry. Entries that
+/// remain empty are filled later by the augmenting path search.
 const POOL_SCAN_MAX: usize = 4096;
 
 /// The reason a partition table cannot be planned.
@@ -58,14 +58,14 @@ pub enum PlanError {
     /// There are fewer nodes than the replication factor.
     #[error("replication factor N={n} needs {n} nodes, but the cluster has {members}")]
     TooFewMembers { n: u8, members: usize },
-    /// There are more nodes than a table can address. Slots are 16-bit values, and one value is
-    /// reserved for empty entries.
+    /// The cluster has more nodes than a partition table can address. Member indexes are 16-bit
+    /// values, and one value is reserved for empty entries.
     #[error("too many nodes for a partition table: {members} exceeds the limit of {max}")]
     TooManyMembers { members: usize, max: usize },
     /// The replication factor is zero.
     #[error("invalid N=0: at least one replica is required")]
     NoCopies,
-    /// The zone spread is zero.
+    /// The number of zones that replicas must span is zero.
     #[error("invalid spread=0: replicas must span at least one zone")]
     NoSpread,
     /// The number of partitions is not between 2 and 2^20.
@@ -76,14 +76,15 @@ pub enum PlanError {
     PreviousPartitions { found: usize, expected: usize },
 }
 
-/// Plans a partition table with 2^`bits` partitions and `n` replicas per partition. Slots are
-/// indexes into `members`. The replicas of a partition span at least `spread` zones, or all zones
-/// if there are fewer.
+/// Computes a partition table with 2^`bits` partitions and `n` replicas per partition. Table
+/// entries are indexes into `members`. The replicas of a partition span at least `spread` zones, or
+/// all zones if there are fewer.
 ///
-/// `previous` is the current table, relabelled with the slots of `members` (see
-/// [`Table::relabelled`]), and may have a different N. Its assignments are kept as far as balance
-/// and the zone constraints allow. Every node's target load is met exactly. No zone stores more
-/// replicas of a partition than the spread allows, unless the other zones are too small.
+/// `previous` is the current table, already relabelled with indexes into `members` (see
+/// [`Table::relabelled`]). It may have a different replication factor. Its assignments are kept
+/// unless balancing or the zone constraints require a move. Every node's target load is met
+/// exactly. No zone stores more replicas of a partition than `spread` allows, unless the other
+/// zones are too small.
 ///
 /// # Errors
 ///
@@ -142,9 +143,11 @@ pub fn max_imbalance_ppm(
     Ok(over.max().unwrap_or_default())
 }
 
-/// Returns the number of partition bits for a cluster of `members` nodes that currently has
-/// 2^`bits` partitions. The partition count is doubled until each node stores 64 replicas on
-/// average, up to [`BITS_MAX`], and is never reduced. `n` is the largest replication factor in use.
+/// Returns the base-2 logarithm of the partition count required for a cluster of `members` nodes.
+/// `bits` is the current value, and `n` is the largest replication factor in use.
+///
+/// The partition count is doubled until each node stores at least 64 replicas on average, or until
+/// [`BITS_MAX`] is reached. It is never reduced.
 pub fn required_partition_bits(members: usize, n: u8, bits: u32) -> u32 {
     let enough = REPLICAS_PER_NODE_MIN * members as u64;
     let mut required = bits;
@@ -187,7 +190,8 @@ fn validate_plan_inputs(
 /// A partition table under construction. Loads and targets are measured in replicas.
 struct Plan<'a> {
     members: &'a [Member],
-    /// The previous table. Keeping a replica where this table has it requires no data movement.
+    /// The previous partition table, if any. Assignments that are kept from it require no data
+    /// movement.
     previous: Option<&'a Table>,
     zones: Zones,
     n: usize,
@@ -195,7 +199,8 @@ struct Plan<'a> {
     fair: Vec<Share>,
     target: Vec<usize>,
     load: Vec<usize>,
-    /// Q rows of n entries, each either a slot or [`EMPTY`].
+    /// The table entries, with one row of `n` entries per partition. Each entry is a member index
+    /// or [`EMPTY`].
     entries: Vec<u16>,
     /// Whether any existing replica was dropped from the table. Such a replica can be restored
     /// without moving data.
@@ -249,7 +254,7 @@ impl<'a> Plan<'a> {
         flow::augment(self, u32::MAX);
     }
 
-    /// Copies the rows of `previous`, skipping slots that are not members.
+    /// Copies the assignments from `previous`, skipping nodes that are no longer members.
     fn keep_previous(&mut self, previous: &Table) {
         for partition in 0..self.q {
             let mut position = 0;
@@ -297,9 +302,10 @@ impl<'a> Plan<'a> {
         zones.find(|&zone| self.count_replicas_in_zone(partition, zone) > self.zones.cap)
     }
 
-    /// Fills each empty table entry with a random eligible node, chosen with probability
-    /// proportional to the node's deficit. The randomness makes heavily weighted nodes share
-    /// partitions with all other nodes, instead of being grouped together in the first rows.
+    /// Fills each empty table entry with a random eligible node. A node's probability is
+    /// proportional to how far it is below its target load. The randomness makes heavily weighted
+    /// nodes share partitions with all other nodes, instead of being grouped together in the first
+    /// rows.
     fn fill_holes(&mut self) {
         let mut pool = self.build_candidate_pool();
         for partition in 0..self.q {
@@ -349,7 +355,7 @@ impl<'a> Plan<'a> {
         Some(usize::from(pool.swap_remove(found)))
     }
 
-    /// Moves replicas from nodes above their target to nodes below it. Donors in the same zone are
+    /// Moves replicas from nodes above their target load to nodes below it. Moves within a zone are
     /// preferred, so that the load of each zone is preserved.
     fn redistribute_surplus(&mut self) {
         let over = |slot: usize| self.load[slot].saturating_sub(self.target[slot]);
@@ -396,7 +402,7 @@ impl<'a> Plan<'a> {
         &self.entries[partition * self.n..][..self.n]
     }
 
-    /// Returns the member slots in a partition's row, skipping empty entries.
+    /// Returns the indexes of the members assigned to `partition`, skipping empty table entries.
     fn slots(&self, partition: usize) -> impl Iterator<Item = usize> {
         let row = self.row(partition).iter();
         row.filter(|&&slot| slot != EMPTY).map(|&slot| usize::from(slot))
@@ -406,8 +412,8 @@ impl<'a> Plan<'a> {
         self.row(partition).contains(&(slot as u16))
     }
 
-    /// Returns whether `slot` stored `partition` in the previous table. If it did, assigning the
-    /// partition to it moves no data.
+    /// Returns whether the member at index `slot` stored `partition` in the previous table. If so,
+    /// assigning the partition to that member moves no data.
     fn was_replica(&self, partition: usize, slot: usize) -> bool {
         self.previous.is_some_and(|table| table.row(partition as u32).contains(&(slot as u16)))
     }
@@ -425,8 +431,9 @@ impl<'a> Plan<'a> {
         self.target[slot].saturating_sub(self.load[slot])
     }
 
-    /// Returns whether `slot` can be added to the partition's row without violating a constraint.
-    /// `leaving` is the slot that it would replace, if any.
+    /// Returns whether the member at index `slot` can become a replica of `partition` without
+    /// violating a placement constraint. `leaving` is the index of the member that it would
+    /// replace, if any.
     fn can_assign(&self, partition: usize, slot: usize, leaving: Option<usize>) -> bool {
         let zone = self.zones.zone_of(slot);
         let makes_room = leaving.is_some_and(|leaving| self.zones.zone_of(leaving) == zone);
@@ -446,7 +453,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Iterates over all partitions in a pseudo-random order derived from the node's UID. If all
-    /// nodes used the same order, they would take adjacent partitions from the same donors.
+    /// nodes used the same order, they would take adjacent partitions from the same source nodes.
     fn probe_order(&self, slot: usize) -> impl Iterator<Item = usize> + use<> {
         let uid = self.members[slot].uid;
         let (start, step, q) = (hash_uid(uid, 0) as usize, hash_uid(uid, 1) as usize | 1, self.q);

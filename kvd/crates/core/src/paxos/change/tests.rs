@@ -265,9 +265,9 @@ fn increment_restarts_ttl_only_below_protocol_level_4() {
     assert_eq!([30, 40].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1020, 1020]);
 }
 
-/// Checks a random sequence of operations against a reference model that identifies each lease by
-/// its index. To simulate delays, expiry proposals and proposers' deadlines may refer to any
-/// current or past lease. The wall clock jumps both forward and backward.
+/// Checks a random sequence of operations against a reference model that numbers the leases. Expiry
+/// requests and proposer deadlines may refer to any current or past lease, which simulates delays.
+/// The wall clock jumps both forward and backward.
 #[test]
 fn lease_survives_increments_and_stale_expiry_is_ignored() {
     let step = (0..8_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);

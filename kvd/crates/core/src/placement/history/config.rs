@@ -1,4 +1,5 @@
-//! The replica configs of one partition, and the transition steps that nodes must perform for them.
+//! The replica configurations (replica set, R and W) of one partition, and the steps that nodes
+//! perform to transition between them.
 
 use super::{BitSet, History, PartitionSet, TransitionMark, TransitionMarks};
 use crate::id::{KeyspaceId, LayoutId, Uid};
@@ -11,31 +12,33 @@ use std::sync::Arc;
 /// transition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaConfig {
-    /// The ID of the layout that introduced this config. It also serves as the config's identifier.
+    /// The ID of the layout that introduced this replica configuration. It also identifies the
+    /// configuration.
     pub origin: LayoutId,
-    /// The replicas, in the order of the layout's table row.
+    /// The replicas, in the order in which the layout's partition table lists them.
     pub members: Vec<Uid>,
     /// The number of responses that a read waits for.
     pub r: u8,
     /// The number of acknowledgements that a write waits for.
     pub w: u8,
-    /// The replicas that hold all writes made under earlier configs.
+    /// The replicas that hold all writes made under earlier replica configurations.
     pub synced: Vec<Uid>,
-    /// The replicas that no longer serve reads under this config.
+    /// The replicas that no longer serve reads under this replica configuration.
     pub closed: Vec<Uid>,
     /// The replicas that were removed as dead.
     pub lost: Vec<Uid>,
-    /// Whether reads may use this config.
+    /// Whether reads may use this replica configuration.
     pub is_readable: bool,
-    /// Whether requests may ignore this config, because too few of its replicas still serve reads.
+    /// Whether this replica configuration is retired. Requests may ignore a retired configuration,
+    /// because too few of its replicas still serve reads.
     pub is_retired: bool,
-    /// Whether this config has no predecessor.
+    /// Whether this replica configuration has no predecessor.
     initial: bool,
-    /// Whether this config belongs to a settled layout, in which case all its replicas have
-    /// complete copies.
+    /// Whether this replica configuration belongs to a layout whose transition is complete. If so,
+    /// all of its replicas hold the partition's full data.
     settled: bool,
-    /// The configs that precede this config, as a bit set of indexes into the partition's config
-    /// list.
+    /// The replica configurations that precede this one, as a bit set of indexes into the
+    /// partition's configuration list.
     predecessors: BitSet,
 }
 
@@ -45,8 +48,8 @@ impl ReplicaConfig {
         self.members.len() as u8
     }
 
-    /// Returns the number of acknowledgements that a write needs in this config: `requested`,
-    /// capped at the number of replicas that are not lost.
+    /// Returns the effective write quorum for this replica configuration. It is `requested`, capped
+    /// at the number of replicas that have not been removed as dead.
     pub fn write_quorum(&self, requested: u8) -> u8 {
         requested.min((self.members.len() - self.lost.len()) as u8)
     }
@@ -73,10 +76,10 @@ impl ReplicaConfig {
         self.initial || self.settled || self.synced.contains(&uid)
     }
 
-    /// Returns whether enough replicas are synced that every read quorum includes at least one
-    /// synced replica. This holds once W replicas are synced, or once every replica is either
-    /// synced or lost. A replica that was lost after syncing still counts toward W, because a
-    /// readable config must stay readable.
+    /// Returns whether every possible read quorum includes at least one synced replica. This is
+    /// true once W replicas are synced, or once every replica is either synced or removed as dead.
+    /// A replica that was removed after syncing still counts toward W, because a readable
+    /// configuration must stay readable.
     fn has_enough_synced(&self) -> bool {
         let is_off = |uid: &Uid| self.synced.contains(uid) || self.lost.contains(uid);
         self.synced.len() >= self.w.into() || self.members.iter().all(is_off)
@@ -88,8 +91,8 @@ impl ReplicaConfig {
         (self.members.len() + 1).saturating_sub(self.w.into())
     }
 
-    /// Returns the minimum number of replicas to synchronize from: N - W + 1, capped at the number
-    /// of replicas that are not lost.
+    /// Returns the minimum number of replicas that a new replica must synchronize from. This is N -
+    /// W + 1, capped at the number of replicas that have not been removed as dead.
     fn sync_quorum(&self) -> usize {
         self.full_sync_quorum().min(self.members.len() - self.lost.len())
     }
@@ -102,47 +105,49 @@ pub type KeyspacePartition = (KeyspaceId, u32);
 /// view.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigCoverage {
-    /// The coordinator's view includes every active config.
+    /// The coordinator knows every active replica configuration.
     Known,
-    /// The coordinator is missing an active config, or uses one that is no longer active.
+    /// The coordinator is missing an active replica configuration, or uses one that is no longer
+    /// active.
     Stale,
     /// The coordinator uses a layout that this node has not received yet.
     Ahead,
 }
 
-/// A partition that a node must synchronize before it counts as synced in a config.
+/// A task to synchronize one partition onto a node, so that the node counts as synced in a new
+/// replica configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SyncTask {
     /// The keyspace to synchronize.
     pub keyspace: KeyspaceId,
     /// The partition to synchronize, on a ring with 2^`bits` partitions.
     pub partition: u32,
-    /// The number of partition bits when the task was created. Partitions may be split before the
-    /// task completes.
+    /// The base-2 logarithm of the partition count when the task was created. It is recorded
+    /// because partitions may be split before the task completes.
     pub bits: u32,
-    /// The ID of the layout that introduced the target config.
+    /// The ID of the layout that introduced the target replica configuration.
     pub origin: LayoutId,
-    /// The ID of the layout that introduced the source config.
+    /// The ID of the layout that introduced the source replica configuration.
     pub source_layout: LayoutId,
-    /// The replicas of the source config, possibly including this node. The node synchronizes with
-    /// every candidate that is alive.
+    /// The replicas of the source configuration, possibly including this node. This node
+    /// synchronizes with every candidate that is alive.
     pub candidates: Vec<Uid>,
     /// The minimum number of candidates to synchronize with, including this node. Once the minimum
     /// is reached, the task does not wait for candidates that are down.
     pub needed: usize,
-    /// Additional configs to synchronize from. They are needed if a keyspace was created on both
-    /// sides of a network partition, because each side's replica set then has writes that the other
-    /// lacks.
+    /// Additional replica configurations to synchronize from. They are needed if a keyspace was
+    /// created on both sides of a network partition, because each side then has writes that the
+    /// other lacks.
     pub extra_sources: Vec<SyncSource>,
     /// Whether the node is a new replica with no data for the partition. In that case a bulk
     /// transfer is faster than anti-entropy.
     pub is_new: bool,
 }
 
-/// A config that a replica must synchronize from.
+/// An existing replica configuration from which a new replica must synchronize data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SyncSource {
-    /// The layout that introduced the config.
+    /// The ID of the layout that introduced the source replica configuration.
     pub source_layout: LayoutId,
     /// The replicas to synchronize with, possibly including this node.
     pub candidates: Vec<Uid>,
@@ -170,7 +175,8 @@ impl History {
         self.configs(keyspace, Token::range(partition, self.partition_bits()).0)
     }
 
-    /// Returns the configs of a token and, for each layout, the index of its config.
+    /// Returns the replica configurations for a token, and a mapping from each layout to the index
+    /// of the configuration that it uses.
     fn configs_by_layout(
         &self,
         keyspace: KeyspaceId,
@@ -185,8 +191,8 @@ impl History {
         (configs, of_layout)
     }
 
-    /// Returns the partition's only config if all active layouts agree on it, or `None` if they
-    /// differ. This is a fast path, because most partitions are not in transition.
+    /// Returns the partition's replica configuration if it is the same in all active layouts, or
+    /// `None` otherwise. This is a fast path, because most partitions are not in transition.
     fn single_config(&self, keyspace: KeyspaceId, token: Token) -> Option<ReplicaConfig> {
         let (first, others) = self.layouts.split_first()?;
         let policy = first.keyspace_by_id(keyspace)?;
@@ -204,8 +210,9 @@ impl History {
         all_keep_it.then(|| ReplicaConfig::new(first, policy, slots, 0))
     }
 
-    /// Computes the replica configs for a token and the index of the config that each layout uses.
-    /// The nodes' transition marks are not applied.
+    /// Computes the replica configurations for a token, and a mapping from each layout to the index
+    /// of the configuration that it uses. The result does not include transition progress (which
+    /// replicas have synced or closed).
     fn compute_config_lineage(
         &self,
         keyspace: KeyspaceId,
@@ -279,7 +286,7 @@ impl History {
         configs
     }
 
-    /// Returns the config that `layout` uses for a token.
+    /// Returns the replica configuration that `layout` uses for a token.
     fn config_at(
         &self,
         layout: LayoutId,
@@ -291,7 +298,8 @@ impl History {
         Some(configs.swap_remove(of_layout[at]?))
     }
 
-    /// Returns the ID of the layout that introduced the config that `layout` uses for `token`.
+    /// Looks up the replica configuration that `layout` uses for `token`, and returns the ID of the
+    /// layout that introduced it.
     fn origin_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<LayoutId> {
         let at = self.position(layout)?;
         if let Some(config) = self.single_config(keyspace, token) {
@@ -301,15 +309,16 @@ impl History {
         Some(configs[of_layout[at]?].origin)
     }
 
-    /// Checks whether a coordinator's write covers every config that is active for the key on this
-    /// node. If it does not, the write must not count toward a quorum. `theirs` is the
-    /// coordinator's newest layout, and `sets` lists the origins of the configs that the
-    /// coordinator writes to.
+    /// Checks whether a coordinator's write covers every replica configuration that this node
+    /// considers active for the key. If it does not, the write must not count toward a quorum.
+    ///
+    /// `theirs` is the coordinator's newest layout. `sets` identifies the configurations that the
+    /// coordinator writes to, each by the ID of the layout that introduced it.
     ///
     /// A coordinator that has a layout does not necessarily have all preceding layouts. A merge of
     /// many changes is ordered after a merge of a subset of them, even if its creator never saw the
     /// smaller merge. The coordinator is therefore assumed to have only the ancestors of `theirs`
-    /// and the origins in `sets`.
+    /// and the layouts in `sets`.
     pub fn check_write(
         &self,
         (theirs, sets): (LayoutId, &[LayoutId]),
@@ -355,8 +364,8 @@ impl History {
         ancestry
     }
 
-    /// Checks whether node `me` may serve reads and anti-entropy for a key. `under` is the layout
-    /// whose config the requester is using.
+    /// Checks whether node `me` may serve reads and anti-entropy requests for a key. `under`
+    /// identifies the layout that the requester used to select replicas.
     pub fn check_read(
         &self,
         me: Uid,
@@ -379,10 +388,12 @@ impl History {
         }
     }
 
-    /// Checks whether node `me` may act as a sync source for the new config introduced by layout
-    /// `origin`. `under` is the layout of the source config. The node must already have received
-    /// the new config, because otherwise it could continue to acknowledge writes that the new
-    /// config never receives.
+    /// Checks whether node `me` may act as a sync source for a new replica configuration. `origin`
+    /// is the layout that introduced the new configuration, and `under` is the layout of the source
+    /// configuration.
+    ///
+    /// The node must already know the new configuration. Otherwise, it could keep acknowledging
+    /// writes that the new replicas never receive.
     pub fn check_sync_source(
         &self,
         me: Uid,
@@ -398,14 +409,14 @@ impl History {
 
     // === Transition steps for a node ===
 
-    /// Returns the pending sync tasks of node `me`. A task is omitted if this history shows no
-    /// usable source for it.
+    /// Returns the pending partition sync tasks of node `me`. Tasks that have no usable source
+    /// replicas are omitted.
     pub fn sync_tasks(&self, me: Uid) -> Vec<SyncTask> {
         self.sync_tasks_among(me, self.partitions_in_transition().iter().copied())
     }
 
-    /// Returns the pending sync tasks of node `me` like [`History::sync_tasks`], but only for the
-    /// given partitions.
+    /// Returns the pending sync tasks of node `me` for the given partitions only. See
+    /// [`History::sync_tasks`].
     pub fn sync_tasks_among(
         &self,
         me: Uid,
@@ -428,9 +439,9 @@ impl History {
         tasks
     }
 
-    /// Returns the replicas in the task's config that are new to the partition and not yet synced.
-    /// Reads should not switch to the config until these replicas are synced. Otherwise, the number
-    /// of complete copies would fall when an old replica drops its copy.
+    /// Returns the replicas that are new to the task's partition and have not synced yet. Reads
+    /// should not switch to the new replica configuration until they have. Otherwise, the number of
+    /// complete replicas would fall when an old replica drops its data.
     pub fn unsynced_new_replicas(&self, task: &SyncTask) -> Vec<Uid> {
         let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
         let held = |uid: &Uid| {
@@ -444,7 +455,8 @@ impl History {
         members.copied().filter(|uid| !held(uid)).collect()
     }
 
-    /// Returns the history with `me` marked as synced for the completed tasks.
+    /// Returns a copy of the history in which node `me` is marked as synced for each task in
+    /// `done`.
     pub fn with_synced(&self, me: Uid, done: &[SyncTask]) -> Self {
         let mut next = self.clone();
         for task in done {
@@ -459,13 +471,15 @@ impl History {
         next
     }
 
-    /// Returns the history after `me` has closed every superseded config and acknowledged the
-    /// newest layout. Returns `None` if there is nothing to change.
+    /// Returns a copy of the history in which node `me` has acknowledged the newest layout and
+    /// stopped serving reads under every superseded replica configuration. Returns `None` if
+    /// nothing would change.
     pub fn with_closed(&self, me: Uid) -> Option<Self> {
         self.with_closed_among(me, self.partitions_in_transition().iter().copied())
     }
 
-    /// Closes superseded configs like [`History::with_closed`], but only in the given partitions.
+    /// Behaves like [`History::with_closed`], but closes superseded replica configurations only in
+    /// the given partitions.
     pub fn with_closed_among(
         &self,
         me: Uid,
@@ -490,7 +504,8 @@ impl History {
         any.then_some(next)
     }
 
-    /// Returns the history with `me` marked as having handed off all its data.
+    /// Returns a copy of the history in which node `me` is marked as having handed off all its
+    /// data.
     pub fn with_handoff_complete(&self, me: Uid) -> Self {
         let mut next = self.clone();
         next.acknowledged.insert(me, self.head().id());
@@ -503,14 +518,15 @@ impl History {
         self.acknowledged.get(&me) == Some(&self.head().id())
     }
 
-    /// Returns whether `me` is a replica of this partition in any active config.
+    /// Returns whether node `me` is a replica of `partition` in any active replica configuration.
     pub fn is_replica_of(&self, me: Uid, keyspace: KeyspaceId, partition: u32) -> bool {
         let configs = self.partition_configs(keyspace, partition);
         configs.iter().any(|config| !config.is_retired && config.members.contains(&me))
     }
 
-    /// Returns the partitions of a keyspace for which both nodes are replicas in the same active
-    /// config. Partition numbers refer to a ring with 2^[`History::partition_bits`] partitions.
+    /// Returns the partitions of a keyspace for which nodes `one` and `other` belong to the same
+    /// active replica set. Partition numbers refer to a ring with 2^[`History::partition_bits`]
+    /// partitions.
     pub fn shared_partitions(&self, keyspace: KeyspaceId, one: Uid, other: Uid) -> Vec<u32> {
         let both = |config: &ReplicaConfig| {
             let has = |uid| config.members.contains(&uid) && !config.lost.contains(&uid);
@@ -521,23 +537,24 @@ impl History {
         (0..1 << self.partition_bits()).filter(is_shared).collect()
     }
 
-    /// Returns whether the key belongs only to other nodes: its keyspace is in an active layout,
-    /// but `me` is not a replica in any active config. Such a node may be about to drop any data
-    /// that it receives for the key, unless the data arrives in a write that lists its replica
-    /// sets.
+    /// Returns whether a key belongs only to other nodes. This is true if its keyspace is in an
+    /// active layout and node `me` is not in any of its active replica sets.
+    ///
+    /// In that case, `me` may soon drop any data that it receives for the key, unless the data
+    /// arrives in a write that lists its replica sets.
     pub fn is_foreign_key(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
         let configs = self.configs(keyspace, token);
         let has_part = |config: &ReplicaConfig| !config.is_retired && config.members.contains(&me);
         !configs.is_empty() && !configs.iter().any(has_part)
     }
 
-    /// Returns whether a transition to the newest layout is still in progress. That is the case if
-    /// an older config is still active, or if a node has yet to acknowledge the layout, receive
-    /// data or hand off data.
+    /// Returns whether a transition to the newest layout is still in progress. This is true if an
+    /// older replica configuration is still active, or if a node has yet to acknowledge the layout,
+    /// receive data or hand off data.
     ///
     /// Every node must acknowledge the layout. A node that has not done so may be taking part in a
-    /// concurrent change that closes a config that the newest layout still uses. Waiting for all
-    /// nodes ensures that settled layouts are totally ordered.
+    /// concurrent change, which could close a configuration that the newest layout still uses.
+    /// Waiting for all nodes ensures that settled layouts are totally ordered.
     pub(super) fn has_pending_transition(
         &self,
         parts: impl IntoIterator<Item = KeyspacePartition>,
@@ -565,7 +582,8 @@ impl History {
         keyspaces.into_iter().flat_map(move |id| (0..partitions).map(move |at| (id, at)))
     }
 
-    /// Returns the partitions that are in transition, meaning that they have more than one config.
+    /// Returns the partitions that are in transition, meaning that they have more than one replica
+    /// configuration.
     pub fn partitions_in_transition(&self) -> &[KeyspacePartition] {
         self.in_transition.get_or_init(|| {
             let is_open = |part: &KeyspacePartition| {
@@ -577,8 +595,8 @@ impl History {
         })
     }
 
-    /// Calls `visit` for each partition that is in transition, passing its keyspace, number and
-    /// configs. Only keyspaces in the newest layout are visited.
+    /// Calls `visit` with the keyspace ID, partition number and replica configurations of each
+    /// partition that is in transition. Only keyspaces in the newest layout are visited.
     pub fn for_each_in_transition(&self, visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig])) {
         self.for_each_in_transition_among(self.partitions_in_transition().iter().copied(), visit);
     }
@@ -615,8 +633,9 @@ impl History {
         self.position(layout).is_some_and(|at| self.predecessors[at] == 0)
     }
 
-    /// Returns a normalized copy of `marks`, in which each mark is keyed by the current origin of
-    /// its config. A history stores only normalized marks.
+    /// Returns a normalized copy of the transition progress records in `marks`. Each record is
+    /// keyed by the layout that currently identifies its replica configuration. A history stores
+    /// only normalized records.
     pub(super) fn normalize_marks(&self, marks: &TransitionMarks) -> TransitionMarks {
         let mut out = TransitionMarks::default();
         // Cache the origins, because many nodes have marks for the same partitions.
@@ -654,9 +673,9 @@ impl History {
         out
     }
 
-    /// Returns the marks that remain after the layouts in `gone` are dropped. If layout `base`
-    /// still uses a config that a dropped layout introduced, the config's marks are reassigned to
-    /// `base`.
+    /// Returns the transition progress records that remain after the layouts in `gone` are dropped.
+    /// If layout `base` still uses a replica configuration that a dropped layout introduced, the
+    /// records for that configuration are reassigned to `base`.
     pub(super) fn rebase_marks(&self, base: usize, gone: BitSet) -> TransitionMarks {
         let root = self.layouts[base].id();
         let mut out = TransitionMarks::default();
@@ -689,7 +708,7 @@ impl History {
     }
 }
 
-/// Returns the IDs of the members in the given slots of a layout.
+/// Maps member indexes (`slots`) in `layout` to node IDs.
 fn slots_to_uids(layout: &Layout, slots: &[u16]) -> impl Iterator<Item = Uid> {
     slots.iter().map(|slot| layout.members()[usize::from(*slot)].uid)
 }
@@ -708,9 +727,9 @@ fn insert_marks(
     }
 }
 
-/// Builds the sync task of node `me` for the config at index `at`. The source is the newest
-/// readable config that has enough remaining replicas, chosen from the target config and its
-/// predecessors.
+/// Builds the task by which node `me` synchronizes for the replica configuration at index `at`. The
+/// source is chosen from that configuration and its predecessors. It is the newest one that is
+/// readable and has enough remaining replicas.
 fn build_sync_task(
     me: Uid,
     (keyspace, partition, bits): (KeyspaceId, u32, u32),
@@ -777,7 +796,7 @@ impl ReplicaConfig {
         }
     }
 
-    /// Returns whether a layout defines the same replicas, R and W as this config.
+    /// Returns whether `layout` defines the same replicas, R and W as this replica configuration.
     fn matches_layout(&self, layout: &Layout, policy: &Keyspace, slots: &[u16]) -> bool {
         (self.r, self.w) == (policy.r, policy.w)
             && self.members.len() == slots.len()

@@ -1,5 +1,5 @@
-//! Transition marks, which record the partitions that each node has synced or closed during a
-//! layout transition.
+//! Progress records ("marks") for layout transitions. They list the partitions that each node has
+//! synced and the partitions that it has closed for reads.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use std::collections::BTreeMap;
@@ -33,7 +33,8 @@ impl PartitionSet {
         self.bytes.iter().all(|byte| *byte == 0)
     }
 
-    /// Returns whether the set fully covers `partition` of a ring with 2^`bits` partitions.
+    /// Returns whether the set covers the whole token range of `partition`. The partition number
+    /// refers to a ring with 2^`bits` partitions.
     pub fn contains(&self, bits: u32, partition: u32) -> bool {
         if self.bytes.is_empty() {
             return false;
@@ -49,7 +50,8 @@ impl PartitionSet {
         self.bytes[partition as usize / 8] >> (partition % 8) & 1 == 1
     }
 
-    /// Inserts `partition` of a ring with 2^`bits` partitions. Returns whether the set changed.
+    /// Adds `partition` to the set and returns whether the set changed. The partition number refers
+    /// to a ring with 2^`bits` partitions.
     pub fn insert(&mut self, bits: u32, partition: u32) -> bool {
         if self.contains(bits, partition) {
             return false;
@@ -105,45 +107,47 @@ impl PartitionSet {
     }
 }
 
-/// One node's transition progress for one layout and keyspace: the partitions that it has synced
-/// and closed.
+/// One node's layout transition progress for one layout and keyspace. Lists the partitions that the
+/// node has synced and those that it has closed for reads.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TransitionMark {
-    /// The partitions for which the node holds all writes made under earlier configs.
+    /// The partitions for which the node holds all writes made under earlier replica
+    /// configurations.
     pub synced: PartitionSet,
-    /// The partitions for which the node no longer serves reads under this config.
+    /// The partitions for which the node no longer serves reads under this replica configuration.
     pub closed: PartitionSet,
 }
 
-/// The key of a transition mark: the layout that introduced the config, the keyspace and the node.
+/// The key of a transition progress record, as `(layout, keyspace, node)`. The layout is the one
+/// that introduced the replica configuration.
 type MarkKey = (LayoutId, KeyspaceId, Uid);
 
-/// The known transition progress of all nodes. Marks are only added, never revoked.
+/// The known layout transition progress of all nodes. Progress is only ever added, never revoked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TransitionMarks {
     all: BTreeMap<MarkKey, TransitionMark>,
 }
 
 impl TransitionMarks {
-    /// Iterates over all marks.
+    /// Iterates over all transition progress records and their keys.
     pub fn iter(&self) -> impl Iterator<Item = (&MarkKey, &TransitionMark)> {
         self.all.iter()
     }
 
-    /// Returns whether there are no marks.
+    /// Returns whether no transition progress has been recorded.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Merges a mark into the one stored for `key`.
+    /// Merges the transition progress in `mark` into the record stored for `key`.
     pub fn merge_mark(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &TransitionMark) {
         let ours = self.all.entry(key).or_default();
         ours.synced.merge(&mark.synced);
         ours.closed.merge(&mark.closed);
     }
 
-    /// Returns the nodes that have marked a partition for the given layout and keyspace. `select`
-    /// chooses between the synced set and the closed set.
+    /// Returns the nodes that have synced or closed a partition under the given layout and
+    /// keyspace. `select` chooses which of the two partition sets to check.
     pub(super) fn marked_nodes(
         &self,
         (layout, keyspace): (LayoutId, KeyspaceId),

@@ -4,35 +4,36 @@
 use super::{History, LayoutId, ReplicaConfig, Uid};
 use std::collections::BTreeMap;
 
-/// The relative weights of the transition steps, based on how long each step takes. A new replica
-/// must fetch its copy and then compare it with the other replicas.
+/// Weights of the layout transition steps in the progress ratio, based on how long each step takes.
+/// A new replica must first fetch the partition's data and then compare it with the other replicas.
 const FETCH_WEIGHT: u64 = 6;
 const COMPARE_WEIGHT: u64 = 2;
 
-/// The weights of the remaining steps: existing replicas of a changed set synchronize their copies,
-/// and the old set is closed.
+/// Progress weights for synchronizing the existing replicas of a changed replica set and for
+/// closing the old replica set.
 const SYNC_WEIGHT: u64 = 1;
 const CLOSE_WEIGHT: u64 = 1;
 
 /// The percentage of the total progress that is reserved for the final handoff by leaving nodes.
 const LEAVE_PERCENT: u64 = 10;
 
-/// The progress of the transition that one layout started.
+/// The progress of the transition to one layout.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct TransitionProgress {
     /// The number of keyspace partitions whose replica set or quorum changes.
     pub transitions: u64,
-    /// The number of changed partitions whose new config is readable.
+    /// The number of changed partitions whose new replica configuration can serve reads.
     pub flipped: u64,
-    /// The number of changed partitions whose old configs are retired.
+    /// The number of changed partitions whose old replica configurations have been retired.
     pub closed: u64,
-    /// The number of partition copies that new replicas must receive.
+    /// The total number of partition transfers to new replicas.
     pub copies: u64,
-    /// The number of partition copies that new replicas have received.
+    /// The number of completed partition transfers to new replicas.
     pub copies_done: u64,
-    /// The number of partition copies for each new replica, as `(total, received)`.
+    /// The number of partition transfers to each node, as `(total, completed)`.
     pub by_node: BTreeMap<Uid, (u64, u64)>,
-    /// The number of nodes that this layout removes, as `(total, finished handoff)`.
+    /// The number of nodes that this layout removes, and the number of those that have finished
+    /// handing off their data.
     pub leaving_nodes: (u64, u64),
     /// The total weight of all transition steps.
     work: u64,
@@ -40,20 +41,21 @@ pub struct TransitionProgress {
 }
 
 impl TransitionProgress {
-    /// Returns whether all copies have been transferred and all old configs are retired.
+    /// Returns whether all partitions have been transferred and all old replica configurations have
+    /// been retired.
     pub fn is_transfer_complete(&self) -> bool {
         self.closed == self.transitions && self.copies_done == self.copies
     }
 
-    /// Returns whether all copies have been transferred and all leaving nodes have handed off their
-    /// data.
+    /// Returns whether all partitions have been transferred and all leaving nodes have handed off
+    /// their data.
     pub fn is_complete(&self) -> bool {
         self.is_transfer_complete() && self.leaving_nodes.0 == self.leaving_nodes.1
     }
 
-    /// Returns the progress as a ratio, including the steps that follow the data transfer. The
-    /// ratio never decreases. It is capped at 0.99, because the operation is finished only when
-    /// every node has acknowledged it.
+    /// Returns the transition progress as a fraction, including the steps that follow the data
+    /// transfer. The value never decreases. It is capped at 0.99, because the operation is not
+    /// finished until every node has acknowledged it.
     pub fn ratio(&self) -> f64 {
         let part = |done: f64, all: u64| if all == 0 { 1.0 } else { done / all as f64 };
         let (leave, gone) = self.leaving_nodes;
@@ -98,8 +100,8 @@ impl TransitionProgress {
 }
 
 impl History {
-    /// Returns the transition progress of each active layout, in layout order. `fetched` returns
-    /// the number of partition copies that a node has reported as fetched for a layout.
+    /// Returns the transition progress of each active layout, in layout order. The `fetched`
+    /// callback returns the number of partitions that a node has reported as fetched for a layout.
     pub fn compute_progress(
         &self,
         fetched: impl Fn(LayoutId, Uid) -> f64,
@@ -129,7 +131,8 @@ impl History {
         all
     }
 
-    /// Returns the nodes that the layout at index `at` removes and that have data to hand off.
+    /// Returns the nodes that must hand off their data because the layout at index `at` removes
+    /// them.
     fn leaving_nodes(&self, at: usize) -> Vec<Uid> {
         let layout = &self.layouts[at];
         let removed = layout.removed().iter();

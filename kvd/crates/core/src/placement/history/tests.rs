@@ -266,8 +266,9 @@ fn later_layout_acknowledgement_wins() {
     }
 }
 
-/// Returns three histories: a base, a merge of two concurrent changes, and a merge of three
-/// concurrent changes. The three-way merge is created without seeing the two-way merge.
+/// Builds three layout histories for tests: a base history, a merge of two concurrent changes, and
+/// a merge of three concurrent changes. The three-way merge does not descend from the two-way
+/// merge.
 fn make_overlapping_merges() -> (History, History, History) {
     let first = History::new(sample_layout(&[1; 5], 1));
     let mut more = sample_members(&[1; 8], 1, 0);
@@ -508,8 +509,8 @@ fn rebalance_settings_merge_commutatively_and_reset_on_settling() {
     );
 }
 
-/// Tests the race in which one node settles a transition while an operator pauses it on another
-/// node.
+/// Tests the race in which one node completes a layout transition while an operator pauses that
+/// transition on another node.
 #[test]
 fn late_pause_does_not_affect_next_transition() {
     let (first, fourth) = make_cluster_and_new_member();

@@ -43,20 +43,22 @@ pub enum Change {
     DropKeyspace(KeyspaceId),
     /// Sets the number of zones that a partition's replicas must span.
     Spread(u8),
-    /// Replans the partition tables without any other change.
+    /// Recomputes the partition assignments without changing any members or keyspaces.
     Rebalance,
 }
 
 impl Layout {
-    /// Creates a child layout by applying `changes` in order. The new partition tables are derived
-    /// from the parent's tables, or from `base` if it is given. Existing assignments are kept as
-    /// far as balance allows. The slots in `base` are indexes into its member list, which must be
+    /// Creates a child layout by applying `changes` in order.
+    ///
+    /// The new partition tables are derived from the tables in `base`, or from the parent's tables
+    /// if `base` is `None`. Existing assignments are kept unless balancing requires a move. The
+    /// tables in `base` refer to nodes by index into the member list in `base`, which must be
     /// ordered by UID.
     ///
     /// # Errors
     ///
-    /// Fails if the result is invalid: too few nodes for a replication factor, a duplicate name, or
-    /// an invalid field.
+    /// Fails if the resulting layout has too few nodes for a replication factor, a duplicate name
+    /// or an invalid field.
     pub fn with_changes(
         &self,
         changes: &[Change],
@@ -80,7 +82,7 @@ impl Layout {
         child.finalize()
     }
 
-    /// Applies one change and returns whether the tables must be replanned.
+    /// Applies one layout change and returns whether the partition tables must be recomputed.
     fn apply_change(
         &mut self,
         change: &Change,
@@ -168,8 +170,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Drops the oldest records of removed nodes and dropped keyspaces when they exceed their
-    /// limits.
+    /// Drops the oldest records of removed nodes and dropped keyspaces if there are more than the
+    /// maximum number.
     fn trim_removal_records(&mut self) {
         while self.removed.len() > REMOVED_MAX {
             let oldest = self.removed.iter().min_by_key(|(uid, it)| (it.stamp, **uid));
@@ -183,10 +185,10 @@ impl Layout {
         }
     }
 
-    /// Plans a partition table for every replication factor in use, starting from the tables in
-    /// `base`. The slots in `base` are indexes into `from`. `replacements` maps each replaced node
-    /// to its successor. If `replans` is `false`, only tables that are missing from `base` are
-    /// planned.
+    /// Computes a partition table for every replication factor in use, starting from the tables in
+    /// `base`. Those tables refer to nodes by index into `from`. `replacements` maps each replaced
+    /// node to its successor. If `replans` is `false`, only the tables that are missing from `base`
+    /// are computed.
     pub(super) fn plan_tables_from(
         &mut self,
         from: &[Member],
@@ -273,8 +275,8 @@ impl Layout {
     }
 
     fn merge_members(&mut self, heads: &[&Self]) {
-        /// The sort key that decides between the heads' entries for one node. The entry with the
-        /// greatest key wins.
+        /// The sort key for choosing among the concurrent layouts' entries for one node. The entry
+        /// with the greatest key wins.
         type Precedence = (u64, bool, Vec<u8>);
         let mut newest: BTreeMap<Uid, (Precedence, Result<Member, RemovedNode>)> = BTreeMap::new();
         for head in heads {
@@ -309,8 +311,8 @@ impl Layout {
     }
 
     /// Resolves duplicate names and addresses among nodes that were added concurrently. The older
-    /// node keeps the name or address. A newer node with a duplicate name is renamed, and one with
-    /// a duplicate address is removed as lost.
+    /// node keeps the name or address. The newer node is renamed if its name conflicts, or removed
+    /// as dead if its address conflicts.
     fn resolve_member_conflicts(&mut self) {
         let mut order: Vec<(u64, Uid)> =
             self.members.iter().map(|member| (self.stamp_of(member.uid), member.uid)).collect();
@@ -386,11 +388,12 @@ impl Layout {
         self.resolve_keyspace_conflicts();
     }
 
-    /// Resolves duplicate keyspace names after a merge. If one side changed a keyspace that the
-    /// other side dropped and recreated, the recreated keyspace keeps the name. Both sides may also
-    /// have created keyspaces with the same name but different IDs, for example because only one
-    /// uses key groups. In that case the older keyspace keeps the name, and the newer one is
-    /// renamed to its ID.
+    /// Resolves duplicate keyspace names after concurrent layouts are merged.
+    ///
+    /// If one layout changed a keyspace that another layout dropped and recreated, the recreated
+    /// keyspace keeps the name. Two layouts may also create keyspaces with the same name but
+    /// different IDs, for example if only one keyspace uses key groups. In that case, the older
+    /// keyspace keeps the name and the newer one is renamed to its ID.
     fn resolve_keyspace_conflicts(&mut self) {
         let mut newest: BTreeMap<String, u32> = BTreeMap::new();
         for keyspace in self.keyspaces.values() {

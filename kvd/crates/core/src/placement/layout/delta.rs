@@ -49,8 +49,9 @@ impl Layout {
         Self::decode(&bytes)
     }
 
-    /// Builds the compression dictionary for the tables of layout `next`. The dictionary is this
-    /// layout's tables, re-encoded with the member slots and partition count of `next`.
+    /// Builds the compression dictionary for the partition tables of layout `next`. The dictionary
+    /// consists of this layout's tables, re-encoded with the member indexes and partition count of
+    /// `next`.
     fn build_table_dictionary(&self, next: &Self) -> Vec<u8> {
         let mut out = vec![self.tables.len() as u8];
         for table in self.tables.values() {

@@ -69,7 +69,7 @@ impl Member {
         })
     }
 
-    /// Returns the member's encoding, which merges use as a deterministic tie-breaker.
+    /// Encodes the member. Layout merges compare the encoded bytes to break ties deterministically.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
@@ -173,7 +173,8 @@ impl Keyspace {
         })
     }
 
-    /// Returns the keyspace's encoding, which merges use as a deterministic tie-breaker.
+    /// Encodes the keyspace. Layout merges compare the encoded bytes to break ties
+    /// deterministically.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes, VERSION);

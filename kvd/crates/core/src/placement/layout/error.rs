@@ -78,13 +78,13 @@ pub enum LayoutError {
     /// Two keyspace names hash to the same ID.
     #[error("keyspace {name} would have the same ID as keyspace {other}; choose another name")]
     KeyspaceIdClash { name: String, other: String },
-    /// The depth is inconsistent with the number of parents.
+    /// The layout's depth in the history is inconsistent with its number of parents.
     #[error(
         "invalid layout depth {depth} with {parents} parents: expected depth 1 with no parents, \
          or depth 2 to {DEPTH_MAX} with 1 to {PARENTS_MAX} parents"
     )]
     Depth { depth: u64, parents: usize },
-    /// A keyspace's stamp is zero or greater than the layout's depth.
+    /// A keyspace's version stamp is zero or greater than the layout's depth.
     #[error(
         "invalid stamp {stamp} for keyspace {keyspace}: must be between 1 and the layout depth \
          {depth}"
@@ -99,7 +99,7 @@ pub enum LayoutError {
     /// The bytes do not start with the layout magic number.
     #[error("invalid layout: the data does not start with the magic number `KVDL`")]
     Magic,
-    /// The encoding version is unknown, probably because it is from a later release.
+    /// The layout's encoding version is unknown, probably because a later release wrote it.
     #[error(
         "unsupported layout version {found}: this build supports versions {} to {}",
         VERSION_PLAIN,
@@ -120,10 +120,10 @@ pub enum LayoutError {
     /// A list is not in the order that the canonical encoding requires.
     #[error("invalid layout: the {what} are not in strictly ascending order")]
     Order { what: &'static str },
-    /// The mode byte is unknown.
+    /// A keyspace's encoded quorum mode has an unknown value.
     #[error("invalid mode {found} for keyspace {keyspace}: expected 0 (sloppy) or 1 (strict)")]
     Mode { keyspace: String, found: u8 },
-    /// The compression byte is unknown.
+    /// A keyspace's encoded compression codec has an unknown value.
     #[error(
         "invalid compression {found} for keyspace {keyspace}: expected 0 (off), 1 (lz4) or 2 \
          (zstd)"
@@ -135,7 +135,7 @@ pub enum LayoutError {
     /// The default TTL exceeds the keyspace's maximum TTL.
     #[error("the default TTL of keyspace {keyspace} exceeds its maximum TTL")]
     TtlAboveMax { keyspace: String },
-    /// A linearizable keyspace must use strict mode with majority quorums.
+    /// A linearizable keyspace does not use strict mode with majority quorums.
     #[error(
         "linearizable keyspace {keyspace} must use strict mode with R and W of {majority}, a \
          majority of N={n}"
@@ -147,20 +147,20 @@ pub enum LayoutError {
          as / or :"
     )]
     GroupBy { keyspace: String },
-    /// The ID derived from the keyspace's name collides with the IDs reserved for grouped or
-    /// linearizable keyspaces.
+    /// The ID derived from the keyspace's name is reserved for linearizable keyspaces or keyspaces
+    /// with key groups.
     #[error("the name of keyspace {keyspace} maps to a reserved ID; choose another name")]
     KeyspaceIdReserved { keyspace: String },
-    /// The conflict resolution byte is unknown.
+    /// A keyspace's encoded conflict policy has an unknown value.
     #[error(
         "invalid conflict policy {found} for keyspace {keyspace}: expected 0 (siblings), 1 \
          (last-write-wins) or, since layout version 6, 2 (linearizable)"
     )]
     Conflicts { keyspace: String, found: u8 },
-    /// The layout does not have exactly one table for each replication factor in use.
+    /// The layout does not have exactly one partition table for each replication factor in use.
     #[error("the layout has partition tables for N={found:?}, but its keyspaces use N={wanted:?}")]
     Tables { found: Vec<u8>, wanted: Vec<u8> },
-    /// A table row contains a duplicate slot or a slot without a member.
+    /// A partition table row contains a duplicate or out-of-range member index.
     #[error(
         "row {partition} of the partition table for N={n} contains a duplicate or unknown node: \
          {row:?}"
@@ -181,16 +181,17 @@ pub enum LayoutError {
     /// The node to change or remove is not a member.
     #[error("node {uid} is not a cluster member")]
     NoSuchMember { uid: Uid },
-    /// The zone spread is zero or exceeds the maximum replication factor.
+    /// The number of zones that replicas must span is zero or exceeds the maximum replication
+    /// factor.
     #[error("invalid zone spread {found}: must be between 1 and {N_MAX}")]
     Spread { found: u8 },
-    /// The note exceeds [`NOTE_BYTES_MAX`].
+    /// The note attached to the layout is larger than [`NOTE_BYTES_MAX`].
     #[error("layout note of {found} bytes exceeds the limit of {NOTE_BYTES_MAX} bytes")]
     Note { found: usize },
-    /// A node is listed as both a member and removed.
+    /// A node appears in both the member list and the list of removed nodes.
     #[error("invalid layout: node {uid} is listed both as a member and as a removed node")]
     MemberAlsoRemoved { uid: Uid },
-    /// The partition table cannot be planned.
+    /// The planner failed to compute a partition table.
     #[error(transparent)]
     Plan(#[from] PlanError),
 }

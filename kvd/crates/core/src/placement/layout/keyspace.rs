@@ -26,8 +26,8 @@ pub enum ConflictPolicy {
     Siblings,
     /// The write with the latest timestamp wins.
     LastWriteWins,
-    /// Writes are ordered by consensus and never conflict. The mode is strict, and R and W are
-    /// majorities.
+    /// Writes are ordered by consensus and never conflict. Requires strict mode, with R and W set
+    /// to a majority of the replicas.
     Linearizable,
 }
 
@@ -48,8 +48,8 @@ pub struct Keyspace {
     pub compression: Option<Codec>,
     /// The conflict resolution policy. It cannot be changed after creation.
     pub conflicts: ConflictPolicy,
-    /// The separator that ends the group prefix of each key, or `None` if keys are placed
-    /// individually. It cannot be changed after creation.
+    /// The byte that terminates each key's group prefix, or `None` if the keyspace does not use key
+    /// groups. It cannot be changed after the keyspace is created.
     pub group_by: Option<u8>,
     /// The default TTL for puts that do not specify one, in milliseconds; 0 means no expiry.
     pub ttl_ms: u64,
@@ -57,14 +57,14 @@ pub struct Keyspace {
     pub ttl_max_ms: u64,
     /// The maximum value size, from 1 to [`VALUE_BYTES_MAX`] bytes.
     pub value_bytes_max: u32,
-    /// The depth of the layout that last changed the keyspace. This field is assigned
-    /// automatically, and any value set by the caller is overwritten.
+    /// The version of this keyspace definition, equal to the depth of the layout that last changed
+    /// it. It is assigned automatically, overwriting any value set by the caller.
     pub stamp: u64,
     /// The number of dropped keyspaces that previously had this name. This field is assigned
     /// automatically when the keyspace is created.
     pub generation: u32,
-    /// The keyspace's name at creation, if a merge renamed it to resolve a name conflict. See
-    /// [`Layout::merge`](super::Layout::merge).
+    /// The keyspace's original name. Set only if a layout merge renamed the keyspace to resolve a
+    /// name conflict. See [`Layout::merge`](super::Layout::merge).
     pub original_name: Option<String>,
 }
 
@@ -97,7 +97,8 @@ impl Keyspace {
         is_allowed.then_some(ttl_ms)
     }
 
-    /// Validates the name, N, R, W and limits, independently of the cluster's size.
+    /// Validates the keyspace's name, N, R, W and limits. Does not check N against the cluster
+    /// size.
     ///
     /// # Errors
     ///

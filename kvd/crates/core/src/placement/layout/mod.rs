@@ -1,12 +1,13 @@
-//! The layout: the replicated document that records the cluster's members, its keyspaces, and which
-//! nodes store each partition.
+//! Defines the layout, a replicated document that records the cluster's members, its keyspaces, and
+//! which nodes store each partition.
 //!
-//! A layout is immutable. A change creates a child layout that is one level deeper and names its
-//! parents. A layout's ID is a hash of its encoding, so equal IDs mean equal layouts.
+//! A layout is immutable. A change creates a child layout, which references its parents and has a
+//! depth one greater than theirs. A layout's ID is a hash of its encoding, so equal IDs mean equal
+//! layouts.
 //!
-//! There is no leader. Children created on two sides of a network partition are combined by
-//! [`Layout::merge`], which produces the same bytes on every node that knows both.
-//! [`super::history`] tracks which older layouts remain active during rebalancing.
+//! There is no leader. Child layouts created on different sides of a network partition are combined
+//! by [`Layout::merge`], which produces the same bytes on every node. [`super::history`] tracks
+//! which older layouts remain active during rebalancing.
 
 mod change;
 mod check;
@@ -40,11 +41,11 @@ use proto_base::token::Token;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The stamp of the members and keyspaces in a cluster's first layout.
+/// The version stamp assigned to the members and keyspaces in a cluster's first layout.
 const STAMP_FIRST: u64 = 1;
 
-/// The zone spread assumed for layouts that were encoded before the field existed. It spreads
-/// replicas across as many zones as possible.
+/// The zone spread setting for layouts whose encoding predates that field. It spreads replicas
+/// across as many zones as possible.
 const LEGACY_SPREAD: (u8, u64) = (N_MAX, STAMP_FIRST);
 
 /// The record of a removed node. A removed node never rejoins; a host that returns joins as a new
@@ -55,8 +56,8 @@ pub struct RemovedNode {
     pub name: String,
     /// The depth of the layout that removed the node.
     pub stamp: u64,
-    /// Whether the node was removed as dead, without handing off its data. No transition waits for
-    /// a lost node.
+    /// Whether the node was removed as dead, without handing off its data. Layout transitions do
+    /// not wait for such nodes.
     pub lost: bool,
 }
 
@@ -69,11 +70,11 @@ pub struct Layout {
     depth: u64,
     cluster_name: String,
     partition_bits: u32,
-    /// The zone spread, as `(zones, stamp)`. `zones` is the number of zones that a partition's
-    /// replicas must span, if that many exist. `stamp` is the depth of the layout that set the
-    /// value.
+    /// The zone spread setting, as `(zones, stamp)`. A partition's replicas must span `zones`
+    /// zones, provided that the cluster has that many. `stamp` is the depth of the layout that last
+    /// changed the setting.
     spread: (u8, u64),
-    /// An opaque note from the layout's creator. This crate does not interpret it.
+    /// Opaque metadata attached when the layout was created. This crate does not interpret it.
     note: Vec<u8>,
     members: Vec<Member>,
     /// The depth of the layout that last changed each member. Members that are unchanged since the
@@ -143,8 +144,8 @@ impl Layout {
         self.id
     }
 
-    /// Returns the parent IDs in ascending order. The first layout has none, and a merge has two or
-    /// more.
+    /// Returns the IDs of the parent layouts in ascending order. The first layout has no parents,
+    /// and a merged layout has two or more.
     pub fn parents(&self) -> &[LayoutId] {
         &self.parents
     }
@@ -170,12 +171,13 @@ impl Layout {
         1 << self.partition_bits
     }
 
-    /// Returns the number of zones that a partition's replicas must span, if that many zones exist.
+    /// Returns the number of zones that a partition's replicas must span, provided that the cluster
+    /// has that many zones.
     pub fn spread(&self) -> u8 {
         self.spread.0
     }
 
-    /// Returns the note that the layout's creator attached.
+    /// Returns the opaque metadata that was attached when the layout was created.
     pub fn note(&self) -> &[u8] {
         &self.note
     }
@@ -195,7 +197,8 @@ impl Layout {
         self.removed.get(&uid).is_some_and(|removed| removed.lost)
     }
 
-    /// Returns all members, ordered by UID. A member's index is its slot in the tables.
+    /// Returns all members, ordered by UID. The partition tables refer to members by their index
+    /// (slot) in this list.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
@@ -244,7 +247,8 @@ impl Layout {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// Returns the member's slot in the partition tables.
+    /// Returns the member's slot, which is its index in the member list. The partition tables refer
+    /// to members by slot.
     pub fn slot(&self, uid: Uid) -> Option<u16> {
         let found = self.members.binary_search_by_key(&uid, |member| member.uid);
         found.ok().map(|slot| slot as u16)
@@ -255,8 +259,8 @@ impl Layout {
         token.partition(self.partition_bits)
     }
 
-    /// Returns the slots of the replicas of `partition` for replication factor `n`. Panics if no
-    /// keyspace in this layout has that replication factor.
+    /// Returns the member indexes of the replicas of `partition` for replication factor `n`. Panics
+    /// if no keyspace in this layout has that replication factor.
     pub fn row(&self, n: u8, partition: u32) -> &[u16] {
         self.table(n).row(partition)
     }
@@ -267,8 +271,8 @@ impl Layout {
         self.row(n, partition).iter().map(|&slot| &self.members[usize::from(slot)])
     }
 
-    /// Returns the number of partitions assigned to each member slot for replication factor `n`.
-    /// Panics if no keyspace has that replication factor.
+    /// Returns the number of partitions assigned to each member for replication factor `n`, in
+    /// member list order. Panics if no keyspace has that replication factor.
     pub fn copies_by_slot(&self, n: u8) -> Vec<u32> {
         let mut copies = vec![0; self.members.len()];
         for &slot in self.table(n).slots() {
@@ -277,8 +281,9 @@ impl Layout {
         copies
     }
 
-    /// Returns the ideal number of partitions for each member slot, based on the members' weights
-    /// and the zone constraints. Panics if no keyspace has replication factor `n`.
+    /// Returns the ideal number of partitions for each member, in member list order. The result is
+    /// based on the members' weights and the zone constraints. Panics if no keyspace has
+    /// replication factor `n`.
     pub fn fair_shares(&self, n: u8) -> Vec<Share> {
         let (n, bits) = (self.table(n).n(), self.partition_bits);
         let shares = planner::compute_fair_shares(&self.members, n, bits, self.spread.0);

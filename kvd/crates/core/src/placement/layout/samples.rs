@@ -6,7 +6,8 @@ use super::{
 };
 use crate::id::Uid;
 
-/// Returns one member per weight, assigned round-robin to `zones` zones. `seed` varies the UIDs.
+/// Builds one sample member for each entry in `weights`, and assigns the members round-robin to
+/// `zones` zones. Different values of `seed` produce different UIDs.
 pub fn sample_members(weights: &[u32], zones: usize, seed: u64) -> Vec<Member> {
     let member = |(i, &weight): (usize, &u32)| Member {
         // Fibonacci hashing scatters the UIDs, so that their order differs from the order of the

@@ -30,7 +30,8 @@ fn validation_error_for_member_change(change: impl FnOnce(&mut Member)) -> Strin
     make_initial_layout(members).unwrap_err().to_string()
 }
 
-/// Returns the layout with the zone spread that is assumed for older encodings.
+/// Returns `layout` with its zone spread setting reset to the default that applies to older
+/// encodings.
 fn with_legacy_spread(layout: Layout) -> Layout {
     Layout { spread: LEGACY_SPREAD, ..layout }.finalize().unwrap()
 }

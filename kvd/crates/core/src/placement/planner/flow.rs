@@ -24,9 +24,9 @@ use super::Plan;
 use crate::placement::table::EMPTY;
 use std::collections::BTreeMap;
 
-/// The distance from a vertex to the nearest sink, compared first by number of moves and then by
-/// number of arcs. Counting arcs stops a path from needlessly using up zero-cost rows that other
-/// paths could use.
+/// The distance from a vertex to the nearest sink in the flow network. Distances are compared first
+/// by the number of replica moves and then by the number of edges. Counting edges keeps a path from
+/// needlessly using zero-cost partitions that other paths could use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Distance {
     moves: u32,
@@ -35,23 +35,25 @@ struct Distance {
 
 impl Distance {
     const SINK: Self = Self { moves: 0, arcs: 0 };
-    /// The distance of a vertex from which no sink has been reached.
+    /// The distance assigned to a vertex that has no known path to a sink.
     const INFINITE: Self = Self { moves: u32::MAX, arcs: u32::MAX };
 
-    /// Returns this distance extended by one arc that costs `moves` moves.
+    /// Returns this distance extended by one edge. `moves` is the cost of the edge, in replica
+    /// moves.
     fn plus_arc(self, moves: u32) -> Self {
         Self { moves: self.moves + moves, arcs: self.arcs + 1 }
     }
 
-    /// Returns this distance extended by one arc that refunds a move.
+    /// Returns this distance extended by one edge that undoes an earlier replica move, and
+    /// therefore has a cost of -1.
     fn plus_refund_arc(self) -> Self {
         debug_assert!(self.moves > 0, "a path to a sink must not have a negative cost");
         Self { moves: self.moves.saturating_sub(1), arcs: self.arcs + 1 }
     }
 }
 
-/// Applies augmenting paths until every node has reached its target, or until all remaining paths
-/// cost more than `moves_max` moves.
+/// Applies augmenting paths until every node has reached its target load, or until every remaining
+/// path costs more than `moves_max` replica moves.
 pub(super) fn augment(plan: &mut Plan<'_>, moves_max: u32) {
     if !plan.underloaded_slots().any(|_| true) {
         return;
@@ -75,17 +77,19 @@ impl Plan<'_> {
     }
 }
 
-/// A vertex of the network.
+/// A vertex in the planner's flow network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Vertex {
-    /// A node, identified by its slot.
+    /// A cluster node, identified by its member index.
     Node(u32),
-    /// A part of a partition's row, as `(partition, part)`. Part 0 is the open part. Part k is the
-    /// full zone whose first node is at position k - 1 in the row.
+    /// A group of zones within one partition, as `(partition, part)`. Part 0 (the open part)
+    /// represents all zones that are below the per-zone replica cap. Part `k` represents one zone
+    /// that is at the cap, namely the zone whose first node is at position `k - 1` in the
+    /// partition's row.
     Part(u32, u8),
 }
 
-/// The residual graph of the flow network. Arcs are derived on demand from each node's partition
+/// The residual graph of the flow network. Edges are computed on demand from each node's partition
 /// lists.
 struct Network<'p, 'a> {
     plan: &'p mut Plan<'a>,
@@ -122,8 +126,8 @@ impl<'p, 'a> Network<'p, 'a> {
         network
     }
 
-    /// Returns whether `slot` has lost `partition`: the node is still a member but is no longer in
-    /// the partition's row. The caller must ensure that the node stored the partition before.
+    /// Returns whether `partition` was taken away from the member at index `slot`. The caller must
+    /// ensure that the member stored the partition in the previous table.
     fn is_lost(&self, partition: usize, slot: usize) -> bool {
         slot < self.plan.members.len() && !self.plan.holds(partition, slot)
     }
@@ -134,13 +138,14 @@ impl<'p, 'a> Network<'p, 'a> {
         list[slot].push(partition as u32);
     }
 
-    /// Returns whether `zone` is at its cap in the partition's row.
+    /// Returns whether `zone` already holds the maximum number of replicas of `partition` allowed
+    /// per zone.
     fn is_zone_full(&self, partition: usize, zone: usize) -> bool {
         self.plan.count_replicas_in_zone(partition, zone) >= self.plan.zones.cap
     }
 
-    /// Returns the index of the row part that `zone` belongs to: 0 if the zone is below its cap,
-    /// and the zone's own part otherwise.
+    /// Returns the part index of the [`Vertex::Part`] that represents `zone` in `partition`. All
+    /// zones below the per-zone replica cap share index 0. Each zone at the cap has its own index.
     fn part_of_zone(&self, partition: usize, zone: usize) -> u8 {
         if !self.is_zone_full(partition, zone) {
             return 0;
@@ -150,7 +155,8 @@ impl<'p, 'a> Network<'p, 'a> {
         1 + row.take_while(|&&slot| !of(slot)).count() as u8
     }
 
-    /// Returns the zone that a full (nonzero) part of a row represents.
+    /// Returns the zone represented by the vertex `Vertex::Part(partition, part)`. `part` must be
+    /// nonzero.
     fn zone_of(&self, partition: usize, part: u8) -> usize {
         let first = self.plan.row(partition)[usize::from(part) - 1];
         self.plan.zones.zone_of(usize::from(first))
@@ -164,13 +170,13 @@ impl<'p, 'a> Network<'p, 'a> {
         self.plan.load[slot] > self.plan.target[slot]
     }
 
-    /// Computes each vertex's distance to the nearest sink. Returns the labels and the cost, in
-    /// moves, of the cheapest path from an underloaded node. Returns `None` if that cost exceeds
-    /// `moves_max`.
+    /// Computes each vertex's distance to the nearest sink. Returns the distance labels and the
+    /// cost, in replica moves, of the cheapest path from an underloaded node. Returns `None` if
+    /// that cost exceeds `moves_max`.
     ///
-    /// Unless `exhaustive` is set, vertices at the same distance as the nearest underloaded node
-    /// are expanded only along arcs that refund a move. In rare cases this shortcut leaves a stale
-    /// label, derived from a label that was lowered later.
+    /// If `exhaustive` is false, vertices at the same distance as the nearest underloaded node are
+    /// expanded only along negative-cost edges. In rare cases, this shortcut leaves a stale label,
+    /// because the label it was derived from is lowered later.
     fn compute_labels(&self, moves_max: u32, exhaustive: bool) -> Option<(Labels, u32)> {
         let mut labels = Labels::new(self.plan);
         for partition in (0..self.plan.q).filter(|&partition| self.has_hole(partition)) {
@@ -201,8 +207,9 @@ impl<'p, 'a> Network<'p, 'a> {
         (nearest <= moves_max && nearest < u32::MAX).then_some((labels, nearest))
     }
 
-    /// Relaxes the arcs into node `slot` by labelling the row parts from which it can be displaced.
-    /// A part gets the same cost as the node, or one move less if the displacement refunds a move.
+    /// Relaxes the edges that lead into node `slot`. They come from the partition vertices from
+    /// which the node can be displaced. Each such vertex gets the node's cost, minus one if the
+    /// displacement undoes an earlier replica move.
     fn label_from_node(
         &self,
         labels: &mut Labels,
@@ -228,9 +235,9 @@ impl<'p, 'a> Network<'p, 'a> {
         }
     }
 
-    /// Relaxes the arcs into a row part by labelling the vertices that lead to it. Entering the
-    /// part costs a node one move, unless the node stored the partition before. Going from the open
-    /// part to a full part costs nothing.
+    /// Relaxes the edges that lead into the vertex `Vertex::Part(partition, part)`. An edge from a
+    /// node costs one replica move, or zero if the node stored the partition before. An edge
+    /// between two vertices of the same partition costs zero.
     fn label_from_part(&self, labels: &mut Labels, partition: usize, part: u8, distance: Distance) {
         if part > 0 {
             labels.lower_part(partition, 0, distance.plus_arc(0));
@@ -252,7 +259,8 @@ impl<'p, 'a> Network<'p, 'a> {
         }
     }
 
-    /// Applies row-disjoint shortest paths until none remain. Returns whether any path was found.
+    /// Applies shortest augmenting paths until none remain, using each partition in at most one
+    /// path. Returns whether any path was found.
     fn apply_blocking_flow(&mut self, labels: &Labels, moves: u32) -> bool {
         let mut walk = PathSearch::new(self.plan, labels);
         let sources: Vec<usize> = self.plan.underloaded_slots().collect();
@@ -304,12 +312,12 @@ impl<'p, 'a> Network<'p, 'a> {
 /// ends.
 struct Labels {
     node: Vec<Distance>,
-    /// The labels of the row parts, with n + 1 entries per row.
+    /// The distance labels of the [`Vertex::Part`] vertices, with `n + 1` entries per partition.
     part: Vec<Distance>,
     width: usize,
-    /// The vertices still to be expanded, by distance.
+    /// The bucket queue of vertices that have yet to be expanded, keyed by distance.
     buckets: BTreeMap<Distance, Vec<Vertex>>,
-    /// The smallest label of any underloaded node.
+    /// The shortest distance from any underloaded node to a sink.
     nearest: Distance,
     is_underloaded: Vec<bool>,
     /// The number of zones in the cluster.
@@ -317,14 +325,15 @@ struct Labels {
     of_slot: Vec<u16>,
     /// For each distance, the nodes whose labels can still be lowered to that distance.
     farther: BTreeMap<Distance, UnlabelledNodes>,
-    /// The labelled row parts, grouped by distance. Each distance has one list of open parts,
-    /// followed by one list of full parts per zone.
+    /// The labelled [`Vertex::Part`] vertices, grouped by distance. For each distance, the first
+    /// list holds the vertices for zones below the replica cap. It is followed by one list per
+    /// zone, holding the vertices in which that zone is at the cap.
     reached: BTreeMap<Distance, Vec<Vec<(u32, u8)>>>,
 }
 
-/// The nodes whose labels exceed a given distance, grouped by zone. The lists shrink quickly:
-/// almost any node can enter almost any row, so expanding the first few rows labels every node that
-/// is not already in them.
+/// The nodes whose distance labels exceed a given distance, grouped by zone. These lists shrink
+/// quickly. Almost any node can be assigned to almost any partition, so expanding the first few
+/// partitions labels every node that is not already one of their replicas.
 struct UnlabelledNodes {
     by_zone: Vec<Vec<u32>>,
     /// The zones whose lists in `by_zone` may still contain nodes.
@@ -389,17 +398,18 @@ impl Labels {
         }
     }
 
-    /// Adds a row part to the list of parts at `distance`. `zone` is the part's zone if it is a
-    /// full part, and `None` if it is the open part.
+    /// Records that the vertex `Vertex::Part(partition, part)` was reached at `distance`. `zone` is
+    /// the zone that the vertex represents, or `None` if it represents all zones below the replica
+    /// cap.
     fn record_part(&mut self, distance: Distance, partition: usize, part: u8, zone: Option<usize>) {
         let lists = self.reached.entry(distance).or_default();
         lists.resize(self.zones + 1, Vec::new());
         lists[zone.map_or(0, |zone| zone + 1)].push((partition as u32, part));
     }
 
-    /// Lowers the label of every node that can enter a row part to `label`. `enters` selects the
-    /// eligible zones and `fits` the eligible nodes. If `only` is set, only that zone is
-    /// considered.
+    /// Lowers the distance label of every node that can be assigned to a partition vertex, setting
+    /// it to `label`. `enters` filters the eligible zones, and `fits` filters the eligible nodes.
+    /// If `only` is set, only that zone is considered.
     fn lower_entering_nodes(
         &mut self,
         label: Distance,
@@ -448,8 +458,8 @@ struct PathSearch<'l> {
     labels: &'l Labels,
     node_seen: Vec<bool>,
     part_seen: Vec<bool>,
-    /// For each row, whether a path has already used it. The labels of a used row are no longer
-    /// valid.
+    /// For each partition, whether an augmenting path has already used it. The distance labels of a
+    /// used partition are no longer valid.
     row_used: Vec<bool>,
     /// The scan cursors for the lists in [`Labels::reached`], keyed by `(distance, zone of the
     /// scanning node, list index)`.
@@ -458,17 +468,17 @@ struct PathSearch<'l> {
     found: bool,
 }
 
-/// A scan position in a list of row parts, shared by all nodes of one zone. Sharing the cursor
-/// avoids rescanning entries that no node of the zone can use.
+/// A scan position in a list of partition vertices, shared by all nodes in one zone. Sharing the
+/// cursor avoids rescanning entries that no node in the zone can use.
 #[derive(Default)]
 struct Cursor {
     next: usize,
-    /// Entries skipped because the scanning node already stored the partition. Another node may
-    /// still use them.
+    /// The list entries that were skipped because the scanning node already stores the partition.
+    /// Another node may still use them.
     passed: Vec<usize>,
 }
 
-/// A stack frame of the depth-first search: a vertex and the position of the next arc to try.
+/// A stack frame of the depth-first search. Holds a vertex and the index of its next edge to try.
 struct Frame {
     vertex: Vertex,
     step: u8,
@@ -493,7 +503,8 @@ impl<'l> PathSearch<'l> {
         }
     }
 
-    /// Finds a shortest path from `slot` through unused rows and unvisited vertices.
+    /// Finds a shortest augmenting path from node `slot`, avoiding visited vertices and partitions
+    /// that earlier paths used.
     fn find_path(&mut self, network: &Network<'_, '_>, slot: usize) -> Option<Vec<Vertex>> {
         let mut stack = vec![Frame::new(Vertex::Node(slot as u32))];
         if self.node_seen[slot] {
@@ -534,7 +545,8 @@ impl<'l> PathSearch<'l> {
         }
     }
 
-    /// Marks the rows on a path as used. Later paths may reuse the path's nodes, but not its rows.
+    /// Marks the partitions on an augmenting path as used. Later paths may reuse its nodes, but not
+    /// its partitions.
     fn mark_used(&mut self, path: &[Vertex]) {
         self.found = true;
         for &vertex in path {
@@ -545,7 +557,7 @@ impl<'l> PathSearch<'l> {
         }
     }
 
-    /// Returns the next row part that node `slot` can enter on a shortest path to a sink.
+    /// Returns the next partition vertex that can follow node `slot` on a shortest path to a sink.
     fn next_part_to_enter(
         &mut self,
         network: &Network<'_, '_>,
@@ -581,8 +593,8 @@ impl<'l> PathSearch<'l> {
         None
     }
 
-    /// Returns the next row part in the given list that node `slot` can enter. `tried` is the
-    /// number of previously skipped entries that the node has already examined.
+    /// Returns the next partition vertex in the given list to which node `slot` can be assigned.
+    /// `tried` is the number of previously skipped entries that the node has already examined.
     fn next_part_from_list(
         &mut self,
         network: &Network<'_, '_>,
@@ -615,14 +627,15 @@ impl<'l> PathSearch<'l> {
         found
     }
 
-    /// Returns whether a row part has the given label, has not been visited, and is in a row that
-    /// no path has used.
+    /// Returns whether the vertex `Vertex::Part(partition, part)` can extend the current path. The
+    /// vertex must be unvisited and have the distance `label`, and no earlier path may have used
+    /// its partition.
     fn is_usable(&self, partition: usize, part: u8, label: Distance) -> bool {
         let index = self.labels.index(partition, part);
         !self.row_used[partition] && !self.part_seen[index] && self.labels.part[index] == label
     }
 
-    /// Returns the next vertex that can be displaced from a part on a shortest path to a sink.
+    /// Returns the next vertex that can follow a partition vertex on a shortest path to a sink.
     fn next_vertex_to_displace(
         &self,
         network: &Network<'_, '_>,

@@ -4,17 +4,19 @@ use crate::placement::member::Member;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
-/// A node's fair share of all partition replicas (Q·N in total), as the fraction `num/den`.
+/// A node's fair share of the partition replicas, equal to `num / den` replicas. The shares of all
+/// nodes sum to the partition count times the replication factor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
-    /// The numerator, which is positive.
+    /// The numerator of the share. Always positive.
     pub num: u64,
-    /// The denominator, which is positive.
+    /// The denominator of the share. Always positive.
     pub den: u64,
 }
 
 impl Share {
-    /// Returns `load` divided by this share, in parts per million. 1,000,000 is exactly fair.
+    /// Returns `load` divided by this share, in parts per million. A result of 1,000,000 means that
+    /// the load equals the fair share.
     pub fn load_ppm(self, load: u32) -> u64 {
         let ppm = 1_000_000 * u128::from(load) * u128::from(self.den) / u128::from(self.num);
         u64::try_from(ppm).unwrap_or(u64::MAX)
@@ -45,8 +47,8 @@ impl Share {
         self.num.div_ceil(self.den)
     }
 
-    /// Compares the utilization of two nodes: load `mine` divided by this share, and load `theirs`
-    /// divided by share `other`.
+    /// Compares the utilization of two nodes, by comparing `mine / self` with `theirs / other`.
+    /// `mine` and `theirs` are the nodes' loads.
     pub(super) fn compare_utilization(self, mine: u64, other: Self, theirs: u64) -> Ordering {
         let left = u128::from(mine) * u128::from(self.den) * u128::from(other.num);
         let right = u128::from(theirs) * u128::from(other.den) * u128::from(self.num);
@@ -56,7 +58,7 @@ impl Share {
 
 /// The zones of a cluster, numbered in the order of their names.
 pub(super) struct Zones {
-    /// The zone of each slot.
+    /// The zone index of each member, in member list order.
     pub(super) of_slot: Vec<u16>,
     /// The number of nodes in each zone.
     pub(super) sizes: Vec<usize>,
@@ -89,7 +91,7 @@ impl Zones {
         Self { of_slot, sizes, cap }
     }
 
-    /// Returns the zone of a slot.
+    /// Returns the zone index of the member at index `slot`.
     pub(super) fn zone_of(&self, slot: usize) -> usize {
         usize::from(self.of_slot[slot])
     }
@@ -101,7 +103,8 @@ impl Zones {
     }
 }
 
-/// The level in the water-filling algorithm. A node's share is weight·num/den, capped at Q.
+/// The water level in the water-filling algorithm that computes fair shares. A node's share is
+/// `weight * num / den`, capped at the number of partitions.
 #[derive(Clone, Copy)]
 struct WaterLevel {
     num: u128,
@@ -177,8 +180,8 @@ pub(super) fn compute_shares(zones: &Zones, members: &[Member], n: u8, bits: u32
     slots.map(|(slot, member)| level_of(slot).share(member.weight, q)).collect()
 }
 
-/// Returns whether nodes with these weights would store more than `capacity` replicas in total at
-/// this level.
+/// Returns whether nodes with the given `weights` would store more than `capacity` replicas in
+/// total at the water-filling level `level`.
 fn exceeds_capacity(level: WaterLevel, weights: &[u32], capacity: usize, q: usize) -> bool {
     let full = q as u128 * level.den;
     let held: u128 = weights.iter().map(|&w| (u128::from(w) * level.num).min(full)).sum();

@@ -18,7 +18,8 @@ const BAND_DIVISOR: u64 = 100;
 /// share.
 const KEPT_PPM_MAX: u64 = 1_025_000;
 
-/// The inputs for computing targets. Slices are indexed by slot, and loads are in replicas.
+/// The inputs for computing each node's target load. Slices are in member list order, and loads are
+/// numbers of replicas.
 pub(super) struct TargetInputs<'a> {
     pub(super) uids: Vec<Uid>,
     pub(super) zones: &'a Zones,
@@ -26,7 +27,7 @@ pub(super) struct TargetInputs<'a> {
     pub(super) load: &'a [usize],
     /// The number of partitions, Q.
     pub(super) q: usize,
-    /// The total number of replicas, Q·N.
+    /// The total number of replicas, which is the partition count times the replication factor.
     pub(super) replicas: usize,
 }
 
@@ -62,7 +63,7 @@ struct Targets<'a> {
     /// The tolerance band of each node, as `(minimum load, maximum load)`.
     bands: Vec<(usize, usize)>,
     by_slot: Vec<usize>,
-    /// The sum of the targets in each zone.
+    /// The sum of the nodes' target loads in each zone.
     in_zone: Vec<usize>,
 }
 
@@ -80,8 +81,8 @@ impl<'a> Targets<'a> {
         Self { inputs, bands, by_slot: of, in_zone }
     }
 
-    /// Lowers the targets by `over` replicas in total, taking from the most loaded nodes that
-    /// satisfy the predicate `among`.
+    /// Lowers the target loads by a total of `over` replicas. The reduction is applied to the most
+    /// loaded nodes that satisfy the predicate `among`.
     fn lower_most_loaded(&mut self, over: usize, among: impl Fn(usize) -> bool) {
         if over == 0 {
             return;
@@ -101,8 +102,8 @@ impl<'a> Targets<'a> {
         }
     }
 
-    /// Adds `missing` replicas to the targets of the least loaded nodes, skipping zones at their
-    /// cap.
+    /// Raises the target loads of the least loaded nodes by a total of `missing` replicas. Nodes in
+    /// zones that are at capacity are skipped.
     fn raise_least_loaded(&mut self, missing: usize) {
         if missing == 0 {
             return;
