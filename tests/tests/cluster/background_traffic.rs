@@ -108,7 +108,11 @@ fn stalled_bulk_transfer_does_not_delay_requests_to_the_same_node() {
     });
     run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
     cluster.nodes[2].start();
-    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    // n3 may count as up before n1 reconnects, and the request link must not be the one that stalls.
+    eventually("n1 to reconnect to n3", || {
+        let get = GetRequest { key: "k0".into(), r: Some(3), ..Default::default() };
+        cluster.block_on(async { client.kv().get(get).await }).ok()
+    });
 
     let log_offset = cluster.nodes[0].log().len();
     proxy.is_stalling.store(true, Ordering::SeqCst);

@@ -335,7 +335,7 @@ fn plans_applied_on_both_sides_of_a_partition_both_take_effect() {
         );
         try_apply_plan(cluster, &here, &ours, &[]).unwrap();
         let refused = try_apply_plan(cluster, &there, &theirs, &[]).unwrap_err();
-        assert!(refused.message().contains("only 2 of 5 nodes are reachable"), "{refused}");
+        assert!(refused.message().contains("only 2 of 5 nodes are up"), "{refused}");
         try_apply_plan(cluster, &there, &theirs, &["minority"]).unwrap();
         scenario.run_operations(200);
         net.heal();

@@ -310,7 +310,7 @@ fn dev_cluster_stops_on_ctrl_c_and_keeps_its_data_across_restarts() {
     // A node exits on SIGTERM, although it is also waiting for its standard input to close.
     run_shell(dir.path(), &port, "kill -TERM $(cat data/n3/LOCK)");
     eventually("kvd dev to report that n3 exited", || {
-        dev.log().contains("n3 ended with exit code 0").then_some(())
+        dev.log().contains("n3 exited with code 0").then_some(())
     });
     assert_eq!(dev.interrupt(), Some(0), "{}", dev.log());
 }
@@ -323,7 +323,7 @@ fn dev_cluster_does_not_restart_removed_nodes_or_accept_changed_flags() {
     run_shell(dir.path(), &port, "kvctl quorum set --n 1 --r 1 --w 1 --yes");
     run_shell(dir.path(), &port, "kvctl nodes remove n2 --yes");
     eventually("kvd dev to report that n2 was removed", || {
-        dev.log().contains("n2 ended with exit code 0. It was removed").then_some(())
+        dev.log().contains("n2 exited with code 0. It was removed").then_some(())
     });
     assert!(!dev.log().contains("To start it again"), "{}", dev.log());
     dev.interrupt();
