@@ -91,7 +91,7 @@ impl Version {
 
     /// Returns the portion of this value that survives an overwrite whose causal context covers the
     /// writes in `seen`. Returns `None` if the overwrite replaces the whole value.
-    fn remainder_after(&self, seen: &ObservedWrites) -> Option<Self> {
+    fn without_observed_writes(&self, seen: &ObservedWrites) -> Option<Self> {
         if !self.writes().iter().any(|write| seen.values.contains(write)) {
             return Some(self.clone());
         }
@@ -472,7 +472,7 @@ impl KeyState {
             return (ExpectedResponse { seen, ..ExpectedResponse::default() }, self.clone());
         }
         let mut values: Vec<_> =
-            self.values.iter().filter_map(|it| it.remainder_after(&seen)).collect();
+            self.values.iter().filter_map(|it| it.without_observed_writes(&seen)).collect();
         if let Action::Put(bytes) = call.action() {
             values.push(call.build_version(bytes, call.ttl_ms()));
             seen.values.insert(call.write);

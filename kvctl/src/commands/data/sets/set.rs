@@ -107,7 +107,7 @@ fn find_group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failur
         None => format!("{}\nthen run the command with --keyspace sets", create("sets")),
     };
     Err(Failure::usage(format!("keyspace {name} does not support sets"))
-        .why("a set is a key group, and this keyspace was created without --group-by")
+        .why("sets require key groups, but this keyspace was created without --group-by")
         .advice(advice))
 }
 
