@@ -208,6 +208,7 @@ impl Store {
             reserve,
             shards,
             segments,
+            spares: log.spares(),
             memtables: RwLock::new(Memtables {
                 active: Memtable::default(),
                 frozen: frozen.clone(),

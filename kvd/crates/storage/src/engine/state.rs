@@ -10,11 +10,11 @@ use crate::error::StoreError;
 use crate::locks::{lock, read};
 use crate::memtable::Memtables;
 use crate::record::{self, ValuePointer};
-use crate::reserve::{self, Reserve};
+use crate::reserve::Reserve;
 use crate::scan_chunk::{ScanChunk, ScanFilter};
 use crate::segments::Segments;
-use crate::shards::{DatabaseError, SHARDS, Shards};
-use crate::wal::{Namespace, is_segment_file};
+use crate::shards::{DatabaseError, SHARDS, Shards, shard_file_name};
+use crate::wal::{Namespace, SparePool};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
@@ -68,6 +68,8 @@ pub(super) struct StoreInner {
     pub(super) reserve: Reserve,
     pub(super) shards: Shards,
     pub(super) segments: Segments,
+    /// The empty log segments that are ready for reuse.
+    pub(super) spares: Arc<SparePool>,
     pub(super) memtables: RwLock<Memtables>,
     pub(super) options: StoreOptions,
     /// The last time that a hint was rejected or discarded, for each target node. The map is not
@@ -353,15 +355,11 @@ impl StoreInner {
         self.reserve.ensure_space_for_log(bytes).map_err(|error| self.stop(&error))
     }
 
+    /// Returns the disk space used by the log and the database. This does not list the directory,
+    /// which holds tens of thousands of log segments per terabyte.
     pub(super) fn data_bytes(&self) -> io::Result<u64> {
-        let used = |name: &String| match self.disk.allocated_bytes(name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0), // just renamed
-            used => used,
-        };
-        let names = self.disk.list()?;
-        let others =
-            names.iter().filter(|name| *name != reserve::FILE_NAME && !is_segment_file(name));
-        Ok(self.segments.bytes() + others.map(used).sum::<io::Result<u64>>()?)
+        let shards = (0..SHARDS).map(|index| self.disk.allocated_bytes(&shard_file_name(index)));
+        Ok(self.segments.bytes() + self.spares.bytes() + shards.sum::<io::Result<u64>>()?)
     }
 
     /// Stops the store permanently because of `error`. If the store has already stopped, the

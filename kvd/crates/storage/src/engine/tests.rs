@@ -5,6 +5,7 @@ mod merkle;
 mod opening;
 mod run_merger;
 mod scans;
+mod stats;
 mod value_log;
 
 use super::{OpenError, Store, StoreOptions};

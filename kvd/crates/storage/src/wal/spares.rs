@@ -70,6 +70,11 @@ impl SparePool {
         Ok(())
     }
 
+    /// Returns the total size of the spare segments, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.lock_names().len() as u64 * self.segment_bytes
+    }
+
     /// Returns whether the pool holds at least the minimum number of spare segments.
     pub fn has_enough_spares(&self) -> bool {
         self.lock_names().len() >= self.ready.load(Ordering::Relaxed)
