@@ -211,8 +211,13 @@ impl TombstoneCollector {
             // Check every member, even those without a hint count, because log corruption may have
             // lost the count.
             targets.extend(store.hint_totals().into_keys());
+            // One seek per member and batch replaces one lookup per member and key.
+            let mut hinted = Vec::new();
+            for target in targets {
+                hinted.extend(store.list_hints(target, None, 1)?.first().map(|_| target));
+            }
             let status = |(key, digest): &(Key, Digest)| {
-                for target in &targets {
+                for target in &hinted {
                     if store.read_hint(*target, key)?.is_some() {
                         return Ok(ReapSay::KeepsHint);
                     }
