@@ -158,6 +158,10 @@ fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String
     }
 }
 
+/// Maximum number of keyspaces that the summary names for one condition. Above this number, the
+/// summary counts them instead.
+const NAMED_KEYSPACES_MAX: usize = 3;
+
 fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)]) -> String {
     let word = |failing: fn(&QuorumMargins) -> u32| {
         let all = keyspaces.iter().all(|(_, m)| failing(m) == m.partitions);
@@ -169,20 +173,27 @@ fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)]) -> String {
     };
     let (gets, puts) = (word(|m| m.gets_fail), word(|m| m.puts_fail));
     let mut parts = vec![format!("reads {gets}, writes {puts}")];
-    for (keyspace, m) in keyspaces {
-        let (quorum, all) = (format_quorum(keyspace), m.partitions);
-        if m.gets_fail > 0 {
-            parts.push(format!("{quorum} fails gets in {}/{all} partitions", m.gets_fail));
-        }
-        if m.puts_fail > 0 {
-            parts.push(format!("{quorum} fails puts in {}/{all} partitions", m.puts_fail));
-        }
-        if m.by_fallbacks > 0 {
-            let served = format!("{quorum} needs fallbacks in {}/{all} partitions", m.by_fallbacks);
-            parts.push(served + ", where gets may miss the latest write and scans may miss keys");
-        }
-        if m.no_margin > 0 {
-            parts.push(format!("{quorum} has {}/{all} partitions with margin 0", m.no_margin));
+    type Count = fn(&QuorumMargins) -> u32;
+    let clauses: [(Count, [&str; 2], &str); 4] = [
+        (|m| m.gets_fail, ["fails gets in", "fail gets in"], ""),
+        (|m| m.puts_fail, ["fails puts in", "fail puts in"], ""),
+        (
+            |m| m.by_fallbacks,
+            ["needs fallbacks in", "need fallbacks in"],
+            ", where gets may miss the latest write and scans may miss keys",
+        ),
+        (|m| m.no_margin, ["has", "have"], " with margin 0"),
+    ];
+    for (count, [singular, plural], suffix) in clauses {
+        let affected: Vec<_> = keyspaces.iter().filter(|(_, margins)| count(margins) > 0).collect();
+        let fraction =
+            |m: &QuorumMargins| format!("{}/{} partitions{suffix}", count(m), m.partitions);
+        if affected.len() <= NAMED_KEYSPACES_MAX {
+            parts.extend(affected.iter().map(|(keyspace, margins)| {
+                format!("{} {singular} {}", format_quorum(keyspace), fraction(margins))
+            }));
+        } else if let Some((_, worst)) = affected.iter().max_by_key(|(_, margins)| count(margins)) {
+            parts.push(format!("{} keyspaces {plural} up to {}", affected.len(), fraction(worst)));
         }
     }
     parts.join("; ")
@@ -276,6 +287,18 @@ mod tests {
         assert_eq!(summary.headline, "all 3 nodes up");
         assert_eq!(summary.impact, "reads ok, writes ok");
         assert_eq!(summary.next, "");
+    }
+
+    #[test]
+    fn many_keyspaces_with_the_same_condition_are_counted_instead_of_named() {
+        let keyspaces: Vec<_> = (0..16).map(|i| make_keyspace(&format!("k{i}"), 2, 2)).collect();
+        let strict = make_keyspace("billing", 2, 3);
+        let with_margins = |it| (it, make_margins(it, &[3, 2, 2, 3], &[3, 2, 2, 3]));
+        let margins: Vec<_> = keyspaces.iter().chain([&strict]).map(with_margins).collect();
+        let summary = summarize_health(&make_health_with_missing_members(&[("n2", 1)]), &margins);
+        let impact = "reads ok, writes FAIL in part; billing (N3 R2 W3 strict) fails puts in 2/4 \
+                      partitions; 17 keyspaces have up to 2/4 partitions with margin 0";
+        assert_eq!(summary.impact, impact);
     }
 
     #[test]
