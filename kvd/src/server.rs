@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
-use kvd_cluster::membership::{exchange, levels, own_address};
+use kvd_cluster::membership::{exchange, levels, own_address, propagation};
 use kvd_cluster::node::{Node, Security};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
@@ -260,7 +260,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     }
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
-    node.spawn(exchange::run_push_loop(Arc::clone(node)));
+    node.spawn(propagation::run(Arc::clone(node)));
     node.spawn(levels::run(Arc::clone(node)));
     node.spawn(own_address::run(Arc::clone(node)));
     node.spawn(Arc::clone(&hints).run());

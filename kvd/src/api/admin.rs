@@ -158,7 +158,7 @@ impl Admin for AdminService {
         let GetClusterRequest { events_since, ask } = *request.get_ref();
         let view = match ask {
             true => rollcall::poll_cluster_view(node, events_since).await,
-            false => view::build_cluster_view(node, events_since),
+            false => rollcall::detailed_cluster_view(node, events_since).await,
         };
         respond_to_read(Ok(redact_for_caller(node, get_session(request.extensions()), view)))
     }
@@ -407,8 +407,8 @@ async fn stream_cluster_views(
             let _ = views.send(Err(refused)).await; // the client may have disconnected
             return;
         }
-        let view =
-            redact_for_caller(&node, session.as_ref(), view::build_cluster_view(&node, seen));
+        let view = rollcall::detailed_cluster_view(&node, seen).await;
+        let view = redact_for_caller(&node, session.as_ref(), view);
         seen = view.events.last().map_or(seen, |event| event.seq);
         if views.send(Ok(view)).await.is_err() {
             return; // the client disconnected

@@ -403,8 +403,11 @@ impl Daemon {
                 link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
             }
             Some(call::Body::Layout(offered)) => {
+                let from = link.from;
                 let work = async move {
-                    exchange::handle_layout_call(&node, offered).await.map(answer::Body::Layout)
+                    exchange::handle_layout_call(&node, from, offered)
+                        .await
+                        .map(answer::Body::Layout)
                 };
                 link.spawn_call(id, timeout, work).await;
             }

@@ -71,6 +71,10 @@ fn metrics_count_requests_and_label_peers_by_name() {
     assert_eq!(found[took], 3.0);
     assert!(found[r#"kvd_peer_up{peer="n2"}"#] == 1.0 && found["kvd_log_writes_total"] >= 3.0);
     assert!(found["process_cpu_seconds_total"] > 0.0);
+    tests::eventually("the lag to be reported as a lower bound", || {
+        let found = scrape_metrics(&metrics);
+        (found["kvd_lag_unreported_peers"] == 1.0 && found["kvd_lag_seconds"] == 0.0).then_some(())
+    });
     // The metrics port does not serve the key-value API.
     assert_eq!(send_request(&metrics, ("GET", "/v1/kv/default/a"), &[], b"").status, 404);
     assert_eq!(send_request(&metrics, ("GET", "/readyz"), &[], b"").status, 200);

@@ -5,6 +5,7 @@ mod background_traffic;
 mod data_loss;
 mod hinted_handoff;
 mod incarnation;
+mod large_cluster;
 mod operations;
 mod partition_transfer;
 mod rebalancing;

@@ -12,6 +12,7 @@
 //! | [`id`] | Node, cluster and request identifiers |
 //! | [`key`] | Keys and their limits |
 //! | [`value`] | Stored values and their compression |
+//! | [`delta`] | Delta compression |
 //! | [`small_map`] | Maps and sets with few entries |
 //! | [`version`] | Version vectors, causal contexts and objects |
 //! | [`placement`] | Layouts, the planner and preference lists |
@@ -24,6 +25,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod admission;
+pub mod delta;
 pub mod health;
 pub mod id;
 pub mod key;

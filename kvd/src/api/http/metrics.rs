@@ -198,6 +198,15 @@ impl MetricsCollector {
             "Whether the layout is settled, with no rebalancing pending",
             is_settled,
         )?;
+        let help = "Layout history exchanges that this node initiated";
+        writer.write_counter("kvd_layout_exchanges", help, node.layouts.exchanges.get())?;
+        let help =
+            "Bytes sent and received in the layout history exchanges that this node initiated";
+        writer.write_counter(
+            "kvd_layout_exchange_bytes",
+            help,
+            node.layouts.exchange_bytes.get(),
+        )?;
         let (me, others): (Vec<&NodeView>, Vec<_>) =
             view.nodes.iter().partition(|it| Uid::from_slice(&it.uid) == Some(node.uid));
         let up = |it: &&NodeView| f64::from(u8::from(it.state() == NodeState::Up));
@@ -232,8 +241,11 @@ impl MetricsCollector {
             "Whether this node counts toward read quorums; 0 after data loss until it is in sync",
             votes,
         )?;
-        // Omit the lag metrics while the lag is unknown, because 0 would mean that there is no lag.
-        if let Some(lag) = me.lag.as_ref().filter(|lag| lag.unheard.is_empty()) {
+        // The lag is only a lower bound while a peer is down, but that is when its alert matters most.
+        if let Some(lag) = &me.lag {
+            let help =
+                "Peers without a recent report; if nonzero, the lag metrics are lower bounds";
+            writer.write_gauge("kvd_lag_unreported_peers", help, lag.unheard.len() as f64)?;
             let behind = |since| clock::now_ms().saturating_sub(since) as f64 / 1e3;
             let seconds = if lag.since_ms == 0 { 0.0 } else { behind(lag.since_ms) };
             writer.write_gauge(

@@ -6,7 +6,7 @@
 //! responsive.
 
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
-use crate::membership::{exchange, levels, witness};
+use crate::membership::{levels, witness};
 use crate::node::Node;
 use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::peer::Peer;
@@ -18,7 +18,6 @@ use proto::client::root_cause;
 use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{Call, ErrorCode, LinkReply, LinkRequest, Stamp, call};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc};
@@ -32,7 +31,8 @@ use tonic::transport::Endpoint;
 const BATCH_BYTES: usize = 1024 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between checks of a link while it has outstanding calls or an unanswered heartbeat.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time without any message from the peer after which a heartbeat is sent immediately. Applies only
@@ -46,11 +46,13 @@ const PROBE_AFTER: Duration = Duration::from_millis(200);
 /// calls do not count, because they may be waiting for a slow fsync.
 const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
-/// Time without any message from the peer after which a link is considered broken.
-///
-/// A request link carries a heartbeat every second, so this timeout always applies to it. A bulk
-/// link has no heartbeats, so the timeout applies only if a call has also timed out.
+/// Period of silence after which a link is considered broken. A request link must also have an
+/// unanswered heartbeat or a blocked send. On a bulk link, a call must have timed out.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
+
+/// Time that the peer gets to answer a heartbeat before a silent link is considered broken. This
+/// prevents a node that was itself paused from closing healthy links.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time to keep reading from the connection after a send fails, in order to receive any error
 /// message that the peer sent before closing it.
@@ -92,6 +94,8 @@ struct LinkActivity {
     last_sent: Instant,
     /// The send time of the most recent call that timed out.
     last_timed_out: Option<Instant>,
+    /// Whether the monitor is sleeping until the next heartbeat, and must be woken by a send.
+    is_monitor_parked: bool,
 }
 
 impl LinkActivity {
@@ -104,6 +108,7 @@ impl LinkActivity {
             sending_since: None,
             last_sent: now,
             last_timed_out: None,
+            is_monitor_parked: false,
         }
     }
 }
@@ -126,6 +131,7 @@ pub(super) struct Link {
     sent: PendingCalls,
     activity: Mutex<LinkActivity>,
     heartbeat_due: Notify,
+    wake_monitor: Notify,
 }
 
 impl Link {
@@ -138,6 +144,7 @@ impl Link {
             sent: PendingCalls::new(lane, HEARTBEAT_ID + 1),
             activity: Mutex::new(LinkActivity::new(clock::now())),
             heartbeat_due: Notify::new(),
+            wake_monitor: Notify::new(),
         }
     }
 
@@ -254,8 +261,7 @@ impl Link {
                         }
                     }
                     if self.lane == Lane::Requests {
-                        self.peer.mark_responsive();
-                        self.peer.record_layout(&stamp);
+                        self.record_response(&stamp);
                     }
                     reply.answers.into_iter().for_each(|answer| self.sent.complete(answer));
                 }
@@ -325,7 +331,7 @@ impl Link {
     }
 
     fn build_heartbeat_call(&self) -> Call {
-        let beat = self.node.build_heartbeat();
+        let beat = self.node.build_heartbeat_for(&self.peer);
         let mut activity = lock_ignoring_poison(&self.activity);
         activity.last_heartbeat = Some(clock::now());
         activity.heartbeat_pending_since.get_or_insert_with(clock::now);
@@ -341,7 +347,13 @@ impl Link {
     async fn send(&self, requests: &mut LinkSender<LinkRequest>, calls: Vec<Call>) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
         let stamp = Some(self.node.build_stamp(&cluster, self.peer.uid));
-        lock_ignoring_poison(&self.activity).sending_since = Some(clock::now());
+        {
+            let mut activity = lock_ignoring_poison(&self.activity);
+            activity.sending_since = Some(clock::now());
+            if std::mem::take(&mut activity.is_monitor_parked) {
+                self.wake_monitor.notify_one();
+            }
+        }
         let sent = requests.send(LinkRequest { stamp, calls, bulk: self.lane == Lane::Bulk }).await;
         let mut activity = lock_ignoring_poison(&self.activity);
         (activity.sending_since, activity.last_sent) = (None, clock::now());
@@ -349,10 +361,7 @@ impl Link {
     }
 
     async fn run_monitor_loop(&self) -> String {
-        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            ticker.tick().await;
             let unanswered = self.sent.prune();
             let broken = match self.lane {
                 Lane::Requests => self.check_request_link(unanswered),
@@ -361,32 +370,53 @@ impl Link {
             if let Err(reason) = broken {
                 return reason;
             }
+            if let Some(until) = self.park_monitor_if_idle(unanswered) {
+                let woken = tokio::time::timeout_at(until.into(), self.wake_monitor.notified());
+                if woken.await.is_err() {
+                    lock_ignoring_poison(&self.activity).is_monitor_parked = false;
+                    continue;
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    /// Checks whether the request link has timed out, schedules heartbeats, and starts a layout
-    /// exchange if needed.
+    /// Marks the monitor as parked if nothing is in flight, and returns when the next heartbeat or
+    /// keepalive is due.
+    fn park_monitor_if_idle(&self, unanswered: PendingSummary) -> Option<Instant> {
+        let mut activity = lock_ignoring_poison(&self.activity);
+        let due = match self.lane {
+            Lane::Requests => self.node.next_heartbeat_after(activity.last_heartbeat?),
+            Lane::Bulk if activity.last_timed_out > Some(activity.last_received) => return None,
+            Lane::Bulk => activity.last_sent + BULK_KEEPALIVE_INTERVAL,
+        };
+        let in_flight = unanswered.oldest.or(activity.heartbeat_pending_since);
+        activity.is_monitor_parked =
+            in_flight.or(activity.sending_since).is_none() && due > clock::now();
+        activity.is_monitor_parked.then_some(due)
+    }
+
+    /// Checks whether the request link has timed out, and schedules heartbeats.
     fn check_request_link(&self, unanswered: PendingSummary) -> Result<(), String> {
         let activity = lock_ignoring_poison(&self.activity);
         let silent = activity.last_received.elapsed();
-        if silent > SILENT_AFTER {
+        let waiting_since = [activity.heartbeat_pending_since, activity.sending_since];
+        let waited = waiting_since.iter().flatten().map(Instant::elapsed).max().unwrap_or_default();
+        if silent > SILENT_AFTER && waited > HEARTBEAT_TIMEOUT {
             return Err(format!("did not respond for {} s", SILENT_AFTER.as_secs()));
         }
-        let is_overdue =
-            |since: Option<Instant>| since.is_some_and(|at| at.elapsed() > SUSPECT_AFTER);
-        if silent > SUSPECT_AFTER
-            && (is_overdue(activity.heartbeat_pending_since) || is_overdue(activity.sending_since))
-        {
+        if silent > SUSPECT_AFTER && waited > SUSPECT_AFTER && self.peer.is_usable() {
             self.peer.mark_silent(SUSPECT_AFTER);
+            self.node.liveness.link_changed.notify_one();
         }
-        let due = activity.last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL);
+        let is_due = |last| self.node.next_heartbeat_after(last) <= clock::now();
         let should_probe = silent > PROBE_AFTER
             && unanswered.oldest.is_some_and(|since| since.elapsed() > PROBE_AFTER);
-        if due || (should_probe && activity.heartbeat_pending_since.is_none()) {
+        if activity.last_heartbeat.is_none_or(is_due)
+            || (should_probe && activity.heartbeat_pending_since.is_none())
+        {
             self.heartbeat_due.notify_one();
         }
-        drop(activity);
-        self.exchange_layouts_if_diverged();
         Ok(())
     }
 
@@ -409,20 +439,14 @@ impl Link {
         }
     }
 
-    /// Starts a layout exchange if the peer's layout digest differs from the local digest. The
-    /// check is repeated periodically, so that one failed exchange cannot leave the two nodes
-    /// permanently diverged.
-    fn exchange_layouts_if_diverged(&self) {
-        let (Ok(cluster), Some(theirs)) = (self.node.cluster(), self.peer.history_digest()) else {
-            return;
-        };
-        let differs = theirs != cluster.digest;
-        if differs && !self.peer.exchanging.swap(true, Ordering::Relaxed) {
-            let (node, peer) = (Arc::clone(&self.node), Arc::clone(&self.peer));
-            self.node.spawn(async move {
-                exchange::exchange_layouts(&node, &peer).await;
-                peer.exchanging.store(false, Ordering::Relaxed);
-            });
+    /// Records a response on the request link, and wakes the tasks that react to the peer's state.
+    fn record_response(&self, stamp: &Stamp) {
+        self.peer.record_layout(stamp);
+        if self.peer.mark_responsive() {
+            self.node.liveness.link_changed.notify_one();
+        }
+        if self.node.cluster().is_ok_and(|cluster| cluster.digest != stamp.history) {
+            self.node.layouts.exchange_needed.notify_one();
         }
     }
 }

@@ -92,6 +92,7 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
 
 fn record_link_failure(node: &Node, peer: &Peer, reason: &str) {
     if peer.mark_disconnected(reason) {
+        node.liveness.link_changed.notify_one();
         tracing::info!(why = reason, "lost peer connection to {}", node.name_of(peer.uid));
     }
 }

@@ -26,8 +26,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Interval at which the detector checks the peer links and fires `foca`'s timers.
+/// Minimum interval between checks of the links and of `foca`'s timers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum interval between checks while every peer is either connected or down. A link change
+/// triggers a check sooner.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time limit for the response to a gossip packet.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -103,6 +107,19 @@ impl Runtime<GossipIdentity> for FocaActions {
 }
 
 impl Swim {
+    /// Returns when the peers must next be checked, unless a link changes first.
+    fn next_check(&self, cluster: &Cluster) -> Instant {
+        let is_stable = |(uid, peer): (&Uid, &Arc<Peer>)| {
+            let expected = if peer.is_usable() { State::Up } else { State::Down };
+            self.watches.get(uid).is_some_and(|monitor| monitor.state() == expected)
+        };
+        if !cluster.peers.iter().all(is_stable) {
+            return self.last_check;
+        }
+        let idle_check = self.last_check + IDLE_CHECK_INTERVAL;
+        self.timers.keys().next().map_or(idle_check, |(due, _)| idle_check.min(*due))
+    }
+
     fn new(node: &Node) -> Self {
         let name = build_gossip_identity(node);
         let rng = SmallRng::seed_from_u64(clock::random_u64());
@@ -174,17 +191,23 @@ impl FailureDetector {
 
     /// Monitors the other members until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut look = tokio::time::interval(CHECK_INTERVAL);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut digest = 0;
+        let mut members: Option<Vec<Uid>> = None;
         loop {
-            look.tick().await;
-            let Ok(cluster) = self.node.cluster() else { continue };
-            if std::mem::replace(&mut digest, cluster.digest) != cluster.digest {
-                self.sync_members(&cluster);
+            let checked_at = clock::now();
+            let mut next_check = checked_at + CHECK_INTERVAL;
+            if let Ok(cluster) = self.node.cluster() {
+                if !members.as_ref().is_some_and(|known| known.iter().eq(cluster.peers.keys())) {
+                    members = Some(cluster.peers.keys().copied().collect());
+                    self.sync_members(&cluster);
+                }
+                if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
+                    check_all_peers(&self.node, &cluster, swim);
+                    next_check = next_check.max(swim.next_check(&cluster));
+                }
             }
-            if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
-                check_all_peers(&self.node, &cluster, swim);
+            let link_changed = self.node.liveness.link_changed.notified();
+            if tokio::time::timeout_at(next_check.into(), link_changed).await.is_ok() {
+                tokio::time::sleep_until((checked_at + CHECK_INTERVAL).into()).await;
             }
         }
     }

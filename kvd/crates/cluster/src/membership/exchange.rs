@@ -1,12 +1,11 @@
 //! Keeps the layout history consistent across nodes.
 //!
 //! There is no leader. The node that creates a layout persists it and pushes it to every peer that
-//! is up. The other nodes pull it: every message carries a digest of its sender's layout history,
-//! and a node that sees a different digest exchanges histories with that peer and merges them.
+//! is up. Every message also carries a digest of its sender's layout history, and nodes with
+//! different digests exchange and merge their histories. [`super::propagation`] schedules those
+//! exchanges.
 
-use super::documents::{self, DecodedHistory};
-use super::witness;
-use crate::node::lane::CallError;
+use super::{documents, layout_rpc, witness};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
@@ -15,9 +14,9 @@ use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::Layout;
 use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
-use proto::v1::{LayoutAnswer, LayoutCall, Level, answer, call};
+use proto::v1::{LayoutAnswer, LayoutCall, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,10 +39,6 @@ fn layout_entry_name(id: LayoutId) -> String {
 /// limit.
 const LAYOUT_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 const LAYOUT_SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Delay before history changes are pushed to peers, so that consecutive changes are sent in one
-/// batch.
-const PUSH_DELAY: Duration = Duration::from_millis(20);
 
 /// Restores the node's persisted cluster state at startup. Does nothing if the node has never
 /// joined a cluster.
@@ -150,12 +145,15 @@ async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Fai
         .map_err(|error| store_error_to_failure(&error))
 }
 
-/// Exchanges layout histories with a peer, so that both end up with the merged history.
-pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) {
-    let Ok(cluster) = node.cluster() else { return };
-    if let Err(error) = push_layouts(node, &cluster, peer, clock::now() + EXCHANGE_TIMEOUT).await {
+/// Exchanges layout histories with a peer, so that both end up with the merged history. Returns
+/// whether the exchange succeeded.
+pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) -> bool {
+    let Ok(cluster) = node.cluster() else { return false };
+    let outcome = push_layouts(node, &cluster, peer, clock::now() + EXCHANGE_TIMEOUT).await;
+    if let Err(error) = &outcome {
         tracing::warn!(peer = cluster.name_of(peer.uid), why = error, "failed to exchange layouts");
     }
+    outcome.is_ok()
 }
 
 /// Runs [`exchange_layouts`] on the node's main runtime. Running it on a low-priority client thread
@@ -168,70 +166,57 @@ async fn exchange_on_node_runtime(node: &Arc<Node>, peer: &Arc<Peer>) {
 
 async fn push_layouts(
     node: &Arc<Node>,
-    cluster: &Cluster,
+    cluster: &Arc<Cluster>,
     peer: &Peer,
     until: Instant,
 ) -> Result<(), String> {
+    let mut known = guess_known_layouts(cluster, peer);
     // Two attempts suffice: the second includes any layouts that the peer was wrongly assumed to
     // have.
     for _ in 0..2 {
-        let history = documents::to_wire(&cluster.history, &peer.layouts());
-        let payloads = history.layouts.iter().chain(history.deltas.iter().map(|it| &it.delta));
-        let bytes = payloads.map(|bytes| bytes.len()).sum();
-        let body = call::Body::Layout(LayoutCall { history: Some(history) });
-        let answer = peer.call(body, bytes, until).await;
-        let (theirs, missing) = match answer.map_err(|error: CallError| error.describe())? {
-            answer::Body::Layout(LayoutAnswer { history: Some(theirs), missing }) => {
-                (theirs, missing)
-            }
-            _ => return Err("sent an unexpected response type".into()),
-        };
-        peer.set_layouts(documents::referenced_layout_ids(&theirs));
-        if let DecodedHistory::Complete(theirs) =
-            documents::from_wire(&theirs, |id| find_layout(cluster, id))?
-        {
-            merge_history(node, &theirs).await.map_err(|failure| failure.what)?;
+        let response = layout_rpc::send_history(node, cluster, peer, &known, until).await?;
+        if let Some(theirs) = response.history {
+            merge_history(node, theirs).await.map_err(|failure| failure.what)?;
         }
-        if missing.is_empty() {
+        if response.is_merged {
             return Ok(());
         }
+        known = peer.layouts();
     }
     Err("is still missing layouts after they were sent to it".into())
 }
 
-fn find_layout(cluster: &Cluster, id: LayoutId) -> Option<Arc<Layout>> {
-    cluster.history.layouts().iter().find(|layout| layout.id() == id).cloned()
+/// Returns the layouts that `peer` probably has. In a large cluster, the last exchange with a peer
+/// may be long past, so this also counts the newest layout that it reported and all earlier ones.
+fn guess_known_layouts(cluster: &Cluster, peer: &Peer) -> BTreeSet<LayoutId> {
+    let (layouts, reported) = (cluster.history.layouts(), peer.layout());
+    let is_reported = |layout: &Arc<Layout>| {
+        reported.as_ref().is_some_and(|it| it.id[..] == layout.id().to_bytes())
+    };
+    let count = layouts.iter().position(is_reported).map_or(0, |index| index + 1);
+    layouts[..count].iter().map(|layout| layout.id()).chain(peer.layouts()).collect()
 }
 
-/// Merges the history that a peer sent, and returns this node's history in response.
+/// Merges the history that the peer `from` sent, and returns this node's history in response.
 pub async fn handle_layout_call(
     node: &Arc<Node>,
+    from: Uid,
     received: LayoutCall,
 ) -> Result<LayoutAnswer, Failure> {
-    let (mut theirs, mut missing) = (BTreeSet::new(), Vec::new());
-    if let Some(received) = received.history {
-        let cluster = node.cluster()?;
-        theirs = documents::referenced_layout_ids(&received);
-        let malformed = |reason| errors::invalid_argument("malformed layout history", reason);
-        match documents::from_wire(&received, |id| find_layout(&cluster, id)).map_err(malformed)? {
-            DecodedHistory::Complete(received) => merge_history(node, &received).await?,
-            DecodedHistory::Missing(ids) => missing = ids,
-        }
-    }
-    let ours = documents::to_wire(&node.cluster()?.history, &theirs);
-    let missing = missing.into_iter().map(|id| id.to_bytes().to_vec().into());
-    Ok(LayoutAnswer { history: Some(ours), missing: missing.collect() })
+    layout_rpc::serve_call(node, from, received, |theirs| merge_history(node, theirs)).await
 }
 
-async fn merge_history(node: &Arc<Node>, theirs: &History) -> Result<(), Failure> {
+async fn merge_history(node: &Arc<Node>, theirs: History) -> Result<(), Failure> {
     // Most exchanges contain nothing new, so check before taking the lock.
-    let cluster = node.cluster()?;
-    if cluster.history.merge(theirs).is_ok_and(|merged| merged == *cluster.history) {
-        return Ok(());
-    }
+    let ours = Arc::clone(&node.cluster()?.history);
+    let compare = move || (!ours.merge(&theirs).is_ok_and(|it| it == *ours)).then_some(theirs);
+    let compared = blocking::spawn(compare).await;
+    let compared =
+        compared.map_err(|_| errors::internal_error("failed to merge layout histories"))?;
+    let Some(theirs) = compared else { return Ok(()) };
     let _changing = node.layouts.changing.lock().await;
     let cluster = node.cluster()?;
-    merge_history_locked(node, &cluster, theirs).await
+    merge_history_locked(node, &cluster, &theirs).await
 }
 
 pub(super) async fn merge_history_locked(
@@ -264,7 +249,7 @@ async fn replace_history(
     if !was_settled && is_settled {
         node.events.add(Level::Ok, format!("ring {depth} is settled: rebalancing is complete"));
     }
-    node.layouts.push_needed.notify_one();
+    node.layouts.exchange_needed.notify_one();
     Ok(())
 }
 
@@ -303,15 +288,6 @@ pub async fn push_to_peers(node: &Arc<Node>) {
         }
     });
     futures_util::future::join_all(pushes).await;
-}
-
-/// Pushes local history changes to the peers until the node stops.
-pub async fn run_push_loop(node: Arc<Node>) {
-    loop {
-        node.layouts.push_needed.notified().await;
-        tokio::time::sleep(PUSH_DELAY).await;
-        push_to_peers(&node).await;
-    }
 }
 
 /// Exchanges layout histories with a peer that reported a layout mismatch, so that the node with
@@ -355,14 +331,32 @@ pub async fn commit_layout(
         id = child.id();
         let next = history.with_child(child).map_err(|error| match &error {
             HistoryError::Layout(error) => errors::layout_rejected(error),
-            _ => errors::plan_rejected(
-                error.to_string(),
-                "wait for a running operation to finish\nkvctl ops list",
-            ),
+            _ => too_many_layouts_failure(node, &error),
         })?;
         Ok(Some(next))
     })
     .await?;
     push_to_peers(node).await;
     Ok(id)
+}
+
+/// Builds the error for a change that exceeds the limit on active layouts. If the earlier changes
+/// are waiting for a node that is down, the error names that node.
+fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
+    let absent = node.cluster().ok().and_then(|cluster| {
+        let is_awaited = |peer: &&Arc<Peer>| {
+            !peer.is_usable() && !cluster.history.has_acknowledged_head(peer.uid)
+        };
+        Some(cluster.name_of(cluster.peers.values().find(is_awaited)?.uid))
+    });
+    match absent {
+        Some(name) => errors::plan_rejected(
+            format!("earlier changes are waiting for {name}, which is unreachable: {error}"),
+            format!("restart {name}, or remove it if it is lost\nkvctl nodes remove {name} --dead"),
+        ),
+        None => errors::plan_rejected(
+            error.to_string(),
+            "wait for a running operation to finish\nkvctl ops list",
+        ),
+    }
 }

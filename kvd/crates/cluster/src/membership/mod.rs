@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `forming` | Creating a cluster from blank nodes, and joining one |
 //! | `exchange` | Exchanging and merging layouts |
+//! | `layout_rpc` | The RPC that exchanges layout histories |
+//! | `propagation` | Scheduling layout exchanges |
 //! | `documents` | The wire and storage encoding of the layout history |
 //! | `witness` | Tracking peers' starts to detect data loss |
 //! | `levels` | Spreading and activating protocol levels |
@@ -16,6 +18,8 @@ pub mod detector;
 pub mod documents;
 pub mod exchange;
 pub mod forming;
+mod layout_rpc;
 pub mod levels;
 pub mod own_address;
+pub mod propagation;
 pub mod witness;

@@ -1,14 +1,17 @@
 //! A node's view of the cluster: an immutable snapshot that all readers share and that is replaced
 //! atomically.
 
+use super::delta_bases::DeltaBases;
 use super::peer::Peer;
 use arc_swap::ArcSwapOption;
 use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::overlay::SMALL_CLUSTER_PEERS_MAX;
 use kvd_core::placement::history::{ConfigCoverage, History};
 use kvd_core::placement::layout::{Keyspace, Layout};
 use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::metrics::AtomicCounter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{Notify, watch};
@@ -42,6 +45,12 @@ pub struct KnownLayouts {
 }
 
 impl Cluster {
+    /// Returns whether the cluster is small enough for every node to send every update and full
+    /// statistics to all of its peers.
+    pub fn is_small(&self) -> bool {
+        self.peers.len() <= SMALL_CLUSTER_PEERS_MAX
+    }
+
     /// Looks up a keyspace by the name in a client request. An empty name means `default`.
     pub fn keyspace(&self, name: &str) -> Result<&Keyspace, Failure> {
         let name = if name.is_empty() { "default" } else { name };
@@ -81,8 +90,14 @@ pub struct Layouts {
     changes: watch::Sender<()>,
     /// A lock that serializes changes to the cluster and its layouts.
     pub changing: tokio::sync::Mutex<()>,
-    /// Notified when the layout history has changes that have not been pushed to the peers.
-    pub push_needed: Notify,
+    /// Notified when the local history changes or a peer reports a different one.
+    pub exchange_needed: Notify,
+    /// The encoded histories against which the next exchanges are compressed.
+    pub delta_bases: DeltaBases,
+    /// The number of layout history exchanges that this node has initiated.
+    pub exchanges: AtomicCounter,
+    /// The total size of the calls and responses in those exchanges, in bytes.
+    pub exchange_bytes: AtomicCounter,
     /// The peers that have reported that this node was removed from the cluster.
     removed_by: Mutex<BTreeSet<Uid>>,
 }
@@ -93,7 +108,10 @@ impl Default for Layouts {
             cluster: ArcSwapOption::empty(),
             changes: watch::Sender::new(()),
             changing: tokio::sync::Mutex::new(()),
-            push_needed: Notify::new(),
+            exchange_needed: Notify::new(),
+            delta_bases: DeltaBases::default(),
+            exchanges: AtomicCounter::default(),
+            exchange_bytes: AtomicCounter::default(),
             removed_by: Mutex::default(),
         }
     }

@@ -8,6 +8,7 @@ use proto::v1::{self, NodeState};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
 /// One node's view of whether another node is up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,7 +40,11 @@ impl PeerLiveness {
 
 /// The liveness states of all other members.
 #[derive(Default)]
-pub struct LivenessTable(Mutex<BTreeMap<Uid, PeerLiveness>>);
+pub struct LivenessTable {
+    states: Mutex<BTreeMap<Uid, PeerLiveness>>,
+    /// Notified when a peer becomes usable or unusable, to wake the failure detector.
+    pub link_changed: Notify,
+}
 
 impl LivenessTable {
     /// Returns the liveness state of a member.
@@ -86,7 +91,7 @@ impl LivenessTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Uid, PeerLiveness>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

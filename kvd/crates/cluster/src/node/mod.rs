@@ -2,8 +2,10 @@
 //! modules of this crate build on it.
 
 mod cluster;
+pub mod delta_bases;
 pub mod events;
 pub mod features;
+pub mod heartbeat;
 mod identity;
 pub mod key_locks;
 pub mod lane;
@@ -37,7 +39,7 @@ use kvd_storage::Store;
 use kvd_storage::identity::DataDirectory;
 use leases::Leases;
 use liveness::LivenessTable;
-use proto::v1::{Beat, NodeStats, Stamp};
+use proto::v1::{NodeStats, Stamp};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -92,6 +94,10 @@ pub struct Node {
     pub stop: CancellationToken,
     /// The runtime for peer traffic and background work.
     threads: Handle,
+    /// A lock that is held while polling the peers for statistics, so that concurrent clients share
+    /// one poll.
+    pub stats_poll: tokio::sync::Mutex<()>,
+    stats_cache: heartbeat::StatsCache,
     status: OnceLock<Box<dyn Fn() -> NodeStats + Send + Sync>>,
 }
 
@@ -130,6 +136,8 @@ impl Node {
             started: clock::now(),
             stop: CancellationToken::new(),
             threads: Handle::current(),
+            stats_poll: tokio::sync::Mutex::default(),
+            stats_cache: heartbeat::StatsCache::default(),
             status: OnceLock::new(),
         })
     }
@@ -195,19 +203,6 @@ impl Node {
     /// Returns the statistics that this node reports to its peers.
     pub fn status(&self) -> NodeStats {
         self.status.get().map(|status| status()).unwrap_or_default()
-    }
-
-    /// Builds a heartbeat, which includes the node's statistics.
-    pub fn build_heartbeat(&self) -> Beat {
-        let (stats, now_ms) = (Some(self.status()), clock::now_ms());
-        Beat {
-            stats,
-            version: wire::kvd_version(),
-            now_ms,
-            protocol_level: self.features.supported.0,
-            commit: proto::build::COMMIT.into(),
-            announcements_digest: self.features.digest(),
-        }
     }
 
     /// Sets the callback that [`Self::status`] uses to collect statistics from subsystems outside

@@ -18,6 +18,9 @@ use tokio_util::sync::CancellationToken;
 /// Time for which the statistics in a peer's heartbeat remain valid.
 const HEARTBEAT_TTL: Duration = Duration::from_secs(5);
 
+/// Time for which the full statistics from a poll take precedence over later brief heartbeats.
+const POLLED_STATS_TTL: Duration = Duration::from_secs(2);
+
 /// Grace period for the first connection to a new member. The member is not considered down during
 /// this period.
 const NEW_MEMBER_GRACE: Duration = Duration::from_secs(5);
@@ -34,6 +37,21 @@ pub struct PeerHealth {
     pub layout: Option<LayoutRef>,
     /// The peer's last heartbeat and the time at which it was received.
     pub beat: Option<(Beat, u64)>,
+    /// The peer's last response to a statistics poll and the time at which it was received.
+    polled: Option<Arc<(Beat, u64)>>,
+}
+
+impl PeerHealth {
+    /// Returns the last heartbeat or, if that is brief, the response to a recent statistics poll.
+    pub fn detailed_beat(&self) -> Option<&(Beat, u64)> {
+        let is_brief = self.beat.as_ref().is_some_and(|(beat, _)| beat.brief);
+        let is_recent = |(_, at_ms): &&(Beat, u64)| is_newer_than(*at_ms, POLLED_STATS_TTL);
+        self.polled.as_deref().filter(|_| is_brief).filter(is_recent).or(self.beat.as_ref())
+    }
+}
+
+fn is_newer_than(at_ms: u64, max_age: Duration) -> bool {
+    clock::now_ms().saturating_sub(at_ms) < max_age.as_millis() as u64
 }
 
 /// The receiving ends of a peer's two outgoing RPC queues (lanes). Each queue is consumed by its
@@ -122,6 +140,7 @@ impl Peer {
                 unavailable_reason: "not connected yet".into(),
                 layout: None,
                 beat: None,
+                polled: None,
             }),
         })
     }
@@ -181,7 +200,7 @@ impl Peer {
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
         let health = lock_ignoring_poison(&self.health);
         let (beat, at_ms) = health.beat.as_ref()?;
-        let fresh = clock::now_ms().saturating_sub(*at_ms) < HEARTBEAT_TTL.as_millis() as u64;
+        let fresh = is_newer_than(*at_ms, HEARTBEAT_TTL);
         Some((beat.stats.clone().filter(|_| fresh)?, *at_ms))
     }
 
@@ -204,7 +223,7 @@ impl Peer {
     fn has_reported(&self, predicate: impl FnOnce(&NodeStats) -> bool) -> bool {
         let health = lock_ignoring_poison(&self.health);
         let Some((beat, at_ms)) = &health.beat else { return false };
-        let fresh = clock::now_ms().saturating_sub(*at_ms) < HEARTBEAT_TTL.as_millis() as u64;
+        let fresh = is_newer_than(*at_ms, HEARTBEAT_TTL);
         fresh && beat.stats.as_ref().is_some_and(predicate)
     }
 
@@ -285,6 +304,9 @@ impl Peer {
     /// Records a heartbeat and the layout that the peer reported with it.
     pub fn record_heartbeat(&self, beat: Beat, layout: LayoutRef) {
         let mut health = lock_ignoring_poison(&self.health);
+        if !beat.brief {
+            health.polled = None;
+        }
         health.beat = Some((beat, clock::now_ms()));
         health.layout = Some(layout);
     }
@@ -306,7 +328,38 @@ impl Peer {
 
     /// Records a heartbeat that this node obtained by polling the peer.
     pub fn record_polled_heartbeat(&self, beat: Beat) {
-        lock_ignoring_poison(&self.health).beat = Some((beat, clock::now_ms()));
+        let (mut health, polled) = (lock_ignoring_poison(&self.health), (beat, clock::now_ms()));
+        (health.beat, health.polled) = (Some(polled.clone()), Some(Arc::new(polled)));
+    }
+
+    /// Returns whether the peer accepts brief heartbeats and delta-compressed layout histories.
+    pub fn accepts_compact_messages(&self) -> bool {
+        let health = lock_ignoring_poison(&self.health);
+        health.beat.as_ref().is_some_and(|(beat, _)| beat.accepts_compact)
+    }
+
+    /// Returns whether the peer must be polled to obtain full statistics newer than `max_age`.
+    pub fn needs_stats_poll(&self, max_age: Duration) -> bool {
+        let health = lock_ignoring_poison(&self.health);
+        match health.detailed_beat() {
+            Some((beat, _)) if beat.brief => true,
+            Some((_, at_ms)) => health.polled.is_some() && !is_newer_than(*at_ms, max_age),
+            None => false,
+        }
+    }
+
+    /// Returns statistics like [`Self::stats`], but prefers the full statistics from a recent poll
+    /// to a brief heartbeat.
+    pub fn detailed_stats(&self) -> Option<(NodeStats, u64)> {
+        let health = lock_ignoring_poison(&self.health);
+        let (beat, at_ms) = health.detailed_beat()?;
+        Some((beat.stats.clone().filter(|_| is_newer_than(*at_ms, HEARTBEAT_TTL))?, *at_ms))
+    }
+
+    /// Returns the time at which the link was established, in Unix milliseconds, or 0 if there is no
+    /// link.
+    pub fn connected_ms(&self) -> u64 {
+        lock_ignoring_poison(&self.health).connected_ms
     }
 
     /// Sends an RPC on the latency-sensitive connection and waits for the response until
@@ -363,17 +416,20 @@ impl Peer {
         self.retired.cancel();
     }
 
-    /// Marks the peer as usable. Called when a message arrives on the latency-sensitive connection.
-    pub fn mark_responsive(&self) {
+    /// Marks the peer as usable after a message on its request link. Returns whether it was unusable
+    /// before.
+    pub fn mark_responsive(&self) -> bool {
         self.ever_usable.store(true, Ordering::Relaxed);
         self.late.store(false, Ordering::Relaxed);
-        if !self.usable.swap(true, Ordering::Relaxed) {
+        let was_unusable = !self.usable.swap(true, Ordering::Relaxed);
+        if was_unusable {
             let mut health = lock_ignoring_poison(&self.health);
             health.unavailable_reason.clear();
             if health.connected_ms == 0 {
                 health.connected_ms = clock::now_ms();
             }
         }
+        was_unusable
     }
 
     /// Marks the peer as unusable until its next message arrives. `silent` is the time that has

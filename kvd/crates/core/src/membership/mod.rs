@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`gossip`] | The encoding of SWIM packets |
 //! | [`liveness`] | Classification of peers as up, suspect or down |
+//! | [`overlay`] | The tree along which layout updates spread |
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
 //! | [`read_eligibility`] | Readmission to read quorums after data loss |
 //! | [`feature`] | Protocol levels and feature gates |
@@ -11,5 +12,6 @@
 pub mod feature;
 pub mod gossip;
 pub mod liveness;
+pub mod overlay;
 pub mod read_eligibility;
 pub mod start;

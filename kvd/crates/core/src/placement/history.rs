@@ -49,6 +49,10 @@ use std::sync::{Arc, OnceLock};
 /// unblock a stalled transition.
 pub const ACTIVE_LAYOUTS_MAX: usize = 16;
 
+/// The maximum number of active layouts for a change that only updates R or W. The additional slots
+/// let an operator lower a quorum during an outage, even if other changes are waiting for a node.
+pub const ACTIVE_LAYOUTS_FOR_QUORUM_MAX: usize = 24;
+
 /// Limit on the number of active layouts that applies to address-only changes. It is higher than
 /// [`ACTIVE_LAYOUTS_MAX`] because nodes make these changes automatically. A node with a new address
 /// must not stay unreachable just because another node is down and is stalling layout transitions.
@@ -357,6 +361,8 @@ impl History {
         let (found, head) = (self.layouts.len() + 1, self.head());
         let allowed = if child.differs_only_by_addresses(head) {
             ACTIVE_LAYOUTS_FOR_ADDRESS_MAX
+        } else if child.differs_only_by_quorums(head) {
+            ACTIVE_LAYOUTS_FOR_QUORUM_MAX
         } else {
             ACTIVE_LAYOUTS_MAX
         };

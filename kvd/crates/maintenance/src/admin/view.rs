@@ -185,7 +185,7 @@ fn collect_member_stats(node: &Node, cluster: &Cluster) -> Vec<MemberStats> {
     let member_stats = members.map(|member| {
         let stats = match cluster.peers.get(&member.uid) {
             None => Some((node.status(), clock::now_ms())),
-            Some(peer) => peer.stats(),
+            Some(peer) => peer.detailed_stats(),
         };
         (member.uid, member.name, stats)
     });
@@ -256,6 +256,7 @@ fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) ->
 
 fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeView) -> NodeView {
     let health = peer.health();
+    let (beat, stats_at_ms) = health.detailed_beat().cloned().unzip();
     let opinion = node.liveness.get(peer.uid);
     let state = opinion.state.suspect_as_up();
     let why = match (state, opinion.linked) {
@@ -265,7 +266,6 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
         }
         _ => health.unavailable_reason,
     };
-    let (beat, stats_at_ms) = health.beat.unzip();
     let beat = beat.unwrap_or_default();
     let (protocol_level, version, commit) = match node.features.announcement(cluster, peer.uid) {
         Some(announced) => (announced.level.0, announced.version, announced.commit),

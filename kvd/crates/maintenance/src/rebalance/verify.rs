@@ -57,7 +57,7 @@ impl Verifications {
         if self.0.get(&peer.uid).is_some_and(|verification| !verification.is_valid(peer)) {
             self.0.remove(&peer.uid);
         }
-        let connected_ms = peer.health().connected_ms;
+        let connected_ms = peer.connected_ms();
         let begun =
             || Verification { connected_ms, since: clock::now(), parts: PartitionSet::default() };
         let verification = self.0.entry(peer.uid).or_insert_with(begun);
@@ -72,7 +72,7 @@ impl Verifications {
 
 impl Verification {
     fn is_valid(&self, peer: &Peer) -> bool {
-        self.connected_ms == peer.health().connected_ms && self.since.elapsed() < VERIFICATION_TTL
+        self.connected_ms == peer.connected_ms() && self.since.elapsed() < VERIFICATION_TTL
     }
 }
 

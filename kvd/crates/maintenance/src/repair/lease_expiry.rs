@@ -8,7 +8,7 @@ use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::Node;
 use kvd_cluster::proposer;
 use kvd_core::paxos::change::encode_ttl;
-use kvd_core::placement::layout::Keyspace;
+use kvd_core::placement::layout::{Keyspace, Layout};
 use kvd_core::placement::preference;
 use kvd_runtime::clock;
 use kvd_storage::Store;
@@ -41,13 +41,20 @@ pub async fn run_lease_expiry(node: Arc<Node>, tree: Arc<MerkleTree>) {
     tokio::join!(run_expiry_loop(&node), run_lease_scan_loop(&node, &tree));
 }
 
+/// Waits until an active layout has a linearizable keyspace, so that other clusters do not poll.
+async fn wait_for_linearizable_keyspace(node: &Node) {
+    let mut changes = node.layouts.subscribe();
+    let has_one = |layout: &Arc<Layout>| layout.keyspaces().values().any(Keyspace::is_linearizable);
+    while !node.cluster().is_ok_and(|cluster| cluster.history.layouts().iter().any(has_one)) {
+        let _ = changes.changed().await; // the sender lives as long as `node`
+    }
+}
+
 async fn run_lease_scan_loop(node: &Arc<Node>, tree: &MerkleTree) {
     loop {
-        let is_needed = node
-            .cluster()
-            .is_ok_and(|it| it.layout.keyspaces().values().any(Keyspace::is_linearizable));
+        wait_for_linearizable_keyspace(node).await;
         // The expiry index omits the memtable, which after a restart holds the most recent locks.
-        if is_needed && tree.refresh().await.is_ok() {
+        if tree.refresh().await.is_ok() {
             scan_for_leases(node, tree).await;
             tokio::time::sleep(SCAN_INTERVAL).await;
         }
@@ -58,6 +65,7 @@ async fn run_lease_scan_loop(node: &Arc<Node>, tree: &MerkleTree) {
 async fn run_expiry_loop(node: &Arc<Node>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+        wait_for_linearizable_keyspace(node).await;
         let Ok(cluster) = node.cluster() else { continue };
         let now = clock::now();
         let mut due = Vec::new();

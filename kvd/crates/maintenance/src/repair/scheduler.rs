@@ -126,7 +126,7 @@ impl RepairScheduler {
                 // round.
                 let Ok(cluster) = node.cluster() else { break };
                 let layout = cluster.layout.id();
-                let connected_ms = peer.health().connected_ms;
+                let connected_ms = peer.connected_ms();
                 if !peer.is_usable() || node.admission.is_stopping() {
                     continue;
                 }

@@ -655,12 +655,9 @@ impl History {
                 continue;
             }
             let bits = self.partition_bits().max(mark.synced.bits()).max(mark.closed.bits());
-            for partition in 0..1 << bits {
+            for partition in mark.marked_partitions(bits) {
                 let which =
                     (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
-                if which == (false, false) {
-                    continue;
-                }
                 let origin = origins.entry((*layout, *keyspace, bits, partition));
                 let origin = origin.or_insert_with(|| {
                     self.origin_at(*layout, *keyspace, Token::range(partition, bits).0)

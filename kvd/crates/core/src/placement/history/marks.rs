@@ -118,6 +118,19 @@ pub struct TransitionMark {
     pub closed: PartitionSet,
 }
 
+impl TransitionMark {
+    /// Returns the partitions that are synced or closed, out of 2^`bits`. `bits` must be at least
+    /// the number of partition bits of both sets.
+    pub(super) fn marked_partitions(&self, bits: u32) -> impl Iterator<Item = u32> + use<> {
+        let mut union = self.synced.refined(bits);
+        union.merge(&self.closed.refined(bits));
+        let bytes = (0..).zip(union.bytes).filter(|(_, byte)| *byte != 0);
+        bytes.flat_map(|(index, byte): (u32, u8)| {
+            (0..8).filter(move |bit| byte >> bit & 1 == 1).map(move |bit| index * 8 + bit)
+        })
+    }
+}
+
 /// The key of a transition progress record, as `(layout, keyspace, node)`. The layout is the one
 /// that introduced the replica configuration.
 type MarkKey = (LayoutId, KeyspaceId, Uid);

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::id::KeyspaceId;
-use crate::placement::layout::Change;
 use crate::placement::layout::samples::{sample_keyspace, sample_layout, sample_members};
+use crate::placement::layout::{Change, Keyspace};
 use proptest::prelude::*;
 use proto_base::token::Token;
 
@@ -387,6 +387,15 @@ fn active_layout_limit_rejects_changes_except_removals() {
     let uid = history.head().members()[0].uid;
     let removal = make_child_layout(&history, Change::Remove { uid, lost: true });
     assert!(history.with_child(removal).is_ok());
+    // An operator must be able to lower a quorum during an outage.
+    let mut lowered = history.clone();
+    for i in 0..=ACTIVE_LAYOUTS_FOR_QUORUM_MAX - ACTIVE_LAYOUTS_MAX {
+        let keyspace =
+            Keyspace { w: 1, ..lowered.head().keyspace(&format!("k{}", i + 1)).unwrap().clone() };
+        let next = lowered.with_child(make_child_layout(&lowered, Change::SetKeyspace(keyspace)));
+        assert_eq!(next.is_ok(), i < ACTIVE_LAYOUTS_FOR_QUORUM_MAX - ACTIVE_LAYOUTS_MAX);
+        lowered = next.unwrap_or(lowered);
+    }
     // A node that returns at a new address must still be reachable, so address changes have a
     // higher limit.
     let mut elsewhere = history.head().members()[0].clone();

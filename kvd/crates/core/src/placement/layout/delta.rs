@@ -10,24 +10,13 @@
 
 use super::encoding::Reader;
 use super::{Layout, LayoutError};
-use std::io::{self, Read, Write};
-
-/// The Zstandard compression level. A fast level is sufficient, because the dictionary already
-/// matches most of the data.
-const COMPRESSION_LEVEL: i32 = 3;
-
-/// The maximum decompressed size of a layout's metadata or tables, in bytes.
-const PART_BYTES_MAX: usize = 64 * 1024 * 1024;
-
-/// The base-2 logarithm of the maximum Zstandard window, which must cover both the dictionary and
-/// the data.
-const WINDOW_LOG_MAX: u32 = 27;
+use crate::delta;
 
 impl Layout {
     /// Encodes this layout as a delta from `base`.
     pub fn encode_delta(&self, base: &Self) -> Vec<u8> {
-        let metadata = compress(&self.encode_metadata(), &base.encode_metadata());
-        let tables = compress(&self.encode_tables(), &base.build_table_dictionary(self));
+        let metadata = delta::encode(&self.encode_metadata(), &base.encode_metadata());
+        let tables = delta::encode(&self.encode_tables(), &base.build_table_dictionary(self));
         let mut out = (metadata.len() as u32).to_be_bytes().to_vec();
         out.extend(metadata);
         out.extend(tables);
@@ -62,29 +51,6 @@ impl Layout {
     }
 }
 
-fn compress(bytes: &[u8], dictionary: &[u8]) -> Vec<u8> {
-    let work = || -> io::Result<Vec<u8>> {
-        let mut encoder = zstd::stream::write::Encoder::with_ref_prefix(
-            Vec::new(),
-            COMPRESSION_LEVEL,
-            dictionary,
-        )?;
-        let all = (bytes.len() + dictionary.len()).next_power_of_two().ilog2();
-        encoder.window_log(all.clamp(10, WINDOW_LOG_MAX))?;
-        encoder.write_all(bytes)?;
-        encoder.finish()
-    };
-    work().expect("in-memory compression should fail only if memory is exhausted")
-}
-
 fn decompress(bytes: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayoutError> {
-    let work = || -> io::Result<Vec<u8>> {
-        let mut decoder = zstd::stream::read::Decoder::with_ref_prefix(bytes, dictionary)?;
-        decoder.window_log_max(WINDOW_LOG_MAX)?;
-        let mut out = Vec::new();
-        decoder.take(PART_BYTES_MAX as u64 + 1).read_to_end(&mut out)?;
-        Ok(out)
-    };
-    let out = work().map_err(|_| LayoutError::Delta)?;
-    if out.len() > PART_BYTES_MAX { Err(LayoutError::Delta) } else { Ok(out) }
+    delta::decode(bytes, dictionary).ok_or(LayoutError::Delta)
 }

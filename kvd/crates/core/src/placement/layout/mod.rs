@@ -237,6 +237,17 @@ impl Layout {
             && (&self.dropped, self.spread) == (&before.dropped, before.spread)
     }
 
+    /// Returns whether this layout differs from `before` in nothing but the R and W of its keyspaces.
+    pub fn differs_only_by_quorums(&self, before: &Self) -> bool {
+        let is_unchanged = |(now, was): (&Keyspace, &Keyspace)| {
+            *now == Keyspace { r: now.r, w: now.w, stamp: now.stamp, ..was.clone() }
+        };
+        self.keyspaces.len() == before.keyspaces.len()
+            && self.keyspaces.values().zip(before.keyspaces.values()).all(is_unchanged)
+            && (&self.members, &self.tables) == (&before.members, &before.tables)
+            && (&self.dropped, self.spread) == (&before.dropped, before.spread)
+    }
+
     /// Returns the member with the given UID.
     pub fn member(&self, uid: Uid) -> Option<&Member> {
         self.slot(uid).map(|slot| &self.members[usize::from(slot)])

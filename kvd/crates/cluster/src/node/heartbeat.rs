@@ -1,0 +1,124 @@
+//! The contents and the schedule of this node's heartbeats.
+//!
+//! Full statistics include an entry for every member. If every heartbeat carried them, the traffic
+//! per node would grow with the square of the cluster size. A large cluster therefore sends brief
+//! heartbeats, and a node polls its peers for full statistics only when a client requests them.
+
+use super::peer::Peer;
+use super::{Node, wire};
+use kvd_core::id::Uid;
+use kvd_runtime::clock;
+use proto::v1::{Beat, NodeStats, PairCheck};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Interval between heartbeats in a small cluster.
+pub const SMALL_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between heartbeats in a large cluster. An outstanding call still triggers a heartbeat
+/// sooner, so only an idle link detects a hung peer later.
+const LARGE_CLUSTER_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time for which collected statistics are reused, so that one round of brief heartbeats collects
+/// them only once.
+const STATS_CACHE_TTL: Duration = Duration::from_millis(50);
+
+/// Maximum number of anti-entropy results with unrepaired keys in a brief heartbeat.
+const DIVERGENT_CHECKS_MAX: usize = 8;
+
+/// The statistics that were last collected for brief heartbeats, with their collection time.
+#[derive(Default)]
+pub struct StatsCache(Mutex<Option<(Instant, Arc<NodeStats>)>>);
+
+impl Node {
+    /// Builds a heartbeat with this node's full statistics.
+    pub fn build_heartbeat(&self) -> Beat {
+        self.heartbeat_with(self.status())
+    }
+
+    /// Builds the next periodic heartbeat for `peer`.
+    pub fn build_heartbeat_for(&self, peer: &Peer) -> Beat {
+        if self.is_cluster_small() || !peer.accepts_compact_messages() {
+            return self.build_heartbeat();
+        }
+        Beat { brief: true, ..self.heartbeat_with(abbreviate(&self.cached_stats(), peer.uid)) }
+    }
+
+    /// Returns when the periodic heartbeat that follows one sent at `last` is due. All links use the
+    /// same schedule, so that an idle node wakes up once per interval instead of once per peer.
+    pub fn next_heartbeat_after(&self, last: Instant) -> Instant {
+        let interval =
+            if self.is_cluster_small() { SMALL_CLUSTER_INTERVAL } else { LARGE_CLUSTER_INTERVAL };
+        let elapsed = last.saturating_duration_since(self.started);
+        last + interval - Duration::from_nanos((elapsed.as_nanos() % interval.as_nanos()) as u64)
+    }
+
+    fn is_cluster_small(&self) -> bool {
+        self.layouts.cluster().is_none_or(|cluster| cluster.is_small())
+    }
+
+    fn heartbeat_with(&self, stats: NodeStats) -> Beat {
+        Beat {
+            stats: Some(stats),
+            version: wire::kvd_version(),
+            now_ms: clock::now_ms(),
+            protocol_level: self.features.supported.0,
+            commit: proto::build::COMMIT.into(),
+            announcements_digest: self.features.digest(),
+            accepts_compact: true,
+            brief: false,
+        }
+    }
+
+    fn cached_stats(&self) -> Arc<NodeStats> {
+        let mut cache = self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.take_if(|(collected_at, _)| collected_at.elapsed() >= STATS_CACHE_TTL);
+        let collect = || {
+            let stats = self.status();
+            let hot = stats.hot.filter(|hot| hot.limits); // the health summary reports these
+            let (get_latency, put_latency, opinions) = (None, None, Vec::new());
+            (clock::now(), Arc::new(NodeStats { hot, get_latency, put_latency, opinions, ..stats }))
+        };
+        Arc::clone(&cache.get_or_insert_with(collect).1)
+    }
+}
+
+/// Returns `stats` with only the anti-entropy results that `receiver` acts on: its own result, the
+/// stalest result, and results with unrepaired keys. The stalest result tells the receiver whether
+/// this node has synchronized with all of its peers since a given time.
+fn abbreviate(stats: &NodeStats, receiver: Uid) -> NodeStats {
+    let own = stats.checks.iter().find(|check| check.peer_uid[..] == receiver.to_bytes());
+    let stalest = stats.checks.iter().max_by_key(|check| (!check.ever, check.ago_ms));
+    let divergent = stats.checks.iter().filter(|check| check.differing > 0);
+    let mut checks: Vec<PairCheck> = Vec::new();
+    for check in own.into_iter().chain(stalest).chain(divergent.take(DIVERGENT_CHECKS_MAX)) {
+        if !checks.contains(check) {
+            checks.push(check.clone());
+        }
+    }
+    NodeStats { checks, ..stats.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn brief_heartbeat_keeps_the_receivers_the_stalest_and_the_divergent_results() {
+        let check = |peer: u128| PairCheck {
+            peer_uid: Uid(peer).to_bytes().to_vec().into(),
+            ever: true,
+            ago_ms: peer as u64,
+            ..PairCheck::default()
+        };
+        let mut stats = NodeStats { checks: (0..1000).map(check).collect(), ..Default::default() };
+        assert_eq!(abbreviate(&stats, Uid(5)).checks, [check(5), check(999)]);
+        assert_eq!(abbreviate(&stats, Uid(999)).checks, [check(999)]);
+        stats.checks[7].ever = false;
+        stats.checks[9].differing = 1;
+        let expected = [5, 7, 9].map(|peer| stats.checks[peer].clone());
+        assert_eq!(abbreviate(&stats, Uid(5)).checks, expected);
+        stats.checks.iter_mut().for_each(|check| check.differing = 1);
+        assert!(abbreviate(&stats, Uid(500)).checks.len() <= DIVERGENT_CHECKS_MAX + 2);
+    }
+}
