@@ -245,9 +245,11 @@ struct RoundAttempt<'a> {
 type AcceptorResult = (Uid, Result<Result<AcceptorResponse, BallotRejected>, CallError>);
 
 impl RoundAttempt<'_> {
-    /// Runs the Paxos round and returns the decision, or `None` if the round failed. Sets `sent`
-    /// before proposing a new value, because another proposer may complete the proposal even if
-    /// this round fails.
+    /// Runs the Paxos round and returns the decision, or `None` if the round failed.
+    ///
+    /// Before proposing a new value, records the proposal in `sent`. Even if this round fails,
+    /// another proposer may still commit the value, so a retry must know that the change may
+    /// already have been applied.
     async fn run(
         &mut self,
         change: &Change,

@@ -406,8 +406,9 @@ impl GetAttempt {
         });
     }
 
-    /// Processes a replica's response. Also completes any metadata-only responses whose values have
-    /// now arrived.
+    /// Passes a replica's response to the read state machine and returns the resulting steps. If
+    /// the response supplies the values that earlier metadata-only responses omitted, those
+    /// responses are processed as well.
     fn process_event(&mut self, event: ReplicaEvent) -> Vec<ReadStep> {
         let mut steps = self.apply_event(event);
         for (OutlineResponse { from, is_eligible: votes, latency_us: took_us, .. }, object) in

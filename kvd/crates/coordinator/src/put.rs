@@ -186,11 +186,12 @@ pub(crate) async fn write(
     finalize_write(node, &request, result, may_forward, started).await
 }
 
-/// Finalizes the result of a write. Retries the write once if it lost to an earlier write under
+/// Returns the final result of a write, retrying the write once if it lost to a stored value under
 /// last-write-wins (LWW).
 ///
-/// This can happen when the earlier write was made by a node whose clock is ahead. The node that
-/// received the client's request then repeats the write with an LWW rank above the stored one.
+/// A new write can lose to an older value if that value was written by a node whose clock is ahead.
+/// The retry uses an LWW rank above that of the stored value. Only the node that received the
+/// client's request performs the retry.
 pub(crate) async fn finalize_write(
     node: &Arc<Node>,
     request: &ClientWrite,

@@ -194,8 +194,9 @@ impl ClientWrite {
         fields.replace && fields.context.is_empty()
     }
 
-    /// Fixes the write's causal context so that retries reuse it. If a retry read the context
-    /// again, it could wrongly overwrite values written since the first read.
+    /// Stores `context` in both the request and the validated write, so that retries reuse the same
+    /// causal context. If a retry read the context again, it could wrongly overwrite values written
+    /// since the first read.
     pub(crate) fn pin_context(
         &mut self,
         context: Bytes,

@@ -1,9 +1,11 @@
-//! Delta compression of byte strings. A delta is a Zstandard frame that uses a base, which the
-//! receiver already has, as its dictionary. With an empty base, it is ordinary compression.
+//! Delta compression of byte strings. A delta encodes data relative to a base, which is a byte
+//! string that the receiver already has. The delta is a Zstandard frame that uses the base as its
+//! dictionary. With an empty base, delta compression is equivalent to ordinary compression.
 
 use std::io::{self, Read, Write};
 
-/// A fast Zstandard compression level. A matching base leaves little to compress.
+/// The Zstandard compression level for deltas. A fast level is sufficient, because most of the data
+/// usually matches the base.
 const COMPRESSION_LEVEL: i32 = 3;
 
 /// The maximum decompressed size of a delta, in bytes.
@@ -27,7 +29,10 @@ pub fn encode(bytes: &[u8], base: &[u8]) -> Vec<u8> {
 }
 
 /// Decodes a delta against `base`. Returns `None` if the delta is malformed or would expand beyond
-/// [`DECODED_BYTES_MAX`]. A wrong base is not always detected, so the caller must identify it.
+/// [`DECODED_BYTES_MAX`].
+///
+/// Decoding against the wrong base does not always fail, so the caller must verify that `base` is
+/// the one used for encoding.
 pub fn decode(delta: &[u8], base: &[u8]) -> Option<Vec<u8>> {
     let mut decoder = zstd::stream::read::Decoder::with_ref_prefix(delta, base).ok()?;
     decoder.window_log_max(WINDOW_LOG_MAX).ok()?;

@@ -37,8 +37,8 @@ const CALLS_MAX: usize = 2048;
 const BULK_CALLS_MAX: usize = 256;
 
 /// Maximum number of concurrent writes that this node coordinates on behalf of one peer. Excess
-/// writes are rejected rather than queued, because two nodes that forward writes to each other
-/// could otherwise deadlock.
+/// writes are rejected rather than queued, because queuing could deadlock two nodes that forward
+/// writes to each other.
 const COORDINATED_MAX: usize = 1024;
 
 /// Maximum number of responses in one message.

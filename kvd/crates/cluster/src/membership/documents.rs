@@ -74,9 +74,8 @@ fn to_wire_ids_only(history: &History) -> v1::History {
     }
 }
 
-/// Encodes a set of partitions at a resolution of at least `2^bits` partitions. This lets the
-/// `synced` and `closed` sets of a layout transition's progress record be encoded at the same
-/// resolution.
+/// Encodes a set of partitions as a bitmap of at least `2^bits` bits. The caller uses `bits` to
+/// give the `synced` and `closed` bitmaps of a layout transition's progress record the same length.
 fn partition_set_to_wire(parts: &PartitionSet, bits: u32) -> bytes::Bytes {
     parts.refined(bits).as_bytes().to_vec().into()
 }

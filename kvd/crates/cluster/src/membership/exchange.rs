@@ -186,8 +186,11 @@ async fn push_layouts(
     Err("is still missing layouts after they were sent to it".into())
 }
 
-/// Returns the layouts that `peer` probably has. In a large cluster, the last exchange with a peer
-/// may be long past, so this also counts the newest layout that it reported and all earlier ones.
+/// Returns the IDs of the layouts that `peer` probably has.
+///
+/// The layouts seen in the last exchange with the peer may be out of date, because in a large
+/// cluster two given nodes rarely exchange histories. The result therefore also includes the peer's
+/// most recently reported layout and every layout that precedes it in the local history.
 fn guess_known_layouts(cluster: &Cluster, peer: &Peer) -> BTreeSet<LayoutId> {
     let (layouts, reported) = (cluster.history.layouts(), peer.layout());
     let is_reported = |layout: &Arc<Layout>| {

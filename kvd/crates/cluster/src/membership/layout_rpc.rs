@@ -1,9 +1,11 @@
-//! Both sides of the RPC with which two nodes exchange their layout histories.
+//! The client and server sides of the RPC that exchanges layout histories between two nodes.
 //!
-//! Each side always receives the other's complete history, because a partial one could show an old
-//! replica set as closed before it shows the new one as readable. To save bandwidth, the call is
-//! delta-compressed against the previous response from the same peer, and the response is
-//! compressed against the call. Peers that run an older release exchange uncompressed histories.
+//! Each node always receives the other's complete history. With a partial history, a node could
+//! learn that an old replica set is closed before learning that its replacement is readable.
+//!
+//! To save bandwidth, the request is delta-compressed against the previous response from the same
+//! peer, and the response is delta-compressed against the request. Histories exchanged with a peer
+//! that runs an older release are not compressed.
 
 use super::documents::{self, DecodedHistory};
 use crate::node::delta_bases::{DeltaBase, ExchangeRole};
@@ -23,9 +25,11 @@ use std::time::Instant;
 
 /// A peer's response to [`send_history`].
 pub(super) struct HistoryResponse {
-    /// The peer's history, unless it refers to layouts that neither side sent.
+    /// The peer's layout history, or `None` if it refers to a layout that is neither included in
+    /// the response nor stored on this node.
     pub history: Option<History>,
-    /// Whether the peer merged the history that was sent. If not, it lacked some layouts.
+    /// Whether the peer merged this node's history. False if the peer lacks a layout that the
+    /// history refers to.
     pub is_merged: bool,
 }
 

@@ -18,12 +18,16 @@ const SMALL_CLUSTER_DELAY: Duration = Duration::from_millis(20);
 /// Delay before an update is forwarded in a large cluster, where many nodes update at once.
 const LARGE_CLUSTER_DELAY: Duration = Duration::from_millis(100);
 
-/// Minimum time since the last local update, and since the last such exchange, before this node
-/// exchanges histories with a random peer that is not its neighbor.
+/// Delay before this node exchanges layout histories with a random peer that is not one of its
+/// overlay neighbors. The timer restarts after each random exchange and whenever the local history
+/// changes.
 const RANDOM_EXCHANGE_DELAY: Duration = Duration::from_secs(1);
 
-/// Exchanges layout histories with peers whose digests differ, until the node stops. Every response
-/// with a different digest wakes this loop, so heartbeats ensure that a failed exchange is retried.
+/// Exchanges layout histories with peers whose history digest differs from this node's. Runs until
+/// the node stops.
+///
+/// A failed exchange needs no retry timer, because the peer's next heartbeat response reports the
+/// differing digest again and wakes this loop.
 pub async fn run(node: Arc<Node>) {
     let (mut digest, mut quiet_since) = (0, clock::now());
     loop {

@@ -15,11 +15,12 @@ use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum time after startup during which a node may switch back to the incarnation that it used
-/// before the restart.
+/// Maximum time after startup during which a node may resume the incarnation that it used before
+/// the restart.
 ///
-/// Switching later would be counterproductive. By then, the node has coordinated many writes under
-/// its new incarnation, and the actor ID used for each of those keys would change a second time.
+/// Each change of incarnation gives the node a new actor ID for every key that it then writes.
+/// After this time, the node may have written many keys under its new incarnation, so resuming the
+/// previous one would change the actor ID for those keys a second time.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
 
 fn start_entry_name(member: Uid) -> String {

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 /// Interval between heartbeats in a small cluster.
 pub const SMALL_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval between heartbeats in a large cluster. An outstanding call still triggers a heartbeat
-/// sooner, so only an idle link detects a hung peer later.
+/// Interval between heartbeats in a large cluster. The longer interval delays the detection of a
+/// hung peer only on idle links, because an unanswered call triggers an early heartbeat.
 const LARGE_CLUSTER_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time for which collected statistics are reused, so that one round of brief heartbeats collects
@@ -83,9 +83,13 @@ impl Node {
     }
 }
 
-/// Returns `stats` with only the anti-entropy results that `receiver` acts on: its own result, the
-/// stalest result, and results with unrepaired keys. The stalest result tells the receiver whether
-/// this node has synchronized with all of its peers since a given time.
+/// Returns a copy of `stats` for a brief heartbeat to `receiver`. Only the following anti-entropy
+/// results are kept:
+///
+/// - The result for `receiver`.
+/// - The oldest result, which gives the time since which this node has synchronized with every
+///   peer.
+/// - Up to `DIVERGENT_CHECKS_MAX` results with unrepaired keys.
 fn abbreviate(stats: &NodeStats, receiver: Uid) -> NodeStats {
     let own = stats.checks.iter().find(|check| check.peer_uid[..] == receiver.to_bytes());
     let stalest = stats.checks.iter().max_by_key(|check| (!check.ever, check.ago_ms));

@@ -8,8 +8,8 @@ use proto::token::Token;
 use std::collections::BTreeMap;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Number of lock stripes over which keys are distributed. Each stripe also caches Paxos state,
-/// whose size is limited by the proposer.
+/// Number of lock stripes over which keys are distributed. Each stripe also caches one Paxos
+/// decision. The proposer does not cache large decisions, which bounds the total memory use.
 const LOCK_STRIPES: usize = 16_384;
 
 /// The cached outcome of the last Paxos round for a key, including the promises already obtained

@@ -17,9 +17,9 @@ const BASELINE_MIN_US: u64 = 10_000;
 /// considered busy.
 const BUSY_SAMPLE_TTL: Duration = Duration::from_secs(1);
 
-/// Time without new samples after which a peer's average latency is discarded. Requests avoid slow
-/// peers, so a stale average would otherwise prevent a recovered peer from ever being measured
-/// again.
+/// Time without new samples after which a peer's average latency is discarded. Requests are routed
+/// away from slow peers, so a slow peer produces no new samples. Without this expiry, the peer
+/// would still appear slow after it had recovered.
 const AVERAGE_TTL: Duration = Duration::from_secs(5);
 
 /// Round-trip statistics for requests to one peer.

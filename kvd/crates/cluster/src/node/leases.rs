@@ -50,8 +50,9 @@ impl Leases {
         }
     }
 
-    /// Updates the lease deadline of `key` from an object received from another replica. A replica
-    /// that was not in the write quorum can thus track the lease without restarting its TTL.
+    /// Updates the lease deadline of `key` from an object received from another replica. This lets
+    /// a replica that missed the original write start tracking the lease. If the lease is already
+    /// tracked, its deadline is not extended.
     pub fn record_copy(&self, key: &Key, copy: &Object) {
         if key.keyspace().is_linearizable() {
             self.record(key, &Register::from_object(copy.clone()), clock::now());

@@ -77,9 +77,9 @@ impl LivenessTable {
 
     /// Converts the liveness states to protobuf for reporting to peers.
     ///
-    /// `is_linked` returns whether a peer is currently connected. It is used instead of the cached
-    /// connection state, because a rolling restart relies on this report to see that a restarted
-    /// node has reconnected.
+    /// `is_linked` returns whether a peer is currently connected. The cached `linked` field is not
+    /// used because it may be stale, and a rolling restart relies on this report to detect that a
+    /// restarted node has reconnected.
     pub fn to_wire(&self, is_linked: impl Fn(Uid) -> bool) -> Vec<v1::Opinion> {
         let liveness = |(uid, liveness): (&Uid, &PeerLiveness)| v1::Opinion {
             uid: uid.to_bytes().to_vec().into(),

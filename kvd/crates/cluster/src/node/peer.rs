@@ -84,8 +84,9 @@ pub struct Peer {
     usable: AtomicBool,
     /// Whether the peer was slow enough to trigger a hedged request and has not responded since.
     late: AtomicBool,
-    /// The latency of the read and write RPCs that clients wait for. `reads` also tracks read RPCs
-    /// separately, because they do not wait for a disk sync.
+    /// The combined latency of the read and write RPCs sent for client requests. Read latency is
+    /// also tracked on its own in `reads`, because reads, unlike writes, do not wait for a disk
+    /// sync.
     latency: LatencyTracker,
     reads: LatencyTracker,
     /// Cancels the reconnect backoff. Notified when the peer connects to this node.
@@ -319,7 +320,7 @@ impl Peer {
         Some(Duration::from_millis(beat.now_ms.abs_diff(*received_ms)))
     }
 
-    /// Returns the digest of the gossiped announcements from the peer's last heartbeat, or `None`
+    /// Returns the digest of protocol level announcements from the peer's last heartbeat, or `None`
     /// if no digest was received.
     pub fn announcements_digest(&self) -> Option<u64> {
         let health = lock_ignoring_poison(&self.health);

@@ -186,9 +186,9 @@ async fn await_store<T>(answer: Completion<T>) -> Result<T, Failure> {
         .map_err(|error| store_error_to_failure(&error))
 }
 
-/// Checks that this node is still a valid location for an object that it has just merged. The check
-/// must run after the write, because a layout change during the write may have redirected reads to
-/// other replicas.
+/// Checks that the sender of a merge RPC chose the key's replicas from an up-to-date layout. The
+/// check must run after the object is written, because a layout change during the write may have
+/// redirected reads to other replicas.
 async fn check_placement(
     node: &Arc<Node>,
     from: Uid,

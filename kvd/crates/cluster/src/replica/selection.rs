@@ -44,8 +44,8 @@ pub fn compute_hedge_delay(
 /// Marks nodes as slow to respond. Until they respond again, other replicas are preferred for reads
 /// and as write coordinators.
 ///
-/// Avoiding a slow coordinator matters because a put forwarded to a hung node cannot be retried
-/// promptly, since that node may still apply it.
+/// Avoiding a slow coordinator is especially important. A hung node may still apply a put that was
+/// forwarded to it, so the put cannot be retried promptly on another node.
 pub fn mark_late<'a>(cluster: &Cluster, nodes: impl IntoIterator<Item = &'a Uid>) {
     nodes.into_iter().filter_map(|uid| cluster.peers.get(uid)).for_each(|peer| peer.mark_late());
 }

@@ -82,9 +82,11 @@ pub(super) async fn build_change(
     Ok(Change { request, attempt, condition, operation: what })
 }
 
-/// Returns the causal context that a client must send when it retries this write. For an
-/// unconditional write, the context matches any version. An empty context cannot be used, because
-/// over HTTP it would require the key to be absent.
+/// Returns the causal context that a client must send when it retries this write.
+///
+/// For an unconditional write, returns a wildcard context that matches any version, if the cluster
+/// supports request history. An empty context is unsuitable, because the HTTP API interprets it as
+/// a precondition that the key does not exist.
 pub(super) fn build_retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     let WriteFields { action, keyspace, key, only_if, context, .. } = write.fields();
     let any_version = || {

@@ -42,8 +42,8 @@ use std::time::Instant;
 /// Maximum size, in bytes, of a value that is included in a failed-precondition error.
 const ERROR_VALUE_BYTES_MAX: usize = 1024;
 
-/// Each read attempt may use the remaining request time divided by this number, which leaves time
-/// for another attempt.
+/// Divisor applied to a request's remaining time to obtain the timeout of one read attempt. The
+/// rest of the time is reserved for another attempt.
 const READ_TIMEOUT_DIVISOR: u32 = 2;
 
 /// Commits a client's write through Paxos, or forwards it to the key's preferred proposer.
@@ -301,8 +301,8 @@ pub(super) async fn read_decided(
     Ok(read_register(node, cluster, (key, QuorumRequirement::Majority), times).await?.0)
 }
 
-/// Reads the state of a key as decided by Paxos. Skips the Paxos round, and therefore all writes,
-/// if a majority of the replicas already agree.
+/// Reads the state of a key as decided by Paxos. If a quorum of replicas already agrees on the
+/// state, no Paxos round is run, so the read causes no disk writes.
 async fn read_register(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,

@@ -31,9 +31,11 @@ impl ScanTimeBudget {
         clock::now() >= self.half
     }
 
-    /// Runs one scan round during the second half of the request timeout, when replicas have little
-    /// time left to respond. Returns `None` if the round fails or misses its quorum. The request
-    /// for the next page then repeats the round with a full timeout.
+    /// Runs one scan round during the second half of the request timeout. Returns `None` if the
+    /// round fails, times out or misses its quorum.
+    ///
+    /// Such a failure is not reported to the client, because the replicas had little time to
+    /// respond. The client's request for the next page repeats the round with a full timeout.
     pub(super) async fn run_in_overtime<T, E>(
         self,
         round: impl Future<Output = Result<(T, ResponseSummary), E>>,

@@ -76,9 +76,11 @@ impl PageBuilder {
         compute_fetch_limit(self.remaining_capacity(), self.skipped).min(LIMIT_MAX as usize) as u32
     }
 
-    /// Adds entries to the page, skipping those without live values. If the page fills up before
-    /// all entries are added, returns the scan position at which the page ends. This can happen
-    /// because values may be much larger after decompression.
+    /// Adds entries to the page, skipping those without live values. Returns `None` if all entries
+    /// fit. Otherwise, returns the scan position from which the next page resumes.
+    ///
+    /// The page size limit applies to decompressed values, so entries that fit in a replica's
+    /// response may not fit in the page.
     pub(super) fn add_entries(&mut self, entries: Vec<(Bytes, Object)>) -> Option<ScanPosition> {
         for (key, object) in entries {
             if !object.has_value(self.now_ms) {

@@ -96,8 +96,8 @@ pub struct PartitionAvailability {
     /// The availability of gets for existing keys.
     ///
     /// In a strict keyspace with fewer than W replicas up, a get can also fail if the replicas
-    /// disagree on the key. This field ignores that case. The `puts` field reports it, because puts
-    /// fail under the same condition.
+    /// disagree on the key. This field does not reflect such failures. The partition is still
+    /// reported as failing, because puts also fail with fewer than W replicas up.
     pub gets: RequestAvailability,
     /// The availability of puts. Deletes may succeed when puts fail, because nodes with full disks
     /// still accept deletes.

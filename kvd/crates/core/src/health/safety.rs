@@ -157,7 +157,8 @@ pub struct DataLoss {
 /// Estimates the data loss caused by removing the nodes in `dead`. `gaps` maps each (surviving
 /// node, dead node) pair to evidence that the survivor lacks some of the dead node's data.
 ///
-/// Every readable replica set is considered, because the nodes in the oldest set may already have
+/// During a layout transition, a partition has several replica sets. The estimate covers every
+/// readable set rather than only the oldest, because the nodes in the oldest set may already have
 /// dropped their data.
 pub fn estimate_data_loss(
     history: &History,

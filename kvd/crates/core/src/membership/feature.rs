@@ -204,9 +204,11 @@ pub struct ActivationReadiness {
 }
 
 impl ActivationReadiness {
-    /// Returns the protocol level to activate, if any. Returns `None` if this node is isolated or
-    /// out of date, because it may have missed a member's downgrade or the addition of a node that
-    /// runs an older release.
+    /// Returns the protocol level to activate, if any.
+    ///
+    /// A level is activated only if a majority of the members is up and every connected peer has
+    /// the same announcements and layout as this node. Otherwise, this node might be unaware that a
+    /// member was downgraded or that a node running an older release has joined.
     pub fn level_to_activate(self, active: Level) -> Option<Level> {
         let is_informed = self.peers_agree && 2 * self.up > self.members;
         (is_informed && self.lowest > active).then_some(self.lowest)
