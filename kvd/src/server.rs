@@ -290,9 +290,9 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     })
 }
 
-/// Returns the source IP address to bind for outgoing peer connections. Returns the listen address
-/// if it equals the advertised address, and `None` otherwise. A fixed source address lets firewalls
-/// identify the node that opened a connection.
+/// Returns the source IP address for outgoing peer connections, or `None` to let the operating
+/// system choose. The listen address is used if it is not a wildcard and equals the advertised IP
+/// address. A fixed source address lets firewalls identify the node that opened a connection.
 fn select_source_address(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
     let advertised: SocketAddr = advertised.parse().ok()?;
     (advertised.ip() == listens_on && !listens_on.is_unspecified()).then_some(listens_on)
@@ -318,8 +318,9 @@ fn raise_open_file_limit(connections: usize) {
     }
 }
 
-/// Records a node event when log output fails or recovers. Operators can read node events even
-/// while log lines are being dropped.
+/// Adds an entry to the node's event log when the node starts dropping log lines, and another when
+/// logging recovers. The event log does not depend on standard error, so operators can read it even
+/// while logging is failing.
 async fn report_log_failures(node: Arc<Node>) {
     let mut trouble = stderr::subscribe_to_drop_reason();
     trouble.mark_changed(); // logging may have failed before this task started

@@ -124,8 +124,8 @@ impl App {
         }
     }
 
-    /// Handles a key press in the admin dialog. The dialog stays open unless the key closes it, in
-    /// which case `dialog` is dropped.
+    /// Handles a key press in the admin dialog. Takes ownership of `dialog`, and stores it back in
+    /// `self` unless the key closes the dialog.
     pub(super) fn handle_dialog_key(&mut self, mut dialog: Dialog, action: Action) -> Effect {
         let page = super::PAGE_ROWS;
         match action {
@@ -248,9 +248,12 @@ impl App {
         None
     }
 
-    /// Builds the confirmation step, with the Cancel button focused. If the connection profile is
-    /// protected, the user must type the profile name to confirm. If the plan would cause data
-    /// loss, the user must type the name of the affected node or keyspace.
+    /// Builds the confirmation step, with the Cancel button focused.
+    ///
+    /// If the connection profile is protected, the user must type the profile name to confirm. If
+    /// the plan requires a force option, such as accepting data loss, the user must type the name
+    /// of the affected node or keyspace, or `lose data` for a cluster-wide action. If both
+    /// conditions apply, both are required.
     fn build_confirmation_step(
         &self,
         action: AdminAction,

@@ -188,8 +188,8 @@ impl App {
         effect
     }
 
-    /// Handles a key press in the output pane. The pane stays open unless the key closes it, in
-    /// which case `output` is dropped.
+    /// Handles a key press in the output pane. Takes ownership of `output`, and stores it back in
+    /// `self` unless the key closes the pane.
     pub(super) fn handle_output_key(
         &mut self,
         mut output: CommandOutput,

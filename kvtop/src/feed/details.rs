@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls the connected node for the additional data that the current view needs. Runs until the
-/// dashboard closes the channel. If a request fails, the dashboard keeps showing the previous
-/// response until it expires.
+/// dashboard closes the channel. If a request fails, the dashboard keeps showing the previously
+/// fetched data until that data expires.
 pub(super) async fn poll_details(
     client: Client,
     mut details: watch::Receiver<DetailQuery>,

@@ -24,9 +24,10 @@ pub(super) struct StartTime(pub(super) u64);
 #[derive(Debug)]
 pub(super) struct EventPoller {
     first: u64,
-    /// The fetch watermark of each node. All of a node's events that are older than its watermark
-    /// have been fetched. Whenever a node responds, its watermark advances to the timestamp of the
-    /// newest event in the cluster.
+    /// The fetch watermark of each node, in Unix milliseconds. When a node responds, its watermark
+    /// advances to the newest event timestamp seen so far on any node. The next request starts
+    /// [`CLOCK_SKEW_MS`] before the lowest watermark, so it covers the events of nodes that failed
+    /// to respond.
     fetched_until: BTreeMap<String, u64>,
     latest: u64,
     /// Whether the connected node runs a kvd version that does not support the events RPC.

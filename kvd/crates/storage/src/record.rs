@@ -46,14 +46,14 @@ const IS_PARTIAL: u8 = 2;
 const IS_POINTER: u8 = 4;
 const IS_AMENDED: u8 = 8;
 
-/// The minimum size in bytes of a record that is kept in the value log. Smaller records are stored
-/// inline in the database. A larger record is also stored inline if the pointer to it would take
-/// more than half as much space as the record itself.
+/// The minimum size, in bytes, of a record that is kept in the value log. Smaller records are
+/// stored inline in the database. A record of at least this size is still stored inline if its
+/// pointer record would be more than half as large as the full record.
 const VALUE_LOG_RECORD_BYTES_MIN: usize = 256;
 
 /// The minimum object size, in bytes, at which a metadata-only change is written as an amended
-/// pointer record. Smaller objects are rewritten and replicated in full, which is cheap and keeps
-/// later reads from having to apply the amendment.
+/// pointer record. Smaller objects are rewritten and replicated in full. Rewriting them is cheap,
+/// and saves later reads from combining the pointer's metadata with the values in the log.
 const AMENDED_BYTES_MIN: usize = 1024;
 
 /// The placeholder stored for a record whose bytes have been lost entirely. It always fails
@@ -339,10 +339,14 @@ pub fn to_database_entry(
 /// Returns whether a metadata-only change to `object` should be stored and replicated without its
 /// values.
 ///
-/// Object metadata exists only at protocol level 4, so an older release never sees an amended
-/// pointer record. Objects in linearizable keyspaces are excluded because an outline omits the
-/// request history. Counters are excluded because the store needs their increments to detect
-/// retries.
+/// The object must be large and must not be partial. In addition:
+///
+/// - It must have metadata, which is written only at protocol level 4 or higher. This ensures that
+///   releases without support for amended pointer records never encounter one.
+/// - It must have no request history (used by linearizable keyspaces), because a pointer record
+///   does
+///   not store that history.
+/// - It must not be a counter, because the store needs a counter's increments to detect retries.
 pub fn is_worth_amending(object: &Object) -> bool {
     let metadata = object.metadata();
     !metadata.is_empty()

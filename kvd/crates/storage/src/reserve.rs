@@ -6,9 +6,10 @@
 //! failed database write stops the store. After the release, the node rejects client puts until the
 //! reserve can be reallocated.
 //!
-//! The free space that file systems report does not account for quotas, so quotas are detected with
-//! a trial allocation. The trial briefly uses space that other writes may need, so it runs only
-//! while neither the database nor the log is being written.
+//! The free space that a file system reports does not account for quotas, so the node checks for an
+//! exhausted quota by making a trial allocation. This allocation briefly consumes space and could
+//! make a concurrent write fail, so it is made only while neither the database nor the log is being
+//! written.
 
 use super::disk::{Disk, DiskSpace, is_disk_full_error};
 use super::locks::lock;
@@ -29,9 +30,9 @@ const DISK_DIVISOR: u64 = 50;
 /// known to need. It equals the size of two log segments.
 const MARGIN_BYTES: u64 = 32 * 1024 * 1024;
 
-/// An upper bound on the number of bytes by which the database grows for each byte that a
-/// checkpoint flushes. The factor is greater than 1 because even a small record causes a whole page
-/// to be written.
+/// The estimated worst-case growth of the database, in bytes, for each byte that a checkpoint
+/// flushes. The factor is greater than 1 because even a small record causes a whole page to be
+/// written.
 const CHECKPOINT_GROWTH_FACTOR: u64 = 4;
 
 /// The free disk space, in bytes, needed for the writes that occur at startup before the WAL is
@@ -56,8 +57,9 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// Opens the reserve, reusing the existing reserve file if it is fully allocated and truncating
-    /// it otherwise. Call [`Reserve::restore`] to allocate the file.
+    /// Opens the disk reserve. An existing reserve file is kept if it is fully allocated, and is
+    /// truncated to zero length otherwise. This function allocates no space; call
+    /// [`Reserve::restore`] to do that.
     pub fn open(disk: Arc<dyn Disk>, write_buffer_bytes: usize) -> io::Result<Self> {
         let size = compute_reserve_size(disk.disk_space(), write_buffer_bytes as u64);
         let exists = disk.list()?.iter().any(|name| name == FILE_NAME);
@@ -174,8 +176,9 @@ pub fn estimate_checkpoint_bytes(memtable_bytes: usize) -> u64 {
     CHECKPOINT_GROWTH_FACTOR * memtable_bytes as u64
 }
 
-/// Computes the size of the disk reserve in bytes: the maximum memtable size plus [`LOG_BYTES`],
-/// capped as described at [`DISK_DIVISOR`]. Returns 0 if the disk capacity is unknown.
+/// Computes the size of the disk reserve in bytes: twice `write_buffer_bytes` (the maximum memtable
+/// size) plus [`LOG_BYTES`]. The result is capped at `1 / DISK_DIVISOR` of the disk capacity or at
+/// [`MARGIN_BYTES`], whichever is larger. Returns 0 if the disk capacity is unknown.
 fn compute_reserve_size(space: DiskSpace, write_buffer_bytes: u64) -> u64 {
     match space.total_bytes {
         0 => 0,
@@ -189,8 +192,9 @@ fn must_release(space: DiskSpace, size: u64, bytes: u64) -> bool {
     space.total_bytes > 0 && space.free_bytes < required_free_bytes(size, bytes)
 }
 
-/// Returns the free disk space required to write `bytes` bytes. The result is capped at `size`, the
-/// size of the disk reserve, because releasing the reserve cannot free more than that.
+/// Returns the free disk space required to write `bytes` bytes, including the safety margin. The
+/// result is capped at `size`, the size of the disk reserve, because releasing the reserve cannot
+/// free more than that.
 fn required_free_bytes(size: u64, bytes: u64) -> u64 {
     (MARGIN_BYTES + bytes).min(size)
 }

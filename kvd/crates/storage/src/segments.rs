@@ -33,9 +33,10 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub struct Segments {
     disk: Arc<dyn Disk>,
     files: Mutex<SegmentFiles>,
-    /// A reference count of the active readers. To remove segments, this `Arc` is replaced with a
-    /// new one, and the removal waits until all clones of the old one are dropped. Those earlier
-    /// readers may still hold pointers into the removed segments.
+    /// A reference count of the active readers, each of which holds a clone of this `Arc`. Segment
+    /// removal swaps in a new `Arc` and waits until all clones of the old one are dropped. It must
+    /// wait because readers that started before the swap may still hold pointers into the segments
+    /// being removed.
     readers: RwLock<Arc<()>>,
 }
 

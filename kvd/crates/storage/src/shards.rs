@@ -125,9 +125,11 @@ pub enum ShardError {
 }
 
 impl Shards {
-    /// Opens all database shard files, creating them if `is_new` is set. Set `is_trusted` only if
-    /// the last shutdown was clean, which guarantees that the OS page cache matches the data on
-    /// disk.
+    /// Opens all database shard files, creating them if `is_new` is set.
+    ///
+    /// Set `is_trusted` only if the last shutdown was clean. If it is not set, the files are first
+    /// evicted from the OS page cache, because a failed sync can leave cached pages that never
+    /// reached the disk.
     pub fn open(
         disk: &dyn Disk,
         (is_new, is_trusted): (bool, bool),
@@ -238,9 +240,9 @@ impl Shards {
         })
     }
 
-    /// Finds the records in one database shard whose values are stored in the given log segments,
-    /// and returns their keys and locations. `range` consists of an exclusive start key and an
-    /// approximate limit on the number of results. This requires a full table scan.
+    /// Scans a database shard's table for records whose values are stored in the given log
+    /// segments, and returns their keys and locations. `range` is a pair `(after, limit)`: the scan
+    /// starts after the key `after` and stops once it has found at least `limit` records.
     pub fn find_records_in_segments(
         &self,
         (space, index): (Namespace, usize),
@@ -287,8 +289,11 @@ impl Shards {
     }
 
     /// Scans `range` for records that match `filter`, stopping after `limit` records or
-    /// approximately `bytes_max` bytes. A scan of hints must be limited to one target node, because
-    /// results that span several target nodes are not in key order.
+    /// approximately `bytes_max` bytes.
+    ///
+    /// When scanning hints, `range` must cover only one target node. The database shards are read
+    /// one after another, in token order, but hint keys sort by target node first. Results for
+    /// several target nodes would therefore not be in key order.
     pub fn scan_chunk(
         &self,
         space: Namespace,
@@ -332,8 +337,8 @@ impl Shards {
     }
 
     /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
-    /// records or about `bytes_max` bytes. `high` must be greater than `low` and have the same
-    /// token.
+    /// records or about `bytes_max` bytes. `high` must be greater than `low`, and both keys must
+    /// have the same token.
     pub fn scan_ordered(
         &self,
         (low, high): (&[u8], &[u8]),
@@ -453,11 +458,11 @@ impl Shards {
 
     /// Flushes a memtable that covers the log up to and including segment `through`. `records` is
     /// the record count of each shard after the flush. The flush is split into small transactions,
-    /// so a concurrent log sync waits for at most one transaction.
+    /// so that a concurrent log sync is delayed by at most one transaction's disk writes.
     ///
-    /// A crash during the flush can leave the memtable partially applied. This is safe because the
-    /// log is recycled only after all shards have been flushed, and replaying the log writes the
-    /// same records again.
+    /// A crash during the flush can leave the memtable partially applied. This is safe because log
+    /// segments are recycled only after all shards have been flushed, so recovery replays the
+    /// segments and writes the same records again.
     pub fn checkpoint(
         &self,
         memtable: &Memtable,

@@ -406,8 +406,9 @@ async fn require_no_body(head: &Parts, body: Body, reason: &str) -> Result<(), F
 
 /// Returns the precondition and the causal context for a put or a delete.
 ///
-/// `If-Match` and `If-None-Match` take precedence over `Kvd-Context`, because clients copy the
-/// `Kvd-Context` header of a 504 response into every retry.
+/// If the request has `If-Match` or `If-None-Match`, its `Kvd-Context` header is ignored. The
+/// combination is not an error, because a client that retries after a 504 response copies that
+/// response's `Kvd-Context` header into the retry, even if the write is conditional.
 fn resolve_write_condition(
     daemon: &Daemon,
     head: &Parts,
@@ -447,9 +448,14 @@ fn resolve_write_condition(
 /// Translates an empty causal context from the HTTP API into its gRPC equivalent.
 ///
 /// Over HTTP, an empty context means that the client has not seen any value, so the write must not
-/// overwrite one. Over gRPC, an empty context means that the client did not send a context at all.
+/// overwrite an existing value. Over gRPC, an empty context means that the client did not send a
+/// context at all.
 ///
-/// An invalid keyspace or key is ignored here, because the subsequent write reports the error.
+/// The two meanings differ for deletes in non-linearizable keyspaces, and for all writes in
+/// linearizable keyspaces once the cluster supports request histories. In those cases, this
+/// function returns a context that encodes an empty version vector. Otherwise, it returns empty
+/// bytes. It also returns empty bytes for an invalid keyspace or key, because the subsequent write
+/// reports that error.
 pub(super) fn translate_empty_context(
     node: &Node,
     keyspace: &str,

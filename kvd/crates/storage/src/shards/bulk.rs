@@ -12,9 +12,11 @@ use std::ops::Bound;
 const PAGE_BYTES: usize = 4096;
 
 /// The threshold for choosing between a range rewrite and individual inserts. A key range is
-/// rewritten only if it holds at most this many bytes of existing data per entry being written. The
-/// value corresponds to two written entries per page, a density at which inserts would modify six
-/// out of seven pages anyway.
+/// rewritten only if it holds at most this many bytes of existing data per new entry.
+///
+/// The threshold corresponds to an average of two new entries per existing page. At that density,
+/// individual inserts would modify about six out of seven pages, so rewriting every page costs
+/// little more.
 const BYTES_PER_ENTRY_MAX: usize = PAGE_BYTES / 2;
 
 /// The minimum number of entries in a batch for its key range to be rewritten. The density of a
@@ -36,11 +38,13 @@ pub(super) enum WriteMethod {
     Insert,
 }
 
-/// Begins a write transaction and runs `work` in it.
+/// Begins a write transaction, runs `work` in it, and returns the uncommitted transaction with the
+/// result.
 ///
-/// A corrupt key in a B-tree branch page can send a range rewrite to the wrong page, and this is
-/// detected only after the rewrite has started. If that happens, the transaction is rolled back and
-/// `work` is retried with individual inserts.
+/// `work` is first called with [`WriteMethod::Rewrite`]. A corrupt key in a B-tree branch page can
+/// direct the rewrite to the wrong page, which is detected only after the rewrite has started. In
+/// that case, the transaction is rolled back and `work` is called again in a new transaction with
+/// [`WriteMethod::Insert`].
 pub(super) fn begin_bulk_write<T>(
     database: &Database,
     mut work: impl FnMut(&WriteTransaction, WriteMethod) -> Result<T, DatabaseError>,

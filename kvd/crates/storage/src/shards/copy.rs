@@ -1,13 +1,13 @@
 //! Shard compaction, which rewrites a shard into a new file without its free pages. The old file
 //! keeps serving requests until the new one replaces it.
 //!
-//! The copy advances in key order, and each step reads the current state of the old file.
-//! Checkpoints can flush records while the copy is in progress. A record ahead of the copy position
-//! is picked up by a later step, and a record behind it is written to both files. Checkpoints and
-//! writes therefore never wait for a whole file to be copied.
+//! Compaction copies records in key order, and each step reads the current state of the old file.
+//! Checkpoints can flush records between steps. If a flushed key has already been copied, its
+//! record is written to both files. Otherwise, the record is written only to the old file and a
+//! later step copies it. Checkpoints and writes therefore never wait for a whole file to be copied.
 //!
-//! A crash leaves either the old file or the renamed new file, and both have the same contents. An
-//! unfinished copy is removed at the next startup.
+//! After a crash, the shard's file name refers to either the old file or the completed new file,
+//! and both have the same contents. An unfinished new file is removed at the next startup.
 
 use super::bulk::WriteMethod;
 use super::runs::{self, RUNS};
@@ -110,9 +110,9 @@ impl ShardCopy {
         })
     }
 
-    /// Applies newly flushed entries to the compaction's output file if their keys have already
-    /// been copied. Entries that were flushed as a sorted run are skipped, because sorted runs are
-    /// copied at the end of the compaction.
+    /// Applies a flushed memtable's entries to the compaction's output file, skipping keys that
+    /// have not been copied yet. If the memtable's records were flushed as a sorted run, only its
+    /// hints are applied, because sorted runs are copied at the end of the compaction.
     pub fn apply_flush(
         &mut self,
         memtable: &Memtable,

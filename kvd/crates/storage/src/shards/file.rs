@@ -30,8 +30,9 @@ pub(super) struct Shard {
     /// A cached snapshot of the records as of the last commit, which saves each read from starting
     /// a transaction. It is `None` after an error, and while compaction is still writing this file.
     view: RwLock<Option<Arc<ShardView>>>,
-    /// The lock that serializes refreshes of `view`. Readers do not take this lock, because the
-    /// low-priority checkpoint thread may be preempted for a long time while holding it.
+    /// The lock that serializes refreshes of `view`. It is separate from the lock that readers
+    /// take, so that reads are not blocked if the low-priority checkpoint thread is preempted in
+    /// the middle of a refresh.
     view_refresh_lock: Mutex<()>,
 }
 
@@ -78,8 +79,9 @@ impl Shard {
         outcome
     }
 
-    /// Returns this database shard's sorted runs, newest first. Call this before beginning a
-    /// transaction that reads them.
+    /// Returns this database shard's sorted runs, newest first. Call this before beginning the
+    /// transaction that reads them. A list obtained afterwards could include a new run that is not
+    /// visible to the transaction.
     pub(super) fn runs(&self) -> Runs {
         Arc::clone(&read(&self.runs))
     }

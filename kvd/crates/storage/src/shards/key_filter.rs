@@ -23,8 +23,9 @@ use std::sync::{Arc, Mutex};
 /// can be twice this limit while a replacement filter is being built.
 pub(super) const CACHE_DIVISOR: usize = 16;
 
-/// The rate at which the Bloom filter is built: a checkpoint scans this many existing records for
-/// each record that it flushes. For comparison, a database page holds about a dozen records.
+/// The number of existing records that a checkpoint scans into a new Bloom filter for each record
+/// that it flushes. A database page holds about a dozen records, so the scan reads less than one
+/// page per flushed record.
 const SCANNED_PER_FLUSHED_RECORD: usize = 4;
 
 /// The Bloom filter over one table's keys. Only the thread that writes the table modifies it.
@@ -80,7 +81,10 @@ impl KeyFilter {
 
     /// Performs one incremental step of building a new Bloom filter, if one is needed. Call this
     /// before each flush. The size of the step is proportional to `flushed_records`, the number of
-    /// records about to be flushed. `table` must contain every key added to the filter so far.
+    /// records about to be flushed.
+    ///
+    /// `table` must reflect the writes of all keys passed to [`KeyFilter::add`] so far, because a
+    /// new filter is populated by scanning `table` and would otherwise miss those keys.
     pub(super) fn continue_build(
         &self,
         table: &OpenTable,

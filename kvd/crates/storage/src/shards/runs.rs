@@ -39,14 +39,16 @@ const MERGE_DIVISOR: u64 = 2;
 
 /// The number of sorted runs in a database shard that triggers a merge. A higher value would slow
 /// down reads, which check the Bloom filter of every run. A lower value would increase write
-/// amplification: with half this value and ten million keys, a merge would write one table page for
-/// every three records.
+/// amplification. For example, with a limit of 16 runs and ten million keys, a merge would write
+/// one table page for every three merged records.
 const RUNS_MAX: usize = 32;
 
 /// The total number of records in a database shard's sorted runs that triggers a merge. The limit
-/// bounds how long anti-entropy has to wait for the runs to be merged. A lower limit would help
-/// little, because merge time depends on the number of pages written: in a table of ten million
-/// keys, merging a quarter as many records would still modify most pages.
+/// bounds how long anti-entropy has to wait for the runs to be merged.
+///
+/// A lower limit would barely shorten that wait, because merge time depends on the number of table
+/// pages written. In a table of ten million keys, a merge of a quarter as many records would still
+/// modify most pages.
 const RECORDS_MAX: u64 = 1024 * 1024;
 
 /// The age at which a sorted run triggers a merge. This bounds how stale the Merkle tree, the

@@ -2,7 +2,8 @@
 //!
 //! The Merkle leaves, the tombstone index and the expiry index are derived from the records. They
 //! are updated in the same transaction as the records, based on the difference between the old and
-//! the new record. As a result, WAL replay is idempotent.
+//! the new record. Writing the same record twice therefore changes nothing the second time, which
+//! makes WAL replay idempotent.
 
 use super::DatabaseError;
 use super::bulk::{self, Entry, WriteMethod};
@@ -79,8 +80,8 @@ pub(super) fn parse_leaf(mut value: &[u8]) -> Option<Leaf> {
 
 /// Returns the index of the first Merkle leaf in `span` that may contain records of `keyspace`.
 ///
-/// The search is bounded. After [`EXAMINED_RECORDS_MAX`] entries without a match, it returns the
-/// index of the leaf that it has reached.
+/// The search gives up after examining [`EXAMINED_RECORDS_MAX`] entries of other keyspaces, and
+/// returns the leaf index at which it stopped. The result is then only a lower bound.
 pub(super) fn find_next_leaf(
     tree: &impl ReadableTable<&'static [u8], &'static [u8]>,
     keyspace: u64,

@@ -23,8 +23,9 @@ const SKIP_AHEAD_THRESHOLD: usize = 64;
 /// A snapshot of one namespace of a database shard. While the snapshot exists, pages that are freed
 /// in the shard file cannot be reused.
 pub(super) struct ShardView {
-    /// The shard's sorted runs, captured before the read transaction began. If a run was merged in
-    /// the meantime, the transaction sees its records in the table.
+    /// The shard's sorted runs, captured before the read transaction began. If one of these runs
+    /// was merged and deleted before the transaction began, no records are missed, because the
+    /// transaction finds them in the main table.
     runs: Runs,
     blocks: OnceLock<BlockTable>,
     /// The Bloom filter over the table's keys.
@@ -103,9 +104,9 @@ impl ShardView {
         Ok(located)
     }
 
-    /// Scans a range for records that match `filter`. `bounds` consists of the maximum record count
-    /// and the approximate maximum size in bytes. `last_leaf` is the Merkle leaf in which the range
-    /// ends.
+    /// Scans a range for records that match `filter`. `bounds` is a pair of limits on the result:
+    /// the maximum record count and the approximate maximum size in bytes. `last_leaf` is the index
+    /// of the Merkle leaf in which the range ends.
     pub(super) fn scan_chunk(
         &self,
         (start, end): (&[u8], Bound<&[u8]>),

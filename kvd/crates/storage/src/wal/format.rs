@@ -31,7 +31,8 @@ const GROUP_MAGIC: &[u8; 4] = b"GRUP";
 pub(super) const GROUP_HEADER_BYTES: usize = 4 + 8 + 4 + 4 + 4;
 const ENTRY_HEADER_BYTES: usize = 1 + 2 + 4;
 /// The sentinel that a segment header stores if the number of commit groups in the previous segment
-/// is unknown. This happens when the previous segment was not read.
+/// is unknown. This is the case for the first segment created at startup if its predecessor was not
+/// replayed.
 pub(super) const UNKNOWN_GROUP_COUNT: u32 = u32::MAX;
 /// The number of low bits in a WAL position that hold the commit group count. The field is wide
 /// enough for a segment in which every block is a separate commit group.

@@ -1,10 +1,12 @@
 //! Replays the write-ahead log after a restart, and distinguishes a torn tail from corruption.
 //!
-//! Only one commit group is in flight at a time. If no readable group follows an unreadable one,
-//! the unreadable group is therefore an unacknowledged torn write and marks the end of the log.
+//! Each commit group is synced before the next one is written, so a crash can tear only the last
+//! group. An unreadable group at the end of the log is therefore treated as a torn write that was
+//! never acknowledged.
 //!
-//! Acknowledged data is corrupt if a readable group does follow, or if the next segment's header
-//! records a higher group count than replay found. Replay reports both cases.
+//! If a readable group follows an unreadable one, the unreadable group must have been synced, so
+//! acknowledged data is corrupt. The same is true if replay finds fewer groups in a segment than
+//! the next segment's header records for it. Replay reports both cases as corruption.
 
 use super::format::{
     BLOCK, Entry, GROUP_HEADER_BYTES, has_group_header, parse_group, parse_segment_header,
@@ -35,8 +37,10 @@ pub struct ReplayReport {
 }
 
 /// Replays the WAL segments listed in `live`. `applied` is the number of the last segment that has
-/// already been applied to the database. Returns the replay report, and the number and commit group
-/// count of the last segment. See [`super::Log::open`] for the other arguments.
+/// already been applied to the database. See [`super::Log::open`] for the other arguments.
+///
+/// Returns the replay report and, if any segment was replayed, the last one's `(segment number,
+/// commit group count)`.
 pub(super) fn replay_segments(
     disk: &dyn Disk,
     segment_bytes: u64,

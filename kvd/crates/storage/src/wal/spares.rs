@@ -53,8 +53,9 @@ impl SparePool {
         Ok(Self { disk, segment_bytes, names: Mutex::new(names), ready: 1.into() })
     }
 
-    /// Recycles a segment by adding it to the pool. The segment must have no live records. If
-    /// `is_low_on_space` is set and the pool is not empty, the segment is deleted instead.
+    /// Recycles a segment, which must have no live records, by adding its file to the pool. The
+    /// file is deleted instead if the pool is full or the file does not have the standard segment
+    /// length. If `is_low_on_space` is set, the pool counts as full once it holds one spare.
     pub fn recycle(&self, number: u64, is_low_on_space: bool) -> io::Result<()> {
         let (name, spare) = (segment_file_name(number), format!("spare-{number:020}"));
         let keep = {
@@ -90,8 +91,8 @@ impl SparePool {
     }
 
     /// Creates one spare segment if the pool is below its minimum size. Does nothing if the disk is
-    /// full. In that case, the writer creates its next segment itself, because it can release the
-    /// reserved disk space.
+    /// full. If the pool runs out as a result, the WAL writer creates its next segment itself.
+    /// Unlike this function, the writer can release the disk reserve to make room.
     pub fn create_spare_if_needed(&self) -> io::Result<()> {
         if self.has_enough_spares() {
             return Ok(());

@@ -38,8 +38,11 @@ impl Log {
     /// starts a new segment.
     ///
     /// `apply` is called for each entry, with the segment number and offset of the entry's value.
-    /// The entries of a segment share one buffer. If `log_exists` is set, at least one segment must
-    /// follow `applied`, and the segment numbers must be consecutive.
+    /// The entries of a segment share one buffer.
+    ///
+    /// If `log_exists` is set, the segments are expected to be numbered consecutively from
+    /// `applied + 1`, and at least one must exist. Missing segments are reported as corruption in
+    /// the returned report.
     pub fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,

@@ -67,8 +67,9 @@ struct CrashRun {
     incarnation: Option<Incarnation>,
     /// Whether the node has issued a dot (a new version ID) since its last clean shutdown.
     ///
-    /// If it has, the node must start a new incarnation after a crash. If it has not, the node may
-    /// resume its incarnation after a crash that occurs while the store is being opened.
+    /// If this flag is set, the node must start a new incarnation after a crash. Otherwise, the
+    /// node may keep its incarnation, for example if it crashed while opening the store after a
+    /// clean shutdown.
     minted_since_stop: bool,
     dots: BTreeSet<Dot>,
     counter_acked: Counter,
