@@ -344,8 +344,7 @@ pub fn to_database_entry(
 /// - It must have metadata, which is written only at protocol level 4 or higher. This ensures that
 ///   releases without support for amended pointer records never encounter one.
 /// - It must have no request history (used by linearizable keyspaces), because a pointer record
-///   does
-///   not store that history.
+///   does not store that history.
 /// - It must not be a counter, because the store needs a counter's increments to detect retries.
 pub fn is_worth_amending(object: &Object) -> bool {
     let metadata = object.metadata();
