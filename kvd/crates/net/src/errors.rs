@@ -628,8 +628,9 @@ pub fn forward_failed(verb: &str, key: &[u8], reason: &[String], sent: bool) -> 
     if sent { mark_outcome_unknown(detail) } else { mark_not_applied(detail) }
 }
 
-/// Returns the error for a write whose outcome is unknown. The write would not change the key's
-/// current state, but an unresponsive replica also received it and may still apply it later.
+/// Returns the error for a linearizable write that was first forwarded to a replica that did not
+/// respond, and was then retried locally without effect. The outcome is unknown, because the
+/// unresponsive replica may still apply the forwarded attempt if the key changes.
 pub fn write_still_pending(key: &[u8]) -> Failure {
     let message = format!("the write to {} has not been applied yet", format_key(key));
     let reason = "the write was forwarded to a replica that did not respond; that replica may still apply \

@@ -124,9 +124,10 @@ struct LineQueue {
 #[derive(Default)]
 struct QueueState {
     waiting: Vec<u8>,
-    /// The number of lines dropped because the queue was full. While this count is nonzero, new
-    /// lines are dropped too. The writer thread resets the count when it dequeues `waiting`, so the
-    /// warning about dropped lines appears exactly at the gap in the output.
+    /// The number of lines dropped because the queue was full. Once a line has been dropped, all
+    /// later lines are dropped too until the writer thread empties the queue and resets this count.
+    /// The dropped lines are therefore consecutive, and a single warning can mark their position in
+    /// the output.
     dropped: u64,
     is_writing: bool,
 }

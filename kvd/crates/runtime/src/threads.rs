@@ -25,9 +25,9 @@ pub fn is_client_thread() -> bool {
     IS_CLIENT_THREAD.get()
 }
 
-/// Returns the number of worker threads per tokio runtime. The client runtime and the peer runtime
-/// each use this many, for a total of one thread per CPU. Doubling the thread count increases CPU
-/// time per request by about 17% because of more frequent wakeups.
+/// Returns the number of worker threads for each tokio runtime: half the number of CPUs, rounded
+/// up. The client and peer runtimes together therefore have about one thread per CPU. Using twice
+/// as many threads increases CPU time per request by about 17% because of more frequent wakeups.
 pub fn worker_count() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
 }

@@ -39,13 +39,13 @@ use std::path::{Path, PathBuf};
 /// The newest supported format version of the data directory. All older versions can be read.
 ///
 /// - Version 1 has no boot IDs.
-/// - Version 3 keeps large records in log segments. Older releases would wrongly recycle those
-///   segments.
+/// - Version 3 keeps large records in log segments, which older releases would wrongly recycle.
 /// - Version 4 adds sorted runs, which older releases would ignore.
 ///
-/// Each version after 4 corresponds to the activation of one more cluster protocol level. A build
-/// that does not support the activated level rejects the directory based on the format version
-/// alone, so the identity file needs no separate field for the level.
+/// Above version 4, the format version increases by one with each cluster protocol level that is
+/// activated. The version thus encodes the active level, and the identity file needs no separate
+/// field for it. A build that does not support the active level sees an unknown format version and
+/// refuses to open the directory.
 pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 
 /// The format version of a data directory in which no protocol level has been activated.

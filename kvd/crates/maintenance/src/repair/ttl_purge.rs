@@ -111,9 +111,12 @@ pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
     }
 }
 
-/// Handles another replica's request for expiry reports. Returns each key's expiry horizon: an
-/// upper bound on the record's write timestamps and touch expiry times. Fails if the layout changes
-/// while the records are being read.
+/// Handles another replica's request for expiry reports. Returns each key's expiry horizon, which
+/// is an upper bound on the record's write timestamps and on any expiry time set by a touch (TTL
+/// update).
+///
+/// Fails if the layout changes during the read, because a record could then be missing only because
+/// it has moved to another node.
 pub(super) async fn report_horizons(
     node: &Node,
     tree: &MerkleTree,
@@ -201,9 +204,10 @@ impl PurgeRound<'_> {
 
     /// Selects the removable records from one page of the expiry index.
     ///
-    /// The index reflects only the last checkpoint, so a key may have been overwritten since then.
-    /// Removing the newer write would resurrect the value that it replaced. This function therefore
-    /// checks the current record, and the removal is conditional on that record's digest.
+    /// The index reflects only the last checkpoint, so a listed key may since have been overwritten
+    /// with a value that has not expired. Removing that value could resurrect an older one. This
+    /// function therefore rechecks each key's current record and captures its digest, so that the
+    /// record is removed only if it is still unchanged.
     async fn select_candidates(
         &mut self,
         page: Vec<(u64, Key)>,

@@ -38,9 +38,9 @@ const ADJUST_EVERY: Duration = Duration::from_millis(250);
 const LOADED_REQUESTS: u64 = 256;
 const LOADED_CONCURRENCY: u32 = 8;
 
-/// Number of [`ADJUST_EVERY`] intervals after which the node's under-load flag is cleared. The flag
-/// enables batch scheduling of threads, which can itself cause requests to queue, so without a
-/// periodic reset the flag might stay set indefinitely.
+/// Period, in [`ADJUST_EVERY`] intervals, at which the node's under-load flag is cleared for one
+/// interval. The flag enables batch scheduling of threads, which can itself make requests queue up
+/// and thereby keep the flag set. Clearing the flag periodically breaks this feedback loop.
 const LOADED_RESET_INTERVALS: u64 = 8;
 
 /// The admission controller, which decides whether the node accepts a client request.

@@ -5,10 +5,11 @@
 //! streams and immediately resets them. A client that connects in a loop could therefore monopolize
 //! a node.
 //!
-//! Connections over the limit are delayed rather than rejected. A script that runs `kvctl` in a
-//! loop then continues at the allowed rate. An attacker is slowed down, whereas a rejection would
-//! let it reconnect sooner. In a three-node cluster on two cores, eight clients connecting in a
-//! loop consume 0.7 cores with the limit and 1.2 cores without it.
+//! Connections over the limit are delayed rather than rejected, so a script that runs `kvctl` in a
+//! loop keeps working at the allowed rate. Delaying also slows an attacker more than rejecting
+//! would, because a rejected client can reconnect immediately. In a three-node cluster on two
+//! cores, eight clients connecting in a loop consume 0.7 cores with the limit and 1.2 cores without
+//! it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

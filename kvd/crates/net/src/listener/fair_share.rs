@@ -24,9 +24,9 @@ const CONCURRENCY_MIN: usize = 8;
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
 /// Maximum time that a request waits for a fair-share permit before it proceeds without one. The
-/// wait is long enough to spread out a burst, but adds little latency when earlier requests are
-/// blocked on a disk or a peer. With a one-second wait, three times as many admitted requests timed
-/// out under overload.
+/// value is long enough to spread out a burst, but short enough to add little latency when the
+/// permit holders are blocked on a disk or a peer. In an overload test, raising it to one second
+/// tripled the number of admitted requests that timed out.
 const QUEUE_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// The fair-share state common to all connections of a node.
@@ -37,9 +37,9 @@ pub struct FairShare {
     last: Mutex<Option<LastRequest>>,
 }
 
-/// The node's most recent request, tracked to detect whether more than one connection is active.
-/// `others_at` is the time of the latest request on any connection other than the one that sent
-/// this request.
+/// The connection and arrival time of the node's most recent request, used to detect whether more
+/// than one connection is active. `others_at` is the arrival time of the latest request on any
+/// connection other than `connection_id`.
 struct LastRequest {
     connection_id: u64,
     at: Instant,

@@ -44,8 +44,9 @@ impl Protocol {
     /// type all match gRPC.
     ///
     /// The content type alone is insufficient, because an HTTP client may store a value with any
-    /// content type. The path alone is also insufficient, because a web page can POST to a gRPC
-    /// path. A page cannot send the gRPC content type without a CORS preflight.
+    /// content type. The path alone is also insufficient, because any web page can POST to a gRPC
+    /// path. Requiring the gRPC content type blocks such cross-origin requests, because a browser
+    /// sends that content type only after a successful CORS preflight.
     pub fn from_request<B>(request: &Request<B>) -> Self {
         let is_grpc = request.method() == Method::POST
             && request.headers().get(CONTENT_TYPE).is_some_and(is_grpc_content_type)

@@ -30,8 +30,8 @@ pub(super) fn get_grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Returns a request's effective timeout in milliseconds: the shorter of `requested_ms` and the
-/// time left until the deadline stored in `extensions`. A value of zero means that the node's
-/// default timeout applies.
+/// time left until the deadline stored in `extensions`. A `requested_ms` of zero is treated as
+/// unset. Returns zero if neither is set, in which case the node's default timeout applies.
 pub fn effective_timeout_ms(extensions: &Extensions, requested_ms: u32) -> u32 {
     let deadline = extensions.get::<ResponseDeadline>();
     min_timeout(

@@ -162,8 +162,9 @@ pub(super) fn relocate_record(
     Ok(())
 }
 
-/// Makes a corrupt record visible to anti-entropy. Copies the corrupt bytes from the value log into
-/// the database, so that the record's digest differs from its digest on every healthy replica.
+/// Makes a corrupt record visible to anti-entropy by writing its corrupt bytes back as the key's
+/// current record, or a placeholder if the bytes are missing. The record's digest then differs from
+/// its digest on every healthy replica. Does nothing if the record is no longer corrupt.
 pub(super) fn expose_corruption_to_anti_entropy(
     store: &StoreInner,
     batch: &mut Batch,

@@ -44,7 +44,8 @@ pub(super) struct BallotBounds {
 }
 
 impl BallotBounds {
-    /// Restores the bounds from the node metadata entry written before the last shutdown.
+    /// Restores the bounds from their persisted node metadata entry. All bounds are zero if there
+    /// is no entry.
     pub(super) fn from_entry(entry: Option<Bytes>) -> Self {
         let mut entry = entry.unwrap_or_default();
         let ceiling = entry.try_get_u64().unwrap_or_default();
@@ -91,9 +92,9 @@ impl BallotBounds {
         Some(self.to_entry())
     }
 
-    /// Records that the tombstone of `key` was garbage-collected, along with the key's request
-    /// history. `time` is the tombstone's ballot timestamp. Returns the node metadata entry to
-    /// persist.
+    /// Records that the tombstone of `key` was garbage-collected, which also discards the key's
+    /// request history. `time` is the tombstone's ballot timestamp. Returns the node metadata entry
+    /// to persist.
     pub(super) fn record_collected_tombstone(&mut self, key: &Key, time: u64) -> Bytes {
         let newest = self.collected_by_bucket.entry(bucket_index(key)).or_default();
         *newest = time.max(*newest);

@@ -43,9 +43,10 @@ impl Batch {
     /// Returns the latest object for a key, including uncommitted writes in this commit group.
     ///
     /// If the record is stored in the value log, `without_values` is called first to try to build
-    /// the object from the pointer record alone, which avoids reading the values. A corrupt record
-    /// is returned as an empty object that is marked as partial. As a result, the record's actor ID
-    /// is not reused, and the next write is marked as partial too.
+    /// the object from the pointer record alone, which avoids reading the values.
+    ///
+    /// A corrupt record is returned as an empty object that is marked as partial. A write applied
+    /// to that object uses a new actor ID, and its result is also marked as partial.
     pub(super) fn current_object(
         &self,
         store: &StoreInner,

@@ -151,10 +151,10 @@ enum CheckpointTask {
 /// Returns the number of records that must still be merged from sorted runs before `memtable` may
 /// be flushed. `merged` is the number of records merged since the previous flush.
 ///
-/// While sorted runs are waiting to be merged, the checkpoint thread must merge more records before
-/// each flush than the flush adds. If merges ran only when the store was idle, a steady load would
-/// starve them. All writes would eventually stall until a whole table had been merged, which takes
-/// ten seconds for ten million keys.
+/// While a merge is pending, the checkpoint thread must merge 1.5 records for every record that it
+/// flushes, so that the backlog shrinks even under load. If merges ran only when the store was
+/// idle, a steady load would starve them. All writes would eventually stall until a whole table had
+/// been merged, which takes ten seconds for ten million keys.
 fn remaining_merge_records(memtable: &Memtable, merged: usize) -> usize {
     // With a smaller factor, if all four shards become due together, the last one accumulates too
     // many runs before it is merged.

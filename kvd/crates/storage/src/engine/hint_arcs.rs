@@ -1,9 +1,10 @@
 //! Hint counts for each target node and arc (a token range of the ring). The counts show in which
 //! token ranges a node is missing writes, and for how long.
 //!
-//! Only the writer thread updates the counts. It counts new hints as it writes them, and counts the
-//! hints that existed at startup with an incremental scan. Every hint is therefore counted exactly
-//! once, even while the scan is in progress.
+//! Hints that existed at startup are counted by an incremental scan. While the scan runs, a change
+//! to a hint updates the counts only if the scan has already passed that hint. Otherwise, the scan
+//! counts the hint when it reaches it. The writer thread performs both the scan and the updates, so
+//! every hint is counted exactly once.
 
 use super::hint_totals::{HintTotals, parse_hint_key};
 use crate::record;
@@ -15,9 +16,9 @@ use kvd_core::id::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// The maximum number of per-arc (token range) hint counts across all target nodes, equivalent to
-/// about 3 MiB of memory. If a target node would exceed the limit, its per-arc counts are discarded
-/// and are not tracked again until all of its hints are gone.
+/// The maximum number of (target node, token range) entries in the hint counts, equivalent to about
+/// 3 MiB of memory. If a new entry would exceed the limit, all entries for its target node are
+/// discarded. That node is not tracked again until it has no hints left.
 const ARCS_MAX: usize = 64 * 1024;
 
 /// Hint counts by target node and arc (token range).

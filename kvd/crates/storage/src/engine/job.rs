@@ -89,8 +89,10 @@ pub(super) struct Relocation {
     pub(super) key: Bytes,
     pub(super) location: ValuePointer,
     pub(super) record: Bytes,
-    /// The store's flush count when `location` was read from the database, or `None` if the
-    /// record's metadata may have been updated since the record was written.
+    /// The store's memtable flush count at the time `location` was read from the database. If the
+    /// count is unchanged and no memtable contains the key, the record is still current and needs
+    /// no database lookup. `None` forces the lookup, and is used if the record's metadata may have
+    /// been updated separately from its values.
     pub(super) flush_count: Option<u64>,
 }
 

@@ -183,9 +183,10 @@ impl Store {
         })
     }
 
-    /// Returns the expiry time and digest of a key's current record. Returns `None` if any sibling
-    /// has no TTL or is a tombstone. Tombstones are excluded because they do not expire and may be
-    /// much newer than the sibling values.
+    /// Returns the expiry time and digest of a key's current record. Returns `None` if the record
+    /// is absent, or if any sibling has no TTL or is a tombstone. A tombstone has no expiry time
+    /// and may be much newer than the other siblings, so their expiry does not make the record safe
+    /// to remove.
     pub fn expiry(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
         let summary = self.record_summary(key)?.filter(|summary| !summary.has_tombstone);
         Ok(summary.and_then(|summary| Some((summary.expiry_ms?, summary.digest))))

@@ -95,9 +95,10 @@ pub(super) struct StoreInner {
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
     /// The state of the current checkpoint.
     ///
-    /// Lock ordering: a thread that holds this lock must never wait for the disk reserve's
-    /// `database` lock. The checkpoint thread acquires this lock while it writes to the database,
-    /// and the writer thread holds this lock while it writes to the WAL.
+    /// Lock ordering: the checkpoint thread acquires this lock while holding the disk reserve's
+    /// `database` lock. To avoid a deadlock, a thread that holds this lock must never wait for the
+    /// `database` lock. The rule matters for the writer thread, which can write to the WAL while
+    /// holding this lock.
     pub(super) checkpoint: Mutex<CheckpointState>,
     /// The condition variable that is notified whenever `checkpoint` changes.
     pub(super) checkpoint_changed: Condvar,

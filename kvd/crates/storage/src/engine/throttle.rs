@@ -33,12 +33,13 @@ pub(super) fn compute_linger_time(writes: usize, sync_time: Duration) -> Duratio
 }
 
 /// Returns how long to pause after a commit group while a checkpoint is running. `consumed` is the
-/// number of write buffer bytes that the group used, and `remaining` is the number still free.
+/// number of write buffer bytes that the group used, `remaining` is the number still free, and
+/// `elapsed` is how long the checkpoint has been running.
 ///
 /// The pause throttles writes that arrive faster than checkpoints can flush them. Without it,
-/// writes would fill the buffer and then stall until the checkpoint ends. The checkpoint is assumed
-/// to need up to `2 * elapsed` more time, and the pause is chosen so that the buffer does not fill
-/// before then.
+/// writes would fill the buffer and then stall until the checkpoint ends. The pause is sized to
+/// make the free buffer space last for another `2 * elapsed`, which is the estimated upper bound on
+/// the checkpoint's remaining time.
 pub(super) fn compute_checkpoint_pause(
     consumed: usize,
     remaining: usize,

@@ -42,7 +42,8 @@ const SEGMENTS_MAX_IF_FULL: usize = 4;
 /// requests take priority.
 ///
 /// The rate grows with the cube of the amount of dead data, so twice as much dead data gives eight
-/// times the rate. A store with fewer overwrites therefore uses less disk space.
+/// times the rate. Dead data therefore accumulates only until garbage collection keeps pace with
+/// overwrites, and a store with a lower overwrite rate stabilizes at a lower disk usage.
 const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 /// The garbage collection rewrite rate, in bytes per second, when an operator has requested that
 /// all dead space be reclaimed.
@@ -231,9 +232,10 @@ struct GcPlan {
 /// Selects the segments to garbage-collect. `written` and `live` give the total and live bytes of
 /// each segment, and `fit` is the number of additional segments that the disk has space for.
 ///
-/// Routine garbage collection selects enough segments to bring the dead bytes well below the
-/// trigger threshold. The target differs for the other [`GcReason`] variants. The plan is empty if
-/// it would reclaim less than one segment.
+/// Routine garbage collection aims to reduce the dead bytes to 75% of the trigger threshold.
+/// [`GcReason::All`] aims to reclaim as much as possible, and [`GcReason::DiskSpace`] aims to
+/// reclaim one segment's worth of space. The plan is empty if it would reclaim fewer than
+/// `segment_bytes` bytes.
 fn plan_gc(
     written: &BTreeMap<u64, u64>,
     live: &BTreeMap<u64, u64>,

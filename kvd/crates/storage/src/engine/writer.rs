@@ -50,8 +50,8 @@ pub(super) struct Writer {
     additions: RecentIncrements,
     /// The write buffer usage after the previous commit group, in bytes.
     buffer_usage: usize,
-    /// The time at which the current checkpoint started. This is when its memtable was frozen. If
-    /// the flush had to wait for sorted-run merges, it is when those merges finished.
+    /// The start time of the current checkpoint: the time at which its memtable was frozen or, if
+    /// the flush had to wait for sorted-run merges, the time at which those merges finished.
     checkpoint_began: Instant,
     /// The time at which the writer resumed after the previous throttling pause.
     resumed_at: Instant,
@@ -358,8 +358,9 @@ impl Writer {
     }
 
     /// Coordinates a write as a fallback node when none of the key's replicas is reachable. The
-    /// write is applied to the hint stored for `primary` instead of to a local record, so
-    /// successive writes reuse the same actor ID until the hint is delivered.
+    /// write is applied to the hint stored for `primary` instead of to a local record. The hint
+    /// also stores this node's actor ID for the key, so successive writes reuse that ID until the
+    /// hint is delivered.
     fn coordinate_as_fallback(
         &mut self,
         store: &StoreInner,
