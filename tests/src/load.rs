@@ -22,9 +22,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use transport::{Reply, Request, Transport};
 
-/// Divisor for the response margin. The server-side timeout is shorter than the client's timeout by
-/// the fraction `1 / RESPONSE_MARGIN_DIVISOR`. The node therefore times out first and can return a
-/// more detailed error.
+/// The divisor that determines the server-side timeout. The server-side timeout is shorter than the
+/// client's timeout by `1 / RESPONSE_MARGIN_DIVISOR` (10%), so that the node times out first and
+/// can return a detailed error.
 const RESPONSE_MARGIN_DIVISOR: u32 = 10;
 
 /// The delay after a failed operation, which prevents a busy loop when the whole cluster is down.

@@ -587,9 +587,9 @@ pub fn reserve_address() -> String {
 
 /// Reserves `count` consecutive ports for the lifetime of this process, and returns the first port.
 ///
-/// The ports are below the ephemeral range. A port is reserved by binding a UDP socket to the same
-/// port number, which acts as a lock between test processes. The lock prevents concurrent tests
-/// from reusing a node's TCP port while the node is down.
+/// The ports are below the ephemeral range. Each TCP port is reserved by binding a UDP socket to
+/// the same port number. The UDP socket acts as a lock between test processes, so another test
+/// cannot take a node's TCP port while the node is down.
 pub fn reserve_ports(count: u16) -> u16 {
     static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let reserve = |port: u16| {

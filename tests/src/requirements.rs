@@ -122,9 +122,9 @@ pub(crate) fn declare_requirements(needs: &'static [Requirement]) {
     );
 }
 
-/// Checks the requirements in `needs`. Returns `Ok(None)` if all are met, and otherwise describes
-/// the first unmet one. The description is `Ok(Some(_))` if the test should be skipped, or `Err` if
-/// the test must fail because the requirement is mandatory in CI.
+/// Checks the requirements in `needs`. Returns `Ok(None)` if all are met. Otherwise, reports the
+/// first unmet requirement as `Ok(Some(reason))` if the test should be skipped, or as `Err(reason)`
+/// if the test must fail because the requirement is mandatory in CI.
 pub(crate) fn find_skip_reason(needs: &[Requirement]) -> Result<Option<String>, String> {
     static PROBED: Mutex<BTreeMap<&str, Result<(), UnmetRequirement>>> =
         Mutex::new(BTreeMap::new());

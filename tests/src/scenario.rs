@@ -29,8 +29,8 @@ const DEADLINE: Duration = Duration::from_secs(8);
 /// in flight.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "3s"), ("KVD_GC_AFTER", "12s")];
 
-/// Threshold that ensures a history is large enough to check. Successful gets, puts and deletes
-/// must each exceed this count.
+/// The number of successful gets, of successful puts and of successful deletes that a history must
+/// exceed to be large enough to check.
 const OPERATIONS_OF_EACH_KIND: usize = 20;
 
 /// A cluster together with its load generators.

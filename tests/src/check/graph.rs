@@ -81,9 +81,9 @@ impl<'a> KeyGraph<'a> {
         }
     }
 
-    /// Returns whether `read` is consistent with `value` having been written: the read returned the
-    /// value or a successor, or the value may have been deleted. Only writes that were invoked
-    /// before the read ended are considered.
+    /// Returns whether `read` reflects the write of `value`. This is the case if the read returned
+    /// `value`, or if a chain of superseding writes leads from `value` to a returned value or to a
+    /// delete. Only writes that were invoked before the read ended are considered.
     pub(super) fn accounts_for(&self, read: &'a Op, value: &'a str) -> bool {
         let until_ns = read.ended_ns.unwrap_or(u64::MAX);
         let (mut seen, mut above) = (BTreeSet::from([value]), vec![value]);

@@ -89,9 +89,9 @@ pub fn check_linearizable(steps: &[Step]) -> Result<(), Vec<Step>> {
     Err(furthest.1.into_iter().map(|at| steps[at].clone()).collect())
 }
 
-/// Returns whether the linearizability search must consider `step`. A write that received no
-/// response and was never observed is irrelevant, because it can be assumed not to have taken
-/// effect.
+/// Returns whether the linearizability search must consider `step`. The search can skip a write
+/// that received no response and that no other operation observed, because such a write can be
+/// assumed not to have taken effect.
 fn is_relevant(step: &Step, steps: &[Step]) -> bool {
     let is_seen = || {
         steps
@@ -102,8 +102,9 @@ fn is_relevant(step: &Step, steps: &[Step]) -> bool {
     step.completed_at.is_some() || (step.written.is_some() && (is_seen() || may_hide()))
 }
 
-/// Returns the indexes of the steps that may be linearized next. A step qualifies if it was invoked
-/// before any other pending step completed.
+/// Returns the indexes of the steps that may be linearized next. A step qualifies only if every
+/// step that completed before its invocation has already been linearized. `happened` is the bitset
+/// of linearized steps.
 fn find_next_candidates(steps: &[&Step], happened: &[u64]) -> Vec<usize> {
     let (mut next, mut first_answer) = (Vec::new(), u64::MAX);
     for (at, step) in steps.iter().enumerate() {

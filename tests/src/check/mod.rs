@@ -1,19 +1,19 @@
 //! Consistency checkers: pure functions that find violations in a [`History`].
 //!
 //! The checkers make one assumption about the store: a write supersedes exactly the values that its
-//! causal context covers. A value may therefore be absent only if a chain of superseding writes
-//! ends in a value that is present, or in a delete.
+//! causal context covers. A value may therefore be missing from a read only if a chain of
+//! superseding writes leads from that value to a value that the read returned, or to a delete.
 //!
-//! A put with an unknown outcome is not enough to explain a missing value. If the put had
-//! superseded the value, then the put or its successor would be visible. A delete with an unknown
-//! outcome does explain a missing value, because a client cannot observe whether the delete was
-//! applied.
+//! A put with an unknown outcome is not enough to explain a missing value. If the put had been
+//! applied, the read would return the put's value or a value that superseded it. A delete with an
+//! unknown outcome does explain a missing value, because a delete leaves no value that would show
+//! whether it was applied.
 //!
 //! Every put writes a unique value, and a causal context covers the values returned by the get or
-//! put that produced it. The checkers therefore identify superseded versions by value. To detect
-//! resurrection, they identify versions by dot instead, because a retried write may be stored twice
-//! with different dots. Its value may legitimately reappear if only one of the two versions was
-//! superseded.
+//! put that produced it. The checkers can therefore identify a superseded write by its value. The
+//! exception is the check for resurrected values, which compares dots. A retried put may be stored
+//! twice with different dots, so its value may legitimately reappear if only one of the two
+//! versions was superseded.
 
 #[cfg(test)]
 mod brute_force;

@@ -4,10 +4,12 @@
 //! A write is *settled* once it has been acknowledged or returned by a read. A read that begins
 //! later must reflect that write, and must not return the values that the write superseded.
 //!
-//! A read that reflects a write also reflects everything that the write superseded. It is therefore
-//! enough to check the settled values that no other settled write supersedes, and their number is
-//! close to the number of siblings. A pass takes about O(n log n) time. In addition, each read
-//! scans the puts that are in flight or received no response.
+//! A read that reflects a write also reflects everything that the write superseded. For example, if
+//! settled write B superseded A, a read that passes the check for B need not be checked for A. Each
+//! read is therefore checked only against the settled writes that no other settled write
+//! supersedes. There are about as many such writes as the key has siblings, so a pass over n
+//! operations takes about O(n log n) time. In addition, each read scans the puts that are in flight
+//! or received no response.
 
 use super::graph::{KeyGraph, read_versions};
 use crate::history::{Op, Version};

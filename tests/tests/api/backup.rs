@@ -403,8 +403,9 @@ fn restored_counter_keeps_its_sum_and_expiry_and_accepts_increments() {
     assert_stored_values(&cluster, "lww", "hits", &[("30", expiry)]);
 }
 
-/// An incremental backup must detect a partial counter reset, even though the reset changes only
-/// the counter's sum and not its causal context or expiry.
+/// A delete with an old causal context removes only the increments that the context covers. This
+/// changes the counter's sum but not its causal context or expiry time. An incremental backup must
+/// still detect the change.
 #[test]
 fn incremental_backup_detects_a_partial_counter_reset() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
@@ -739,9 +740,9 @@ fn load_backup_and_restore_work_for_every_keyspace_kind() {
     }
 }
 
-/// Restores fixture files that the previous release (commit 6581be9) wrote from a keyspace with
-/// `--ttl 1h`. The backup fixture is incremental: after its base backup was taken, the key
-/// `s/deleted` was removed and the key `s/added` was created.
+/// Restores fixture files that the previous release wrote from a keyspace with `--ttl 1h`. The
+/// backup fixture is incremental: after its base backup was taken, the key `s/deleted` was removed
+/// and the key `s/added` was created.
 #[test]
 fn dumps_and_backups_from_the_previous_release_can_be_restored() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/api/backup/format-1");

@@ -54,8 +54,8 @@ fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
 }
 
 /// Runs one node with its clock ten days ahead and another with its clock ten days behind. Client
-/// retries are disabled, because the timestamp of a retried write depends on the clocks of both
-/// nodes that received it.
+/// retries are disabled, because a retry goes to a second node, and the write's timestamp would
+/// then depend on both nodes' clocks.
 #[test(needs(PRELOAD))]
 fn last_acknowledged_put_wins_despite_clock_skew() {
     let mut cluster = Cluster::start(3);

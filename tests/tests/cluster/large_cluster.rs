@@ -1,5 +1,5 @@
-//! Tests clusters that are large enough to send brief heartbeats and to spread layout updates along
-//! a tree.
+//! Tests clusters that are large enough to use compact heartbeat messages and to propagate layout
+//! updates through a tree of nodes.
 
 use proto::v1::{ClusterView, GetClusterRequest, NodeState};
 use rustix::process::Signal;

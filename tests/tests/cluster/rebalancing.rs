@@ -192,8 +192,9 @@ fn join_survives_killing_the_new_node_at_every_stage() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// If a joining node is down during rebalancing, the planned sources of many of its transfers
-/// become outdated. The outdated transfers must not block the remaining ones.
+/// A joining node is killed as soon as it has been added, and is restarted later. By then, the
+/// source nodes originally chosen for many of its partition transfers are out of date. These
+/// transfers must not block the remaining ones.
 #[test(long)]
 fn join_completes_after_the_new_node_was_down() {
     let mut scenario = start_throttled_scenario(3);

@@ -37,8 +37,8 @@ fn no_file_has_a_generic_name() {
     assert_no_offenders("files with a generic name", named);
 }
 
-/// Checks only that each side-effect-free module has the `#![deny(...)]` attribute, because Clippy
-/// enforces the lints themselves. The test does not check for use of an async runtime, because the
+/// Checks that each side-effect-free module has the `#![deny(...)]` attribute that makes Clippy
+/// reject clocks, randomness and I/O. No separate check is needed for async runtimes, because the
 /// core crate does not depend on one.
 #[test]
 fn pure_modules_enable_the_lints_against_side_effects() {

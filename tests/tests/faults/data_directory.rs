@@ -149,8 +149,9 @@ fn corrupt_copy_is_repaired_by_a_full_read_or_by_the_leaving_replica() {
 }
 
 /// A delete without a causal context removes the values stored on its coordinator. A node whose
-/// record for the key is corrupt cannot coordinate such a delete, because it does not know which
-/// values it stored. A single other replica is not enough to repair the record.
+/// record for the key is corrupt does not know those values, so another replica must coordinate the
+/// delete. The test kills the third replica, so that the corrupt record cannot be repaired first: a
+/// repair needs more than one other replica.
 #[test]
 fn delete_sent_to_a_corrupt_replica_is_coordinated_by_another() {
     let mut cluster = Cluster::start(3);

@@ -80,9 +80,9 @@ impl Coverage {
 
     /// Returns whether running `step` counts as testing the feature combination `cell`.
     ///
-    /// A supported combination counts only if the request succeeded. An unsupported combination
-    /// counts only if the request has no additional options, because an additional option could
-    /// have caused the rejection.
+    /// A supported combination counts unless the request failed. An unsupported combination counts
+    /// only if the request has no options other than the one in `cell`, because another option
+    /// could have caused the rejection.
     fn is_covered_by(&self, cell: &Cell, step: &Step, has_succeeded: Option<bool>) -> bool {
         self.cells.get(cell).is_some_and(|is_supported| match is_supported {
             true => has_succeeded != Some(false),

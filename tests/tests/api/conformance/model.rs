@@ -38,8 +38,8 @@ struct Version {
     request: Option<RequestId>,
     /// The value's dot, which is unknown until the cluster first reports it.
     dot: Option<(u64, u64)>,
-    /// Whether a bulk command may have kept the key's existing, equal value instead of writing this
-    /// one.
+    /// Whether a bulk command may have skipped writing this value because the key already held an
+    /// identical one.
     may_be_kept: bool,
     /// The components that sum to a counter's value in a siblings keyspace: increments, and any
     /// numeric values that were merged into the counter. Empty if this value is not a counter in a
@@ -421,8 +421,9 @@ impl KeyState {
         }
     }
 
-    /// Models a restore. kvctl sends expiry times as TTLs, so an expiry time may drift by up to the
-    /// duration of the command.
+    /// Models a restore. kvctl converts each saved expiry time to a TTL, which the node converts
+    /// back when the request arrives. The restored expiry time may therefore be later than the
+    /// saved one by up to the duration of the command.
     fn restore(&self, call: &ExecutedItem, saved: &[(Bytes, u64)]) -> Vec<Transition> {
         let drift_ms = call.times.end() - call.times.start();
         let version = |(offset, (bytes, at_ms)): (usize, &(Bytes, u64))| Version {

@@ -90,8 +90,8 @@ fn headers_and_clocks_stay_small_after_writes_to_fallbacks() {
     chained.get_from_all_replicas(1).expect_status(404);
 }
 
-/// Repeated crashes would otherwise grow each key's vector clock, because a replica writes under a
-/// new actor ID after every crash.
+/// A replica writes under a new actor ID after every crash. Without pruning, each key's vector
+/// clock would therefore grow with the number of crashes.
 #[test]
 fn contexts_clocks_and_counters_stay_small_after_crashes() {
     let mut cluster = wait_until_ready(Cluster::start_with(3, |node| {

@@ -14,9 +14,9 @@ const WINDOW_MS: u64 = 1000;
 /// may be merged with.
 const INDETERMINATE_WINDOW_MS: u64 = 2000 + 2 * WINDOW_MS;
 
-/// The maximum delay, in milliseconds, in the expiry of a rate-limit window in a linearizable
-/// keyspace. A restart of each of the key's three replicas can delay expiry by N + 2 seconds
-/// (N = 3) plus one TTL.
+/// The maximum time, in milliseconds, by which a rate-limit window in a linearizable keyspace may
+/// expire late. Each replica restart can delay expiry by N + 2 seconds plus one TTL. The bound
+/// allows for one restart of each of the key's N = 3 replicas.
 const EXPIRY_DELAY_MS: u64 = 3 * (5000 + WINDOW_MS);
 
 /// One call to the rate limiter: an increment, followed by a get that reads the window's expiry
@@ -77,8 +77,9 @@ impl IncrementLog {
     /// Returns an upper bound on the counter's value at `now_ms`, for a rate-limit window that
     /// started at or after `start_ms`.
     ///
-    /// The bound includes increments that were concurrent with the window's first increment,
-    /// because each could have started a separate window that was later merged into this one.
+    /// The bound includes increments that were concurrent with the window's first increment. Each
+    /// of them could have started a separate window on another replica, and the counts of
+    /// concurrent windows are summed when the replicas merge.
     fn max_sum(&self, start_ms: u64, now_ms: u64) -> i64 {
         let creators = self.find_overlapping(start_ms..=start_ms);
         let first_ms = creators.map(|add| add.from_ms).min().unwrap_or(start_ms);

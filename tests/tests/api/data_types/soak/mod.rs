@@ -25,8 +25,8 @@ const LIMITER_KEYSPACES: [(&str, &str); 2] =
     [("limits", "--mode strict"), ("limits-exact", "--mode linearizable")];
 
 /// The duration of each phase of the fault cycle. The cycle alternates between a phase with one
-/// node down and a phase with all nodes up. nginx avoids a failed node for 10 seconds, so a faster
-/// cycle would leave nginx with no available upstream.
+/// node down and a phase with all nodes up. nginx stops routing to a failed node for 10 seconds, so
+/// with shorter phases it could mark all nodes as failed at the same time.
 const PHASE_DURATION: Duration = Duration::from_secs(2);
 
 #[test(long, needs(NGINX))]
