@@ -40,9 +40,9 @@ pub(crate) struct Settings {
     /// all keyspaces.
     pub has_keyspace_flag: bool,
     pub format: Format,
-    /// The output format given on the command line, if any. It is tracked separately because a
-    /// format from the environment or the config file is ignored by commands that do not support
-    /// it, whereas an explicit flag is not.
+    /// The output format given on the command line, if any. A command fails if it does not support
+    /// this format. In contrast, an unsupported format from the environment or the config file is
+    /// not an error.
     pub format_flag: Option<Format>,
     pub timeout: Duration,
     /// The value of `--timeout`, if given. For commands that wait for a condition, this is the

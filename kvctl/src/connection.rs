@@ -288,9 +288,11 @@ impl Connection {
         }
     }
 
-    /// Returns the current connection, or connects to one of `candidates` if there is no connection
-    /// or the current connection is the one given in `lost`. Concurrent callers that lose the same
-    /// connection share a single reconnection attempt.
+    /// Returns the current connection, establishing a new one to one of `candidates` if necessary.
+    ///
+    /// `lost` identifies a connection that the caller has seen fail. If another caller has already
+    /// replaced that connection, the replacement is returned, so concurrent callers share a single
+    /// reconnection attempt.
     async fn ensure_connected(
         &self,
         lost: Option<&Link>,
@@ -365,10 +367,10 @@ impl Connection {
     }
 
     /// Verifies a node's cluster ID before any data is read or written. The check is needed because
-    /// a cached address may now belong to a different cluster, and a profile may be restricted to
-    /// one cluster.
+    /// a cached address may have been reassigned to a node of another cluster, or because the
+    /// profile may require a specific cluster ID.
     ///
-    /// On failure, returns a short phrase that is displayed after the node's address, and the
+    /// On failure, returns a short message to display after the node's address, together with the
     /// reason for the rejection.
     async fn check_cluster(&self, client: &Client) -> Result<(), (String, NodeRejection)> {
         let given = self.settings.endpoints.iter().any(|e| e == client.endpoint());

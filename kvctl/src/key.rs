@@ -82,8 +82,8 @@ pub(crate) fn to_shell_argument(key: &[u8]) -> String {
 }
 
 /// Converts a key to a file name by percent-encoding it, or by hashing it if the encoded name would
-/// be too long. The `~` character is also encoded, so that a suffix such as `~0` always denotes a
-/// sibling index.
+/// be too long. A `~` in the key is always encoded, so that the name cannot be confused with one
+/// that has a sibling index suffix such as `~0`.
 pub(crate) fn to_file_name(key: &[u8]) -> String {
     let mut name = String::with_capacity(key.len());
     for (position, byte) in key.iter().enumerate() {

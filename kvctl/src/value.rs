@@ -151,9 +151,11 @@ async fn read_stdin(is_explicit: bool) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-/// Checks whether a value can be read from stdin, and returns the reason if it cannot. Stdin is
-/// rejected if it is a terminal, the null device or a partially read file. A pipe is always
-/// accepted, because kvctl cannot tell whether its contents were meant for another command.
+/// Returns the reason why a value must not be read from stdin, or `None` if stdin is usable.
+///
+/// Stdin is rejected if it is a terminal, the null device or a partially read file. A partially
+/// read file may be the input of an enclosing shell loop, which kvctl should not consume. A pipe is
+/// always accepted, because kvctl cannot tell whether another process has already read from it.
 fn stdin_rejection_reason() -> Option<&'static str> {
     if io::stdin().is_terminal() {
         return Some("standard input is a terminal");

@@ -101,9 +101,9 @@ fn check_format_supported(requested: Format, supported: &[Format]) -> Result<(),
     Err(Failure::usage(message).why(format!("supported formats: {}", supported.join(", "))))
 }
 
-/// Switches the output format to `table` if the command does not support the configured format.
-/// JSON formats are left unchanged, because errors are printed as JSON even when the command has no
-/// JSON output.
+/// Switches the output format to `table` if the command does not support the configured format. A
+/// JSON format is kept even if the command has no JSON output, so that errors are still printed as
+/// JSON.
 fn fall_back_to_supported_format(supported: &[Format], settings: Settings) -> Settings {
     let keeps = supported.contains(&settings.format) || settings.format.is_json();
     Settings { format: if keeps { settings.format } else { Format::Table }, ..settings }

@@ -8,8 +8,8 @@ use unicode_width::UnicodeWidthStr;
 /// Number of spaces between columns.
 const GAP: usize = 2;
 
-/// Preferred minimum width of a column whose text is word-wrapped. Optional columns are hidden
-/// before any column is made narrower than this width.
+/// Preferred minimum width of a column whose text is word-wrapped. A column is wrapped to a smaller
+/// width only if the table still does not fit after all optional columns have been dropped.
 const WRAP_WIDTH: usize = 32;
 
 /// Absolute minimum width of a wrapped column, used when all optional columns have already been

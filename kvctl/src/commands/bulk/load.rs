@@ -117,8 +117,8 @@ struct Loader<'a> {
     unbatched_permits: Semaphore,
 }
 
-/// Quorum settings for the read that checks whether a value is already stored, in which case its
-/// put is skipped.
+/// Quorum settings for the read that precedes each put. The put is skipped if this read finds that
+/// enough replicas already store the value.
 struct SkipQuorum {
     /// Number of replicas to read.
     r: u32,
@@ -159,8 +159,9 @@ pub(crate) struct LoadOptions {
 }
 
 impl LoadOptions {
-    /// Checks that the quorum options are valid for the keyspace. The cluster would reject invalid
-    /// options only at the first write, but a restore must fail before it modifies any keyspace.
+    /// Checks that the quorum options are valid for the keyspace. The cluster also validates the
+    /// options, but not until the first write. Checking them in advance lets a restore fail before
+    /// it has modified any keyspace.
     pub(crate) fn validate_quorum(&self, keyspace: &Keyspace) -> Result<(), Failure> {
         let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
         let w_max = keyspace.n;
@@ -381,8 +382,8 @@ impl Loader<'_> {
         KeyResult { key, place, source_bytes, is_capped, outcome }
     }
 
-    /// Stores `values` under `key`. If `is_complete` is set, `values` is the key's complete set of
-    /// values in the source.
+    /// Stores `values` under `key`. `is_all` is true if `values` is known to contain all of the
+    /// key's values in the source.
     async fn store_values(
         &self,
         key: &Bytes,
@@ -467,9 +468,12 @@ impl Loader<'_> {
             .state("the loaded value is one of the siblings; repeating the load replaces them all"))
     }
 
-    /// Returns whether a key may be written after the attempt to read its current values has
-    /// failed. Such a blind write requires a sloppy quorum and an `--on-conflict` policy that
-    /// cannot overwrite a value that must be kept.
+    /// Returns whether a key may be written blindly, that is, after the read of its current values
+    /// has failed.
+    ///
+    /// A blind write requires a sloppy quorum. The `--on-conflict` policy must also be `replace`,
+    /// or `sibling` in a keyspace that keeps siblings. In all other cases, the loader must know the
+    /// existing values in order to preserve them.
     fn may_write_blind(&self) -> bool {
         let is_sloppy = self.target.keyspace.mode() == Mode::Sloppy;
         let is_allowed = match self.options.on_conflict {

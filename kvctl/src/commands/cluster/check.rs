@@ -97,9 +97,9 @@ async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckIn
 /// Fetches the availability margin (the number of replica failures that can be tolerated) of each
 /// keyspace.
 ///
-/// Older kvd versions do not report margins and report live replica counts only for the `default`
-/// keyspace. For those versions, this function queries every member to compute the margins of the
-/// other keyspaces.
+/// Older kvd versions do not report margins, so this function computes them from the number of live
+/// replicas of each partition. The cluster view contains those counts only for the `default`
+/// keyspace. Each other keyspace requires an additional request.
 async fn fetch_margins(
     connection: &Connection,
     view: &ClusterView,

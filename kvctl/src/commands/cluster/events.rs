@@ -99,8 +99,8 @@ struct EventCursor {
 
 impl EventCursor {
     /// Returns the events that have not been printed yet, each with the name of its node, and
-    /// advances the cursor. Events are compared by timestamp first, because sequence numbers
-    /// restart at 1 when a node restarts.
+    /// advances the cursor. The cursor orders events by timestamp and then by sequence number. The
+    /// sequence number alone is not sufficient, because it is reset when a node restarts.
     fn take_new_events(&mut self, reply: EventsReply) -> Vec<(String, Event)> {
         let mut new_events = Vec::new();
         for node in reply.nodes {

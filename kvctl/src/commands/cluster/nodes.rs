@@ -73,15 +73,16 @@ pub(crate) struct Node {
 /// The writes that a node is known to be missing.
 #[derive(Debug, JsonSchema, Serialize)]
 struct LagJson {
-    /// The timestamp of the oldest write that the node is known to be missing, or null if there is
-    /// none. Null means that the node has all writes only if `unheard` is also empty.
+    /// The timestamp of the oldest write that the node is known to be missing, or null if no such
+    /// write is known. If `unheard` is not empty, some nodes did not respond, so the node may be
+    /// missing writes even if this field is null.
     since: Option<String>,
     keys: String,
     bytes: String,
     more: bool,
     unheard: Vec<String>,
-    /// The time at which anti-entropy last verified that the node was in sync with a peer, taking
-    /// the oldest such time across all peers. Null if the time is unknown for any peer.
+    /// The time at which anti-entropy last verified that the node was in sync. This time is tracked
+    /// per peer, and the oldest one is reported. Null if any peer has no recorded time.
     checked_at: Option<String>,
     differing: String,
 }
@@ -454,8 +455,8 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
     table
 }
 
-/// Formats a field label for `nodes show`. In TSV output, `state age` is labelled `for` and
-/// `reported at` is labelled `heard at`.
+/// Formats a field label for `nodes show`. For compatibility with existing scripts, TSV output uses
+/// the label `for` instead of `state age`, and `heard at` instead of `reported at`.
 fn format_label_cell(name: &str) -> Cell {
     match name {
         "state age" => Cell::from(name).with_tsv_text("for"),
@@ -529,8 +530,9 @@ fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
     }
 }
 
-/// Describes a node's anti-entropy status: the number of divergent keys and the time since the node
-/// was last verified to be in sync. The time is that of the least recently verified peer.
+/// Describes a node's anti-entropy status: the time since the node was last verified to be in sync,
+/// and the number of divergent keys. Verification is tracked per peer, and the time shown is for
+/// the peer that was verified least recently.
 fn describe_last_check(now_ms: u64, node: &NodeView) -> String {
     let differing = node.lag.as_ref().map_or(0, |lag| lag.differing);
     let divergent =

@@ -59,9 +59,10 @@ pub(crate) async fn run(
 
 /// Deletes one key.
 ///
-/// In a linearizable keyspace, the delete is conditional on the causal context returned by a
-/// preceding read. If a concurrent write invalidates that context, the delete is retried, unless
-/// the user explicitly requested a conditional delete.
+/// If `explicit_context` is `None`, reads the key first to obtain its causal context. In a
+/// linearizable keyspace, the delete fails if another client writes the key after that read. The
+/// read and the delete are then retried. A conflict with a context supplied by the user is returned
+/// as an error instead.
 async fn delete_key(
     settings: &Settings,
     connection: &Connection,

@@ -119,8 +119,8 @@ fn build_editable_text(siblings: &[Sibling]) -> Vec<u8> {
     text
 }
 
-/// Returns the edited value, or `None` if the user did not change it. If the editor appended a
-/// trailing newline, the newline is removed before the comparison.
+/// Returns the edited value, or `None` if the user did not change it. Many editors append a newline
+/// when saving, so one trailing newline is removed if the original value did not end with one.
 fn extract_edited_value(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
     if after == before {
         return None;

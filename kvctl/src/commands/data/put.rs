@@ -160,9 +160,9 @@ pub(crate) struct CurrentValues {
 
 /// Reads a key's current values so that a subsequent write can replace them.
 ///
-/// Falls back to reading a single replica if the read quorum cannot be met, because an unavailable
-/// read quorum must not prevent the write. Any values that the read misses become siblings of the
-/// new value.
+/// If the read quorum cannot be met, retries the read with R = 1, because the write may still be
+/// able to meet its own quorum. Any values that this read misses are not replaced and become
+/// siblings of the new value.
 pub(crate) async fn read_current_values(
     settings: &Settings,
     connection: &Connection,

@@ -110,10 +110,11 @@ impl ScanResult {
     }
 }
 
-/// A scanner for full exports, which reads every page from a quorum of R replicas.
+/// A scanner for full exports, which tries to read every page from a quorum of R replicas.
 ///
-/// If a quorum is unavailable, the scanner waits for it. Once a wait has timed out, the scanner
-/// accepts pages from whichever replicas are available and records the scan as incomplete.
+/// If the quorum cannot be met for a page, the scanner retries until the timeout expires. After the
+/// first such timeout, it stops requiring a quorum for the rest of the scan. Any page that is read
+/// without a quorum marks the scan as incomplete.
 pub(crate) struct FullScan<'a> {
     connection: &'a Connection,
     waits: AtomicBool,

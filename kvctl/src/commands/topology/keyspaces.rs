@@ -92,8 +92,8 @@ pub(crate) async fn create(
     Ok(Exit::Ok)
 }
 
-/// Creates a keyspace and checks that it has all the requested settings. The check fails if the
-/// coordinating node runs an older release that ignores one of the settings.
+/// Creates a keyspace and checks that the requested settings took effect. The check is needed
+/// because a node that runs an older release silently ignores settings that it does not support.
 pub(crate) async fn create_keyspace(
     connection: &Connection,
     keyspace: &Keyspace,

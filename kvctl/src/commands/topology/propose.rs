@@ -166,8 +166,9 @@ fn check_safety_overrides(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failu
         .field("force", missing.into()))
 }
 
-/// Asks the cluster to apply a plan. The request always includes an operation name, so it can
-/// safely be retried after a lost connection.
+/// Asks the cluster to apply a plan. The request always names the operation, using a generated name
+/// if `--op-id` was not given. The name acts as an idempotency key, so the request can safely be
+/// retried after a lost connection.
 async fn send_apply_request(
     connection: &Connection,
     plan: &Plan,

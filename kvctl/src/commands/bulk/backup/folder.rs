@@ -191,9 +191,12 @@ fn format_backup_id(made_at_ms: u64) -> String {
     format_rfc3339(made_at_ms).replace(':', "")
 }
 
-/// Returns whether `path` is the directory of a backup. A backup whose manifest is missing is still
-/// recognized by its directory name, so that a restore does not silently fall back to an older
-/// backup.
+/// Returns whether `path` is the directory of a backup, which is the case if it contains a manifest
+/// or is named like a backup.
+///
+/// Checking the name ensures that a backup is still recognized after losing its manifest.
+/// Otherwise, a restore of the latest backup would skip the damaged backup and silently use an
+/// older one.
 fn is_backup(path: &Path) -> bool {
     let shape = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "0");
     let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -259,8 +259,9 @@ pub(super) struct BackupItems {
     /// The unread files of the current partition, oldest first.
     files: Vec<DataFile>,
     keys: Option<KeyReader>,
-    /// Keys of the current partition that were already found in newer files. Keys from the oldest
-    /// file are not added, because no older file remains to be checked.
+    /// Keys of the current partition that were already read from a newer data file. Records for
+    /// these keys in older files are skipped. The oldest file is read last, so its keys do not need
+    /// to be added.
     seen: HashSet<Bytes>,
 }
 

@@ -24,11 +24,11 @@ const PAUSE_FACTOR: u32 = 3;
 /// An adaptive limit on the number of partitions that a backup reads concurrently.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    /// Number of partitions to read concurrently. The value 0 means that one partition is read,
-    /// with a sleep after each page.
+    /// Number of partitions to read concurrently. The special value 0 is the slowest setting, at
+    /// which the backup reads one partition at a time and sleeps after each page.
     parallel: AtomicUsize,
     /// Baseline p99 latency of client requests before the backup started, in microseconds. Zero if
-    /// the cluster was idle.
+    /// the nodes had not recorded any requests.
     before_us: u64,
 }
 

@@ -89,7 +89,9 @@ impl Ledger {
 ///
 /// `found` contains the put sequence number of each returned value, or `None` for a value that the
 /// benchmark never wrote. `last_acknowledged` is the sequence number of the last put acknowledged
-/// before the get began. The value of a put with an unknown outcome is allowed as a sibling.
+/// before the get began. The get is stale if the highest sequence number in `found` is less than
+/// `last_acknowledged`. Additional siblings are allowed, because a put with an unknown outcome may
+/// have been stored.
 pub(super) fn check_read(last_acknowledged: u32, found: &[Option<u32>]) -> Option<ReadViolation> {
     match found.iter().copied().collect::<Option<Vec<u32>>>() {
         None => Some(ReadViolation::Corrupt),

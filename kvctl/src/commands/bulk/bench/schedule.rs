@@ -21,9 +21,11 @@ pub(super) struct Schedule {
     fixed: Option<FixedRate>,
 }
 
-/// A fixed-rate schedule. A request is queued if no client is free, and its latency is measured
-/// from its scheduled time. This avoids coordinated omission, where a stalled cluster receives
-/// fewer requests and the stall is underrepresented in the results.
+/// A schedule that issues requests at a fixed rate.
+///
+/// If no client is free when a request is due, the request is queued, and the time in the queue
+/// counts toward its latency. This avoids coordinated omission, in which clients send fewer
+/// requests while the cluster is stalled and the results therefore understate the stall.
 struct FixedRate {
     rate: u32,
     due: Arc<Semaphore>,

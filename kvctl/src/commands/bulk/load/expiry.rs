@@ -1,8 +1,8 @@
 //! Expiry times and TTLs of the values imported by `kvctl load`.
 
-/// Maximum difference between two expiry times that are considered equal. A put carries a TTL
-/// rather than a timestamp, so the stored expiry is later than the requested expiry by the latency
-/// of the request.
+/// Maximum difference, in milliseconds, between two expiry times that are considered equal. A
+/// tolerance is needed because a put carries a TTL rather than a timestamp, so any delay in
+/// delivering the put makes the stored expiry time later than intended.
 pub(super) const TOLERANCE_MS: u64 = 2_000;
 
 /// The expiry of a value, as specified in the load input. Values of the same variant are ordered

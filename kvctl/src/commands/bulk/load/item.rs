@@ -16,8 +16,8 @@ pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 *
 pub(crate) struct LoadItem {
     pub key: Bytes,
     pub values: ItemValues,
-    /// Whether `values` is known to contain all of the key's values. It is false if an adjacent
-    /// line could not be parsed, because that line may contain a sibling.
+    /// Whether `values` is known to contain all of the key's values in the source. False if an
+    /// adjacent input line is invalid and may have held another sibling of this key.
     pub is_complete: bool,
     /// The key's causal context at the time of the dump.
     pub context: Option<Bytes>,

@@ -19,9 +19,9 @@ pub(super) enum KeyAction {
     UpToDate,
     /// The load would require siblings for the key, but the keyspace stores only one value per key.
     NeedsSiblings,
-    /// Loading the key would store an integer as a sibling of an existing integer that is not in
-    /// the input. Integer siblings are summed when read as a counter, so the total would be
-    /// inflated.
+    /// The load would add an integer as a sibling of a stored integer that is not in the input. A
+    /// counter's value is the sum of its integer siblings, so loading a dumped value of 5 alongside
+    /// a current value of 7 would inflate the counter to 12.
     InflatesCounter,
     /// The puts to send, in order.
     Put(Vec<PlannedPut>),
@@ -40,8 +40,8 @@ pub(super) struct PlannedPut {
     pub request_id: Bytes,
 }
 
-/// The state that a key should have after loading. The values are sorted. Duplicate values are
-/// kept, because they may be different nodes' contributions to a counter.
+/// The state that a key should have after loading. The values are sorted but not deduplicated,
+/// because equal integers may be separate contributions to a counter.
 pub(super) struct DesiredState<'a> {
     pub key: &'a [u8],
     pub values: &'a [LoadValue],
@@ -156,11 +156,11 @@ pub(super) fn plan_key(
     KeyAction::Put(puts.collect())
 }
 
-/// Collapses `values` to the single value that expires last if all of them have the same contents.
+/// If all elements of `values` have the same contents, keeps only the one that expires last.
 /// `values` must be sorted.
 ///
 /// Identical siblings occur when, for example, several clients add the same set member
-/// concurrently. Identical integers are not collapsed, because each may be a contribution to a
+/// concurrently. Identical integers are all kept, because each may be a separate contribution to a
 /// counter.
 pub(super) fn merge_identical_values(values: &mut Vec<LoadValue>) {
     if let [first, .., last] = &values[..]
@@ -171,8 +171,8 @@ pub(super) fn merge_identical_values(values: &mut Vec<LoadValue>) {
     }
 }
 
-/// Removes all empty values except the one that expires last. A get deduplicates empty values in
-/// the same way. `values` must be sorted.
+/// Removes all empty values except the one that expires last, as the cluster does when it serves a
+/// get. `values` must be sorted.
 pub(super) fn merge_empty_values(values: &mut Vec<LoadValue>) {
     let empty = values.iter().take_while(|value| value.bytes.is_empty()).count();
     values.drain(..empty.saturating_sub(1));

@@ -86,8 +86,8 @@ fn make_tree_item(prefix: &Bytes, file: TreeFile) -> LoadItem {
     }
 }
 
-/// Parses text input into items to load. The returned flag is true if decoding preserves the
-/// input's length in bytes.
+/// Parses text input into items to load. Also returns whether the decoded text has the same length
+/// in bytes as the input, which is false for UTF-16 input.
 fn parse_items(
     name: &str,
     source: impl Read + Send + 'static,
@@ -230,8 +230,9 @@ impl<R: BufRead> Iterator for JsonItems<R> {
 /// Placeholder key for an input line whose key could not be parsed.
 const NO_KEY: Bytes = Bytes::new();
 
-/// Returns the item's key if the item came from an invalid input line without a causal context.
-/// Siblings are grouped by key and context, so such a line cannot be grouped with its siblings.
+/// Returns the item's key if the item came from an invalid input line that has no causal context.
+/// Siblings are identified by having the same key and context, so the loader cannot tell whether
+/// such a line is a sibling of the adjacent lines.
 fn key_of_unmatched_line(item: &LoadItem) -> Option<Bytes> {
     (matches!(item.values, ItemValues::Invalid(_)) && item.context.is_none())
         .then(|| item.key.clone())
@@ -245,8 +246,9 @@ fn is_sibling(item: &LoadItem, next: &LoadItem) -> bool {
     item.key == next.key && item.context == next.context
 }
 
-/// Adds a sibling to an item. If any sibling is invalid, the whole item becomes invalid, because
-/// loading only the valid siblings would overwrite the stored copy of the invalid one.
+/// Adds the values in `next` to `item` as siblings. If any sibling is invalid, the whole item
+/// becomes invalid. Otherwise, the valid siblings would replace all of the key's stored values,
+/// including the value that the invalid line was meant to preserve.
 fn add_sibling(item: &mut LoadItem, next: LoadItem) {
     item.source_bytes += next.source_bytes;
     item.unknown_fields.extend(next.unknown_fields);
@@ -282,8 +284,9 @@ struct DumpLine<'a> {
 }
 
 impl<'a> DumpLine<'a> {
-    /// Parses a JSON record and appends the names of any unknown fields to `unknown_fields`. Tries
-    /// a strict parse first, and parses the record again only if the strict parse fails.
+    /// Parses a JSON record and appends the names of any unknown fields to `unknown_fields`. The
+    /// first attempt rejects unknown fields. If that attempt fails, the record is parsed again as a
+    /// generic map to find their names.
     fn parse(object: &'a ObjectText, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
         deserialize_object(object).or_else(|failure| {
             let mut fields: BTreeMap<Cow<str>, Option<&RawValue>> = deserialize_object(object)?;

@@ -26,8 +26,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-/// Size threshold, in bytes, at which a batch of calls is sent without adding more. The threshold
-/// limits how many calls can be delayed by one large value.
+/// Size, in bytes, at which a batch of calls is considered full and is sent. Limiting the batch
+/// size bounds the number of calls that one large value can delay.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,19 +39,25 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// while calls are in flight.
 const PROBE_AFTER: Duration = Duration::from_millis(200);
 
-/// Time without any message from the peer after which the peer is marked unusable, until it
-/// responds again.
+/// Time without any message from the peer after which the peer is marked unusable. The peer becomes
+/// usable again when it responds.
 ///
-/// The timeout applies only while a heartbeat is unanswered or a send is blocked. Other unanswered
-/// calls do not count, because they may be waiting for a slow fsync.
+/// The peer is marked only if a heartbeat has been unanswered, or a send has been blocked, for the
+/// same length of time. Other unanswered calls are ignored, because a healthy peer may be waiting
+/// for a slow fsync.
 const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
-/// Period of silence after which a link is considered broken. A request link must also have an
-/// unanswered heartbeat or a blocked send. On a bulk link, a call must have timed out.
+/// Time without any message from the peer after which a link may be considered broken.
+///
+/// Silence alone is not sufficient. A request link is broken only if a heartbeat has also been
+/// unanswered, or a send blocked, for `HEARTBEAT_TIMEOUT`. A bulk link is broken only if a call has
+/// also timed out.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
-/// Time that the peer gets to answer a heartbeat before a silent link is considered broken. This
-/// prevents a node that was itself paused from closing healthy links.
+/// Minimum time to wait for a heartbeat response before a silent request link is considered broken.
+///
+/// After the local process has been paused, every link appears silent even if the peers are
+/// healthy. This timeout gives each peer time to answer a new heartbeat before its link is closed.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time to keep reading from the connection after a send fails, in order to receive any error
@@ -150,9 +156,9 @@ impl Link {
 
     /// Runs the link's send, receive and monitoring loops until the link fails or is replaced.
     ///
-    /// The three loops run concurrently. If reading waited for writing, two nodes could deadlock,
-    /// each waiting for the other to read its responses. If monitoring waited for writing, a peer
-    /// that stops reading would never be detected.
+    /// The three loops run concurrently so that a blocked send cannot stall the other two. If it
+    /// stalled the receive loop, two nodes could deadlock, each waiting for the other to read. If
+    /// it stalled the monitoring loop, a peer that has stopped reading would never be detected.
     pub(super) async fn drive(
         self,
         connection: Connection,
@@ -276,8 +282,10 @@ impl Link {
         }
     }
 
-    /// Handles a peer's report, carried in the message header `stamp`, that this node has lost
-    /// writes or has been restored to an older state.
+    /// Processes the peer's assessment of this node's stored state, which is carried in the message
+    /// header `stamp`. Returns an error if the peer reports that this node has lost writes or was
+    /// restored from an older copy. Otherwise, records that the peer has confirmed this node's
+    /// state.
     async fn handle_start_report(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
             let peer_name = self.node.name_of(self.peer.uid);
@@ -381,8 +389,8 @@ impl Link {
         }
     }
 
-    /// Marks the monitor as parked if nothing is in flight, and returns when the next heartbeat or
-    /// keepalive is due.
+    /// Marks the monitor as parked if nothing is in flight. Returns the time at which the next
+    /// heartbeat or keepalive is due, or `None` if the monitor must keep checking the link.
     fn park_monitor_if_idle(&self, unanswered: PendingSummary) -> Option<Instant> {
         let mut activity = lock_ignoring_poison(&self.activity);
         let due = match self.lane {
@@ -420,9 +428,11 @@ impl Link {
         Ok(())
     }
 
-    /// Returns an error if the bulk link is stuck, meaning that a call timed out and nothing has
-    /// been received since that call was sent. A lack of traffic alone is normal, because a bulk
-    /// link has no heartbeats and some calls wait for a checkpoint.
+    /// Returns an error if the bulk link is stuck, meaning that a call has timed out, nothing has
+    /// been received since that call was sent, and the peer has been silent for `SILENT_AFTER`.
+    ///
+    /// Silence alone is normal, because the peer sends no heartbeat responses on a bulk link and
+    /// some calls must wait for a checkpoint.
     fn check_bulk_link(&self, unanswered: PendingSummary) -> Result<(), String> {
         let mut activity = lock_ignoring_poison(&self.activity);
         if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
