@@ -22,8 +22,8 @@ pub const FIRST_LINK_TIMEOUT_MS: u64 = 1_000;
 pub const NO_WITNESS_TIMEOUT_MS: u64 = 1_000;
 
 /// Delay before a down or unknown member is marked up based on gossip alone, without a direct
-/// connection. A recovering node usually connects within this time, so it can serve requests as
-/// soon as it is marked up.
+/// connection. A recovering member usually connects within this delay, so it is already reachable
+/// by the time it is marked up.
 pub const INDIRECT_UP_DELAY_MS: u64 = 500;
 
 /// Interval between SWIM announcements to a member that responds to RPCs but is down or unknown

@@ -1,11 +1,13 @@
-//! The overlay along which layout history updates spread.
+//! The overlay network over which layout history updates are propagated.
 //!
 //! If every node forwarded each update to every other node, one update would cost n² messages.
-//! Instead, the members that a node can reach are sorted by UID and arranged in a tree, and the node
+//! Instead, each node sorts the members that it can reach by UID, arranges them in a tree, and
 //! forwards updates only to its parent and children. An update then costs n messages.
 //!
-//! The tree affects only speed. Each node computes it from its own view, so the trees can disagree
-//! during a failure. Nodes therefore also exchange histories with a random peer that differs.
+//! The tree affects only propagation speed, not correctness. Each node computes the tree from its
+//! own view of the cluster, so the trees can disagree during a failure and an update can miss some
+//! nodes. To close such gaps, each node also exchanges histories with a random peer whose history
+//! differs from its own.
 
 use crate::id::Uid;
 

@@ -12,14 +12,15 @@ use std::collections::BTreeSet;
 /// Returns whether `node` has caught up after losing data. `matched` contains the peers with which
 /// `node` has synchronized all shared partitions since the loss.
 ///
-/// The node must have synchronized with all other replicas of each of its partitions, in every
-/// active replica set. During rebalancing, the replicas in the newest layout may not have the lost
-/// data yet. This check does not wait for their transfers to finish, because the transfers may in
-/// turn be waiting to synchronize with this node.
+/// The node must have synchronized with every other replica of each of its partitions, except
+/// replicas that were removed as dead. A subset is not enough, because a request may have used a
+/// smaller W than the keyspace's default, and another replica may have lost data too. A lost write
+/// may therefore survive on only one replica.
 ///
-/// With the keyspace's default W, any N - W + 1 replicas would hold every write that this node
-/// acknowledged. However, a request may have used a smaller W, and another replica may have lost
-/// data too. The node must therefore synchronize with all replicas to recover all surviving data.
+/// During rebalancing, the check covers every active replica set that contains `node`, because the
+/// replicas in the newest layout may not have received the lost data yet. The check does not wait
+/// for their transfers to finish, because those transfers may in turn be waiting to synchronize
+/// with `node`.
 pub fn is_caught_up(history: &History, node: Uid, matched: &BTreeSet<Uid>) -> bool {
     history.head().keyspaces().keys().all(|keyspace| {
         (0..1 << history.partition_bits()).all(|partition| {

@@ -54,11 +54,12 @@ pub enum StartCheck {
     /// higher start count is already recorded. Contains the recorded start count, which the node
     /// must exceed.
     RolledBack(u64),
-    /// The node restarted and lost writes, because it recovered to a lower WAL position than it had
+    /// The node restarted and lost writes: it recovered to a lower WAL position than it had
     /// previously synced. The node must be notified of the loss.
     ///
-    /// The new startup must not be recorded until the node acknowledges the loss. Otherwise, no
-    /// peer would repeat the notification if the node were killed first.
+    /// The new startup must not be recorded until the node acknowledges the loss. Recording it
+    /// would overwrite the evidence of the loss, so a node that crashed before handling the
+    /// notification would never be notified again.
     LostWrites,
 }
 

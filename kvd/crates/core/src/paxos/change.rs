@@ -81,8 +81,8 @@ pub enum Outcome {
     /// The request was a read, or a delete of a key that has no value.
     Read,
     /// The write succeeded and created the given version. If the request is a retry and the key has
-    /// since been overwritten, the version is [`SUPERSEDED`], because the client has not seen the
-    /// current value.
+    /// since been overwritten, the version is [`SUPERSEDED`]. Returning the current version instead
+    /// would let the client overwrite a value that it has never read.
     Written(Dot),
     /// The increment succeeded. Contains the new version and the new counter value. The version is
     /// [`SUPERSEDED`] if the request is a retry and the key has since been overwritten.
@@ -134,7 +134,8 @@ pub struct Proposer {
 #[derive(Clone, Copy, Debug)]
 pub struct PriorProposal {
     /// The request ID of the write that preceded this proposal. If that ID is still in the
-    /// register's request history, the entry for this proposal cannot have been evicted.
+    /// register's request history, every later write is recorded or fenced, so the history shows
+    /// whether this proposal was applied.
     pub after: Option<RequestId>,
 }
 
@@ -376,9 +377,11 @@ impl Change {
 
     /// Returns a hash of the request's content, used to detect duplicates.
     ///
-    /// The hash includes the precondition only if the precondition failed. If a client rereads the
-    /// key and retries with the same request ID, the retry therefore counts as a new request,
-    /// unless the first attempt succeeded.
+    /// The hash includes the precondition only if `verdict` is a precondition failure. This matters
+    /// when a client rereads the key and resends the same request ID with a new precondition. If
+    /// the first attempt failed its precondition, the hashes differ and the retry is evaluated as a
+    /// new request. If the first attempt succeeded, the hashes match and the retry is recognized as
+    /// a duplicate.
     fn fingerprint(&self, verdict: RecordedResult) -> u32 {
         let mut bytes = match &self.operation {
             Operation::Read => Vec::new(),

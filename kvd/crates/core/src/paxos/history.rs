@@ -1,13 +1,13 @@
 //! The request history of a register: its recent requests and their results, used to deduplicate
 //! retries.
 //!
-//! The history consists of three bounded lists: applied writes, rejected requests, and requests
-//! whose result was decided by a retry. Separate lists prevent one kind of request from evicting
-//! another kind. The third list is the most important, because an earlier attempt of a retried
-//! request may still be in flight.
+//! The history consists of three bounded lists: applied writes, rejected requests, and retried
+//! requests. The lists are separate so that one kind of request cannot evict another. The list of
+//! retried requests is the most important, because another attempt of such a request may still be
+//! in flight and must get the same result.
 //!
 //! If the value has been incremented since its TTL started, the history also records the write that
-//! started the TTL.
+//! started the TTL (the TTL origin).
 //!
 //! ```text
 //! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4)

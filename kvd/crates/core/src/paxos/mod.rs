@@ -152,9 +152,11 @@ impl Register {
         Self(self.0.with_local_actor(Some(LocalActor { incarnation, actor: Actor(0) })))
     }
 
-    /// Processes a proposer's request and returns the new acceptor state to persist. `floor` is the
-    /// highest ballot time that this replica may have discarded for any key. Prepare requests with
-    /// a ballot time at or below `floor` are rejected.
+    /// Processes a proposer's request and returns the new acceptor state to persist.
+    ///
+    /// `floor` is an upper bound on the ballot timestamps of all registers that this replica has
+    /// deleted. Deleting a register discards its promise, so prepare requests with a ballot
+    /// timestamp at or below `floor` are rejected.
     pub fn handle_request(
         self,
         request: AcceptorRequest,
@@ -220,9 +222,9 @@ impl Register {
         self.version().filter(|_| self.last_request() == Some(request)).unwrap_or(SUPERSEDED)
     }
 
-    /// Returns the causal context for the register's current state. The context of a deleted key
-    /// remains valid after its tombstone is garbage-collected, because tombstone collection must
-    /// not be visible to clients.
+    /// Returns the causal context for the register's current state. For a deleted key, the context
+    /// also covers [`UNWRITTEN`], so a conditional write that uses the context still succeeds after
+    /// the tombstone is garbage-collected.
     pub fn context(&self) -> Clock {
         match self.version() {
             None => Clock::new(),
@@ -231,8 +233,9 @@ impl Register {
         }
     }
 
-    /// Returns the latest timestamp in the register's ballots and version. After a replica deletes
-    /// the register, it may promise only ballots with a later timestamp.
+    /// Returns the latest timestamp in the register's ballots and version. A replica that deletes
+    /// the register must afterwards reject all ballots up to this timestamp, so that it does not
+    /// break an earlier promise.
     pub fn newest_time(&self) -> u64 {
         self.accepted_ballot()
             .max(self.promised_ballot())

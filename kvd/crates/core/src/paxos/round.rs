@@ -44,8 +44,9 @@ impl Round {
     }
 
     /// Starts a Paxos round that skips the prepare phase. `decided` is the state decided in the
-    /// previous round, and `acceptors` lists the replicas that accepted it. By accepting it, they
-    /// also promised the new round's ballot.
+    /// previous round, and `acceptors` lists the replicas that accepted that state. No prepare
+    /// phase is needed because the previous round's accept request also made those replicas promise
+    /// the new round's ballot.
     pub fn continue_from(sets: Vec<WriteSet>, acceptors: &[Uid], decided: &Register) -> Self {
         let mut round = Self::new(sets);
         round.highest_ballot = decided.accepted_ballot();

@@ -44,13 +44,14 @@ use crate::placement::layout::{Layout, LayoutError, Member, PARENTS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-/// Maximum number of active layouts. When this limit is reached, all layout changes except node
-/// removals are rejected. Removals are exempt because an operator may need to remove a node to
-/// unblock a stalled transition.
+/// Maximum number of active layouts for ordinary layout changes. Changes that only update quorums
+/// or addresses have higher limits. Node removals are exempt, because an operator may need to
+/// remove a node to unblock a stalled transition.
 pub const ACTIVE_LAYOUTS_MAX: usize = 16;
 
-/// The maximum number of active layouts for a change that only updates R or W. The additional slots
-/// let an operator lower a quorum during an outage, even if other changes are waiting for a node.
+/// Limit on the number of active layouts that applies to changes that only update R or W. It is
+/// higher than [`ACTIVE_LAYOUTS_MAX`] so that an operator can still lower a quorum during an
+/// outage, when earlier layout transitions are stalled by a node that is down.
 pub const ACTIVE_LAYOUTS_FOR_QUORUM_MAX: usize = 24;
 
 /// Limit on the number of active layouts that applies to address-only changes. It is higher than
@@ -334,9 +335,10 @@ impl History {
     /// Returns whether node `me` should accept that it has been removed from the cluster.
     /// `reported_by` contains the nodes that reported the removal.
     ///
-    /// A majority of the other members of the newest layout must confirm the removal, because a
-    /// single node may not have learned yet that the removal was reverted. Nodes that are also
-    /// leaving do not count, because they may shut down before they can be queried.
+    /// A majority of the other members of the newest layout must confirm the removal. One report is
+    /// not enough, because the removal may have been reverted without the reporting node's
+    /// knowledge. Nodes that are also leaving are not counted, because they may shut down before
+    /// they can be queried.
     pub fn is_removal_confirmed(&self, me: Uid, reported_by: &BTreeSet<Uid>) -> bool {
         let stay = self.head().members().iter().map(|member| member.uid).filter(|uid| *uid != me);
         let confirmations = stay.clone().filter(|uid| reported_by.contains(uid)).count();
@@ -418,8 +420,8 @@ impl History {
         Ok(next)
     }
 
-    /// Merges layout acknowledgements, keeping the most recent one for each node. Layouts are
-    /// compared by ancestry, not by depth or ID.
+    /// Merges layout acknowledgements. For each node, keeps the acknowledged layout that comes
+    /// later in the topological order of the active layouts.
     fn merge_acknowledgements(&mut self, other: &BTreeMap<Uid, LayoutId>) {
         for (uid, theirs) in other {
             let ours = self.acknowledged.get(uid).and_then(|ours| self.position(*ours));

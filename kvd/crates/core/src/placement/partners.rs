@@ -40,13 +40,13 @@ impl PartnerState {
 }
 
 /// Selects the replicas to synchronize with. At least `needed` of the selected replicas must be
-/// intact, so that together they hold every acknowledged write. All reachable candidates are
-/// selected, so that writes stored on only one replica are not missed.
+/// intact, so that together they hold every write acknowledged with the keyspace's W. All reachable
+/// candidates are selected, because a write that used a smaller W may exist on only one replica.
 ///
 /// # Errors
 ///
-/// Fails if synchronization cannot start yet. The error contains the node to wait for, if there is
-/// one.
+/// Fails if a candidate is temporarily unreachable or if too few candidates are intact. The error
+/// contains the node to wait for, if there is one.
 pub fn select_partners(
     candidates: &[(Uid, PartnerState)],
     needed: usize,

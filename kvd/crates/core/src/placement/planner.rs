@@ -38,10 +38,11 @@ use target::{TargetInputs, Utilization};
 pub const BITS_MAX: u32 = 20;
 
 /// The minimum average number of partition replicas per node. If the average falls below this
-/// value, partitions are split. A range of 64 to 128 replicas per node has three benefits. Rounding
-/// errors in the shares stay within a few percent. The work of rebuilding a lost node is spread
-/// over most other nodes. Finally, few distinct combinations of simultaneous node failures cause
-/// data loss.
+/// value, every partition is split in two, so a growing cluster has 64 to 128 replicas per node.
+///
+/// That is enough to keep rounding errors in the shares within a few percent, and to spread the
+/// work of rebuilding a lost node over many nodes. A much higher number would increase the number
+/// of distinct replica sets, and with it the chance that simultaneous node failures lose data.
 const REPLICAS_PER_NODE_MIN: u64 = 64;
 
 /// Number of random nodes to try for an empty partition table entry before falling back to a

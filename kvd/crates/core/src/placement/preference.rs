@@ -84,9 +84,11 @@ pub struct ReplicaSets {
 }
 
 impl ReplicaSets {
-    /// Returns the replicas that a strict read with quorum `needed` may query. Unsynced replicas
-    /// are included only if every possible quorum also contains a synced replica. If the request's
-    /// R is too small to guarantee this, only synced replicas are returned.
+    /// Returns the replicas that a strict read with quorum `needed` may query.
+    ///
+    /// Unsynced replicas are included in two cases: if `needed` exceeds the number of unsynced
+    /// replicas, so that every quorum also contains a synced replica, or if there are too few
+    /// synced replicas to form a quorum. Otherwise, only synced replicas are returned.
     pub fn strict_read_candidates(&self, needed: u8) -> Vec<Uid> {
         let (needed, unsynced) = (usize::from(needed), self.unsynced.len());
         let all_may = needed > unsynced || needed + unsynced > self.read.len();

@@ -178,9 +178,9 @@ impl Read {
         }
     }
 
-    /// Records a response from a replica that lost data. The returned object is valid but may be
-    /// missing writes. In a strict keyspace, the response does not count toward the quorum. In a
-    /// sloppy keyspace, it counts toward R but does not prove that the key is absent.
+    /// Records a response from a replica that lost data. `copy` is valid but may be missing writes.
+    /// In a strict keyspace, the response does not count toward R. In a sloppy keyspace, it counts
+    /// toward R but does not prove that the key is absent.
     pub fn record_ineligible_reply(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if self.waiting.contains(&from) {
             self.ineligible.insert(from);

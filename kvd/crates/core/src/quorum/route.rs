@@ -81,8 +81,8 @@ pub enum Coordinator {
 
 impl WriteRouting<'_> {
     /// Chooses the coordinator for the write. If any replica of the key is up, a replica is chosen,
-    /// because only replicas have an actor ID with which to version the write. Replicas with
-    /// complete data are preferred.
+    /// because only replicas have an actor ID with which to version the write. Replicas that hold a
+    /// complete copy of the key's partition are preferred.
     pub fn choose_coordinator(&self, is_up: impl Fn(Uid) -> bool) -> Coordinator {
         let reachable = self.is_any_other_replica_up(&is_up);
         let has_complete_copy = self.replica_sets.read.contains(&self.me) && self.is_read_eligible;
@@ -104,8 +104,8 @@ impl WriteRouting<'_> {
     }
 
     /// Returns whether this node may coordinate the write itself after forwarding has failed. Call
-    /// this only if no replica could have applied the write, for example because all replicas are
-    /// down, drained or out of disk space.
+    /// this only when it is certain that no replica applied the forwarded write, for example
+    /// because all replicas are down, drained or out of disk space.
     pub fn can_coordinate_as_last_resort(&self, is_up: impl Fn(Uid) -> bool) -> bool {
         let is_primary = self.replica_sets.primaries.contains(&self.me);
         (is_primary && !self.is_blind)

@@ -134,9 +134,10 @@ fn prefix_successor(prefix: &[u8]) -> Vec<u8> {
 /// still needed to fill the page, and `skipped` is the number of deleted or expired keys skipped so
 /// far.
 ///
-/// Replicas also return deleted and expired records, which count against the fetch limit. The limit
-/// therefore grows geometrically with `skipped`. As a result, a scan with a small page size skips
-/// many consecutive dead records in almost as few round trips as a scan with a large page size.
+/// Replicas also return deleted and expired records, which count against the fetch limit. With a
+/// fixed limit, a scan with a small page size would need many round trips to get past a long
+/// sequence of such records. The limit therefore increases with `skipped`, so that it grows
+/// geometrically from one round trip to the next.
 pub fn compute_fetch_limit(remaining: usize, skipped: usize) -> usize {
     const GROWTH: usize = 16;
     remaining.saturating_add(skipped.saturating_mul(GROWTH))

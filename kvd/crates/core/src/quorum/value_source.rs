@@ -61,7 +61,8 @@ impl ValueSources {
     }
 
     /// Returns the replicas that sent only object metadata and must now be queried for values.
-    /// Returns an empty list if another request for values is outstanding and `is_late` is false.
+    /// While another request for values is outstanding, returns an empty list, unless `is_late`
+    /// indicates that the outstanding request is overdue.
     pub fn take_retries(&mut self, is_late: bool) -> Vec<Uid> {
         if !is_late && !self.requested.is_empty() {
             return Vec::new();

@@ -1,20 +1,20 @@
-//! Decides when a corrupt copy has been fully rebuilt.
+//! Decides when a corrupt copy of a key has been fully rebuilt.
 //!
-//! A record that fails its checksum has lost an unknown set of acknowledged writes, so it does not
-//! count toward read quorums. Writing to such a record produces a *partial* copy, which does not
+//! A copy that fails its checksum has lost an unknown set of acknowledged writes, so it does not
+//! count toward read quorums. Writing to a corrupt copy produces a *partial* copy, which does not
 //! count either.
 //!
 //! The copy is complete again once it has been merged with enough other copies to contain every
-//! lost write. A write that W of N replicas acknowledged, including this replica, is stored on W-1
-//! other replicas, so any N-W+1 other replicas include it. Copies that are ineligible for read
-//! quorums are merged but do not count toward this number. Ineligible copies are corrupt or partial
-//! copies, copies on nodes that lost data, and copies on replicas that no longer serve reads.
+//! lost write. If W of N replicas acknowledged a write, including this replica, at most N-W other
+//! replicas lack it. Any N-W+1 other replicas therefore include at least one that has the write.
+//! Copies that are ineligible for read quorums are merged but do not count toward N-W+1. Ineligible
+//! copies are corrupt or partial copies, copies on nodes that lost data, and copies on replicas
+//! that no longer serve reads.
 //!
-//! There may not be enough complete copies, because W is 1 or other copies are corrupt too. In that
-//! case, the merge of all remaining copies is accepted. This loses only writes that no readable
-//! copy contains, because they were acknowledged only by replicas whose copies are corrupt. If no
-//! data remains at all, the copy stays corrupt, and a get reports the corruption instead of "not
-//! found".
+//! Fewer than N-W+1 complete copies may exist, because W is 1 or because other copies are corrupt
+//! too. In that case, the merge of all remaining copies is accepted. A write is then lost only if
+//! every copy that contained it is corrupt. If no data remains at all, the copy stays corrupt, and
+//! a get reports the corruption instead of "not found".
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::history::History;

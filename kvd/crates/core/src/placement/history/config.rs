@@ -76,10 +76,12 @@ impl ReplicaConfig {
         self.initial || self.settled || self.synced.contains(&uid)
     }
 
-    /// Returns whether every possible read quorum includes at least one synced replica. This is
-    /// true once W replicas are synced, or once every replica is either synced or removed as dead.
-    /// A replica that was removed after syncing still counts toward W, because a readable
-    /// configuration must stay readable.
+    /// Returns whether enough replicas are synced for this replica configuration to serve reads.
+    ///
+    /// This is true once W replicas are synced, because any read quorum with R + W > N then
+    /// includes a synced replica. It is also true once every replica is either synced or removed as
+    /// dead. A replica that was removed after syncing still counts toward W, so that a readable
+    /// configuration never becomes unreadable.
     fn has_enough_synced(&self) -> bool {
         let is_off = |uid: &Uid| self.synced.contains(uid) || self.lost.contains(uid);
         self.synced.len() >= self.w.into() || self.members.iter().all(is_off)
@@ -315,10 +317,10 @@ impl History {
     /// `theirs` is the coordinator's newest layout. `sets` identifies the configurations that the
     /// coordinator writes to, each by the ID of the layout that introduced it.
     ///
-    /// A coordinator that has a layout does not necessarily have all preceding layouts. A merge of
-    /// many changes is ordered after a merge of a subset of them, even if its creator never saw the
-    /// smaller merge. The coordinator is therefore assumed to have only the ancestors of `theirs`
-    /// and the layouts in `sets`.
+    /// Layout order does not imply ancestry: a layout that merges changes {A, B, C} sorts after one
+    /// that merges {A, B}, but need not descend from it. The coordinator may therefore be missing a
+    /// layout that sorts before `theirs`. It is assumed to know only `theirs`, the ancestors of
+    /// `theirs`, and the layouts in `sets`.
     pub fn check_write(
         &self,
         (theirs, sets): (LayoutId, &[LayoutId]),
@@ -439,9 +441,11 @@ impl History {
         tasks
     }
 
-    /// Returns the replicas that are new to the task's partition and have not synced yet. Reads
-    /// should not switch to the new replica configuration until they have. Otherwise, the number of
-    /// complete replicas would fall when an old replica drops its data.
+    /// Returns the replicas that are new to the task's partition and have not synced yet.
+    ///
+    /// Reads should not switch to the new replica configuration until these replicas have synced.
+    /// The switch allows the old replicas to drop their data, so switching earlier would leave the
+    /// partition with fewer complete replicas.
     pub fn unsynced_new_replicas(&self, task: &SyncTask) -> Vec<Uid> {
         let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
         let held = |uid: &Uid| {
@@ -537,11 +541,11 @@ impl History {
         (0..1 << self.partition_bits()).filter(is_shared).collect()
     }
 
-    /// Returns whether a key belongs only to other nodes. This is true if its keyspace is in an
-    /// active layout and node `me` is not in any of its active replica sets.
+    /// Returns whether a key belongs only to other nodes. This is true if the key's keyspace is in
+    /// an active layout and node `me` is not in any of the key's active replica sets.
     ///
-    /// In that case, `me` may soon drop any data that it receives for the key, unless the data
-    /// arrives in a write that lists its replica sets.
+    /// Node `me` may drop its data for such a key at any time, so the key's durability must not
+    /// depend on a copy stored on `me`.
     pub fn is_foreign_key(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
         let configs = self.configs(keyspace, token);
         let has_part = |config: &ReplicaConfig| !config.is_retired && config.members.contains(&me);
@@ -633,9 +637,9 @@ impl History {
         self.position(layout).is_some_and(|at| self.predecessors[at] == 0)
     }
 
-    /// Returns a normalized copy of the transition progress records in `marks`. Each record is
-    /// keyed by the layout that currently identifies its replica configuration. A history stores
-    /// only normalized records.
+    /// Returns a copy of `marks` in which each progress record is re-keyed by the layout that,
+    /// according to this history, introduced the record's replica configuration. Records for
+    /// inactive layouts are dropped. A history stores its records only in this normalized form.
     pub(super) fn normalize_marks(&self, marks: &TransitionMarks) -> TransitionMarks {
         let mut out = TransitionMarks::default();
         // Cache the origins, because many nodes have marks for the same partitions.
@@ -724,9 +728,12 @@ fn insert_marks(
     }
 }
 
-/// Builds the task by which node `me` synchronizes for the replica configuration at index `at`. The
-/// source is chosen from that configuration and its predecessors. It is the newest one that is
-/// readable and has enough remaining replicas.
+/// Builds the sync task of node `me` for the replica configuration at index `at`, or returns `None`
+/// if there is no usable source.
+///
+/// The source is the newest readable configuration, among the target and its predecessors, in which
+/// at least N - W + 1 replicas still serve reads. If there is none, that threshold is capped at the
+/// number of replicas that have not been removed as dead.
 fn build_sync_task(
     me: Uid,
     (keyspace, partition, bits): (KeyspaceId, u32, u32),

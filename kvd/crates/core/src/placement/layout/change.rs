@@ -390,10 +390,12 @@ impl Layout {
 
     /// Resolves duplicate keyspace names after concurrent layouts are merged.
     ///
-    /// If one layout changed a keyspace that another layout dropped and recreated, the recreated
-    /// keyspace keeps the name. Two layouts may also create keyspaces with the same name but
-    /// different IDs, for example if only one keyspace uses key groups. In that case, the older
-    /// keyspace keeps the name and the newer one is renamed to its ID.
+    /// If one layout modified a keyspace while another layout dropped and recreated it, the
+    /// recreated keyspace is kept and the modified one is dropped.
+    ///
+    /// Two layouts may also each create a keyspace with the same name but a different ID, for
+    /// example if only one of the keyspaces uses key groups. In that case, the keyspace with the
+    /// lower stamp keeps the name, and the other is renamed to its ID in hexadecimal.
     fn resolve_keyspace_conflicts(&mut self) {
         let mut newest: BTreeMap<String, u32> = BTreeMap::new();
         for keyspace in self.keyspaces.values() {

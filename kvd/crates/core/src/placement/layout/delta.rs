@@ -1,8 +1,9 @@
 //! Delta encoding of a layout relative to a base layout that the receiver already has.
 //!
-//! The metadata and the tables are compressed separately, each with the corresponding part of the
-//! base layout as the dictionary. The base's tables are first relabelled with the slots of the new
-//! members, because adding a member shifts most slots by one even though few replicas move.
+//! The metadata and the partition tables are compressed separately, each with the corresponding
+//! part of the base layout as the dictionary. The base layout's tables are first translated to the
+//! new layout's member indexes. Without this step the tables would have little in common, because
+//! adding a member shifts the indexes of all later members even though few replicas move.
 //!
 //! ```text
 //! metadata length u32, metadata (Zstandard), tables (Zstandard)

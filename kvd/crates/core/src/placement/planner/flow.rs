@@ -25,8 +25,8 @@ use crate::placement::table::EMPTY;
 use std::collections::BTreeMap;
 
 /// The distance from a vertex to the nearest sink in the flow network. Distances are compared first
-/// by the number of replica moves and then by the number of edges. Counting edges keeps a path from
-/// needlessly using zero-cost partitions that other paths could use.
+/// by the number of replica moves and then by the number of edges. Preferring fewer edges avoids
+/// zero-cost detours, which would use up partitions that other paths need.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Distance {
     moves: u32,
@@ -172,11 +172,12 @@ impl<'p, 'a> Network<'p, 'a> {
 
     /// Computes each vertex's distance to the nearest sink. Returns the distance labels and the
     /// cost, in replica moves, of the cheapest path from an underloaded node. Returns `None` if
-    /// that cost exceeds `moves_max`.
+    /// there is no such path or if its cost exceeds `moves_max`.
     ///
-    /// If `exhaustive` is false, vertices at the same distance as the nearest underloaded node are
-    /// expanded only along negative-cost edges. In rare cases, this shortcut leaves a stale label,
-    /// because the label it was derived from is lowered later.
+    /// If `exhaustive` is false, the search takes a shortcut: vertices with the same nonzero cost
+    /// as the nearest underloaded node are expanded only along negative-cost edges. In rare cases
+    /// this leaves a stale label, because a vertex's label is lowered and the change is not
+    /// propagated to its neighbors.
     fn compute_labels(&self, moves_max: u32, exhaustive: bool) -> Option<(Labels, u32)> {
         let mut labels = Labels::new(self.plan);
         for partition in (0..self.plan.q).filter(|&partition| self.has_hole(partition)) {
@@ -207,9 +208,10 @@ impl<'p, 'a> Network<'p, 'a> {
         (nearest <= moves_max && nearest < u32::MAX).then_some((labels, nearest))
     }
 
-    /// Relaxes the edges that lead into node `slot`. They come from the partition vertices from
-    /// which the node can be displaced. Each such vertex gets the node's cost, minus one if the
-    /// displacement undoes an earlier replica move.
+    /// Relaxes the edges that lead into node `slot`. There is one such edge from each partition
+    /// that the node currently stores, and it represents removing the node from that partition. The
+    /// edge costs -1 if the removal undoes an earlier replica move, and 0 otherwise. If `back_only`
+    /// is set, only the negative-cost edges are relaxed.
     fn label_from_node(
         &self,
         labels: &mut Labels,
