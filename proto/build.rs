@@ -34,8 +34,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns the commit hash that `--version` prints. Only release builds query git, because watching
-/// `HEAD` would rebuild the whole workspace after every commit.
+/// Returns the commit hash that `--version` prints. The hash comes from `KVD_COMMIT` if that
+/// variable is set. Otherwise, release builds query git and other builds get no hash. Embedding the
+/// hash in those builds would make Cargo rebuild the whole workspace after every commit.
 fn find_commit_hash() -> Option<String> {
     println!("cargo:rerun-if-env-changed=KVD_COMMIT");
     if let Some(commit) = env::var("KVD_COMMIT").ok().filter(|commit| !commit.is_empty()) {

@@ -19,8 +19,9 @@ use tokio::time::{Instant, timeout_at};
 /// Maximum time to wait for the first cluster sample.
 const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum additional time to wait for missing data after the sampling period ends. Printing a
-/// frame requires the view-specific data and at least two samples, from which rates are computed.
+/// Maximum additional time to wait for missing data after the sampling period ends. A complete
+/// frame needs the data for the selected view, and at least two cluster samples so that rates can
+/// be computed.
 const EXTRA_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Collects cluster samples for the duration given by `sampling`. Returns an error message if no

@@ -31,8 +31,9 @@ impl<W: Write> Recorder<W> {
         Ok(Self { out })
     }
 
-    /// Appends an event received at `now`. Flushes before returning, because the last events of a
-    /// session are often the most important.
+    /// Appends an event received at `now` and flushes the writer. Flushing after every event keeps
+    /// the end of the session, which is often the most important part, from being lost if kvtop is
+    /// killed.
     pub fn append(&mut self, feed: &FeedEvent, now: Millis) -> io::Result<()> {
         let (kind, body) = encode_event(feed);
         let length =

@@ -1,5 +1,5 @@
 //! Runs kvctl as a child process, one command at a time. The child has no terminal, so it never
-//! prompts, and its output is delivered as events.
+//! prompts for input. Its output is delivered to the UI as events.
 
 use crate::args::ConnectOptions;
 use crate::event::Event;

@@ -52,8 +52,8 @@ pub type Uid = Vec<u8>;
 pub const STATS_AGE_MAX: Millis = 5_000;
 
 /// The disk usage percentage at which kvtop shows a warning for a node. The value matches kvd's
-/// default warning threshold. It affects only the display, because each node reports for itself
-/// whether it is rejecting writes.
+/// default warning threshold. kvtop does not use this threshold to decide whether a node is
+/// rejecting writes, because each node reports that directly.
 pub const DISK_WARN_PERCENT: u64 = 85;
 
 /// The warning and critical thresholds for data imbalance, as a relative deviation from a node's

@@ -37,9 +37,9 @@ pub struct Unreachable {
 impl Client {
     /// Connects to the first of `endpoints` (`host:port`) that responds.
     ///
-    /// Each attempt starts as soon as the previous attempt has failed or has been pending for 200
-    /// ms, so an unresponsive endpoint adds at most 200 ms. `timeout` applies to each attempt
-    /// separately.
+    /// The endpoints are tried in order, and the attempts may overlap. Each attempt starts as soon
+    /// as the previous one has failed or has been pending for 200 ms, so an unresponsive endpoint
+    /// delays the connection by at most 200 ms. `timeout` applies to each attempt separately.
     pub async fn connect(endpoints: &[String], timeout: Duration) -> Result<Self, Unreachable> {
         Self::connect_by(&Dial::default(), endpoints, timeout).await
     }

@@ -283,8 +283,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// A stream wrapper that hands an already validated connection to the HTTP/2 client.
 ///
-/// Validation has sent the client preface and consumed the server's first bytes. The wrapper
-/// therefore replays those bytes on read, and discards the duplicate preface that the HTTP/2 client
+/// To validate the connection, this module has already sent the client preface and read the
+/// server's first bytes, but the HTTP/2 client expects an unused connection. The wrapper therefore
+/// replays the server's bytes on read, and discards the duplicate preface that the HTTP/2 client
 /// writes.
 struct Connection {
     stream: Box<dyn Stream>,

@@ -10,7 +10,8 @@ use tonic::{Code, Status};
 const TYPE_URL: &str = "type.googleapis.com/kvd.v1.ErrorDetail";
 
 /// Maximum HTTP/2 header list size of an error response, in bytes. Many clients reject header lists
-/// above 8 KiB, and would report that failure instead of the actual error.
+/// larger than 8 KiB, and would then report a header size error instead of the error that kvd
+/// returned.
 const HEADERS_BYTES_MAX: usize = 7 * 1024;
 
 /// The number of bytes reserved for the `:status` and `date` headers, which the transport adds.
@@ -83,8 +84,8 @@ pub fn status(detail: &ErrorDetail) -> Status {
     }
 }
 
-/// Lower bound, in bytes, for truncating the text fields of an error detail. If the error is still
-/// too large at this bound, entries are dropped from its replica list instead.
+/// The size, in bytes, below which the text fields of an oversized error detail are not truncated
+/// any further. If the error is still too large, entries are dropped from its replica list instead.
 const TEXT_BYTES_MIN: usize = 128;
 
 /// Shortens `text` to about `bytes_max` bytes by replacing its middle with an ellipsis. The start
@@ -163,8 +164,8 @@ pub fn grpc_code(code: ErrorCode) -> Code {
     }
 }
 
-/// Returns the HTTP status for an error. A write with an unknown outcome gets 504 rather than 503,
-/// because many clients automatically retry a 503.
+/// Returns the HTTP status for an error. A write with an unknown outcome gets 504 rather than 503.
+/// Many clients automatically retry after a 503, which could apply the write twice.
 pub fn http_status(detail: &ErrorDetail) -> u16 {
     if detail.outcome() == Outcome::Unknown {
         return 504;

@@ -10,19 +10,22 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use tempfile::NamedTempFile;
 
-/// The name of the SELinux label attribute. It is the only extended attribute that a newly created
-/// file receives automatically.
+/// The name of the extended attribute that stores a file's SELinux label. A new file receives a
+/// label automatically, so this attribute does not prevent a file from being replaced by a rename.
 #[cfg(any(target_os = "linux", target_vendor = "apple"))]
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 
 /// Replaces the contents of the file at `path` with `bytes`. A new file gets `mode`, minus the
 /// umask.
 ///
-/// A regular file is replaced atomically: a temporary file is written in the same directory, given
-/// the original's owner and mode, and renamed over it. Targets that a rename would destroy are
-/// written in place instead: symlink targets, pipes, devices, and files with several hard links or
-/// an ACL. A running executable cannot be written in place, so it is always replaced, and running
-/// processes keep the old file.
+/// A regular file is normally replaced atomically. This function writes a temporary file in the
+/// same directory, gives it the original's owner and mode, and renames it over the original.
+///
+/// A rename would destroy a symlink, pipe or device, and would lose a file's additional hard links
+/// or ACL. Such targets are written in place instead, as is any file for which the rename fails.
+///
+/// A running executable cannot be written in place, so it can only be replaced by a rename. Running
+/// processes continue to use the old file.
 ///
 /// # Errors
 ///
@@ -94,9 +97,10 @@ fn overwrite_in_place(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Returns a handle to stdout or stderr if either stream refers to the file described by
-/// `target_metadata`. The caller must write through the returned handle. Reopening the file would
-/// create a second file offset, and the two writers would overwrite each other's output.
+/// Returns a handle to stdout or stderr if that stream refers to the file described by
+/// `target_metadata`. The caller must write through this handle instead of reopening the file. A
+/// reopened file would have its own offset, so writes to it and writes to the standard stream would
+/// overwrite each other.
 fn find_matching_std_stream(target_metadata: &Metadata) -> Option<File> {
     let same = |stream: BorrowedFd<'_>| {
         let stream = File::from(stream.try_clone_to_owned().ok()?);

@@ -58,8 +58,8 @@ pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("kvd_descript
 /// The default port of a node.
 pub const DEFAULT_PORT: u16 = 7400;
 
-/// Returns disk usage as a percentage of used plus free space, rounded up as `df` does. Returns
-/// `None` if the disk size is unknown.
+/// Returns the percentage of the disk that is in use, rounded up as in `df`. Returns `None` if
+/// `total_bytes` is 0, which means that the disk size is unknown.
 pub fn disk_used_percent(total_bytes: u64, free_bytes: u64) -> Option<u64> {
     let used = u128::from(total_bytes.saturating_sub(free_bytes));
     (total_bytes > 0).then(|| (used * 100).div_ceil(total_bytes.into()) as u64)

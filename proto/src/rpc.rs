@@ -1,8 +1,9 @@
 //! A type-erased implementation of unary gRPC calls, which reduces compile time.
 //!
 //! The generated clients instantiate tonic's generic call path for every method, in every crate
-//! that uses them. In this module, only encoding and decoding depend on the message type, and both
-//! are compiled once. The entry point is [`Client::call`](crate::client::Client::call).
+//! that uses them. This module instead shares one call path among all methods. Only encoding and
+//! decoding depend on the message type, and they are compiled once, in this crate. The entry point
+//! is [`Client::call`](crate::client::Client::call).
 
 use crate::{MESSAGE_BYTES_MAX, v1};
 use bytes::{Buf, Bytes};

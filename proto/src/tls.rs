@@ -14,9 +14,10 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// The subject alternative name that every node certificate must include, in addition to its host
-/// names. A peer is accepted as a node only if its certificate has this name. Because the name is
-/// fixed, a node can change its address without a new certificate.
+/// The subject alternative name (SAN) that every node certificate must include, in addition to its
+/// host names. A peer is accepted as a node only if its certificate has this SAN. Because peers
+/// verify this fixed name instead of the node's address, a node can change its address without a
+/// new certificate.
 pub const NODE_NAME: &str = "node.kvd.internal";
 
 /// The ALPN protocol identifier for HTTP/2.

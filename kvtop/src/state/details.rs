@@ -102,9 +102,9 @@ pub fn find_worst_replica_lag(partition: &PartitionView, now: Millis) -> Option<
     lags.max_by_key(|(lag, _)| lag.rank(now))
 }
 
-/// Computes a histogram of how many live replicas each of `node`'s partitions would have without
-/// `node`. Element `i` is the number of partitions with `i` live replicas on other nodes. The
-/// length of the result equals the replication factor.
+/// Computes a histogram of the live replicas that would remain if `node` stopped. Only partitions
+/// that `node` replicates are counted. Element `i` is the number of those partitions with `i` live
+/// replicas on other nodes. The length of the result equals the replication factor.
 pub fn count_by_other_live_replicas(reply: &PartitionsReply, node: &str) -> Vec<usize> {
     let mut count = vec![0; (reply.n as usize).clamp(1, 255)];
     for partition in &reply.partitions {
@@ -145,8 +145,8 @@ pub struct RepairSummary {
     pub repaired: u64,
     /// Number of completed anti-entropy rounds, summed over all node pairs.
     pub completed: u64,
-    /// The first anti-entropy failure, if any. The first element names the unreachable node or the
-    /// failed node pair, and the second is the error message.
+    /// The first anti-entropy failure, if any, as a (source, error message) pair. The source is the
+    /// name of an unreachable node, or of a node pair whose round failed.
     pub failed: Option<(String, String)>,
 }
 

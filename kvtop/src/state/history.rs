@@ -40,9 +40,9 @@ impl Point {
         Self { from, to, rates: None, gets: none(), puts: none(), gauges }
     }
 
-    /// Adds a node's request load to this data point. Latency histograms are added only if
-    /// `is_new_report` is `true`, because the histograms of a repeated report were already counted
-    /// in the previous data point.
+    /// Adds a node's request load to this data point. Consecutive cluster samples can contain the
+    /// same statistics report from a node. The latency histograms are therefore added only if
+    /// `is_new_report` is `true`, so that no request is counted twice.
     pub(super) fn add_load(&mut self, load: &Load, is_new_report: bool) {
         self.rates = Some(self.rates.unwrap_or_default() + load.rates);
         if is_new_report {

@@ -20,9 +20,10 @@ const STEP: Millis = 10_000;
 /// Maximum number of entries in the lag history. The oldest entry is dropped first.
 const STEPS_MAX: usize = (LAG_SPAN / STEP) as usize + 1;
 
-/// The time window for computing the rate at which a node's backlog drains. The window is short so
-/// that the rate reacts quickly when the backlog starts to grow or shrink. The last two samples are
-/// always used, even if the interval between them exceeds the window.
+/// The time window for computing the rate at which a node's backlog of missing writes drains. The
+/// window is short so that the rate reacts quickly when the backlog starts to grow or shrink. The
+/// last two samples are kept even if they fall outside the window, up to an age of
+/// [`DRAIN_GAP_MAX`].
 const DRAIN_SPAN: Millis = 4_000;
 
 /// The minimum time that the samples must cover before a backlog drain rate is computed. Nodes
@@ -177,8 +178,8 @@ impl Node {
     }
 
     /// Returns the time at which anti-entropy last verified that the node was in sync, if known.
-    /// The node is verified against each peer separately, so this returns the oldest of the
-    /// per-peer times.
+    /// Anti-entropy compares the node with each peer separately, and the result is the time for the
+    /// least recently compared peer.
     pub fn last_verified_at(&self) -> Option<Millis> {
         self.view.lag.as_ref().map(|lag| lag.checked_at_ms).filter(|at| *at > 0)
     }

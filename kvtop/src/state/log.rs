@@ -44,8 +44,9 @@ impl LogEntry {
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     entries: VecDeque<LogEntry>,
-    /// The timestamp and sequence number of the last event from each node. The sequence number
-    /// alone is not enough, because it resets to 1 when the node restarts.
+    /// The timestamp and sequence number of the last event received from each node, used to
+    /// recognize new events. The sequence number alone cannot identify an event, because it resets
+    /// to 1 when the node restarts.
     last: BTreeMap<String, (Millis, u64)>,
     coverage: Option<LogCoverage>,
 }

@@ -127,7 +127,8 @@ impl Ring {
 }
 
 impl Cluster {
-    /// Caches the cluster layout. An invalid layout is discarded, so kvtop requests it again.
+    /// Validates and caches the cluster layout. An invalid layout is not cached, which causes kvtop
+    /// to request the layout again.
     pub fn set_layout(&mut self, view: &LayoutView) {
         self.details.ring = Ring::from_layout(view).or(self.details.ring.take());
     }

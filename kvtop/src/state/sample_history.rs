@@ -50,9 +50,9 @@ impl SampleHistory {
         }
     }
 
-    /// Downsamples the history to one sample every ten seconds outside the full-resolution window.
-    /// The sample that has just left the window is dropped if its ten-second interval already has
-    /// an earlier sample.
+    /// Downsamples the history so that samples older than [`FINE_SPAN`] are kept at a rate of one
+    /// per ten seconds. Each call examines only the newest such sample, and drops it if the
+    /// preceding sample falls in the same ten-second interval.
     fn downsample(&mut self, now: Millis) {
         let fine = self.samples.partition_point(|sample| sample.at + FINE_SPAN < now);
         if let [Some(before), Some(old)] = [2, 1].map(|back| fine.checked_sub(back))
@@ -73,8 +73,9 @@ impl SampleHistory {
         self.samples.get(index.saturating_sub(1)).map(|sample| sample.at)
     }
 
-    /// Reconstructs the cluster state at the time `moment`. `now` is the current cluster state. It
-    /// supplies the metric histories, event log and layout, which are not stored in samples.
+    /// Reconstructs the cluster state at the past time `moment`. Samples do not store the metric
+    /// histories, the event log or the layout, so these are copied from the current cluster state,
+    /// `now`.
     pub fn cluster_at(&self, moment: Millis, now: &Cluster) -> Option<Cluster> {
         let index = self.samples.partition_point(|sample| sample.at < moment);
         let view = |index: usize| {

@@ -20,7 +20,7 @@ pub const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
 
 /// The maximum size of a message between nodes, in bytes.
 ///
-/// The limit is large enough for any valid object. Client writes cannot grow an object beyond 32
-/// MiB (uncompressed) on a single replica. A merged object combines at most seven such objects,
-/// because the maximum replication factor is 7.
+/// The limit is large enough for any valid object. Client writes cannot grow one replica's version
+/// of an object beyond 32 MiB (uncompressed). The replication factor is at most 7, so merging the
+/// versions from all replicas yields at most 7 * 32 MiB = 224 MiB.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;

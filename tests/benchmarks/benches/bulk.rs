@@ -1,13 +1,14 @@
 //! Measures load, dump and backup throughput, and compares batch requests with single requests, at
 //! N=3 R=2 W=2 with small values. The first part uses three nodes, so every node is a replica of
-//! every key. The second part uses seven nodes, so the coordinator is a replica of fewer than half
-//! of the keys.
+//! every key. The second part uses seven nodes, so the coordinator stores fewer than half of the
+//! keys locally.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench bulk`
 //!
 //! `KVD_BENCH_ROWS` sets the number of rows (default 50,000). To measure an earlier release, copy
-//! this benchmark into the `deps` directory next to that release's binaries. `bulk load` skips the
-//! features that an earlier release may lack, and `bulk many-nodes` runs only the second part.
+//! this benchmark's executable into the `deps` directory next to that release's binaries. The
+//! argument `load` measures only load and dump, which skips the features that an earlier release
+//! may lack. The argument `many-nodes` runs only the second part.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;

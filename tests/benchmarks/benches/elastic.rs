@@ -268,8 +268,8 @@ enum RequestKind {
 
 struct RequestSample {
     kind: RequestKind,
-    /// The scheduled start time of the request. Any delay caused by the previous request counts
-    /// toward this request's latency.
+    /// The scheduled start time of the request. Latency is measured from this time, so it includes
+    /// any time spent waiting for the previous request to finish.
     due: Instant,
     took: Duration,
     failed: Option<String>,
@@ -615,8 +615,8 @@ struct NodeCounts {
     /// The number of client requests that each node received, taken from the node's own counters.
     /// kvtop displays the same counters.
     received: Vec<u64>,
-    /// The number of puts that each node coordinated. Gets are omitted, because the receiving node
-    /// always coordinates them.
+    /// The number of puts that each node coordinated. Gets need no separate count, because a get is
+    /// always coordinated by the node that receives it.
     coordinated: Vec<u64>,
     /// The number of replica reads that each node served for gets.
     reads: Vec<u64>,

@@ -3,10 +3,12 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench growth`
 //!
-//! `KVD_BENCH_KEYS` sets the approximate number of keys (default 1,000,000). Measurements alternate
-//! with a second cluster that has a tenth as many keys, because only the ratio between the two is
-//! reliable on a shared machine. `KVD_BENCH_REST_MINUTES` sets how long disk usage is monitored
-//! after the last put (default 0).
+//! `KVD_BENCH_KEYS` sets the approximate number of keys (default 1,000,000).
+//! `KVD_BENCH_REST_MINUTES` sets how long disk usage is monitored after the last put (default 0).
+//!
+//! Absolute figures are unreliable on a shared machine. The benchmark therefore alternates between
+//! the main cluster and a second cluster with a tenth as many keys, and reports the ratio of their
+//! costs.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;

@@ -4,10 +4,10 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench overload`
 //!
-//! This process generates the overload as an open loop, on its own core. Before and after the
-//! overload, measurements alternate between the overloaded cluster and a control cluster that is
-//! never overloaded. The control distinguishes lasting effects of the overload from changes in
-//! machine speed.
+//! The benchmark process runs on its own core and generates an open-loop load: it sends requests
+//! without waiting for responses. Before and after the overload, measurements alternate between the
+//! overloaded cluster and a control cluster that is never overloaded. Comparing the two clusters
+//! separates lasting effects of the overload from changes in machine speed.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -30,7 +30,8 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
-/// The number of keys in the workload. It is larger than the limit on in-flight requests.
+/// The number of keys in the workload. Each in-flight request locks one key, so this number must
+/// exceed [`IN_FLIGHT_MAX`] for an unlocked key to always be available.
 const KEYS: u64 = 10_000;
 const CONCURRENCY: usize = 64;
 /// The default ratio of offered load to peak throughput. `KVD_BENCH_TIMES` overrides it.

@@ -1,11 +1,12 @@
-//! Measures how the cost of puts and gets changes when a single node stores ten times as many small
-//! records. Values are 100 bytes, and are written in batches and read individually.
+//! Measures how the cost of puts and gets changes when the number of small records on a single node
+//! grows tenfold. Values are 100 bytes, and are written in batches and read individually.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench small`
 //!
-//! `KVD_BENCH_KEYS` sets the number of keys (default 10,000,000). Measurements alternate with a
-//! second node that has a tenth as many keys, because only the ratio between the two is reliable on
-//! a shared machine.
+//! `KVD_BENCH_KEYS` sets the number of keys (default 10,000,000).
+//!
+//! Absolute figures are unreliable on a shared machine. The benchmark therefore alternates between
+//! the main node and a second node with a tenth as many keys, and reports the ratio of their costs.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;

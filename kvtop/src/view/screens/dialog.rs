@@ -124,8 +124,9 @@ fn build_body_lines(app: &App, dialog: &Dialog) -> TextLines {
     }
 }
 
-/// Describes how stopping the node targeted by a drain action would affect requests. The dialog
-/// shows this because a drain usually precedes a shutdown. Returns `None` for other actions.
+/// Describes how requests would be affected if the node being drained were stopped. The dialog
+/// shows this impact because a drain usually precedes a shutdown. Returns `None` if `action` is not
+/// a drain.
 fn describe_stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
     let AdminAction::SetServing { node, on: false } = action else { return None };
     let safety = app.cluster()?.stop_safety(node, app.displayed_time())?;

@@ -24,7 +24,8 @@ use ratatui_core::style::Style;
 /// Width of the progress bar for one replica transfer.
 const BAR_WIDTH: usize = 6;
 
-/// Maximum width of the state column. The queue pane shows the full reason for a stuck transfer.
+/// Maximum width of the state column. A stuck transfer's reason may be truncated in this column,
+/// but the queue pane shows it in full.
 const STATE_WIDTH_MAX: usize = 25;
 
 /// Minimum width reserved for an operation's description, in columns. If necessary, the operator's

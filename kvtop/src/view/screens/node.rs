@@ -29,8 +29,8 @@ use ratatui_core::style::Style;
 /// Height of each row of panes, in lines.
 const PANE_HEIGHT: u16 = 5;
 
-/// Minimum terminal width, in columns, at which the node detail screen shows charts. Charts never
-/// use the [`LOG_LINES_MIN`] lines that are reserved for the event log.
+/// Minimum terminal width, in columns, at which the node detail screen shows charts. The charts
+/// must also leave at least [`LOG_LINES_MIN`] lines for the event log.
 const CHARTS_WIDTH_MIN: u16 = 100;
 const LOG_LINES_MIN: u16 = 4;
 

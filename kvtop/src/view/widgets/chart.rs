@@ -28,8 +28,9 @@ const HEADROOM: f64 = 1.15;
 pub(crate) struct Chart {
     /// The values, oldest first. `None` leaves a gap.
     pub(crate) values: Vec<Option<f64>>,
-    /// An optional second series that is drawn inside the main series, `values`, and never exceeds
-    /// it. The area under the second series is drawn in a brighter color.
+    /// An optional second series that is overlaid on the main series, `values`, in a brighter
+    /// color. Each of its values is at most the corresponding main value, as with p50 and p99
+    /// latency.
     pub(crate) inner_values: Vec<Option<f64>>,
     /// A fixed upper bound for the y-axis. If `None`, the axis is scaled to the data.
     pub(crate) y_max: Option<f64>,

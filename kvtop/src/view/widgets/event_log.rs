@@ -19,8 +19,8 @@ pub(crate) fn render(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Can
     }
 }
 
-/// Draws one log entry, prefixed with `head`. The names of the nodes that reported the event are
-/// appended if they fit, because an event often concerns the node that reported it.
+/// Draws one log entry, prefixed with `head`. Appends the names of the reporting nodes if they fit,
+/// because many events describe something that happened on the reporting node itself.
 pub(crate) fn draw_entry(
     entry: &LogEntry,
     head: &str,

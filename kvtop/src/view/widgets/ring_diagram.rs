@@ -160,11 +160,12 @@ impl<'a> RingDiagram<'a> {
 
     /// Returns the member index and partition of the replica that a pixel represents.
     ///
-    /// `turn` is the angle of the pixel's center and `reach` is half of its angular width. Both are
-    /// fractions of a full circle.
+    /// `turn` is the angle of the pixel's center and `reach` is half of the pixel's angular width.
+    /// Both are fractions of a full circle.
     ///
-    /// If the pixel covers several partitions, a replica that is being transferred is preferred,
-    /// then a replica on the selected node. This keeps those replicas visible.
+    /// A pixel can cover several partitions but can show only one replica. To keep the most
+    /// relevant replicas visible, this function prefers a replica that is being transferred, and
+    /// then a replica on the selected node.
     fn replica_at(&self, turn: f64, reach: f64, replica_index: usize) -> Option<(usize, usize)> {
         let all = self.ring.partition_count();
         let at = |turn: f64| (turn.rem_euclid(1.0) * all as f64) as usize % all;

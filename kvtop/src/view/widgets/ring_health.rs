@@ -197,8 +197,8 @@ fn draw_replica_bar(
     draw_text(buf, area, x, area.y, &tail, if group.count > 0 { style } else { Style::new() });
 }
 
-/// Returns the number of cells per row of the partition strip. The number is a power of two, so
-/// that each cell corresponds to a token prefix.
+/// Returns the number of cells per row of the partition strip. The number is a power of two, like
+/// the partition count, so that each cell covers exactly the tokens that share a binary prefix.
 fn cells_per_row(width: u16) -> usize {
     let max_width = usize::from(width).saturating_sub(8);
     if max_width == 0 { 1 } else { 1 << max_width.ilog2() }
