@@ -95,9 +95,9 @@ pub fn max_clock_skew_ms(ttl_max_ms: u64) -> u64 {
 /// A replica's response to a query about whether an expired key can be removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExpiryReport {
-    /// An upper bound on the write timestamps and touch expiry times in the replica's record (its
-    /// [horizon](crate::version::object::Outline::horizon_ms)). Zero if the replica has no record
-    /// of the key.
+    /// The latest expiry time in the replica's record, including expiry times set by touches (TTL
+    /// updates). Zero if the replica has no record of the key. See
+    /// [`horizon_ms`](crate::version::object::Outline::horizon_ms).
     pub horizon_ms: u64,
     /// Whether the replica counts toward read quorums, meaning that it has not lost any
     /// acknowledged write.
@@ -133,10 +133,11 @@ pub fn horizon_limit_ms(ttl_max_ms: u64, now_ms: u64, all_report: bool) -> Optio
 
 /// Returns whether a record that expired at `expires_at_ms` is old enough that all earlier versions
 /// of the key have passed their original expiry times. Such a record can be removed, provided that
-/// no touch has extended an earlier version.
+/// no touch (TTL update) has extended an earlier version.
 ///
-/// The removal cutoff advances in steps of 1/8 of the maximum TTL, so that all replicas remove a
-/// record at about the same time. Otherwise, anti-entropy would copy the record back to the
+/// The cutoff is the current time minus the maximum TTL and the tolerated clock skew. The current
+/// time is first rounded down to a multiple of 1/8 of the maximum TTL, so that all replicas remove
+/// a record at about the same time. Otherwise, anti-entropy would copy the record back to the
 /// replicas that removed it first.
 pub fn is_past_removal_cutoff(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     removal_cutoff_ms(ttl_max_ms, now_ms).is_some_and(|last_ms| expires_at_ms <= last_ms)
@@ -144,9 +145,9 @@ pub fn is_past_removal_cutoff(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) 
 
 /// Returns whether a record that expired at `expires_at_ms` must be collected like a tombstone,
 /// with confirmation from all members. This is always the case in a keyspace without a maximum TTL.
-/// With a maximum TTL, it applies only to records that are still stored long after their removal
-/// cutoff (see [`is_past_removal_cutoff`]), such as records that also contain a tombstone or a
-/// counter reset.
+/// In other keyspaces, replicas normally remove expired records on their own, and confirmation is
+/// needed only for a record that is still stored one maximum TTL after [`is_past_removal_cutoff`]
+/// became true. An example is a record that also contains a tombstone or a counter reset.
 pub fn needs_cluster_confirmation(expires_at_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     ttl_max_ms == 0
         || is_past_removal_cutoff(expires_at_ms.saturating_add(ttl_max_ms), ttl_max_ms, now_ms)

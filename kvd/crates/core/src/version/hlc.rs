@@ -52,9 +52,9 @@ pub struct HybridClock {
     ceiling: Counter,
 }
 
-/// The margin, in milliseconds, by which the clock's persisted upper bound (the ceiling) is set
-/// ahead of the current timestamp. The ceiling needs to be persisted only once per this interval,
-/// piggybacked on a regular write.
+/// How far ahead of the current timestamp the clock sets its persisted upper bound (the ceiling),
+/// in milliseconds. Reserving timestamps in advance means that most writes do not have to persist a
+/// new ceiling.
 const CEILING_STEP_MS: u64 = 10_000;
 
 impl HybridClock {
@@ -64,12 +64,12 @@ impl HybridClock {
     }
 
     /// Generates a timestamp greater than both `seen` and every previously generated timestamp. If
-    /// the clock's upper bound had to be raised, also returns the new bound, which the caller must
-    /// persist with the write that uses the timestamp.
+    /// the timestamp exceeds the clock's persisted upper bound (the ceiling), also returns a new
+    /// ceiling, which the caller must persist with the write that uses the timestamp.
     ///
-    /// `seen` is ignored if it is too far in the future. Ignoring it affects only the time
-    /// displayed for the write, because causal contexts determine which writes are superseded, and
-    /// timestamps are compared only with others from the same node.
+    /// `seen` is ignored if it is more than [`DRIFT_MS_MAX`] in the future. Ignoring it is safe,
+    /// because causal contexts determine which writes are superseded, and a timestamp is compared
+    /// only with others from the same node. Only the time displayed for the write is affected.
     pub fn next_counter(&mut self, now_ms: u64, seen: Counter) -> (Counter, Option<Counter>) {
         let followed = !seen.is_too_far_ahead(now_ms.max(self.last.ms()));
         let floor = if followed { self.last.max(seen) } else { self.last }.0 + 1;

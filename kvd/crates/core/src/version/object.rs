@@ -145,8 +145,8 @@ impl Object {
 
     /// Returns whether this is a partial copy, meaning that it replaced a corrupt copy and has not
     /// been rebuilt. A partial copy may lack writes that the corrupt copy held, so it does not
-    /// count toward read quorums. Like [`Object::local_actor`], the flag is local to the replica
-    /// and is neither propagated nor cleared by a merge. See [`crate::repair::heal`].
+    /// count toward read quorums. The partial flag is local to the replica, and a merge neither
+    /// propagates nor clears it. See [`crate::repair::heal`].
     pub fn is_partial(&self) -> bool {
         self.is_partial
     }

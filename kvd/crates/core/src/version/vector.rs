@@ -6,13 +6,13 @@ use crate::version::hlc::Counter;
 use std::fmt;
 
 /// The ID under which a node versions its writes to one key. An actor is a random 64-bit ID that
-/// belongs to one incarnation of one node. The node keeps using the ID only as long as it has
-/// stored the key without interruption.
+/// belongs to one incarnation of one node. A node that loses its copy of the key must switch to a
+/// new actor.
 ///
-/// This restriction is needed because a coordinator may claim to have seen all of an actor's
-/// earlier writes only while it still stores them. If a node reused an actor after losing the key,
-/// its next write would supersede, and thereby destroy, earlier writes that other replicas still
-/// hold (basho/riak_kv#679).
+/// Each write advances the actor's version vector entry, which asserts that the object has seen all
+/// of the actor's earlier writes. If a node reused an actor after losing the key, that assertion
+/// would be false, and its next write would destroy earlier writes that other replicas still hold
+/// (basho/riak_kv#679).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor(pub u64);
 
@@ -38,12 +38,13 @@ impl fmt::Debug for Dot {
     }
 }
 
-/// A dotted version vector. For each actor, it covers all writes up to some counter, plus
-/// individual dots above that counter.
+/// A dotted version vector. For each actor, it covers all writes up to some timestamp, plus
+/// individual dots above that timestamp.
 ///
-/// An individual dot records that a client has seen its own write, but not the earlier writes that
-/// other clients sent through the same coordinator. Without individual dots, a client's second put
-/// could silently supersede another client's value.
+/// Individual dots let a causal context cover one write without covering the same actor's earlier
+/// writes. For example, clients A and B put concurrently through the same coordinator, and A's
+/// write is applied first. If B's context covered all of the actor's writes up to its own, B's next
+/// put would supersede A's value, which B never saw.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Clock {
     upto: SmallMap<Actor, Counter>,

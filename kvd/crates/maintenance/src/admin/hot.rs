@@ -15,8 +15,8 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The mean sampling period: on average, one out of every `SAMPLE_PERIOD` requests is sampled. The
-/// interval is randomized, because a fixed interval could always sample the same key when a client
-/// cycles through a list of keys.
+/// gap between samples is randomized, because a fixed gap could always select the same key when a
+/// client cycles through a list of keys.
 const SAMPLE_PERIOD: u64 = 8;
 
 /// Maximum number of keys and key groups that the hot-key tracker counts at a time.

@@ -374,8 +374,8 @@ async fn resolve_cancellation(
 /// Builds placement tables that describe which replicas currently serve reads.
 ///
 /// If operation `op` has already switched a partition's reads to the new replicas, the partition's
-/// row comes from the newest layout. Otherwise, it comes from the layout passed as `before`. Table
-/// entries are indexes into the returned member list.
+/// replicas are taken from the newest layout. Otherwise, they are taken from the `before` layout.
+/// Table entries are indexes into the returned member list.
 fn build_current_placement(
     history: &History,
     before: &Layout,

@@ -152,8 +152,9 @@ fn check_op_id(request: &ApplyPlanRequest) -> Result<(), Failure> {
 
 /// Returns whether a change only sets a node's address.
 ///
-/// An address change does not require a majority, because stored data does not depend on it. If
-/// every node restarts at a new address, no majority can form until the addresses are updated.
+/// An address change can be applied without a majority of nodes being up, which is safe because it
+/// does not affect stored data. The exemption is needed when every node restarts at a new address,
+/// because the nodes cannot reach each other until the addresses are updated.
 fn is_address_change(change: &v1::Change) -> bool {
     let Some(change::Change::Set(set)) = &change.change else { return false };
     set.address.is_some() && set.weight.is_none() && set.zone.is_none()

@@ -102,10 +102,12 @@ pub(super) fn has_dropped_keyspace_data(rebalancer: &Rebalancer) -> bool {
 
 /// Removes the remaining data of dropped keyspaces.
 ///
-/// A keyspace is marked as purged only after a cleanup pass finds no records, because an in-flight
-/// transfer page or hint could still add some. Nothing is removed until every node has the latest
-/// layout and no transition is in progress. Until then, a node that has not seen the drop could
-/// modify the keyspace, which would cancel the drop.
+/// Nothing is removed until every node has the latest layout and no transition is in progress.
+/// Until then, a node that has not seen the drop could modify the keyspace, which would cancel the
+/// drop.
+///
+/// An in-flight transfer page or hint can add records during a cleanup pass. A keyspace is
+/// therefore marked as purged only after a pass finds no records.
 async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> {
     let node = &rebalancer.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;

@@ -76,9 +76,9 @@ impl Verification {
     }
 }
 
-/// Asks the required number of new owners to verify their data for each partition. Afterwards, any
-/// live node that has not verified a partition is removed from that partition's sync candidates.
-/// Returns an error message for each peer that did not finish.
+/// Asks the new owners of each partition to verify their data, contacting only as many owners as
+/// the partition requires. Then removes from each partition's sync candidates the live nodes that
+/// have not verified it. Returns an error message for each peer that did not finish verifying.
 pub(super) async fn verify_new_owners(
     rebalancer: &Rebalancer,
     cluster: &Cluster,

@@ -191,9 +191,10 @@ impl AntiEntropyRound<'_> {
         self.recheck_suspect_leaves().await
     }
 
-    /// Compares and repairs the given Merkle leaf ranges, and then checks that the peer still
-    /// serves reads for its replica set. If the peer stopped serving reads during the comparison,
-    /// it may have missed writes.
+    /// Compares and repairs the given Merkle leaf ranges. During a layout transition, then checks
+    /// that the peer still serves reads for the old replica set. The check is needed because a peer
+    /// that stopped serving reads during the comparison may have missed writes, so matching it
+    /// would not prove that this node is up to date.
     async fn compare_and_check_replica_set(
         &mut self,
         keyspace: KeyspaceId,
@@ -232,9 +233,10 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Raises this node's minimum acceptable Paxos ballot to the highest ballot that the peer has
-    /// promised. This node must honour the peer's promises when it replaces the peer as an
-    /// acceptor, or after it has lost its own promises.
+    /// Raises this node's Paxos ballot floor (the bound below which it rejects ballots) to the
+    /// highest ballot that the peer has promised. A node that replaces the peer as an acceptor must
+    /// honour the peer's promises. A node that has lost data uses the peer's promises in place of
+    /// its own lost ones.
     async fn adopt_peer_promises(&self, keyspace: KeyspaceId) -> Result<(), String> {
         if !keyspace.is_linearizable() {
             return Ok(());
@@ -528,20 +530,22 @@ impl AntiEntropyRound<'_> {
         }
     }
 
-    /// Completes the repair of a key in a linearizable keyspace.
+    /// Completes the repair of a key in a linearizable keyspace after the two copies have been
+    /// merged.
     ///
-    /// A new Paxos round may be needed, because a replica rejects values below its promised ballot.
-    /// A round is also needed if the replicas hold only promises, because both records then appear
-    /// empty and cannot be compared.
+    /// Runs a Paxos round if the copies still differ, which can happen because a replica rejects
+    /// values below its promised ballot. Also runs a round if both copies appear empty, because
+    /// they may hold promises that cannot be compared.
     ///
-    /// A node that is taking over the peer's data is in sync as soon as it stores `owed`, the state
-    /// that it read from the peer. The node does not wait for the two replicas to become equal, for
-    /// three reasons:
+    /// `owed` is the state that this node read from the peer, and is set if this node is taking
+    /// over the peer's data. In that case, the key counts as repaired once this node stores `owed`
+    /// or a newer state, even if the two copies still differ. There are three reasons:
     ///
-    /// - Later decisions do not depend on anything that this node has lost.
-    /// - The replicas of a frequently written key might never be equal.
-    /// - Updating the peer may require this node's Paxos vote, and this node can vote again only
-    ///   once it is in sync.
+    /// - Later Paxos decisions do not depend on any state that this node is missing.
+    /// - The copies of a frequently written key might never be equal.
+    /// - Waiting could deadlock. Updating the peer may require this node's Paxos vote, but this
+    ///   node
+    ///   cannot vote until it is in sync.
     async fn repair_register(
         &self,
         key: &Key,

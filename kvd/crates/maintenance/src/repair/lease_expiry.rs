@@ -41,7 +41,8 @@ pub async fn run_lease_expiry(node: Arc<Node>, tree: Arc<MerkleTree>) {
     tokio::join!(run_expiry_loop(&node), run_lease_scan_loop(&node, &tree));
 }
 
-/// Waits until an active layout has a linearizable keyspace, so that other clusters do not poll.
+/// Waits until an active layout has a linearizable keyspace. This avoids polling for expired leases
+/// in clusters that have no such keyspace.
 async fn wait_for_linearizable_keyspace(node: &Node) {
     let mut changes = node.layouts.subscribe();
     let has_one = |layout: &Arc<Layout>| layout.keyspaces().values().any(Keyspace::is_linearizable);

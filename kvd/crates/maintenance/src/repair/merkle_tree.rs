@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Semaphore};
 
-/// The multiplier applied to a checkpoint's duration to get the minimum interval before
-/// anti-entropy requests another. Each checkpoint syncs every file, so this limits checkpoints to
-/// about 10% of elapsed time.
+/// The minimum interval between the checkpoints that anti-entropy requests, as a multiple of the
+/// last checkpoint's duration. Checkpoints are expensive because they sync every file, and a
+/// multiple of 10 limits them to about 10% of elapsed time.
 const CHECKPOINT_SHARE: u32 = 10;
 
-/// Minimum interval between the checkpoints that anti-entropy requests. `CHECKPOINT_PAUSE_MAX` is
-/// the maximum interval.
+/// The lower bound on the delay between the checkpoints that anti-entropy requests. The delay
+/// scales with the last checkpoint's duration, up to `CHECKPOINT_PAUSE_MAX`.
 const CHECKPOINT_PAUSE_MIN: Duration = Duration::from_millis(250);
 const CHECKPOINT_PAUSE_MAX: Duration = Duration::from_secs(3);
 

@@ -65,9 +65,9 @@ struct PeerRepairState {
 }
 
 impl PeerRepairState {
-    /// Returns whether the peer was found to be in sync by an anti-entropy round that started after
-    /// `at`. Only a round that used `layout` qualifies, because it is known to have covered every
-    /// current keyspace.
+    /// Returns whether an anti-entropy round that started after `at` and ran under `layout` found
+    /// the peer to be in sync. A round under a different layout does not count, because it may not
+    /// have covered every current keyspace.
     fn has_clean_round_since(&self, at: Instant, layout: LayoutId) -> bool {
         self.last_clean_round.is_some_and(|(matched, under)| matched > at && under == layout)
     }

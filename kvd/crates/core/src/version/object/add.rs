@@ -37,8 +37,9 @@ enum IncrementSlot {
 /// retries.
 #[derive(Default, Debug)]
 pub struct RecentIncrements {
-    /// The version that each increment created. The entries do not include the object's key,
-    /// because each actor is used for only one key.
+    /// The version that each increment created, keyed by the increment's slot and request ID. The
+    /// object's key does not need to be stored, because the slot contains an actor ID and each
+    /// actor writes to only one object.
     versions: BTreeMap<(IncrementSlot, RequestId), Counter>,
     /// The map keys of `versions` in insertion order, used to evict the oldest entries.
     order: VecDeque<(IncrementSlot, RequestId)>,
@@ -126,10 +127,12 @@ fn derive_shard_request_id(request: RequestId, delta: i64) -> RequestId {
     RequestId(request.0 ^ (delta as u128).wrapping_mul(SPREAD))
 }
 
-/// Derives an actor-specific request ID for a sibling that accumulates several increments. Reads
-/// treat siblings with the same value and request ID as duplicates and return only one. Without
-/// actor-specific IDs, a retry could make two replicas' siblings identical, and one of them would
-/// be hidden.
+/// Derives an actor-specific request ID for a sibling that accumulates several increments.
+///
+/// Reads treat siblings with the same value and request ID as duplicates and return only one of
+/// them. If an increment is retried through a second coordinator, the two coordinators' siblings
+/// could have the same total and the same client request ID. Mixing in the actor ID prevents one of
+/// those totals from being omitted from the sum.
 fn derive_sibling_request_id(actor: Actor, request: RequestId) -> RequestId {
     RequestId(request.0 ^ (u128::from(actor.0) << 64))
 }

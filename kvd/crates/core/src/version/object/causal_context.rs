@@ -39,9 +39,10 @@ pub struct CausalContext {
 pub struct CounterContext {
     /// The object's actor retirement stage at the time of the client's read.
     pub stage: u32,
-    /// The low 64 bits of the counter's value. The value is included because the causal context
-    /// also serves as an ETag, and a partial reset changes the value without changing the position
-    /// of any counter shard.
+    /// The low 64 bits of the counter's value. The causal context also serves as an ETag, so it
+    /// must change whenever the value does. `positions` alone would not guarantee that, because a
+    /// reset of only some increments changes the value without changing any counter shard's latest
+    /// position.
     pub sum: u64,
     /// The latest position (version and running total) of each of the most recently updated counter
     /// shards.
@@ -64,8 +65,9 @@ pub struct OlderPartsFingerprint {
 /// The set of values that a read's causal context covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ContextScope {
-    /// Covers the values that are visible at the given time. A value that has expired on this
-    /// replica is not covered, because another replica may hold a TTL extension for it.
+    /// The context covers only the values that are visible at the given time. It excludes values
+    /// that have expired on this replica, because another replica may have extended their TTL, and
+    /// a write must not supersede a live value that the client never saw.
     VisibleAt(u64),
     /// Covers all values, including expired ones. Used by writes that replace the entire contents
     /// of the key.
@@ -84,9 +86,9 @@ impl CausalContext {
         self.clock.is_empty() && self.counter.is_none()
     }
 
-    /// Returns whether the context may have been truncated to omit superseded writes. For such a
-    /// context, the coordinator reads the replicas before writing, so that the new write also
-    /// supersedes the omitted writes on stale replicas.
+    /// Returns whether entries for superseded writes may have been omitted from the context to
+    /// limit its size. If so, the coordinator reads the replicas before writing to recover those
+    /// entries. Otherwise, an omitted write could survive as a sibling on a stale replica.
     pub fn is_abridged(&self) -> bool {
         self.counter.is_some() || self.clock.len() >= CONTEXT_ENTRIES_MAX
     }
@@ -127,10 +129,10 @@ impl Object {
         self.clock_without(&concurrent, Some(dot), before).into()
     }
 
-    /// Builds the version vector for a causal context that must not cover the dots in `hidden`. The
-    /// result covers all other values, the write identified by `own`, and as many superseded writes
-    /// as the size limit allows. The individual dots in `earlier` are also included, so `earlier`
-    /// must not cover any dot in `hidden`.
+    /// Builds the clock for a causal context that must not cover the dots in `hidden`. The result
+    /// covers the object's other values, the write identified by `own`, and as many superseded
+    /// writes as the size limit allows. It also takes over the individual dots of `earlier`, except
+    /// for those in `hidden`.
     fn clock_without(&self, hidden: &BTreeSet<Dot>, own: Option<Dot>, earlier: &Clock) -> Clock {
         if hidden.is_empty() && self.clock.len() <= CONTEXT_ENTRIES_MAX {
             return self.clock.clone();

@@ -1,14 +1,15 @@
-//! A PN-counter with observed-reset semantics and an expiry window.
+//! A PN-counter with observed-reset semantics and an optional TTL.
 //!
-//! Each actor owns one shard and is the only writer of that shard's running total, as in Cassandra
-//! 2.1. A reset does not remove a shard, because a concurrent increment would then restore the
-//! whole total (the anomaly of Riak's embedded counters). Instead, a reset records the shard
+//! As in Cassandra 2.1, each actor owns one shard and is the only writer of that shard's running
+//! total. A reset does not remove a shard, because a concurrent increment would then restore the
+//! whole total (a known anomaly of Riak's embedded counters). Instead, a reset records the shard
 //! position that the client observed, and only later increments count. Every field is merged by
 //! taking the maximum, so the merge is a lattice join and never depends on the current time.
 //!
-//! Expiry is evaluated when the counter is read. `opened_ms` is the start time of the newest
-//! window. A shard whose window ended before that time no longer counts. All other windows overlap
-//! at that instant, so they form a single counter, which expires when the last of them ends.
+//! Expiry is evaluated when the counter is read. Each shard belongs to an expiry window, which runs
+//! from the increment that created the counter until its expiry time. `opened_ms` is the start time
+//! of the newest window. A shard whose window ended by `opened_ms` no longer counts. The remaining
+//! shards are summed as a single counter, which expires when the last of their windows ends.
 
 use crate::id::RequestId;
 use crate::version::hlc::Counter;
@@ -69,15 +70,18 @@ pub(super) struct ShardHead {
     pub(super) request: RequestId,
 }
 
-/// The most recent touch (TTL update) of a counter shard. The touch records which range of
-/// increments it applies to, because a shard owner that missed the touch starts a new range when
-/// the original expiry time passes.
+/// The most recent touch (TTL update) of a counter shard, including the range of increments that it
+/// extends.
+///
+/// The range is stored because the shard's owner may miss the touch. The owner then considers those
+/// increments expired at their original expiry time and starts a new range. The stored range lets
+/// the earlier increments still count once the touch is merged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ShardTouch {
     pub(super) stamp: u64,
     pub(super) span: ShardSpan,
-    /// The counter shard's version at the time of the TTL update. A reset that covers this version
-    /// also discards the increments that the update applies to.
+    /// The counter shard's version at the time of the touch (TTL update). Once the shard has been
+    /// reset up to this version, the increments that the touch extended no longer count.
     pub(super) version: Counter,
 }
 

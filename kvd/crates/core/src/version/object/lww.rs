@@ -1,12 +1,12 @@
 //! Objects in last-write-wins keyspaces. Each object holds only the write with the highest rank
 //! (timestamp).
 //!
-//! A merge keeps the write with the greater rank, regardless of arrival order. An acknowledged
-//! write must never lose to a write that was acknowledged before it began, even if the clocks are
-//! skewed. A write's rank starts as the current time on the node that received the request. If any
-//! of the W acknowledging replicas holds a higher rank, the write is repeated once with a rank
-//! above the highest one reported. One repetition is enough, because every write that W replicas
-//! acknowledged earlier is stored on at least one of the acknowledging replicas.
+//! A merge keeps the write with the higher rank, regardless of arrival order. An acknowledged write
+//! must never lose to a write that was acknowledged before it began, even if the clocks are skewed.
+//! A write's initial rank is the current time on the node that received the request. If any of the
+//! W acknowledging replicas holds a higher rank, the write is retried once with a rank above the
+//! highest one reported. One retry is enough because write quorums overlap: every previously
+//! acknowledged write is stored on at least one of those W replicas.
 
 use super::{AppliedWrite, Object, Record};
 use crate::version::hlc::Counter;

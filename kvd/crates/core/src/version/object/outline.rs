@@ -89,10 +89,13 @@ impl Outline {
             .filter(|expires_at_ms| *expires_at_ms != NO_EXPIRY)
     }
 
-    /// Returns the record's horizon: an upper bound on all write timestamps that the object has
-    /// seen and all expiry times set by touches (TTL updates). Returns `u64::MAX` if the object
-    /// contains a tombstone or a counter reset, because those have no expiry time and may be much
-    /// newer than the other siblings.
+    /// Returns the object's horizon: the latest expiry time of its values and counter shards,
+    /// including any expiry time ever set by a touch (TTL update). A value is written before it
+    /// expires, so the horizon is also an upper bound on the time of every write that the object
+    /// has seen.
+    ///
+    /// Returns `u64::MAX` if the object contains a tombstone or a counter reset. Neither has an
+    /// expiry time, and either may be much newer than the values.
     pub fn horizon_ms(&self) -> u64 {
         let shards = self.metadata.counter().into_iter().flat_map(|it| it.shards.values());
         // A concurrent touch may have shortened the window to before the shard's last increment.
@@ -159,9 +162,9 @@ impl Outline {
         Some(self.to_object(siblings))
     }
 
-    /// Returns a placeholder object without values, for use as the base of a last-write-wins write
-    /// with timestamp `rank`. Returns `None` if the stored value may survive the write. The value
-    /// may survive if its timestamp is at least `rank` or its request ID equals `request`.
+    /// Returns a placeholder object without values, to which a last-write-wins write with timestamp
+    /// `rank` can be applied. Returns `None` if the stored value might survive the write, because
+    /// its timestamp is at least `rank` or its request ID equals `request`.
     fn base_for_ranked_write(&self, rank: Option<Rank>, request: RequestId) -> Option<Object> {
         let survives = |it: &Sibling| it.has_value && (it.rank >= rank || it.request == request);
         if self.siblings.values().any(survives) {

@@ -102,9 +102,10 @@ impl Object {
         true
     }
 
-    /// Returns the clock entries and counter parts that can be retired. An entry that covers an
-    /// ordinary sibling is excluded, because the sibling may be superseded on one replica and still
-    /// live on another when the retirement completes.
+    /// Returns the clock entries and counter parts that can be retired. Clock entries that cover a
+    /// stored sibling are excluded, unless the sibling is part of a counter. When the retirement
+    /// completes, such a sibling could be superseded on one replica and still live on another, and
+    /// a merge needs the clock entry to tell that it was superseded.
     fn find_retirable_entries(&self) -> Clock {
         let ordinary = self.siblings.keys().filter(|dot| !self.metadata.is_adopted(**dot));
         let pinned: BTreeSet<Actor> = ordinary.map(|dot| dot.actor).collect();
@@ -163,9 +164,9 @@ impl Object {
         })
     }
 
-    /// Propagates a reset of the counter parts that are marked for retirement to the counter shard
-    /// that will replace them. `before` holds the marked parts as they were before the reset. Fails
-    /// if the reset covers only some of the marked parts.
+    /// Resets the counter shard that a pending actor retirement will create, if a write has just
+    /// reset all of the counter parts that the shard will replace. `before` holds those parts as
+    /// they were before the write. Fails if the write reset only some of them.
     pub(super) fn reset_fold(&mut self, before: &CounterParts) -> Result<(), WriteRejection> {
         let after = self.marked_parts();
         match self.metadata.retirement().and_then(Retirement::mark_id) {

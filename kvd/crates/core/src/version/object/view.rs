@@ -111,9 +111,9 @@ impl Object {
     /// Returns the live siblings that are not part of a counter. The returned records keep their
     /// original expiry times, without TTL updates applied.
     ///
-    /// A put that was retried through another coordinator creates two siblings, but only one is
-    /// returned. Both stay in storage, because dropping one would break convergence: a replica that
-    /// had seen only the dropped sibling would reintroduce it.
+    /// A put that was retried through another coordinator creates two duplicate siblings, and only
+    /// one of them is returned. Duplicates are filtered on read and are not removed from storage,
+    /// because removing one during a merge would prevent the replicas from converging.
     pub fn live_values(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
         let mut requests = BTreeSet::new();
         let is_first = |(_, it): &(Dot, &Record)| requests.insert((it.request, it.checksum));

@@ -9,13 +9,14 @@ use crate::version::hlc::{Counter, HybridClock};
 use crate::version::vector::{Actor, Clock, Dot};
 use std::collections::BTreeSet;
 
-/// The number of expired values that a key retains when a quorum of its replicas responded but at
-/// least one did not. The values are retained because the unreachable replica may hold an
+/// The maximum number of expired values that a write keeps if its preceding read reached a quorum
+/// but not all replicas. Expired values are kept because a replica that did not respond may hold an
 /// unacknowledged touch that extends their TTL.
 pub const EXPIRED_KEPT: usize = 16;
 
-/// The maximum number of expired values that a key can accumulate. Expired values accumulate while
-/// too few replicas respond to rule out an acknowledged TTL extension.
+/// The maximum number of expired values that a key can accumulate before puts are rejected. A write
+/// cannot remove expired values if too few replicas respond to its preceding read, because the
+/// other replicas may have extended the values' TTL.
 pub const EXPIRED_MAX: usize = 1024;
 
 /// A client write (put, delete, increment or touch) for the coordinator to apply.
@@ -266,9 +267,11 @@ impl Object {
     }
 
     /// Removes tombstones and expired values, which would otherwise accumulate when clients write
-    /// without a causal context. The version vector still covers the removed siblings, so the
-    /// removal propagates to every replica. An expired value is therefore retained if another
-    /// replica may have extended its TTL.
+    /// without a causal context.
+    ///
+    /// The clock still covers the removed siblings, so merging this object also removes them from
+    /// every other replica. To avoid deleting a value whose TTL another replica has extended, some
+    /// or all expired values are kept unless the coordinator has read every replica.
     pub(super) fn remove_tombstones_and_expired(
         &mut self,
         intent: &WriteIntent,
