@@ -254,7 +254,7 @@ impl SavedPlan {
         );
         Err(Failure::new(Exit::Refused, "CLUSTER_MISMATCH", message)
             .why(format!(
-                "the plan's cluster ID is {}, and the connected cluster's ID is {id}",
+                "cluster ID mismatch: the plan has ID {}, but the connected cluster has ID {id}",
                 self.cluster_id
             ))
             .state("nothing was changed")

@@ -67,7 +67,7 @@ impl<R: Read> Utf16Reader<R> {
     fn decode_next_chunk(&mut self) -> io::Result<bool> {
         let length = self.source.read(&mut self.chunk)?;
         if length == 0 && !self.pending.is_empty() {
-            return Err(invalid_utf16_error("the input ends in the middle of a character"));
+            return Err(invalid_utf16_error("the input ends with an incomplete character"));
         }
         self.pending.extend_from_slice(&self.chunk[..length]);
         let unit = |pair: &[u8]| match self.big_endian {

@@ -48,7 +48,7 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "KiB" => 1 << 10,
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
-        _ => return Err("expected a size with a unit".to_owned()),
+        _ => return Err("expected a size with a unit (B, KB, MB, GB, KiB, MiB or GiB)".to_owned()),
     };
     number
         .parse::<u64>()

@@ -70,7 +70,7 @@ pub(crate) fn run(settings: &Settings, name: &[String]) -> Result<Exit, Failure>
     if found.is_empty() {
         let message = format!("no schema found for {}", name.join(" "));
         return Err(Failure::new(Exit::NotFound, "SCHEMA_UNKNOWN", message)
-            .why("the name is neither a command that prints JSON nor a schema name")
+            .why("expected a schema name or the name of a command that prints JSON")
             .advice("kvctl schema"));
     }
     output::print_json(settings, &build_combined_schema(&found))?;

@@ -79,7 +79,7 @@ async fn require_ttl_support(connection: &Connection) -> Result<(), Failure> {
     }
     let message = format!("an increment with a TTL requires protocol level {TTL_LEVEL}");
     Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", message)
-        .why("the cluster has not activated that protocol level yet")
+        .why("the cluster has not activated the required protocol level yet")
         .state("nothing was changed")
         .advice("kvctl nodes list -o wide"))
 }

@@ -97,7 +97,7 @@ fn possible_counter_error(key: &[u8], siblings: &[Sibling], sum: i128) -> Failur
         key::to_shell_argument(key)
     );
     siblings_error(key, siblings, &advice)
-        .why(format!("the key's integers may be the parts of a counter whose sum is {sum}"))
+        .why(format!("the key's integer siblings may be shards of a counter whose sum is {sum}"))
         .state("nothing was written")
 }
 
@@ -130,7 +130,7 @@ fn pick_value(key: &[u8], siblings: &[Sibling], pick: &SiblingSelector) -> Resul
             .state("nothing was written")
             .advice(advice))
         }
-        _ => Err(Failure::usage("the SHA-256 prefix matches several siblings; give more digits")),
+        _ => Err(Failure::usage("the SHA-256 prefix matches several siblings; specify a longer prefix")),
     }
 }
 

@@ -192,6 +192,6 @@ pub(crate) fn incomplete_error(
     )
     .why(format!("{reason}; unavailable nodes: {}", missing.join(", ")))
     .state(format!("the data in the {output_name} is intact"))
-    .advice("run the command again when those nodes are back\nkvctl status")
+    .advice("run the command again after the unavailable nodes recover\nkvctl status")
     .field("missing", missing.into())
 }

@@ -215,7 +215,7 @@ async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failu
             vec!["a new plan would be identical; the conflict no longer exists".to_owned()]
         }
         Ok(now) => plan_view::describe_differences(plan, &now),
-        Err(reason) => vec![format!("creating a new plan failed: {reason}")],
+        Err(reason) => vec![format!("failed to create a new plan: {reason}")],
     };
     failure.field("differences", lines.clone().into()).lines(lines)
 }

@@ -170,7 +170,7 @@ impl Client {
             return Err(Failure::new(
                 Exit::NotFound,
                 "NOT_FOUND",
-                "an acknowledged key was not found",
+                "key not found after its write was acknowledged",
             ));
         }
         let seen = ReadObservation { siblings: stored.values.len() > 1, fault };

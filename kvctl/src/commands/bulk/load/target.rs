@@ -57,8 +57,8 @@ impl TargetKeyspace {
             format!("cannot load multiple values for {key}: keyspace {name} holds one per key");
         let (reason, advice) = match source_values {
             1 => (
-                "the key already has another value, which must be kept because of --on-conflict \
-                 sibling or an unreadable adjacent line"
+                "the key's existing value cannot be replaced, because --on-conflict sibling is \
+                 set or an adjacent input line could not be parsed"
                     .to_owned(),
                 "fix any unreadable line, then use --on-conflict replace or --on-conflict skip",
             ),

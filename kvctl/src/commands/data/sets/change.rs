@@ -230,7 +230,7 @@ fn value_exists_error(key: &[u8]) -> Failure {
     )
     .why("set members have empty values, so adding this member would overwrite the value")
     .state("the key was not changed")
-    .advice(format!("to discard the value and make it a member: kvctl put {key_arg} ''"))
+    .advice(format!("to discard the value and add the member: kvctl put {key_arg} ''"))
 }
 
 /// Failures grouped by error code, each with the affected keys.
