@@ -47,8 +47,8 @@ pub fn node_not_initialized() -> Failure {
     let mut blank = new_failure(
         ErrorCode::Blank,
         "this node does not belong to a cluster yet",
-        "a new node waits to be initialized or added, so that a node that lost its disk never \
-         forms a new cluster by accident",
+        "a new node must be explicitly initialized or added to a cluster; this prevents a node \
+         that lost its disk from forming a new cluster by accident",
     );
     blank.advice = shell::INIT.into();
     mark_not_applied(blank)
@@ -98,7 +98,7 @@ pub fn node_overloaded(reason: &str) -> Failure {
 /// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the
 /// watermark.
 pub fn disk_full(name: &str) -> Failure {
-    let reason = "its disk is full or nearly full; gets, deletes and repair still work";
+    let reason = "the node's disk is full or nearly full; gets, deletes and repair still work";
     let mut full = new_failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), reason);
     full.advice =
         "use another node and free disk space on this one; it resumes accepting puts automatically"
@@ -192,7 +192,7 @@ pub fn invalid_key(error: &KeyError) -> Failure {
     let mut rejection = new_failure(ErrorCode::KeyInvalid, "invalid key", error.to_string());
     if let KeyError::NoGroup(separator) = error {
         let separator = char::from(*separator);
-        rejection.advice = format!("start the key with its group, as in GROUP{separator}KEY");
+        rejection.advice = format!("prefix the key with its key group, as in GROUP{separator}KEY");
     }
     mark_not_applied(rejection)
 }
@@ -290,7 +290,7 @@ pub fn invalid_context(error: &ContextError) -> Failure {
     mark_not_applied(rejection)
 }
 
-const NOT_A_NUMBER_ADVICE: &str = "get the key to check its value; a put replaces it";
+const NOT_A_NUMBER_ADVICE: &str = "get the key to check its value, or overwrite the value with a put";
 
 /// Returns the error for a write that the coordinator rejected because of the key's current state.
 pub fn write_rejected(rejection: &WriteRejection) -> Failure {
@@ -545,7 +545,7 @@ pub fn read_condition_failed(key: &[u8]) -> Failure {
 /// result would overflow.
 pub fn value_not_a_number(key: &[u8]) -> Failure {
     let message = format!("cannot increment {}", format_key(key));
-    let reason = "its value is not a 64-bit integer, or the sum would overflow";
+    let reason = "the key's value is not a 64-bit integer, or the sum would overflow";
     let mut failed = new_failure(ErrorCode::NotANumber, message, reason);
     failed.advice = NOT_A_NUMBER_ADVICE.into();
     mark_not_applied(failed)
@@ -562,8 +562,8 @@ pub fn request_history_expired(key: &[u8]) -> Failure {
 /// Returns the error for a write that is fenced off because the same client has since sent a
 /// request with a higher sequence number.
 pub fn write_fenced(key: &[u8]) -> Failure {
-    let reason = "a later request from the same client has already accessed the key (its request ID has \
-         the same first 16 digits and a higher sequence number)";
+    let reason = "a newer request from the same client has already accessed the key (the newer request ID \
+         has the same first 16 hex digits and a higher sequence number)";
     write_outcome_unknown(key, reason)
 }
 
@@ -581,7 +581,8 @@ fn write_outcome_unknown(key: &[u8], reason: &str) -> Failure {
 /// Returns the error for a write that requests a sloppy quorum in a linearizable keyspace.
 pub fn sloppy_quorum_unsupported(keyspace: &str) -> Failure {
     let reason =
-        format!("keyspace {keyspace} is linearizable and needs a majority of a key's replicas");
+        format!("keyspace {keyspace} is linearizable, so every request requires a majority of the \
+             key's replicas");
     let mut rejection = invalid_argument("a sloppy quorum is not allowed", reason);
     rejection.advice = "remove strict=false or --sloppy".into();
     rejection
@@ -614,7 +615,7 @@ pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
             "use a keyspace with key groups: kvctl keyspaces create NAME --group-by /".into(),
         ),
     };
-    let mut rejection = invalid_argument("from, to and reverse require ordered keys", reason);
+    let mut rejection = invalid_argument("the scan options from, to and reverse require ordered keys", reason);
     rejection.advice = advice;
     rejection
 }

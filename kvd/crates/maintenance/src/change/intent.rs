@@ -221,7 +221,7 @@ async fn resolve_joining_node(
     }
     let mut found = forming::identify_candidates(node, std::slice::from_ref(requested)).await?;
     let found =
-        found.pop().ok_or_else(|| errors::internal_error("no identify response from the new node"));
+        found.pop().ok_or_else(|| errors::internal_error("the new node did not respond to the identify request"));
     let Candidate { member, disk, level } = found?;
     intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);
@@ -252,7 +252,7 @@ fn resolve_leaving_node(
     match (dead, is_up(&found.0)) {
         (true, true) => Err(errors::plan_rejected(
             format!("{name} is up"),
-            "omit --dead so that it hands off its data, or stop it first",
+            "omit --dead so that the node hands off its data, or stop the node first",
         )),
         (false, false) => Err(errors::plan_rejected(
             format!("{name} is not up and cannot hand off its data"),

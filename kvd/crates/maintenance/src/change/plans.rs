@@ -177,7 +177,7 @@ fn require_majority_on_current_layout(cluster: &Cluster) -> Result<(), Failure> 
     let reason =
         format!("only {agreeing} of {all} nodes are up and on ring {}", cluster.layout.depth());
     let advice =
-        "connect to a node on the majority side, or if no other nodes remain, add --force=minority";
+        "connect to a node on the majority side; if no other nodes remain, add --force=minority";
     Err(errors::plan_rejected(reason, advice))
 }
 

@@ -486,10 +486,10 @@ impl AntiEntropyRound<'_> {
         let (ours, theirs) = match (self.extract_object(ours), self.extract_object(theirs)) {
             (Ok(ours), Ok(theirs)) => (ours, theirs),
             (Err(error), _) => {
-                return build_failed_outcome("failed to read the local copy", &error);
+                return build_failed_outcome("failed to read the key from the local replica", &error);
             }
             (_, Err(error)) => {
-                return build_failed_outcome("failed to read the peer's copy", &error);
+                return build_failed_outcome("failed to read the key from the peer", &error);
             }
         };
         // If this node is taking over the peer's data, whatever the peer has lost is missing here
@@ -512,7 +512,7 @@ impl AntiEntropyRound<'_> {
             )
             .await;
             if let Err(error) = sent {
-                return build_failed_outcome("failed to send the merged copy", &error);
+                return build_failed_outcome("failed to send the merged object to the peer", &error);
             }
         }
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());

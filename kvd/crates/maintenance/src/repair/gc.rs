@@ -178,7 +178,7 @@ impl TombstoneCollector {
         }
         if params.tombstones.len() > BATCH_MAX {
             return Err(errors::invalid_argument(
-                "too many tombstones in one collection query",
+                "too many tombstones in one tombstone collection query",
                 format!("the limit is {BATCH_MAX}"),
             ));
         }

@@ -53,13 +53,13 @@ pub enum AccessError {
     #[error("invalid access file {0}:\n{1}")]
     Parse(PathBuf, String),
     /// The access file does not grant admin rights to any certificate.
-    #[error("access file {0} defines no admin: give at least one certificate \"*\" = \"admin\"")]
+    #[error("access file {0} defines no admin: set \"*\" = \"admin\" for at least one certificate")]
     NoAdmin(PathBuf),
     /// The access file grants admin rights on an individual keyspace. Admin rights can only be
     /// granted cluster-wide.
     #[error(
-        "access file {0}: {1} has admin rights on keyspace {2} only, but admin rights are \
-         cluster-wide: use \"*\" = \"admin\""
+        "access file {0}: cannot grant {1} admin rights on keyspace {2} only, because admin \
+         permission is cluster-wide; use \"*\" = \"admin\""
     )]
     KeyspaceScopedAdmin(PathBuf, String, String),
 }

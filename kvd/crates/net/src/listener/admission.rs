@@ -217,5 +217,5 @@ impl AdmissionControl {
 }
 
 fn overload_error() -> Failure {
-    errors::node_overloaded("more requests are in flight than the node can complete in time")
+    errors::node_overloaded("the node has too many in-flight requests to complete them in time")
 }

@@ -63,7 +63,8 @@ pub fn cross_origin_rejected(origin: Option<&str>) -> Failure {
 /// rebinding.
 pub fn host_not_allowed(host: &str) -> Failure {
     let reason = format!(
-        "a browser used the unknown host {host:?}, which may indicate a DNS rebinding attack"
+        "a browser request specified the unknown host {host:?}, which may indicate a DNS \
+         rebinding attack"
     );
     let advice = "use the node's IP address, or add the name to --allowed-hosts on the node";
     forbidden_error("host name not allowed", reason, advice)

@@ -85,7 +85,7 @@ impl CollectionPass<'_> {
         let copy = self.read_local_copy(key).await?;
         let until = clock::now() + QUERY_TIMEOUT;
         if let Err(why) = write_to_replicas(self.node, self.cluster, key, &copy, until).await {
-            tracing::debug!(why, "failed to replicate a retirement step; repair will deliver it");
+            tracing::debug!(why, "failed to replicate an actor retirement step; repair will propagate it later");
         }
         Some(copy)
     }
