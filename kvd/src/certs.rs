@@ -87,7 +87,8 @@ pub fn generate_certificates(
             );
         }
         if name == "ca" || nodes.iter().chain(clients).filter(|other| *other == name).count() > 1 {
-            bail!("duplicate certificate name {name:?}: names must be unique, and ca is reserved");
+            bail!("certificate name {name:?} is already in use: names must be unique, and \"ca\" \
+                 is reserved for the CA certificate");
         }
     }
     fs::create_dir_all(dir)

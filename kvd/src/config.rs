@@ -176,8 +176,9 @@ pub struct Flags {
     /// Disk usage, in percent, at which the node logs a low disk space warning. Default: 85.
     #[arg(long, env = "KVD_DISK_WARN_PERCENT", value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub disk_warn_percent: Option<u8>,
-    /// Disk usage, in percent, at which the node starts to reject client puts. Set this to 101 to
-    /// accept puts until the node has to release its reserved disk space. Default: 95.
+    /// Disk usage, in percent, at which the node starts to reject client puts. A value of 101
+    /// disables this threshold. The node then rejects puts only when the disk is full apart from
+    /// the node's reserved space. Default: 95.
     #[arg(long, env = "KVD_DISK_FULL_PERCENT", value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=101))]
     pub disk_full_percent: Option<u8>,
     /// Interval between automatic scrubs, such as 12h or 7d. A scrub verifies the checksum of every

@@ -114,8 +114,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let (active, supported) = (directory.protocol_level(), config.protocol_level);
     anyhow::ensure!(
         active.admits(supported),
-        "data directory {} uses protocol level {active}, but --protocol-level-max is {supported}; \
-         an active level cannot be lowered, so raise or remove the option",
+        "data directory {} uses protocol level {active}, but --protocol-level-max is \
+         {supported}; an active level cannot be lowered, so increase or unset \
+         --protocol-level-max",
         config.data_dir.display(),
     );
     let disk = RealDisk::new(&config.data_dir.join(STORE_DIR))?;
@@ -163,7 +164,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         ),
         Err(_) => {
             tracing::info!(
-                "node is blank and waiting to join a cluster; to create one, run: {}",
+                "node is blank and waiting to join a cluster; to create a new cluster, run: {}",
                 proto::shell::INIT
             );
         }
@@ -237,7 +238,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let closing = blocking::spawn(move || store.close());
     let Some(mark) = closing.await? else {
         return Err(anyhow!(
-            "storage stopped while draining; the node will start with a new incarnation"
+            "storage stopped during shutdown; the node will use a new incarnation when it restarts"
         ));
     };
     node.identity.lock_directory().record_clean_shutdown(mark)?;
@@ -365,7 +366,7 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
         }
         None if !config.listen.ip().is_loopback() => tracing::warn!(
             "INSECURE: anyone who can reach {} can read and write data and take over this node; \
-             see --tls-cert",
+             enable TLS with --tls-cert, --tls-key and --tls-ca",
             config.listen
         ),
         None => {}

@@ -67,7 +67,7 @@ impl TerminalSession {
         let mut painted = None;
         self.terminal.draw(|frame| painted = Some(paint(frame.area(), frame.buffer_mut())))?;
         execute!(stdout(), EndSynchronizedUpdate)?;
-        painted.ok_or_else(|| io::Error::other("the terminal did not draw the frame"))
+        painted.ok_or_else(|| io::Error::other("failed to render the frame"))
     }
 
     /// Copies text to the clipboard through the terminal.

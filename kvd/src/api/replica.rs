@@ -415,7 +415,7 @@ impl Daemon {
                 link.respond(
                     id,
                     Err(errors::invalid_argument(
-                        "unknown peer call type",
+                        "unknown peer RPC type",
                         "the calling node runs a newer version of kvd",
                     )),
                 )

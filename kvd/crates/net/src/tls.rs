@@ -238,7 +238,8 @@ fn describe_verify_error(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         ) => describe_missing_node_name(own),
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
-            "was signed by {:?}, which is not in {}: the other nodes would reject it",
+            "was signed by {:?}, which is not in {}, so the other nodes would reject this \
+             certificate",
             own.issuer,
             ca.display()
         ),

@@ -227,7 +227,7 @@ impl BatchDocument {
             return if is_get {
                 Ok(BatchOperation::Get(key))
             } else {
-                Err("context and ttl require a value field".into())
+                Err("the value field is required when context or ttl is set".into())
             };
         };
         let context = self.context.map(|text| context::from_text(&text));

@@ -368,7 +368,8 @@ impl Listener {
     fn reserve_waiting_slot(&self) -> Result<OwnedSemaphorePermit, String> {
         let slot = Arc::clone(&self.waiting).try_acquire_owned();
         slot.map_err(|_| {
-            "rejected: too many connections are already delayed by the connection rate limit".into()
+            "rejected: the connection rate limit was exceeded and the queue of delayed \
+             connections is full".into()
         })
     }
 
