@@ -179,7 +179,7 @@ impl IncomingMessages {
 async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
     tracing::warn!(
         why = rejection.why,
-        "rejected peer connection: sender is not eligible to take part in this cluster"
+        "rejected peer connection: peer validation failed"
     );
     let _ = tokio::time::timeout(SILENT_AFTER, replies.reject(&rejection)).await; // the peer may have disconnected
 }
@@ -253,7 +253,7 @@ impl InboundConnection {
         levels::check_message_levels(&self.node, self.from, &stamp).await?;
         let reported = start_from_wire(stamp.start.as_ref());
         let reported = reported.ok_or_else(|| {
-            errors::sender_not_a_member("the message does not include the sender's start record")
+            errors::sender_not_a_member("the message does not include the sender's start count and incarnation")
         })?;
         let peer = cluster.peers.get(&self.from);
         let peer = peer.ok_or_else(|| errors::sender_not_a_member("the sender is not a member"))?;
@@ -400,7 +400,7 @@ fn validate_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> R
             Err(errors::sender_not_a_member("the message is from another cluster"))
         }
         _ if stamp.to_uid[..] != node.uid.to_bytes() => Err(errors::sender_not_a_member(format!(
-            "the message is addressed to another node; this node is {}",
+            "node ID mismatch: the message is for another node; this node's ID is {}",
             node.uid
         ))),
         _ if !cluster.peers.contains_key(&from) && cluster.layout.removed().contains_key(&from) => {

@@ -187,7 +187,7 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
 /// Handles an invitation to join a cluster. This node, which must be uninitialized, becomes a
 /// member of the sender's cluster.
 pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
-    let malformed = |message| errors::invalid_argument("malformed cluster invitation", message);
+    let malformed = |message| errors::invalid_argument("malformed join request", message);
     let id = ClusterId::from_slice(&request.cluster_id)
         .ok_or_else(|| malformed("invalid cluster ID"))?;
     let secret = request.secret[..].try_into().map_err(|_| malformed("invalid cluster secret"))?;
@@ -196,12 +196,12 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
         Ok(DecodedHistory::Complete(history)) => history,
         Ok(DecodedHistory::Missing(_)) => return Err(malformed("incomplete layout history")),
         Err(reason) => {
-            return Err(errors::invalid_argument("malformed cluster invitation", reason));
+            return Err(errors::invalid_argument("malformed join request", reason));
         }
     };
     let is_member = history.members().iter().any(|member| member.uid == node.uid);
     if request.expected_uid[..] != node.uid.to_bytes() || !is_member {
-        return Err(errors::sender_not_a_member("the invitation is addressed to another node"));
+        return Err(errors::sender_not_a_member("node ID mismatch: the join request is for another node"));
     }
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {

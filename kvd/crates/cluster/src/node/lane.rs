@@ -184,7 +184,7 @@ impl CallQueue {
             true => Box::pin(self.enqueue(body, bytes, deadline)).await,
         };
         let Some(answer) = answer else {
-            return Err(CallError::NotSent("has too many calls queued".into()));
+            return Err(CallError::NotSent("has too many queued requests from this node".into()));
         };
         self.wakeup.wake_link();
         match timeout_at(deadline.into(), answer).await {
@@ -320,7 +320,7 @@ impl PendingCalls {
         let mut pending = lock_ignoring_poison(&self.pending);
         if pending.len() >= self.max {
             let _ = reply
-                .send(Err(CallError::NotSent("has too many calls awaiting a response".into())));
+                .send(Err(CallError::NotSent("has too many in-flight requests from this node".into())));
             return None;
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);

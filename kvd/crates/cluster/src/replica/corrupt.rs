@@ -91,7 +91,7 @@ pub async fn repair_copy(
         RebuildOutcome::Pending(silent) => {
             let silent = cluster.names_of(&silent).join(", ");
             Err(errors::corrupt_copy(format!(
-                "repairing the copy requires a response from {silent}"
+                "cannot repair the corrupt record: no response from {silent}"
             )))
         }
     }

@@ -36,7 +36,7 @@ pub(super) async fn build_change(
     let what = match write {
         ClientWrite::Put(put) if put.adds.is_some() => {
             return Err(errors::invalid_argument(
-                "a put cannot set the adds field in a linearizable keyspace",
+                "the `adds` field of a put request is not supported in a linearizable keyspace",
                 "call Add instead",
             ));
         }

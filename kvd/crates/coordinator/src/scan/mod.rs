@@ -183,7 +183,7 @@ fn parse_cursor(cursor: &Bytes) -> Result<Option<ScanPosition>, Failure> {
         Some(token) => Ok(Some((Token(u128::from_be_bytes(*token)), cursor.slice(16..)))),
         None => Err(errors::invalid_argument(
             "invalid scan cursor",
-            "the cursor was not returned by a scan",
+            "the cursor is malformed; use the cursor returned with the previous page",
         )),
     }
 }

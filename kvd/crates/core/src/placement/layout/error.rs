@@ -86,8 +86,8 @@ pub enum LayoutError {
     Depth { depth: u64, parents: usize },
     /// A keyspace's version stamp is zero or greater than the layout's depth.
     #[error(
-        "invalid stamp {stamp} for keyspace {keyspace}: must be between 1 and the layout depth \
-         {depth}"
+        "invalid version stamp {stamp} for keyspace {keyspace}: must be between 1 and the layout \
+         depth ({depth})"
     )]
     Stamp { keyspace: String, stamp: u64, depth: u64 },
     /// The number of partitions is out of range.
@@ -115,7 +115,7 @@ pub enum LayoutError {
     #[error("layout is truncated: expected {wanted} more bytes, but only {left} remain")]
     Truncated { wanted: usize, left: usize },
     /// Extra bytes follow the encoding.
-    #[error("unexpected {bytes} trailing bytes after the layout")]
+    #[error("{bytes} unexpected trailing bytes after the layout")]
     Trailing { bytes: usize },
     /// A list is not in the order that the canonical encoding requires.
     #[error("invalid layout: the {what} are not in strictly ascending order")]
@@ -137,8 +137,8 @@ pub enum LayoutError {
     TtlAboveMax { keyspace: String },
     /// A linearizable keyspace does not use strict mode with majority quorums.
     #[error(
-        "linearizable keyspace {keyspace} must use strict mode with R and W of {majority}, a \
-         majority of N={n}"
+        "linearizable keyspace {keyspace} must use strict mode with R=W={majority} (a majority \
+         of N={n})"
     )]
     Linearizable { keyspace: String, n: u8, majority: u8 },
     /// The key group separator is not an ASCII punctuation character.

@@ -173,13 +173,13 @@ impl Object {
         }
         let is_ranked = siblings.values().any(|record: &Record| record.rank.is_some());
         if is_ranked && siblings.len() != 1 {
-            return Err(DecodeError::Malformed("a ranked object has more than one sibling"));
+            return Err(DecodeError::Malformed("a last-write-wins or linearizable object has more than one sibling"));
         }
         let mut history = Bytes::new();
         if version == VERSION_HISTORY {
             if !is_ranked {
                 return Err(DecodeError::Malformed(
-                    "an object that is not a register has a request history",
+                    "request history is only valid in a linearizable object",
                 ));
             }
             let length = decode_count(&mut bytes, 1)?;

@@ -179,8 +179,8 @@ pub enum WriteRejection {
     NotOneValue(usize),
     /// The causal context is too old to identify the counter increments that the client saw.
     #[error(
-        "stale causal context: the counter was compacted or changed too much since the context \
-         was issued"
+        "stale causal context: the context is too old to identify which counter increments the \
+         client has seen"
     )]
     StaleContext,
     /// The key has reached the maximum number of expired values.
@@ -191,8 +191,8 @@ pub enum WriteRejection {
     TooManyExpired,
     /// The write cannot be applied until the coordinator has read the other replicas.
     #[error(
-        "the other replicas must be read before writing, because they may have extended the TTL \
-         of the key's expired values"
+        "this write requires a read from the other replicas first, because they may hold a later \
+         expiry time for values that have expired locally"
     )]
     NeedsRead,
 }
