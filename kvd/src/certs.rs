@@ -87,8 +87,10 @@ pub fn generate_certificates(
             );
         }
         if name == "ca" || nodes.iter().chain(clients).filter(|other| *other == name).count() > 1 {
-            bail!("certificate name {name:?} is already in use: names must be unique, and \"ca\" \
-                 is reserved for the CA certificate");
+            bail!(
+                "certificate name {name:?} is already in use: names must be unique, and \"ca\" \
+                 is reserved for the CA certificate"
+            );
         }
     }
     fs::create_dir_all(dir)

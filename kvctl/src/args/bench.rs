@@ -112,7 +112,8 @@ fn parse_size_range(text: &str) -> Result<SizeRange, String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     let parse = |size: &str| {
         let bytes = parse_size(size)?;
-        u32::try_from(bytes).map_err(|_| "value size is too large: must be less than 4 GiB".to_owned())
+        u32::try_from(bytes)
+            .map_err(|_| "value size is too large: must be less than 4 GiB".to_owned())
     };
     match (parse(min)?, parse(max)?) {
         (min, max) if min <= max => Ok(SizeRange { min, max }),

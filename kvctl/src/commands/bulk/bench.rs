@@ -211,8 +211,9 @@ async fn run_on_all_keys(
     let (clients, outcomes): (Vec<Client>, Vec<Result<(), Failure>>) =
         done.await.into_iter().unzip();
     let failed = outcomes.into_iter().find_map(Result::err);
-    failed
-        .map_or(Ok(clients), |failure| Err(failure.state(format!("the benchmark stopped while {phase} the keys"))))
+    failed.map_or(Ok(clients), |failure| {
+        Err(failure.state(format!("the benchmark stopped while {phase} the keys")))
+    })
 }
 
 /// Awaits `work`, calling `show` periodically to update the progress display.
@@ -342,7 +343,9 @@ fn check_limits(
         );
         let (share, free) = (size(share as u64), size(stats.disk_free_bytes));
         Err(Failure::new(Exit::Refused, "DISK_FULL", message)
-            .why(format!("the benchmark needs about {share} per node, but the node has only {free} free"))
+            .why(format!(
+                "the benchmark needs about {share} per node, but the node has only {free} free"
+            ))
             .state("nothing was written")
             .advice("reduce --keys or --size"))
     })

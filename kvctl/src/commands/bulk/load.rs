@@ -567,8 +567,10 @@ fn counter_inflation_error(key: &[u8]) -> Failure {
         key::to_display_string(key)
     );
     Failure::new(Exit::Conflict, "SIBLINGS", what)
-        .why("the existing and loaded integers would become siblings, and the next increment \
-             would add them together")
+        .why(
+            "the existing and loaded integers would become siblings, and the next increment \
+             would add them together",
+        )
         .state("the key was not changed")
         .advice(
             "fix any unreadable line, then use --on-conflict replace or --on-conflict skip\n\
@@ -579,8 +581,10 @@ fn counter_inflation_error(key: &[u8]) -> Failure {
 fn not_replaced_error(key: &[u8]) -> Failure {
     let what = format!("failed to replace all existing values of {}", key::to_display_string(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
-        .why("an adjacent input line could not be parsed and may contain one of the key's \
-             existing values")
+        .why(
+            "an adjacent input line could not be parsed and may contain one of the key's \
+             existing values",
+        )
         .state("the loaded value is one of the key's siblings")
 }
 

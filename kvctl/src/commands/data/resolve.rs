@@ -130,7 +130,9 @@ fn pick_value(key: &[u8], siblings: &[Sibling], pick: &SiblingSelector) -> Resul
             .state("nothing was written")
             .advice(advice))
         }
-        _ => Err(Failure::usage("the SHA-256 prefix matches several siblings; specify a longer prefix")),
+        _ => Err(Failure::usage(
+            "the SHA-256 prefix matches several siblings; specify a longer prefix",
+        )),
     }
 }
 

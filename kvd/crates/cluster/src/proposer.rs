@@ -381,7 +381,9 @@ impl RoundAttempt<'_> {
             let call = node.run(kvd_runtime::panics::contain(Box::pin(call)));
             async move {
                 let lost = || {
-                    Err(CallError::Lost("did not respond: the Paxos request task was aborted".into()))
+                    Err(CallError::Lost(
+                        "did not respond: the Paxos request task was aborted".into(),
+                    ))
                 };
                 (on, call.await.ok().and_then(Result::ok).unwrap_or_else(lost))
             }

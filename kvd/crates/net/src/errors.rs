@@ -290,7 +290,8 @@ pub fn invalid_context(error: &ContextError) -> Failure {
     mark_not_applied(rejection)
 }
 
-const NOT_A_NUMBER_ADVICE: &str = "get the key to check its value, or overwrite the value with a put";
+const NOT_A_NUMBER_ADVICE: &str =
+    "get the key to check its value, or overwrite the value with a put";
 
 /// Returns the error for a write that the coordinator rejected because of the key's current state.
 pub fn write_rejected(rejection: &WriteRejection) -> Failure {
@@ -580,9 +581,10 @@ fn write_outcome_unknown(key: &[u8], reason: &str) -> Failure {
 
 /// Returns the error for a write that requests a sloppy quorum in a linearizable keyspace.
 pub fn sloppy_quorum_unsupported(keyspace: &str) -> Failure {
-    let reason =
-        format!("keyspace {keyspace} is linearizable, so every request requires a majority of the \
-             key's replicas");
+    let reason = format!(
+        "keyspace {keyspace} is linearizable, so every request requires a majority of the \
+             key's replicas"
+    );
     let mut rejection = invalid_argument("a sloppy quorum is not allowed", reason);
     rejection.advice = "remove strict=false or --sloppy".into();
     rejection
@@ -615,7 +617,8 @@ pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
             "use a keyspace with key groups: kvctl keyspaces create NAME --group-by /".into(),
         ),
     };
-    let mut rejection = invalid_argument("the scan options from, to and reverse require ordered keys", reason);
+    let mut rejection =
+        invalid_argument("the scan options from, to and reverse require ordered keys", reason);
     rejection.advice = advice;
     rejection
 }

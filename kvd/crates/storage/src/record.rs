@@ -73,8 +73,10 @@ pub enum BadRecord {
         expected: u32,
     },
     /// The record is truncated or has an unsupported format.
-    #[error("the record is truncated or has an unsupported format version (expected {FORMAT} or \
-         {FORMAT_PARTIAL})")]
+    #[error(
+        "the record is truncated or has an unsupported format version (expected {FORMAT} or \
+         {FORMAT_PARTIAL})"
+    )]
     Format,
     /// The record is a pointer into a log segment that is missing or truncated.
     #[error("the WAL segment that contained the record is missing or truncated")]

@@ -147,8 +147,10 @@ async fn handle_get(
                 false => {
                     "put a single value with the context from this response to replace all values"
                 }
-                true => "if the key is a counter, increment it by 0 to merge the values; otherwise, \
-                     put a single value with the context from this response",
+                true => {
+                    "if the key is a counter, increment it by 0 to merge the values; otherwise, \
+                     put a single value with the context from this response"
+                }
             };
             let mut found = json!({ "code": "SEVERAL_VALUES", "what": summary, "advice": advice });
             found["context"] = json!(context::to_text(&reply.context));

@@ -464,12 +464,14 @@ impl Link {
 fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
     let cluster = node.cluster().map_err(|blank| blank.what)?;
     match stamp {
-        _ if stamp.cluster_id[..] != cluster.id.to_bytes() => {
-            Err(format!("was not found at {}: the node at that address belongs to another cluster", peer.address))
-        }
-        _ if stamp.uid[..] != peer.uid.to_bytes() => {
-            Err(format!("was not found at {}: that address is in use by a different member of this cluster", peer.address))
-        }
+        _ if stamp.cluster_id[..] != cluster.id.to_bytes() => Err(format!(
+            "was not found at {}: the node at that address belongs to another cluster",
+            peer.address
+        )),
+        _ if stamp.uid[..] != peer.uid.to_bytes() => Err(format!(
+            "was not found at {}: that address is in use by a different member of this cluster",
+            peer.address
+        )),
         // Ignore responses from a peer that runs on an older copy of its data and does not know it
         // yet. It is informed over its own outbound link.
         _ => match start_from_wire(stamp.start.as_ref())

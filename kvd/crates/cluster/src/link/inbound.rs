@@ -177,10 +177,7 @@ impl IncomingMessages {
 }
 
 async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
-    tracing::warn!(
-        why = rejection.why,
-        "rejected peer connection: peer validation failed"
-    );
+    tracing::warn!(why = rejection.why, "rejected peer connection: peer validation failed");
     let _ = tokio::time::timeout(SILENT_AFTER, replies.reject(&rejection)).await; // the peer may have disconnected
 }
 
@@ -253,7 +250,9 @@ impl InboundConnection {
         levels::check_message_levels(&self.node, self.from, &stamp).await?;
         let reported = start_from_wire(stamp.start.as_ref());
         let reported = reported.ok_or_else(|| {
-            errors::sender_not_a_member("the message does not include the sender's start count and incarnation")
+            errors::sender_not_a_member(
+                "the message does not include the sender's start count and incarnation",
+            )
         })?;
         let peer = cluster.peers.get(&self.from);
         let peer = peer.ok_or_else(|| errors::sender_not_a_member("the sender is not a member"))?;

@@ -355,7 +355,9 @@ fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
     match absent {
         Some(name) => errors::plan_rejected(
             format!("earlier layout changes are waiting for {name}, which is unreachable: {error}"),
-            format!("restart {name}, or remove it if it is lost\nkvctl nodes remove {name} --dead"),
+            &format!(
+                "restart {name}, or remove it if it is lost\nkvctl nodes remove {name} --dead"
+            ),
         ),
         None => errors::plan_rejected(
             error.to_string(),

@@ -201,7 +201,9 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
     };
     let is_member = history.members().iter().any(|member| member.uid == node.uid);
     if request.expected_uid[..] != node.uid.to_bytes() || !is_member {
-        return Err(errors::sender_not_a_member("node ID mismatch: the join request is for another node"));
+        return Err(errors::sender_not_a_member(
+            "node ID mismatch: the join request is for another node",
+        ));
     }
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {

@@ -319,8 +319,9 @@ impl PendingCalls {
         }
         let mut pending = lock_ignoring_poison(&self.pending);
         if pending.len() >= self.max {
-            let _ = reply
-                .send(Err(CallError::NotSent("has too many in-flight requests from this node".into())));
+            let _ = reply.send(Err(CallError::NotSent(
+                "has too many in-flight requests from this node".into(),
+            )));
             return None;
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);

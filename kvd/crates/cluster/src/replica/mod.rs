@@ -151,7 +151,7 @@ fn decode_object(bytes: Bytes) -> Result<Object, CallError> {
 }
 
 fn decode_error_to_call_error(error: DecodeError) -> CallError {
-    CallError::Lost(format!("sent an invalid copy: {error}"))
+    CallError::Lost(format!("sent an object that could not be decoded: {error}"))
 }
 
 /// A replica's response to a metadata-only read. The coordinator uses such reads when it fetches

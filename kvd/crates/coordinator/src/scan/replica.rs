@@ -243,7 +243,7 @@ async fn read_local_page(
 }
 
 fn parse_page(answer: ScanAnswer) -> Result<PageResponse, CallError> {
-    let bad = |error| CallError::Lost(format!("sent an invalid copy: {error}"));
+    let bad = |error| CallError::Lost(format!("sent an object that could not be decoded: {error}"));
     let entries = answer
         .entries
         .into_iter()

@@ -79,7 +79,7 @@ impl ContextSealer {
         out.put_u128(hash_key(key));
         encode_clock(&mut out, clock);
         counter.into_iter().for_each(|counter| encode_counter_context(&mut out, counter));
-        let seal = self.compute_seal(&out);
+        let seal = self.compute_mac(&out);
         out.put_u128(seal);
         out
     }
@@ -113,7 +113,7 @@ impl ContextSealer {
         if body.get_u128() != self.cluster.0 {
             return Err(ContextError::Mismatch("cluster"));
         }
-        if self.compute_seal(&context[..context.len() - SEAL_BYTES]) != seal.get_u128() {
+        if self.compute_mac(&context[..context.len() - SEAL_BYTES]) != seal.get_u128() {
             return Err(ContextError::Invalid);
         }
         if body.get_u128() != hash_key(key) {
@@ -129,7 +129,7 @@ impl ContextSealer {
         Ok(CausalContext { clock, counter })
     }
 
-    fn compute_seal(&self, bytes: &[u8]) -> u128 {
+    fn compute_mac(&self, bytes: &[u8]) -> u128 {
         let mut hasher = SipHasher24::new_with_key(&self.secret);
         hasher.write(bytes);
         hasher.finish128().as_u128()

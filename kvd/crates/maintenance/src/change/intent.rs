@@ -220,8 +220,9 @@ async fn resolve_joining_node(
         return Ok(Member { name, zone, weight, ..member });
     }
     let mut found = forming::identify_candidates(node, std::slice::from_ref(requested)).await?;
-    let found =
-        found.pop().ok_or_else(|| errors::internal_error("the new node did not respond to the identify request"));
+    let found = found.pop().ok_or_else(|| {
+        errors::internal_error("the new node did not respond to the identify request")
+    });
     let Candidate { member, disk, level } = found?;
     intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);

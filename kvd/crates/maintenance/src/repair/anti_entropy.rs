@@ -486,7 +486,10 @@ impl AntiEntropyRound<'_> {
         let (ours, theirs) = match (self.extract_object(ours), self.extract_object(theirs)) {
             (Ok(ours), Ok(theirs)) => (ours, theirs),
             (Err(error), _) => {
-                return build_failed_outcome("failed to read the key from the local replica", &error);
+                return build_failed_outcome(
+                    "failed to read the key from the local replica",
+                    &error,
+                );
             }
             (_, Err(error)) => {
                 return build_failed_outcome("failed to read the key from the peer", &error);
@@ -512,7 +515,10 @@ impl AntiEntropyRound<'_> {
             )
             .await;
             if let Err(error) = sent {
-                return build_failed_outcome("failed to send the merged object to the peer", &error);
+                return build_failed_outcome(
+                    "failed to send the merged object to the peer",
+                    &error,
+                );
             }
         }
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());

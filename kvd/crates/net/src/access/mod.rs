@@ -58,7 +58,7 @@ pub enum AccessError {
     /// The access file grants admin rights on an individual keyspace. Admin rights can only be
     /// granted cluster-wide.
     #[error(
-        "access file {0}: cannot grant {1} admin rights on keyspace {2} only, because admin \
+        "access file {0}: cannot grant {1} admin permission on keyspace {2} only, because admin \
          permission is cluster-wide; use \"*\" = \"admin\""
     )]
     KeyspaceScopedAdmin(PathBuf, String, String),
@@ -224,7 +224,7 @@ mod tests {
         assert!(error_message("a = { default = \"read\" }").contains("defines no admin"));
         assert!(
             error_message("a = { default = \"admin\" }")
-                .contains("admin rights on keyspace default only")
+                .contains("admin permission on keyspace default only")
         );
         let unknown = error_message("\na = { default = \"rw\" }");
         assert!(unknown.contains("line 2") && unknown.contains("rw"), "{unknown}");

@@ -369,7 +369,8 @@ impl Listener {
         let slot = Arc::clone(&self.waiting).try_acquire_owned();
         slot.map_err(|_| {
             "rejected: the connection rate limit was exceeded and the queue of delayed \
-             connections is full".into()
+             connections is full"
+                .into()
         })
     }
 

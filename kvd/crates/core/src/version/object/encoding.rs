@@ -173,7 +173,9 @@ impl Object {
         }
         let is_ranked = siblings.values().any(|record: &Record| record.rank.is_some());
         if is_ranked && siblings.len() != 1 {
-            return Err(DecodeError::Malformed("a last-write-wins or linearizable object has more than one sibling"));
+            return Err(DecodeError::Malformed(
+                "a last-write-wins or linearizable object has more than one sibling",
+            ));
         }
         let mut history = Bytes::new();
         if version == VERSION_HISTORY {

@@ -85,7 +85,10 @@ impl CollectionPass<'_> {
         let copy = self.read_local_copy(key).await?;
         let until = clock::now() + QUERY_TIMEOUT;
         if let Err(why) = write_to_replicas(self.node, self.cluster, key, &copy, until).await {
-            tracing::debug!(why, "failed to replicate an actor retirement step; repair will propagate it later");
+            tracing::debug!(
+                why,
+                "failed to replicate an actor retirement step; repair will propagate it later"
+            );
         }
         Some(copy)
     }
