@@ -92,8 +92,8 @@ pub(crate) async fn run(
 
 fn possible_counter_error(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
     let advice = format!(
-        "to keep the sum: kvctl incr {} --by 0\n\
-         to keep one value: repeat the command with --plain-integers",
+        "to merge the siblings by summing them: kvctl incr {} --by 0\n\
+         to treat them as ordinary values: rerun this command with --plain-integers",
         key::to_shell_argument(key)
     );
     siblings_error(key, siblings, &advice)

@@ -563,8 +563,8 @@ pub fn request_history_expired(key: &[u8]) -> Failure {
 /// Returns the error for a write that is fenced off because the same client has since sent a
 /// request with a higher sequence number.
 pub fn write_fenced(key: &[u8]) -> Failure {
-    let reason = "a newer request from the same client has already accessed the key (the newer request ID \
-         has the same first 16 hex digits and a higher sequence number)";
+    let reason = "the request was superseded by a newer request for this key from the same client \
+                  (same request ID prefix, higher sequence number)";
     write_outcome_unknown(key, reason)
 }
 
