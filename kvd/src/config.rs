@@ -77,7 +77,7 @@ pub enum Command {
     },
 }
 
-/// The subcommands of `kvd config`. They resolve the configuration in the same way as a starting
+/// The `config` subcommands. They resolve the configuration in the same way as a starting
 /// node.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {

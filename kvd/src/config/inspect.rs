@@ -1,4 +1,4 @@
-//! The `kvd config` subcommands, which validate the effective configuration or print it with the
+//! The `config` subcommands, which validate the effective configuration or print it with the
 //! source of each setting.
 
 use super::{Cli, Config, ConfigCommand, ConfigFile, Flags};
@@ -11,7 +11,7 @@ use kvd_runtime::platform;
 use std::fmt::Write;
 use std::path::Path;
 
-/// Runs a `kvd config` subcommand, which validates or prints the effective configuration.
+/// Runs a `config` subcommand, which validates or prints the effective configuration.
 ///
 /// # Errors
 ///

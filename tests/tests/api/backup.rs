@@ -351,11 +351,15 @@ fn load_applies_valid_row_ttls_and_rejects_invalid_ones() {
     for key in ["default", "refreshed"] {
         assert_stored_values(&cluster, "cache", key, &[("v", now_ms() + HOUR_MS)]);
     }
-    for fields in [r#""ttl":"soon""#, r#""ttl":30"#, r#""ttl":"1h","expires_at_ms":1"#] {
+    for (fields, error) in [
+        (r#""ttl":"soon""#, "invalid ttl"),
+        (r#""ttl":30"#, "invalid ttl 30"),
+        (r#""ttl":"1h","expires_at_ms":1"#, "ttl and expires_at_ms cannot be combined"),
+    ] {
         let rejected =
             run_load(&cluster, "-k cache", &format!(r#"{{"key":"bad","value":"v",{fields}}}"#));
         assert_exit_code(&rejected, 2);
-        assert_contains(&rejected.stdout, "line 1: ttl ");
+        assert_contains(&rejected.stdout, &format!("line 1: {error}"));
     }
     assert_eq!(read_stored_values(&cluster, "cache", "bad"), []);
 }

@@ -334,5 +334,5 @@ fn dev_cluster_does_not_restart_removed_nodes_or_accept_changed_flags() {
         .unwrap();
     let error = String::from_utf8_lossy(&other.stderr);
     assert_eq!(other.status.code(), Some(1));
-    assert!(error.contains("made with --nodes 2"), "{error}");
+    assert!(error.contains("created with --nodes 2"), "{error}");
 }

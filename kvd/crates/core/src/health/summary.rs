@@ -297,7 +297,7 @@ mod tests {
         let margins: Vec<_> = keyspaces.iter().chain([&strict]).map(with_margins).collect();
         let summary = summarize_health(&make_health_with_missing_members(&[("n2", 1)]), &margins);
         let impact = "reads ok, writes FAIL in part; billing (N3 R2 W3 strict) fails puts in 2/4 \
-                      partitions; 17 keyspaces have up to 2/4 partitions with margin 0";
+                      partitions; 16 keyspaces have up to 2/4 partitions with margin 0";
         assert_eq!(summary.impact, impact);
     }
 

@@ -81,7 +81,7 @@ impl SparePool {
         self.lock_names().len() >= self.ready.load(Ordering::Relaxed)
     }
 
-    /// Deletes surplus spare segments, keeping at most [`BUSY_SPARES_MIN`].
+    /// Deletes surplus spare segments, keeping at most `BUSY_SPARES_MIN`.
     pub fn trim(&self) -> io::Result<()> {
         let mut names = self.lock_names();
         let kept = names.len().min(BUSY_SPARES_MIN);

@@ -214,7 +214,7 @@ impl SimDisk {
                 if varies_per_file { *rng.pick(&[0, 50, 100]) } else { default_keep_percent };
             file.lose_power(rng, keep);
         }
-        state.into_successor(files, names.clone(), names, Vec::new())
+        state.create_successor(files, names.clone(), names, Vec::new())
     }
 
     /// Simulates killing the process. The page cache survives, but its dirty data remains unsynced.
@@ -226,7 +226,7 @@ impl SimDisk {
         let names = std::mem::take(&mut state.names);
         let durable = std::mem::take(&mut state.names_durable);
         let changed = std::mem::take(&mut state.names_changed);
-        state.into_successor(files, names, durable, changed)
+        state.create_successor(files, names, durable, changed)
     }
 
     /// Sets whether syncs report success without making anything durable.
@@ -359,7 +359,7 @@ impl fmt::Debug for SimDisk {
 }
 
 impl DiskState {
-    fn into_successor(
+    fn create_successor(
         &mut self,
         files: BTreeMap<usize, File>,
         names: BTreeMap<String, usize>,
