@@ -8,6 +8,7 @@
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{levels, witness};
 use crate::node::Node;
+use crate::node::heartbeat::SMALL_CLUSTER_INTERVAL;
 use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::peer::Peer;
 use crate::node::wire::start_from_wire;
@@ -47,18 +48,10 @@ const PROBE_AFTER: Duration = Duration::from_millis(200);
 /// for a slow fsync.
 const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
-/// Time without any message from the peer after which a link may be considered broken.
-///
-/// Silence alone is not sufficient. A request link is broken only if a heartbeat has also been
-/// unanswered, or a send blocked, for `HEARTBEAT_TIMEOUT`. A bulk link is broken only if a call has
-/// also timed out.
+/// Time without any message from the peer after which a link is considered broken. A large cluster
+/// sends heartbeats less often, so its request links get correspondingly more time. A bulk link has
+/// no heartbeats, so it is considered broken only if a call has also timed out.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
-
-/// Minimum time to wait for a heartbeat response before a silent request link is considered broken.
-///
-/// After the local process has been paused, every link appears silent even if the peers are
-/// healthy. This timeout gives each peer time to answer a new heartbeat before its link is closed.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time to keep reading from the connection after a send fails, in order to receive any error
 /// message that the peer sent before closing it.
@@ -410,8 +403,9 @@ impl Link {
         let silent = activity.last_received.elapsed();
         let waiting_since = [activity.heartbeat_pending_since, activity.sending_since];
         let waited = waiting_since.iter().flatten().map(Instant::elapsed).max().unwrap_or_default();
-        if silent > SILENT_AFTER && waited > HEARTBEAT_TIMEOUT {
-            return Err(format!("did not respond for {} s", SILENT_AFTER.as_secs()));
+        let timeout = SILENT_AFTER + self.node.heartbeat_interval() - SMALL_CLUSTER_INTERVAL;
+        if silent > timeout {
+            return Err(format!("did not respond for {} s", timeout.as_secs()));
         }
         if silent > SUSPECT_AFTER && waited > SUSPECT_AFTER && self.peer.is_usable() {
             self.peer.mark_silent(SUSPECT_AFTER);

@@ -47,10 +47,14 @@ impl Node {
     /// Returns when the periodic heartbeat that follows one sent at `last` is due. All links use the
     /// same schedule, so that an idle node wakes up once per interval instead of once per peer.
     pub fn next_heartbeat_after(&self, last: Instant) -> Instant {
-        let interval =
-            if self.is_cluster_small() { SMALL_CLUSTER_INTERVAL } else { LARGE_CLUSTER_INTERVAL };
+        let interval = self.heartbeat_interval();
         let elapsed = last.saturating_duration_since(self.started);
         last + interval - Duration::from_nanos((elapsed.as_nanos() % interval.as_nanos()) as u64)
+    }
+
+    /// Returns the interval between periodic heartbeats for the current cluster size.
+    pub fn heartbeat_interval(&self) -> Duration {
+        if self.is_cluster_small() { SMALL_CLUSTER_INTERVAL } else { LARGE_CLUSTER_INTERVAL }
     }
 
     fn is_cluster_small(&self) -> bool {
