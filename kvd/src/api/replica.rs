@@ -503,6 +503,10 @@ async fn coordinate_forwarded_writes(
     part: Option<PeerCallSummary>,
     writes: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
 ) {
+    if link.node.pauses.tick(clock::now()) {
+        let refused = errors::node_overloaded("this node has just resumed from a pause");
+        return link.respond(id, Err(refused)).await;
+    }
     let Ok(permit) = Arc::clone(&link.coordinating).try_acquire_owned() else {
         let refused =
             errors::node_overloaded("too many forwarded writes are in flight on this node");

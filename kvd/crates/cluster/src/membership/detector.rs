@@ -194,6 +194,7 @@ impl FailureDetector {
         let mut members: Option<Vec<Uid>> = None;
         loop {
             let checked_at = clock::now();
+            self.node.pauses.tick(checked_at);
             let mut next_check = checked_at + CHECK_INTERVAL;
             if let Ok(cluster) = self.node.cluster() {
                 if !members.as_ref().is_some_and(|known| known.iter().eq(cluster.peers.keys())) {

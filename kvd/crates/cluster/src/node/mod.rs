@@ -12,6 +12,7 @@ pub mod lane;
 mod latency;
 mod leases;
 pub mod liveness;
+pub mod pause;
 pub mod peer;
 pub mod presence;
 mod read_eligibility;
@@ -97,6 +98,8 @@ pub struct Node {
     /// A lock that is held while polling the peers for statistics, so that concurrent clients share
     /// one poll.
     pub stats_poll: tokio::sync::Mutex<()>,
+    /// Detects pauses of this process.
+    pub pauses: pause::PauseDetector,
     stats_cache: heartbeat::StatsCache,
     status: OnceLock<Box<dyn Fn() -> NodeStats + Send + Sync>>,
 }
@@ -137,6 +140,7 @@ impl Node {
             stop: CancellationToken::new(),
             threads: Handle::current(),
             stats_poll: tokio::sync::Mutex::default(),
+            pauses: pause::PauseDetector::default(),
             stats_cache: heartbeat::StatsCache::default(),
             status: OnceLock::new(),
         })
