@@ -12,3 +12,4 @@ pub mod config;
 mod dev;
 pub mod health;
 mod server;
+pub mod simulation;

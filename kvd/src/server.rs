@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
-use kvd_cluster::membership::{exchange, levels, own_address, propagation};
+use kvd_cluster::membership::{exchange, levels, own_address, propagation, witness};
 use kvd_cluster::node::{Node, Security};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
@@ -27,13 +27,13 @@ use kvd_net::listener::memory::{ClientMemory, MemoryLayer};
 use kvd_net::listener::request::Handler;
 use kvd_net::listener::serve::Server;
 use kvd_net::listener::session::InboundLink;
-use kvd_net::listener::{AcceptedConnections, Limits, Listener, Stream};
+use kvd_net::listener::{AcceptedConnections, ConnectionSource, Limits, Listener, Stream};
 use kvd_net::spans;
 use kvd_net::tls::Tls;
 use kvd_runtime::blocking;
 use kvd_runtime::threads::ClientThreads;
 use kvd_runtime::{panics, platform, stderr, systemd};
-use kvd_storage::disk::RealDisk;
+use kvd_storage::disk::{Disk, RealDisk};
 use kvd_storage::identity::{DataDirectory, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
 use kvd_storage::{Store, StoreOptions, shards};
@@ -42,14 +42,17 @@ use proto::v1::Level;
 use proto::v1::admin_server::AdminServer;
 use proto::v1::kv_server::KvServer;
 use proto::v1::replica_server::ReplicaServer;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -110,103 +113,34 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         })?),
         None => None,
     };
-    let mut directory = DataDirectory::open(&config.data_dir)?;
-    let (active, supported) = (directory.protocol_level(), config.protocol_level);
-    anyhow::ensure!(
-        active.admits(supported),
-        "data directory {} uses protocol level {active}, but --protocol-level-max is \
-         {supported}; an active level cannot be lowered, so increase or unset \
-         --protocol-level-max",
-        config.data_dir.display(),
-    );
-    let disk = RealDisk::new(&config.data_dir.join(STORE_DIR))?;
-    let options = StoreOptions {
-        cache_bytes: config.cache_bytes,
-        write_buffer_bytes: config.write_buffer_bytes,
-        segment_bytes: SEGMENT_BYTES,
-        hint_bytes_max: config.hint_bytes_max,
-    };
-    let store = Store::open(&mut directory, Arc::new(disk), &options)?;
+    let open_disk = || Ok(Arc::new(RealDisk::new(&config.data_dir.join(STORE_DIR))?) as _);
+    let (directory, store) = open_store(&config, open_disk, SEGMENT_BYTES)?;
     panics::install_hook(shards::is_catching_redb_panics);
     // Install the signal handlers before the node announces itself or serves a request. The default
     // action would terminate the process without draining, and the node would restart with a new
     // incarnation.
     let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let hangup = signal(SignalKind::hangup())?;
-    let (incarnation, start) = (directory.incarnation(), directory.start().count);
     let outgoing = select_source_address(listener.local_addr()?.ip(), &own_address);
     let access = (access, config.access.clone());
-    let security =
-        Security::new(tls.clone(), access, directory.path(), config.limits.age, outgoing);
-    let node = Node::new(directory, own_address, store.clone(), security, supported);
-    node.admission.slow.set_threshold(config.log_slow_ms);
-    spans::start(&node.address);
-    tracing::info!(
-        address = node.address,
-        uid = %node.uid,
-        %incarnation,
-        start,
-        protocol_level = supported.0,
-        platform = platform::NAME,
-        data_dir = %config.data_dir.display(),
-        "kvd {} listening", env!("CARGO_PKG_VERSION"),
-    );
-    log_security_status(&config, tls.as_deref());
-    warn_if_over_memory_limit(&config);
-    exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
-    levels::load_announcements(&node);
-    match node.cluster() {
-        Ok(cluster) => tracing::info!(
-            name = node.name(),
-            cluster = cluster.layout.cluster_name(),
-            ring = cluster.layout.depth(),
-            "serving"
-        ),
-        Err(_) => {
-            tracing::info!(
-                "node is blank and waiting to join a cluster; to create a new cluster, run: {}",
-                proto::shell::INIT
-            );
-        }
-    }
-
-    let daemon = start_subsystems(&node, &config);
+    let security = Security::new(tls, access, directory.path(), config.limits.age, outgoing);
+    let node = restore_node(&config, (directory, store.clone()), own_address, security)?;
     node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
-
-    let (health, health_service) = HealthPublisher::new(Arc::clone(&node)).await;
-    node.spawn(Arc::clone(&health).publish_changes());
-    let addresses = MemberAddresses::new(Arc::clone(&node));
-    addresses.resolve_at_startup().await;
-    node.spawn(Arc::clone(&addresses).run());
-    let acceptor = Listener::new(tls, config.limits, Arc::clone(&addresses) as _);
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
-    let accepted = acceptor.start(listener, client_threads.handle().clone());
-    let services = build_grpc_routes(&daemon, health_service)?;
-    let memory = ClientMemory::new(config.client_bytes);
-    let serve = |incoming| {
-        let (admission_control, stats) = (Arc::clone(&node.admission), Arc::clone(&node.stats));
-        let memory =
-            MemoryLayer { memory: Arc::clone(&memory), admission: admission_control, stats };
-        let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::All };
-        let handler: PortHandler = Either::Left(memory.layer(http.layer(services.clone())));
-        build_http_server(&node, &config, config.tls.is_some(), handler)
-            .run(ReceiverStream::new(incoming))
-    };
+    let source = ConnectionSource::Socket(listener);
+    let Services { daemon, health, addresses, serving } =
+        start_services(&node, &config, source, client_threads.handle()).await?;
     if let Some(listener) = metrics_listener {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
         let acceptor =
             Listener::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
-        let accepted = acceptor.start(listener, client_threads.handle().clone());
+        let source = ConnectionSource::Socket(listener);
+        let accepted = acceptor.start(source, client_threads.handle().clone());
         let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::Metrics };
         let handler: PortHandler = Either::Right(http.layer(Routes::default()));
         let server = build_http_server(&node, &config, false, handler);
         client_threads.handle().spawn(serve_metrics(server, accepted));
     }
-    node.spawn(serve_links(Arc::clone(&daemon), accepted.links));
-    let serving = [
-        tokio::spawn(serve(accepted.nodes)),
-        client_threads.handle().spawn(serve(accepted.clients)),
-    ];
 
     systemd::notify_ready();
 
@@ -227,6 +161,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         node.admission.stop();
         health.publish().await;
         node.admission.wait_for_in_flight(DRAIN_TIMEOUT).await;
+        witness::choose_witnesses(&node).await;
     }
     node.stop.cancel();
     health.close().await;
@@ -244,6 +179,115 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     node.identity.lock_directory().record_clean_shutdown(mark)?;
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Opens the data directory, and the store on the disk that `open_disk` returns.
+pub(crate) fn open_store(
+    config: &Config,
+    open_disk: impl FnOnce() -> io::Result<Arc<dyn Disk>>,
+    segment_bytes: u64,
+) -> anyhow::Result<(DataDirectory, Store)> {
+    let mut directory = DataDirectory::open(&config.data_dir)?;
+    let (active, supported) = (directory.protocol_level(), config.protocol_level);
+    anyhow::ensure!(
+        active.admits(supported),
+        "data directory {} uses protocol level {active}, but --protocol-level-max is \
+         {supported}; an active level cannot be lowered, so increase or unset \
+         --protocol-level-max",
+        config.data_dir.display(),
+    );
+    let options = StoreOptions {
+        cache_bytes: config.cache_bytes,
+        write_buffer_bytes: config.write_buffer_bytes,
+        segment_bytes,
+        hint_bytes_max: config.hint_bytes_max,
+    };
+    let store = Store::open(&mut directory, open_disk()?, &options)?;
+    Ok((directory, store))
+}
+
+/// Creates the node and loads its persisted cluster state.
+pub(crate) fn restore_node(
+    config: &Config,
+    (directory, store): (DataDirectory, Store),
+    address: String,
+    security: Security,
+) -> anyhow::Result<Arc<Node>> {
+    let (incarnation, start) = (directory.incarnation(), directory.start().count);
+    let node = Node::new(directory, address, store, security, config.protocol_level);
+    node.admission.slow.set_threshold(config.log_slow_ms);
+    spans::start(&node.address);
+    tracing::info!(
+        address = node.address,
+        uid = %node.uid,
+        %incarnation,
+        start,
+        protocol_level = config.protocol_level.0,
+        platform = platform::NAME,
+        data_dir = %config.data_dir.display(),
+        "kvd {} listening", env!("CARGO_PKG_VERSION"),
+    );
+    log_security_status(config, node.security.tls.as_deref());
+    warn_if_over_memory_limit(config);
+    exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
+    levels::load_announcements(&node);
+    match node.cluster() {
+        Ok(cluster) => tracing::info!(
+            name = node.name(),
+            cluster = cluster.layout.cluster_name(),
+            ring = cluster.layout.depth(),
+            "serving"
+        ),
+        Err(_) => {
+            tracing::info!(
+                "node is blank and waiting to join a cluster; to create a new cluster, run: {}",
+                proto::shell::INIT
+            );
+        }
+    }
+    Ok(node)
+}
+
+/// The parts of a running node that the metrics port and the shutdown sequence need.
+pub(crate) struct Services {
+    daemon: Arc<Daemon>,
+    health: Arc<HealthPublisher>,
+    addresses: Arc<MemberAddresses>,
+    /// The tasks that serve HTTP connections from peers and from clients.
+    serving: [JoinHandle<()>; 2],
+}
+
+/// Starts the node's background tasks, and serves the connections from `source`.
+pub(crate) async fn start_services(
+    node: &Arc<Node>,
+    config: &Config,
+    source: ConnectionSource,
+    client_threads: &Handle,
+) -> anyhow::Result<Services> {
+    let daemon = start_subsystems(node, config);
+    let (health, health_service) = HealthPublisher::new(Arc::clone(node)).await;
+    node.spawn(Arc::clone(&health).publish_changes());
+    let addresses = MemberAddresses::new(Arc::clone(node));
+    addresses.resolve_at_startup().await;
+    node.spawn(Arc::clone(&addresses).run());
+    let tls = node.security.tls.clone();
+    let acceptor = Listener::new(tls, config.limits, Arc::clone(&addresses) as _);
+    let accepted = acceptor.start(source, client_threads.clone());
+    let routes = build_grpc_routes(&daemon, health_service)?;
+    let memory = ClientMemory::new(config.client_bytes);
+    let serve = |incoming| {
+        let (admission_control, stats) = (Arc::clone(&node.admission), Arc::clone(&node.stats));
+        let memory =
+            MemoryLayer { memory: Arc::clone(&memory), admission: admission_control, stats };
+        let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::All };
+        let handler: PortHandler = Either::Left(memory.layer(http.layer(routes.clone())));
+        build_http_server(node, config, config.tls.is_some(), handler)
+            .run(ReceiverStream::new(incoming))
+    };
+    node.spawn(serve_links(Arc::clone(&daemon), accepted.links));
+    let serving =
+        [tokio::spawn(serve(accepted.nodes)), client_threads.spawn(serve(accepted.clients))];
+    Ok(Services { daemon, health, addresses, serving })
 }
 
 /// Creates the node's subsystems and spawns their background tasks.
@@ -377,7 +421,7 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
 async fn reload_on_sighup(node: Arc<Node>, mut hangup: Signal) {
     while hangup.recv().await.is_some() {
         // `reload` reports both success and failure in the node's event list.
-        tokio::task::block_in_place(|| {
+        blocking::run_in_place(|| {
             let outcome = certs::reload(&node).map_err(tonic::Status::internal);
             node.security.audit.record(
                 Caller::default(),

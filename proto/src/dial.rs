@@ -8,7 +8,9 @@
 use crate::client::root_cause;
 use crate::tls::{ClientTls, is_of_tls, words};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
+use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -36,6 +38,22 @@ const TLS_ALERT: u8 = 21;
 
 /// The HTTP/2 error code that a server sends to reject a client that does not use TLS.
 const INADEQUATE_SECURITY: u8 = 12;
+
+/// A replacement for TCP. It opens a stream from an optional source address to a `host:port`.
+#[doc(hidden)]
+pub type SimulatedNetwork =
+    Box<dyn Fn(Option<IpAddr>, &str) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>>;
+
+thread_local! {
+    static SIMULATED_NETWORK: RefCell<Option<SimulatedNetwork>> = const { RefCell::new(None) };
+}
+
+/// Routes all connections that the calling thread opens through `network`, without TLS. The
+/// simulation tests use this to run nodes and clients on one thread.
+#[doc(hidden)]
+pub fn simulate_network(network: SimulatedNetwork) {
+    SIMULATED_NETWORK.set(Some(network));
+}
 
 /// Settings for connecting to a node.
 #[derive(Clone, Debug, Default)]
@@ -130,6 +148,10 @@ impl Dial {
     }
 
     async fn open_stream(&self, address: &str) -> Result<Box<dyn Stream>, DialError> {
+        let simulated = SIMULATED_NETWORK.with_borrow(|it| Some(it.as_ref()?(self.from, address)));
+        if let Some(connecting) = simulated {
+            return Ok(connecting.await.map_err(|error| root_cause(&error))?);
+        }
         let tcp = self.connect_tcp(address).await.map_err(|error| root_cause(&error))?;
         let Some(tls) = &self.tls else { return Ok(Box::new(tcp)) };
         let connector = TlsConnector::from(tls.config());

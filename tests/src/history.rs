@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// The maximum number of operations in a history. The load generator stops when it reaches this
 /// limit.
@@ -273,7 +273,7 @@ impl Recorder {
     /// Creates an empty recorder and starts its clock.
     pub fn new(run: RunInfo) -> Self {
         let history = Mutex::new(History { run, ops: Vec::new() });
-        Self { started: Instant::now(), history }
+        Self { started: crate::time::now(), history }
     }
 
     /// Records an invocation and returns its ID. Returns `None` if the history is full, in which

@@ -1,5 +1,7 @@
 //! A minimal byte-level HTTP/1.1 client that lets tests send malformed requests.
 
+use futures_util::FutureExt;
+use proto::dial::{Dial, Stream};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -105,14 +107,14 @@ pub struct Connection {
     address: String,
     /// The socket, or `None` while an in-flight request owns it. Cancelling the request drops the
     /// socket, so the next request cannot receive a stale response.
-    stream: Option<tokio::net::TcpStream>,
+    stream: Option<Box<dyn Stream>>,
 }
 
 impl Connection {
     /// Connects to `address`.
     pub async fn open(address: &str) -> io::Result<Self> {
-        let stream = tokio::net::TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+        let stream = Dial::default().stream(address, crate::WAIT_TIMEOUT).await;
+        let stream = stream.map_err(io::Error::other)?;
         Ok(Self { address: address.to_owned(), stream: Some(stream) })
     }
 
@@ -124,11 +126,8 @@ impl Connection {
         body: &[u8],
     ) -> io::Result<HttpResponse> {
         // Nodes close idle connections. Like a connection pool, check for that before sending.
-        let is_open = |stream: &tokio::net::TcpStream| {
-            let read = stream.try_read(&mut [0]);
-            read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-        };
-        if !self.stream.as_ref().is_some_and(is_open) {
+        let is_open = |stream: &mut Box<dyn Stream>| stream.read_u8().now_or_never().is_none();
+        if !self.stream.as_mut().is_some_and(is_open) {
             *self = Self::open(&self.address).await?;
         }
         let mut stream = self.stream.take().ok_or(io::ErrorKind::NotConnected)?;
@@ -151,7 +150,7 @@ impl Connection {
     }
 }
 
-async fn read_more(stream: &mut tokio::net::TcpStream, received: &mut Vec<u8>) -> io::Result<()> {
+async fn read_more(stream: &mut Box<dyn Stream>, received: &mut Vec<u8>) -> io::Result<()> {
     match stream.read_buf(received).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         _ => Ok(()),

@@ -11,6 +11,7 @@
 //! - [`siege`] sends malformed and abusive traffic to a test cluster.
 //! - [`pki`] creates valid and invalid certificates.
 //! - [`sources`] and [`readme`] read the source files and the documentation.
+//! - [`time`] lets the same clients run in real time and in a simulation.
 //! - [`eventually`] polls with a deadline, and [`try_three_times`] retries a timing-sensitive step.
 
 pub mod check;
@@ -31,11 +32,12 @@ pub mod runner;
 pub mod scenario;
 pub mod siege;
 pub mod sources;
+pub mod time;
 pub mod topology;
 
 pub use tests_macros::test;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The default timeout for waiting on a condition. It is generous because tests run on shared
 /// machines.
@@ -50,27 +52,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// # Panics
 /// Panics after [`WAIT_TIMEOUT`], with `description` in the message.
 pub fn eventually<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+    let begun = time::now();
     loop {
         if let Some(found) = poll() {
             return found;
         }
-        let waited = begun.elapsed();
+        let waited = time::now() - begun;
         assert!(
             waited < WAIT_TIMEOUT,
             "timed out after {} s waiting for {description}",
             WAIT_TIMEOUT.as_secs()
         );
-        std::thread::sleep((waited / 20).clamp(POLL_INTERVAL, 10 * POLL_INTERVAL));
+        time::sleep((waited / 20).clamp(POLL_INTERVAL, 10 * POLL_INTERVAL));
     }
 }
 
 /// Calls `check` repeatedly for the duration of `period`, to verify that a condition keeps holding.
 pub fn assert_throughout(period: Duration, mut check: impl FnMut()) {
-    let started = Instant::now();
-    while started.elapsed() < period {
+    let started = time::now();
+    while time::now() - started < period {
         check();
-        std::thread::sleep(POLL_INTERVAL.max(period / 200));
+        time::sleep(POLL_INTERVAL.max(period / 200));
     }
 }
 

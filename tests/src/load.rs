@@ -17,9 +17,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use transport::{Reply, Request, Transport};
 
 /// The divisor that determines the server-side timeout. The server-side timeout is shorter than the
@@ -110,7 +111,7 @@ pub struct Load {
     sessions: Vec<JoinHandle<()>>,
     /// A dedicated Tokio runtime, so that requests continue while the test thread manipulates the
     /// cluster.
-    runtime: Runtime,
+    runtime: Arc<Runtime>,
 }
 
 struct SharedLoadState {
@@ -131,6 +132,11 @@ impl Load {
     /// Panics if the runtime's thread cannot be created.
     pub fn start(nodes: &[Node], options: LoadOptions) -> Self {
         let named = nodes.iter().map(|node| (node.name.clone(), node.address.clone()));
+        Self::start_on(named.collect(), options)
+    }
+
+    /// Starts generating load on the nodes with the given names and addresses.
+    pub fn start_on(nodes: Vec<(String, String)>, options: LoadOptions) -> Self {
         let LoadOptions {
             seed,
             keyspace,
@@ -140,16 +146,14 @@ impl Load {
             ..
         } = options.clone();
         let shared = Arc::new(SharedLoadState {
-            nodes: named.collect(),
+            nodes,
             recorder: Recorder::new(RunInfo { seed, keyspace, strict, reads_few, newest_wins }),
             writes: AtomicU64::new(0),
             stop: AtomicBool::new(false),
             is_boosted: AtomicBool::new(false),
             options,
         });
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.expect("failed to create the runtime");
+        let runtime = crate::time::runtime();
         let sessions = (0..shared.options.sessions)
             .map(|number| runtime.spawn(Session::new(Arc::clone(&shared), number).run()));
         Self { sessions: sessions.collect(), shared, runtime }
@@ -436,8 +440,8 @@ impl Session {
         request: &mut Request,
         attempt_timeout: Duration,
     ) -> Result<Reply, AttemptError> {
-        let until = tokio::time::Instant::now() + attempt_timeout;
-        let left = until.saturating_duration_since(tokio::time::Instant::now());
+        let until = Instant::now() + attempt_timeout;
+        let left = until.saturating_duration_since(Instant::now());
         request.set_timeout(left - left / RESPONSE_MARGIN_DIVISOR);
         match tokio::time::timeout_at(until, transport.send(request)).await {
             Ok(Ok(reply)) => {

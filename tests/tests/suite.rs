@@ -1,4 +1,4 @@
-//! The system tests, which run real `kvd`, `kvctl` and `kvtop` processes.
+//! The system tests, which run real `kvd`, `kvctl` and `kvtop` processes, or simulated nodes.
 //!
 //! All system tests share one binary, so that they are linked only once and can run concurrently.
 //! Cargo would run separate test binaries sequentially.
@@ -12,6 +12,7 @@ mod api;
 mod cluster;
 mod docs;
 mod faults;
+mod simulation;
 
 fn main() -> std::process::ExitCode {
     tests::runner::main()

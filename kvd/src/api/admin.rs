@@ -41,8 +41,9 @@ use proto::v1::{
 use sha2::{Digest, Sha256};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -97,7 +98,7 @@ impl AdminService {
             if outcome.is_ok() || node.security.access.load().can_view_status(name) {
                 let result = outcome.as_ref().map(|_| ());
                 // Writing the audit log blocks on disk I/O.
-                tokio::task::block_in_place(|| {
+                kvd_runtime::blocking::run_in_place(|| {
                     let from = session.as_ref().map(|session| session.from);
                     node.security.audit.record(
                         Caller { name, from },

@@ -27,9 +27,9 @@ use proto::v1::{
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 use tonic::Extensions;
 
 /// Handles a get request, which returns all live values of a key.

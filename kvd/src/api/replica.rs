@@ -8,13 +8,14 @@ use futures_util::Stream;
 use kvd_cluster::link::inbound::{self, CallHandler, InboundConnection, record_peer_call};
 use kvd_cluster::link::messages::{LinkReceiver, LinkSender};
 use kvd_cluster::membership::{exchange, forming, levels};
-use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::{kvd_version, parse_layout_id};
+use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::proposer;
 use kvd_cluster::replica::{acceptor, corrupt, handlers, many};
 use kvd_coordinator::{put, scan};
 use kvd_core::id::KeyspaceId;
+use kvd_core::membership::peer_clock;
 use kvd_maintenance::admin::{certs, compact, drain, events, hot};
 use kvd_maintenance::change::sizes_here;
 use kvd_maintenance::rebalance::check_sync_allowed;
@@ -32,8 +33,9 @@ use proto::v1::{
 };
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -314,8 +316,9 @@ impl Daemon {
                 link.spawn_call(id, timeout, work).await;
             }
             Some(call::Body::Certs(request)) => {
-                let view =
-                    tokio::task::block_in_place(|| certs::handle_local_certs_call(&node, request)); // reads files
+                let view = kvd_runtime::blocking::run_in_place(|| {
+                    certs::handle_local_certs_call(&node, request)
+                }); // reads files
                 link.respond(id, Ok(answer::Body::Certs(view))).await;
             }
             Some(call::Body::Events(request)) => {
@@ -372,19 +375,21 @@ impl Daemon {
                 link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
             }
             Some(call::Body::Coordinate(request)) => {
+                let sent_at = estimate_send_time(&node, stamp);
                 let work = async move {
                     if let Some(coordinate_call::Write::Put(put)) = &request.write {
                         panics::inject_test_panic("forwarded", &put.key);
                     }
-                    let done = put::coordinate(&node, *request).await;
+                    let done = put::coordinate(&node, *request, sent_at).await;
                     done.map(|reply| answer::Body::Coordinate(Box::new(reply)))
                 };
-                coordinate_forwarded_writes(link, (id, timeout), part, work).await;
+                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, work).await;
             }
             Some(call::Body::CoordinateMany(request)) => {
-                let batches = Arc::clone(&self.batches);
+                let (batches, sent_at) =
+                    (Arc::clone(&self.batches), estimate_send_time(&node, stamp));
                 let work = async move { batches.coordinate(request).await };
-                coordinate_forwarded_writes(link, (id, timeout), part, work).await;
+                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, work).await;
             }
             Some(call::Body::Scan(request)) => {
                 let (from, scans) = (link.from, Arc::clone(&self.scans));
@@ -495,18 +500,24 @@ fn record_key_accesses(call: &Call, is_bulk: bool) {
     }
 }
 
-/// Coordinates writes that a peer has forwarded to this node. The writes run to completion even if
-/// the peer stops waiting for the response.
+/// Returns the earliest time at which the message with the header `stamp` can have been sent.
+fn estimate_send_time(node: &Node, stamp: &Stamp) -> Instant {
+    let age_ms = peer_clock::message_age_ms(stamp.recipient_uptime_ms, node.uptime_ms());
+    clock::now() - Duration::from_millis(age_ms)
+}
+
+/// Coordinates writes that a peer has forwarded to this node. Once started, the writes run to
+/// completion even if the peer stops waiting for the response.
+///
+/// Writes that expired in transit are rejected. Their sender may have completed them on another
+/// replica, and a second attempt could then undo the client's later writes.
 async fn coordinate_forwarded_writes(
     link: &InboundConnection,
     (id, timeout): (u64, Duration),
+    sent_at: Instant,
     part: Option<PeerCallSummary>,
     writes: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
 ) {
-    if link.node.pauses.tick(clock::now()) {
-        let refused = errors::node_overloaded("this node has just resumed from a pause");
-        return link.respond(id, Err(refused)).await;
-    }
     let Ok(permit) = Arc::clone(&link.coordinating).try_acquire_owned() else {
         let refused =
             errors::node_overloaded("too many forwarded writes are in flight on this node");
@@ -516,6 +527,9 @@ async fn coordinate_forwarded_writes(
     let work = async move {
         let writes = async move {
             let _permit = permit;
+            if sent_at.elapsed() > timeout {
+                return Err(errors::forwarded_write_expired());
+            }
             writes.await
         };
         node.run(catch_panic(writes))

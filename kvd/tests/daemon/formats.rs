@@ -231,8 +231,14 @@ fn sample_counter() -> Object {
             _ => (WriteAction::Add(step as i64 * 100), CausalContext::default()),
         };
         let record = Record { expires_at_ms: Some(9000), ..make_record(None, step.into(), 0) };
-        let intent =
-            WriteIntent { action, context: Some(context), record, uses_metadata: true, read: None };
+        let intent = WriteIntent {
+            action,
+            context: Some(context),
+            record,
+            uses_metadata: true,
+            read: None,
+            retry_until_ms: None,
+        };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
         let minter = DotSource { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
         let done = match action {
@@ -257,6 +263,17 @@ fn object_v5_matches_golden_file() {
         Object::decode(assert_matches_golden_file("object-v5.bin", &object.encode())).unwrap();
     assert_eq!((decoded.sum(8999), decoded.has_value(9000)), (Ok(8700), false));
     assert_eq!(decoded, object);
+}
+
+#[test]
+fn object_v5_with_a_retry_record_matches_golden_file() {
+    let first = WriteIntent::new(Some(Clock::new()), make_record(sample_plain_value(), 3, 1));
+    let retry = WriteIntent { retry_until_ms: Some(7000), ..first };
+    let clock = &mut HybridClock::resume(Counter::default());
+    let source = DotSource { incarnation: Incarnation(8), clock, now_ms: 9, fresh_actor: Actor(5) };
+    let object = Object::coordinate(None, &retry, source).unwrap().object.with_local_actor(None);
+    let sample = assert_matches_golden_file("object-v5-retry.bin", &object.encode());
+    assert_eq!(Object::decode(sample), Ok(object));
 }
 
 #[test]

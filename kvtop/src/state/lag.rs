@@ -40,9 +40,11 @@ const SAMPLES_MAX: usize = 64;
 /// A node's replica lag, measured by the oldest write that the node is known to be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lag {
-    /// The lag is unknown, because a node that may hold hints did not respond or ran out of hint
-    /// storage.
+    /// The lag is unknown, for example because a node ran out of hint storage.
     Unknown,
+    /// The nodes that responded know of no missing writes, but a node that may hold hints did not
+    /// respond.
+    NoneKnown,
     /// The node is not missing any writes, and every node that could hold hints for it responded.
     InSync,
     /// The node is missing writes. `at_ms` is the timestamp of the oldest write known to be
@@ -56,7 +58,8 @@ impl Lag {
         let Some(lag) = lag else { return Self::Unknown };
         let more = lag.more || !lag.unheard.is_empty();
         match lag.since_ms {
-            0 if more => Self::Unknown,
+            0 if lag.more => Self::Unknown,
+            0 if more => Self::NoneKnown,
             0 => Self::InSync,
             at_ms => Self::Since { at_ms, more },
         }
@@ -72,11 +75,11 @@ impl Lag {
     }
 
     /// Returns the age of the oldest missing write, where `now` is the time on the connected node's
-    /// clock. Returns 0 if no writes are missing, and `None` if the lag is unknown.
+    /// clock. Returns 0 if no writes are known to be missing, and `None` if the lag is unknown.
     pub fn age(self, now: Millis) -> Option<Millis> {
         match self {
             Self::Unknown => None,
-            Self::InSync => Some(0),
+            Self::InSync | Self::NoneKnown => Some(0),
             Self::Since { at_ms, .. } => Some(now.saturating_sub(at_ms)),
         }
     }
@@ -95,7 +98,7 @@ impl Lag {
     pub fn rank(self, now: Millis) -> (u8, Millis) {
         match self {
             Self::Since { .. } => (2, self.age(now).unwrap_or(0)),
-            Self::Unknown => (1, 0),
+            Self::Unknown | Self::NoneKnown => (1, 0),
             Self::InSync => (0, 0),
         }
     }
@@ -212,7 +215,7 @@ mod tests {
     #[test]
     fn lag_is_zero_only_if_all_nodes_responded() {
         assert_eq!(Lag::from_proto(None), Lag::Unknown);
-        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &["n2"]))), Lag::Unknown);
+        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &["n2"]))), Lag::NoneKnown);
         assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &[]))), Lag::InSync);
         let since = Lag::from_proto(Some(&make_lag_report(4, 1_000, &["n2"])));
         assert_eq!(since, Lag::Since { at_ms: 1_000, more: true });

@@ -157,7 +157,7 @@ fn unknown_lag_is_never_shown_as_zero() {
         row.split_whitespace().map(str::to_owned).collect::<Vec<_>>()
     };
     assert!(row("n7").contains(&"4m27s+".to_owned()), "n9 may hold more hints: {:?}", row("n7"));
-    assert!(row("n1").contains(&"?".to_owned()) && !row("n1").contains(&"0".to_owned()));
+    assert!(row("n1").contains(&"0+".to_owned()) && !row("n1").contains(&"0".to_owned()));
     assert!(frame.contains("? no reply from n7 n9"), "{frame}");
 }
 

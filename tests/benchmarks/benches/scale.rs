@@ -3,7 +3,7 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench scale`
 //!
-//! `KVD_BENCH_NODES` is a comma-separated list of cluster sizes, and defaults to `6,12,24,48`.
+//! `KVD_BENCH_NODES` is a comma-separated list of cluster sizes, and defaults to `6,12,24,48,100`.
 //! `KVD_BENCH_BESIDE` names other builds of kvd to measure at the smallest size.
 //!
 //! Traffic is read from the loopback interface and includes TCP/IP headers, so nothing else should
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 fn main() {
-    let sizes = std::env::var("KVD_BENCH_NODES").unwrap_or_else(|_| "6,12,24,48".into());
+    let sizes = std::env::var("KVD_BENCH_NODES").unwrap_or_else(|_| "6,12,24,48,100".into());
     let sizes: Vec<usize> = sizes.split(',').map(|size| size.parse().unwrap()).collect();
     println!("{}", measure::describe_machine());
     println!("nodes  idle kB/s  idle CPU  join MB  join CPU s  join s  reported down  program");

@@ -1,4 +1,4 @@
-//! Formats replication lag. Unknown lag is shown as `?`, never as 0.
+//! Formats replication lag. A lower bound is marked as such, and unknown lag is shown as `?`.
 
 use crate::output::table::{Cell, Tone};
 use proto::duration;
@@ -15,9 +15,15 @@ pub(crate) fn is_known(lag: &Lag) -> bool {
     lag.unheard.is_empty() && !lag.more
 }
 
-/// Formats a node's lag as a table cell: `0`, `3m12s`, `3m12s or more` or `?`.
+/// Formats a node's lag as a table cell: `0`, `0 or more`, `3m12s`, `3m12s or more` or `?`.
 pub(crate) fn format_node_lag_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
-    lag.map_or_else(|| "?".into(), |lag| format_lag_cell(lag.since_ms, is_known(lag), now_ms))
+    match lag {
+        None => "?".into(),
+        Some(lag) if lag.since_ms == 0 && !lag.more && !lag.unheard.is_empty() => {
+            Cell::from("0 or more").with_tsv_text("?")
+        }
+        Some(lag) => format_lag_cell(lag.since_ms, is_known(lag), now_ms),
+    }
 }
 
 /// Formats the lag of a node or replica as a table cell. `since_ms` is the timestamp of the oldest
@@ -67,7 +73,7 @@ mod tests {
             )
         };
         assert_eq!(lag(0, &[], false), "0".into());
-        assert_eq!(lag(0, &["n2"], false), "?".into());
+        assert_eq!(lag(0, &["n2"], false), Cell::from("0 or more").with_tsv_text("?"));
         assert_eq!(lag(0, &[], true), "?".into());
         assert_eq!(format_node_lag_cell(None, 5), "?".into());
         assert_eq!(lag(8_000, &[], false), Cell::with_tone("3m12s", Tone::Alarm));

@@ -55,6 +55,8 @@ pub(crate) struct Node {
     /// identified.
     lag_ms: Option<u64>,
     lag_known: bool,
+    /// A lower bound on the replication lag in milliseconds, based on the nodes that responded.
+    lag_min_ms: Option<u64>,
     checked_ms: Option<u64>,
     lag: Option<LagJson>,
     hints: Option<HintTotalsJson>,
@@ -516,8 +518,11 @@ fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
     let Some(lag) = lag else { return "?".into() };
     let unheard = lag.unheard.join(", ");
     match format_elapsed(now_ms, lag.since_ms) {
-        None if !unheard.is_empty() => Cell::from(format!("? (no response from {unheard})"))
-            .with_tsv_text(&format!("? ({unheard} not heard)")),
+        None if !unheard.is_empty() => {
+            let amount = if lag.more { "?" } else { "0 or more" };
+            Cell::from(format!("{amount} (no response from {unheard})"))
+                .with_tsv_text(&format!("? ({unheard} not heard)"))
+        }
         None if lag.more => Cell::from("? (some missed writes have no hints)")
             .with_tsv_text("? (not every write it missed was kept)"),
         None => "0".into(),
@@ -626,6 +631,7 @@ impl Node {
             round_trip_us: (node.latency_us > 0).then_some(node.latency_us),
             lag_ms: lag::compute_lag_ms(lag.since_ms, lag_known, now_ms),
             lag_known,
+            lag_min_ms: lag::compute_lag_ms(lag.since_ms, node.lag.is_some(), now_ms),
             checked_ms: (lag.checked_at_ms > 0).then(|| now_ms.saturating_sub(lag.checked_at_ms)),
             hints: hints.map(|(count, bytes)| HintTotalsJson {
                 count: count.to_string(),

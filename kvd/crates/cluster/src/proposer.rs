@@ -30,7 +30,8 @@ use proto::v1::{
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum backoff before retrying a Paxos round that was preempted by another proposer.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
@@ -152,7 +153,7 @@ pub async fn lock_key<'a>(
     key: &Key,
     until: Instant,
 ) -> Result<KeyGuard<'a>, Failure> {
-    let guard = tokio::time::timeout_at(until.into(), node.key_locks.lock(key.token())).await;
+    let guard = tokio::time::timeout_at(until, node.key_locks.lock(key.token())).await;
     guard.map_err(|_| errors::node_overloaded("too many requests are queued for this key"))
 }
 
@@ -410,7 +411,7 @@ impl RoundAttempt<'_> {
                 () = &mut hedge, if !later.is_empty() => {
                     responses.extend(later.drain(..).map(send_call));
                 }
-                () = tokio::time::sleep_until(until.into()) => break,
+                () = tokio::time::sleep_until(until) => break,
             }
         }
         progress == RoundStatus::QuorumReached

@@ -9,7 +9,8 @@ use kvd_core::quorum::forward::{ForwardAttempts, ForwardFailure, ForwardPolicy};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Forwards one write to a coordinating replica and tracks the attempts made so far.
 pub(crate) struct Forwarder {
@@ -37,7 +38,11 @@ impl Forwarder {
     ) -> ForwardResult {
         for &replica in replicas {
             let timeout = self.next_timeout(deadline)?;
-            let body = call::Body::Coordinate(Box::new(request.to_call(precedence, timeout)));
+            let mut attempt = request.clone();
+            if self.is_in_doubt() {
+                attempt.mark_as_retry();
+            }
+            let body = call::Body::Coordinate(Box::new(attempt.into_call(precedence, timeout)));
             let response = match call_replica(cluster, replica, body, request.size(), timeout).await
             {
                 Ok(answer::Body::Coordinate(reply)) => Ok(*reply),
@@ -60,7 +65,9 @@ impl Forwarder {
     ) -> Vec<(Self, ForwardResult)> {
         let timeout = Self::new(ForwardPolicy::Batched).next_timeout(deadline).unwrap_or_default();
         let bytes = puts.iter().map(|(request, _)| request.size()).sum();
-        let writes = puts.iter().map(|(request, precedence)| request.to_call(*precedence, timeout));
+        let writes = puts
+            .iter()
+            .map(|&(request, precedence)| request.clone().into_call(precedence, timeout));
         let body = call::Body::CoordinateMany(CoordinateManyCall { writes: writes.collect() });
         // A replica of an earlier release rejects this call, and the puts are retried individually.
         let (outcomes, error) = match call_replica(cluster, replica, body, bytes, timeout).await {

@@ -33,7 +33,8 @@ use kvd_storage::record;
 use proto::v1::{self, GetReply, GetRequest, ReplicaAnswer, Sibling, replica_answer};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Delay between retries of a get that is waiting for a layout exchange or for a new member to
 /// connect.
@@ -335,7 +336,7 @@ impl GetAttempt {
         );
         // One timer for both the hedge and the deadline.
         let deadline = self.deadline;
-        let next = || (clock::now() + delay).min(deadline).into();
+        let next = || (clock::now() + delay).min(deadline);
         let timer = tokio::time::sleep_until(next());
         tokio::pin!(timer);
         loop {
@@ -393,7 +394,7 @@ impl GetAttempt {
         }
         let node = Arc::clone(&self.node);
         node.spawn_on_current(async move {
-            let deadline = self.deadline.into();
+            let deadline = self.deadline;
             while let Ok(Some(event)) =
                 tokio::time::timeout_at(deadline, self.in_flight.next()).await
             {

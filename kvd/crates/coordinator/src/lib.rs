@@ -17,7 +17,7 @@ mod write;
 use kvd_core::version::vector::Dot;
 use kvd_runtime::clock;
 use proto::v1::{self, ReplicaAnswer, replica_answer};
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Marks each replica that has not responded as timed out. Does nothing before `deadline`.
 fn mark_timed_out(replicas: &mut [ReplicaAnswer], started: Instant, deadline: Instant) {

@@ -26,7 +26,7 @@ use proto::v1::{
     PutRequest, TouchRequest, WriteReply,
 };
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Maximum number of attempts for a write without a client-supplied causal context. The coordinator
 /// reads the context itself and retries if that context becomes stale.
@@ -123,11 +123,15 @@ async fn touch_by_rewriting(
 }
 
 /// Coordinates a write that another node forwarded. Only the forwarding node counts the write in
-/// its metrics.
-pub async fn coordinate(node: &Arc<Node>, call: CoordinateCall) -> Result<WriteReply, Failure> {
-    let admitted = node.admission.admit()?;
+/// its metrics. The write's timeout starts at `sent_at`.
+pub async fn coordinate(
+    node: &Arc<Node>,
+    call: CoordinateCall,
+    sent_at: Instant,
+) -> Result<WriteReply, Failure> {
+    let _admitted = node.admission.admit()?;
     let (request, precedence) = ClientWrite::from_call(call)?;
-    write(node, request, precedence, false, admitted.since).await
+    write(node, request, precedence, false, sent_at).await
 }
 
 /// Records the latency or the failure of a client's write.
@@ -239,7 +243,7 @@ async fn route_write(
             result => return result,
         },
     }
-    coordinate_locally(node, write, replica_sets).await
+    coordinate_locally(node, write, replica_sets, !may_forward).await
 }
 
 fn is_rejected_with(failure: &Failure, code: ErrorCode) -> bool {
@@ -266,6 +270,7 @@ async fn coordinate_locally(
     node: &Arc<Node>,
     mut write: ValidatedWrite,
     mut replica_sets: ReplicaSets,
+    is_forwarded: bool,
 ) -> Result<WriteReply, Failure> {
     if write.is_put() && node.admission.is_disk_full() {
         return Err(errors::disk_full(&write.cluster.name_of(node.uid)));
@@ -294,11 +299,14 @@ async fn coordinate_locally(
         Box::pin(write.read_from_quorum(node)).await?;
     }
     let (prepared, synced) = loop {
+        if is_forwarded && clock::now() > write.deadline {
+            return Err(errors::forwarded_write_expired());
+        }
         let (key, intent) = (write.key.clone(), write.intent.clone());
         let fresh_actor = Actor(clock::random_u64());
         let (mut prepared, synced) =
             node.store.coordinate(key, intent, state.fallback_for(), clock::now_ms(), fresh_actor);
-        match tokio::time::timeout_at(write.deadline.into(), &mut prepared).await {
+        match tokio::time::timeout_at(write.deadline, &mut prepared).await {
             Ok(Ok(Ok(prepared))) => break (prepared, synced),
             // Only an intent without a read is rejected this way, so the loop repeats at most once.
             Ok(Ok(Err(StoreError::Refused(WriteRejection::NeedsRead)))) => {

@@ -352,7 +352,7 @@ impl Replication {
     /// Runs one replication attempt until the write quorum is reached or becomes unreachable.
     async fn run(&mut self) -> AttemptOutcome {
         let mut steps = mem::take(&mut self.steps);
-        let deadline = tokio::time::sleep_until(self.write.deadline.into());
+        let deadline = tokio::time::sleep_until(self.write.deadline);
         tokio::pin!(deadline);
         loop {
             match self.execute_steps(steps) {
@@ -444,7 +444,7 @@ impl Replication {
         let node = Arc::clone(&self.node);
         node.spawn_on_current(async move {
             kvd_runtime::panics::inject_test_panic("background", self.write.key.bytes());
-            let deadline = self.write.deadline.into();
+            let deadline = self.write.deadline;
             while let Ok(Some(ack)) = tokio::time::timeout_at(deadline, self.in_flight.next()).await
             {
                 let steps = self.handle_ack(ack);

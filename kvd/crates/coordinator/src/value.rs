@@ -9,7 +9,7 @@ use kvd_core::version::object::Record;
 use kvd_net::errors::{self, Failure};
 use kvd_storage::record::compute_value_checksum;
 use std::cell::RefCell;
-use std::time::Instant;
+use tokio::time::Instant;
 use zstd::bulk::{Compressor, Decompressor};
 
 /// Minimum value size for which compression is attempted. Smaller values do not benefit from
@@ -130,7 +130,7 @@ pub async fn run_or_offload<T: Send + 'static>(
     if bytes <= INLINE_BYTES_MAX {
         return Ok(work());
     }
-    match tokio::time::timeout_at(deadline.into(), tokio::task::spawn_blocking(work)).await {
+    match tokio::time::timeout_at(deadline, tokio::task::spawn_blocking(work)).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(_)) => Err(errors::internal_error(
             "the task that compresses or decompresses a large value was aborted",

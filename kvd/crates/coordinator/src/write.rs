@@ -17,6 +17,7 @@ use kvd_core::quorum::route::{self, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::write::WriteSpec;
 use kvd_core::value::{Codec, Value};
+use kvd_core::version::hlc::DRIFT_MS_MAX;
 use kvd_core::version::object::{Rank, Record, WriteAction, WriteIntent};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
@@ -26,7 +27,8 @@ use proto::v1::{
     coordinate_call, replica_answer,
 };
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The ordering of a write relative to other writes to the same key in a last-write-wins keyspace.
 #[derive(Clone, Copy, Default)]
@@ -156,10 +158,10 @@ impl ClientWrite {
     }
 
     /// Encodes the write for forwarding.
-    pub(crate) fn to_call(&self, precedence: Precedence, timeout: Duration) -> CoordinateCall {
+    pub(crate) fn into_call(self, precedence: Precedence, timeout: Duration) -> CoordinateCall {
         use coordinate_call::Write;
         let timeout_ms = timeout.as_millis().max(1) as u32;
-        let write = match self.clone() {
+        let write = match self {
             Self::Put(put) => Write::Put(PutRequest { timeout_ms, ..put }),
             Self::Delete(delete) => Write::Delete(DeleteRequest { timeout_ms, ..delete }),
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
@@ -185,6 +187,13 @@ impl ClientWrite {
         };
         if id.is_empty() {
             *id = clock::random_u128().to_be_bytes().to_vec().into();
+        }
+    }
+
+    /// Marks a put as a retry, because an earlier attempt may have been applied.
+    pub(crate) fn mark_as_retry(&mut self) {
+        if let Self::Put(put) = self {
+            put.retry = true;
         }
     }
 
@@ -333,12 +342,18 @@ impl ClientWrite {
             expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
         };
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
+        let deadline = compute_deadline(started, fields.timeout_ms);
+        // A forwarded write gets half of the client's remaining time, and no attempt starts later.
+        // An attempt's dot can be ahead of the wall clock, for example after its coordinator crashed.
+        let attempts_end = 2 * (deadline - started) + Duration::from_millis(DRIFT_MS_MAX);
+        let is_retry = fields.retry && node.has_feature(Feature::RetryRecords);
         let intent = WriteIntent {
             action,
             context: (!blind_delete).then_some(seen),
             record,
             uses_metadata: node.has_feature(Feature::ObjectMetadata),
             read: None,
+            retry_until_ms: is_retry.then(|| clock::now_ms() + attempts_end.as_millis() as u64),
         };
         Ok(ValidatedWrite {
             verb,
@@ -355,7 +370,7 @@ impl ClientWrite {
             is_above: precedence.is_above || action == WriteAction::Touch,
             explain,
             started,
-            deadline: compute_deadline(started, fields.timeout_ms),
+            deadline,
         })
     }
 }

@@ -95,6 +95,11 @@ pub fn node_overloaded(reason: &str) -> Failure {
     mark_not_applied(overloaded)
 }
 
+/// Returns the error for a forwarded write whose deadline passed before this node could apply it.
+pub fn forwarded_write_expired() -> Failure {
+    node_overloaded("the deadline of the forwarded write passed before it could be applied")
+}
+
 /// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the
 /// watermark.
 pub fn disk_full(name: &str) -> Failure {

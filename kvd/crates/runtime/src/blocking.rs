@@ -1,6 +1,7 @@
 //! Runs blocking work outside the async worker threads.
 
 use std::any::Any;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, JoinHandle};
 
 type BoxedResult = Box<dyn Any + Send>;
@@ -23,4 +24,13 @@ pub fn spawn<T: Send + 'static>(
 
 fn spawn_erased(work: Box<dyn FnOnce() -> BoxedResult + Send>) -> JoinHandle<BoxedResult> {
     tokio::task::spawn_blocking(work)
+}
+
+/// Runs a closure that may block on disk I/O. If called on a tokio worker thread, first moves the
+/// worker's other tasks to another thread.
+pub fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
 }

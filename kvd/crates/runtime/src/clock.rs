@@ -2,7 +2,10 @@
 //! instead receives times and random values as arguments.
 
 use std::cell::RefCell;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{LazyLock, OnceLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, Sleep};
 
 /// The number of random bytes fetched from the operating system per call. Buffering helps because a
 /// request needs only a few bytes, and each system call takes microseconds.
@@ -14,6 +17,12 @@ struct RandomBuffer {
     used: usize,
 }
 
+/// The monotonic and wall-clock times at which [`simulate_wall_clock`] was first called.
+static SIMULATION_START: OnceLock<(Instant, SystemTime)> = OnceLock::new();
+
+/// The time from which [`sleep_until_tick`] counts its periods.
+static FIRST_TICK: LazyLock<Instant> = LazyLock::new(now);
+
 thread_local! {
     static RANDOM_BUFFER: RefCell<RandomBuffer> =
         const { RefCell::new(RandomBuffer { bytes: [0; RANDOM_BUFFER_BYTES], used: RANDOM_BUFFER_BYTES }) };
@@ -22,13 +31,41 @@ thread_local! {
 /// Returns the wall-clock time in Unix milliseconds. Wall-clock time may be used only for display,
 /// the counters in version vector dots, last-write-wins ordering and TTL expiry.
 pub fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    system_time().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Returns the wall clock time as a [`SystemTime`], which is the type required for exporting
 /// tracing spans.
 pub fn system_time() -> SystemTime {
-    SystemTime::now()
+    match SIMULATION_START.get() {
+        None => SystemTime::now(),
+        Some((started, wall_time)) => *wall_time + started.elapsed(),
+    }
+}
+
+/// Derives the wall-clock time from tokio's monotonic clock for the rest of the process's life. A
+/// simulation calls this so that both clocks follow the virtual time of a paused runtime.
+pub fn simulate_wall_clock() {
+    SIMULATION_START.get_or_init(|| (now(), SystemTime::now()));
+}
+
+/// Returns the runtime that a new thread must enter in order to read virtual time, or `None` outside
+/// a simulation.
+pub fn simulation_runtime() -> Option<Handle> {
+    SIMULATION_START.get().and_then(|_| Handle::try_current().ok())
+}
+
+/// Sleeps until the next multiple of `period` on a schedule that the whole process shares. Periodic
+/// tasks that use this function wake up together, which matters because a thread wakeup costs more
+/// than a typical periodic check.
+pub fn sleep_until_tick(period: Duration) -> Sleep {
+    tokio::time::sleep_until(next_tick(now(), period))
+}
+
+/// Returns the first multiple of `period` after `after` on the process's shared schedule.
+pub fn next_tick(after: Instant, period: Duration) -> Instant {
+    let elapsed = after.saturating_duration_since(*FIRST_TICK);
+    after + period - Duration::from_nanos((elapsed.as_nanos() % period.as_nanos()) as u64)
 }
 
 /// Returns the monotonic clock time, for deadlines and latencies.

@@ -4,14 +4,13 @@
 //! writes and report success for syncs that it did not perform.
 
 use kvd_runtime::permissions::{create_private_dir, private_file_options, restrict_to_owner};
-use kvd_runtime::platform;
+use kvd_runtime::{blocking, platform};
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 const ZERO_PAGE: [u8; 4096] = [0; 4096];
 
@@ -208,15 +207,6 @@ impl Disk for RealDisk {
     }
 }
 
-/// Runs a closure that may block on disk I/O. If called on a tokio worker thread, first moves the
-/// worker's other tasks to another thread.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
-}
-
 #[derive(Debug)]
 struct RealFile(File);
 
@@ -230,7 +220,7 @@ impl DiskFile for RealFile {
         if platform::read_cached(&self.0, offset, out) {
             return Ok(());
         }
-        run_blocking(|| self.0.read_exact_at(out, offset))
+        blocking::run_in_place(|| self.0.read_exact_at(out, offset))
     }
 
     fn read_or_prefetch(&self, offset: u64, out: &mut [u8]) -> bool {

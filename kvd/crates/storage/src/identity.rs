@@ -297,8 +297,13 @@ impl DataDirectory {
         self.identity.lost_data
     }
 
+    /// Returns the previous incarnation if it can still be resumed.
+    pub fn resumable_incarnation(&self) -> Option<Incarnation> {
+        self.resumable
+    }
+
     /// Resumes the previous incarnation and returns it, or returns `None` if it cannot be resumed.
-    /// Call this only after all other members have confirmed that they have not recorded a higher
+    /// Call this only after the incarnation's witnesses have confirmed that they have not recorded a higher
     /// start count for this node.
     pub fn resume_incarnation(&mut self) -> Option<Incarnation> {
         self.incarnation = self.resumable.take()?;
@@ -699,11 +704,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(simulate_start(dir.path(), None));
         let file = dir.path().join(IDENTITY_FILE);
-        let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 7");
+        let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 99");
         fs::write(&file, newer).unwrap();
         assert!(matches!(
             DataDirectory::open(dir.path()),
-            Err(DirectoryError::Format { found: 7, .. })
+            Err(DirectoryError::Format { found: 99, .. })
         ));
         fs::write(&file, "nonsense").unwrap();
         assert!(matches!(DataDirectory::open(dir.path()), Err(DirectoryError::Corrupt(..))));

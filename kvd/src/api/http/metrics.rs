@@ -3,7 +3,7 @@
 use crate::api::daemon::Daemon;
 use crate::health;
 use kvd_core::id::Uid;
-use kvd_maintenance::admin::view::build_cluster_view;
+use kvd_maintenance::admin::view::build_local_view;
 use kvd_net::stats::requests::{OutcomeStats, RequestKind};
 use kvd_runtime::metrics::LatencyHistogram;
 use kvd_runtime::{clock, panics, platform};
@@ -182,7 +182,7 @@ impl MetricsCollector {
     fn encode_cluster(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
         let node = &self.0.node;
         let Ok(cluster) = node.cluster() else { return Ok(()) };
-        let view = build_cluster_view(node, u64::MAX);
+        let view = build_local_view(node);
         let level = view.verdict.as_ref().map_or(Level::Unspecified, |verdict| verdict.level());
         let help = "Cluster health as seen by this node: 1 healthy, 2 degraded, 3 critical";
         writer.write_gauge("kvd_cluster_level", help, f64::from(level as i32))?;

@@ -612,7 +612,11 @@ fn describe_stuck_transfer(it: &Stuck, now: Millis) -> String {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
-    format!("stuck{since} {} #{} {nodes} {}: {reason}{more}", it.keyspace, it.partition, it.step)
+    let partition = match it.keyspace.as_str() {
+        "" => String::new(),
+        keyspace => format!(" {keyspace} #{}", it.partition),
+    };
+    format!("stuck{since}{partition} {nodes} {}: {reason}{more}", it.step)
 }
 
 // === pairs ===

@@ -3,6 +3,7 @@
 //!
 //! - `sequential` sends one request at a time and compares each full response with a reference
 //!   model.
+//! - `simulated` does the same on simulated nodes, without kvctl.
 //! - `faults` runs concurrent clients while nodes are paused, disconnected and restarted, and then
 //!   checks the recorded client histories.
 
@@ -14,6 +15,7 @@ mod model;
 mod request;
 mod runner;
 mod sequential;
+mod simulated;
 mod spec;
 mod step;
 

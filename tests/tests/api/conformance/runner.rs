@@ -11,7 +11,8 @@ use super::step::{
     Transport, TtlPolicy,
 };
 use bytes::Bytes;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
+use tests::time::now_ms;
 use tests::{eventually, random_bytes};
 
 /// The time limit for shrinking a failing sequence. When the limit is reached, the runner reports
@@ -406,8 +407,4 @@ impl<'a> SequenceRun<'a> {
             Setting::Strict(strict) => request.strict = Some(strict),
         }
     }
-}
-
-fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
 }

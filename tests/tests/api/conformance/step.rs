@@ -3,6 +3,8 @@
 //! A step refers to earlier steps only by relative position, so every subsequence of a valid
 //! sequence is also valid. Shrinking relies on this property.
 
+use proto::v1::{self, Compression, Conflicts, Mode};
+
 /// The number of distinct keys that a test sequence uses. The number is small so that keys are
 /// reused after deletion and expiry.
 pub(crate) const KEYS: usize = 3;
@@ -81,6 +83,26 @@ impl Keyspace {
             TtlPolicy::None => 0,
             TtlPolicy::Default => HOUR_MS,
             TtlPolicy::Max => MAX_TTL_MS,
+        }
+    }
+
+    /// Returns the keyspace's settings for the admin API.
+    pub(crate) fn to_proto(&self) -> v1::Keyspace {
+        let (mode, conflicts) = match self.kind {
+            KeyspaceKind::Linearizable => (Mode::Linearizable, Conflicts::Unspecified),
+            kind => (
+                if self.is_strict { Mode::Strict } else { Mode::Sloppy },
+                if kind == KeyspaceKind::Newest { Conflicts::Newest } else { Conflicts::Siblings },
+            ),
+        };
+        let compression = if self.is_compressed { Compression::Lz4 } else { Compression::Off };
+        v1::Keyspace {
+            conflicts: conflicts.into(),
+            compression: compression.into(),
+            ttl_ms: if self.ttl == TtlPolicy::Default { HOUR_MS } else { 0 },
+            ttl_max_ms: if self.ttl == TtlPolicy::Max { MAX_TTL_MS } else { 0 },
+            group_by: if self.has_groups { "/".into() } else { String::new() },
+            ..crate::simulation::make_keyspace(&self.name, mode)
         }
     }
 

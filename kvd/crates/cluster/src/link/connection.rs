@@ -8,10 +8,11 @@
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{levels, witness};
 use crate::node::Node;
-use crate::node::heartbeat::SMALL_CLUSTER_INTERVAL;
 use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::peer::Peer;
 use crate::node::wire::start_from_wire;
+use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
+use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::start::{StartCheck, check_start};
 use kvd_runtime::clock;
 use proto::MESSAGE_BYTES_MAX;
@@ -20,8 +21,9 @@ use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{Call, ErrorCode, LinkReply, LinkRequest, Stamp, call};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -57,8 +59,12 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// message that the peer sent before closing it.
 const CLOSE_REASON_WAIT: Duration = Duration::from_millis(100);
 
-/// Maximum idle time on a bulk link before an empty keepalive message is sent.
+/// Maximum idle time on a bulk link before an empty keepalive message is sent. A large cluster closes
+/// the link instead, unless a call is in flight.
 const BULK_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The reason given for closing an idle bulk link.
+pub(super) const IDLE: &str = "idle";
 
 /// Delay between attempts to open a replacement connection. The old connection stays in use in the
 /// meantime.
@@ -75,6 +81,8 @@ const HEARTBEAT_ID: u64 = 0;
 pub(super) struct Connection {
     requests: LinkSender<LinkRequest>,
     replies: LinkReceiver<LinkReply>,
+    /// The estimate of the peer's uptime that is inherited from a replaced connection.
+    peer_clock: PeerClock,
 }
 
 /// Timestamps of recent activity on a connection, used to detect a silent peer.
@@ -95,6 +103,7 @@ struct LinkActivity {
     last_timed_out: Option<Instant>,
     /// Whether the monitor is sleeping until the next heartbeat, and must be woken by a send.
     is_monitor_parked: bool,
+    peer_clock: PeerClock,
 }
 
 impl LinkActivity {
@@ -108,6 +117,7 @@ impl LinkActivity {
             last_sent: now,
             last_timed_out: None,
             is_monitor_parked: false,
+            peer_clock: PeerClock::default(),
         }
     }
 }
@@ -129,7 +139,7 @@ pub(super) struct Link {
     lane: Lane,
     sent: PendingCalls,
     activity: Mutex<LinkActivity>,
-    heartbeat_due: Notify,
+    keepalive_due: Notify,
     wake_monitor: Notify,
 }
 
@@ -142,7 +152,7 @@ impl Link {
             lane,
             sent: PendingCalls::new(lane, HEARTBEAT_ID + 1),
             activity: Mutex::new(LinkActivity::new(clock::now())),
-            heartbeat_due: Notify::new(),
+            keepalive_due: Notify::new(),
             wake_monitor: Notify::new(),
         }
     }
@@ -157,7 +167,8 @@ impl Link {
         connection: Connection,
         call_queue: &mut CallReceiver,
     ) -> LinkOutcome {
-        let Connection { mut requests, mut replies } = connection;
+        let Connection { mut requests, mut replies, peer_clock } = connection;
+        lock_ignoring_poison(&self.activity).peer_clock = peer_clock;
         let reason = tokio::select! {
             reason = self.run_read_loop(&mut replies) => reason,
             () = async {
@@ -167,8 +178,9 @@ impl Link {
             reason = self.run_monitor_loop() => reason,
             next = self.connect_replacement() => {
                 let node = Arc::clone(&self.node);
+                let peer_clock = lock_ignoring_poison(&self.activity).peer_clock;
                 node.spawn(self.drain(requests, replies));
-                return LinkOutcome::Replaced(Box::new(next));
+                return LinkOutcome::Replaced(Box::new(Connection { peer_clock, ..next }));
             }
         };
         self.sent.fail_all(&reason);
@@ -255,6 +267,7 @@ impl Link {
                             self.node.layouts.set_removed_by(self.peer.uid, false);
                         }
                         (activity.last_received, activity.ever_received) = (clock::now(), true);
+                        activity.peer_clock.observe(stamp.uptime_ms, self.node.uptime_ms());
                         if reply.answers.iter().any(|answer| answer.id == HEARTBEAT_ID) {
                             activity.heartbeat_pending_since = None;
                         }
@@ -308,10 +321,12 @@ impl Link {
             let mut batch = Vec::new();
             tokio::select! {
                 () = call_queue.wait_for_calls() => {}
-                () = self.heartbeat_due.notified() => match self.lane {
-                    Lane::Requests => batch.push(self.build_heartbeat_call()),
-                    Lane::Bulk if self.send(requests, Vec::new()).await => continue,
-                    Lane::Bulk => return,
+                () = self.peer.heartbeat_due.notified(), if self.lane == Lane::Requests => {
+                    batch.push(self.build_heartbeat_call());
+                }
+                () = self.keepalive_due.notified() => match self.send(requests, Vec::new()).await {
+                    true => continue,
+                    false => return,
                 }
             }
             let mut bytes = 0;
@@ -347,15 +362,17 @@ impl Link {
 
     async fn send(&self, requests: &mut LinkSender<LinkRequest>, calls: Vec<Call>) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
-        let stamp = Some(self.node.build_stamp(&cluster, self.peer.uid));
+        let mut stamp = self.node.build_stamp(&cluster, self.peer.uid);
         {
             let mut activity = lock_ignoring_poison(&self.activity);
+            stamp.recipient_uptime_ms = activity.peer_clock.estimate(stamp.uptime_ms);
             activity.sending_since = Some(clock::now());
             if std::mem::take(&mut activity.is_monitor_parked) {
                 self.wake_monitor.notify_one();
             }
         }
-        let sent = requests.send(LinkRequest { stamp, calls, bulk: self.lane == Lane::Bulk }).await;
+        let (stamp, bulk) = (Some(stamp), self.lane == Lane::Bulk);
+        let sent = requests.send(LinkRequest { stamp, calls, bulk }).await;
         let mut activity = lock_ignoring_poison(&self.activity);
         (activity.sending_since, activity.last_sent) = (None, clock::now());
         sent
@@ -372,7 +389,7 @@ impl Link {
                 return reason;
             }
             if let Some(until) = self.park_monitor_if_idle(unanswered) {
-                let woken = tokio::time::timeout_at(until.into(), self.wake_monitor.notified());
+                let woken = tokio::time::timeout_at(until, self.wake_monitor.notified());
                 if woken.await.is_err() {
                     lock_ignoring_poison(&self.activity).is_monitor_parked = false;
                     continue;
@@ -387,7 +404,7 @@ impl Link {
     fn park_monitor_if_idle(&self, unanswered: PendingSummary) -> Option<Instant> {
         let mut activity = lock_ignoring_poison(&self.activity);
         let due = match self.lane {
-            Lane::Requests => self.node.next_heartbeat_after(activity.last_heartbeat?),
+            Lane::Requests => self.node.next_heartbeat_after(&self.peer, activity.last_heartbeat?),
             Lane::Bulk if activity.last_timed_out > Some(activity.last_received) => return None,
             Lane::Bulk => activity.last_sent + BULK_KEEPALIVE_INTERVAL,
         };
@@ -403,7 +420,7 @@ impl Link {
         let silent = activity.last_received.elapsed();
         let waiting_since = [activity.heartbeat_pending_since, activity.sending_since];
         let waited = waiting_since.iter().flatten().map(Instant::elapsed).max().unwrap_or_default();
-        let timeout = SILENT_AFTER + self.node.heartbeat_interval() - SMALL_CLUSTER_INTERVAL;
+        let timeout = SILENT_AFTER + self.node.heartbeat_interval() - SMALL_CLUSTER_HEARTBEAT;
         if silent > timeout {
             return Err(format!("did not respond for {} s", timeout.as_secs()));
         }
@@ -411,13 +428,13 @@ impl Link {
             self.peer.mark_silent(SUSPECT_AFTER);
             self.node.liveness.link_changed.notify_one();
         }
-        let is_due = |last| self.node.next_heartbeat_after(last) <= clock::now();
+        let is_due = |last| self.node.next_heartbeat_after(&self.peer, last) <= clock::now();
         let should_probe = silent > PROBE_AFTER
             && unanswered.oldest.is_some_and(|since| since.elapsed() > PROBE_AFTER);
         if activity.last_heartbeat.is_none_or(is_due)
             || (should_probe && activity.heartbeat_pending_since.is_none())
         {
-            self.heartbeat_due.notify_one();
+            self.peer.heartbeat_due.notify_one();
         }
         Ok(())
     }
@@ -430,7 +447,10 @@ impl Link {
     fn check_bulk_link(&self, unanswered: PendingSummary) -> Result<(), String> {
         let mut activity = lock_ignoring_poison(&self.activity);
         if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
-            self.heartbeat_due.notify_one();
+            if unanswered.oldest.is_none() && !self.node.is_cluster_small() {
+                return Err(IDLE.into());
+            }
+            self.keepalive_due.notify_one();
         }
         activity.last_timed_out = activity.last_timed_out.max(unanswered.expired);
         let has_timed_out =
@@ -537,7 +557,7 @@ async fn connect_native(dial: &Dial, address: &str) -> Result<Option<Connection>
     match tokio::time::timeout(CONNECT_TIMEOUT, greeted).await {
         Ok(Ok(true)) => {
             let (requests, replies) = (LinkSender::Native(writer), LinkReceiver::Native(reader));
-            Ok(Some(Connection { requests, replies }))
+            Ok(Some(Connection { requests, replies, peer_clock: PeerClock::default() }))
         }
         Ok(Ok(false)) => Ok(None),
         Ok(Err(FrameError::Refused(reason))) => {
@@ -563,7 +583,8 @@ async fn connect_grpc(dial: &Dial, address: &str) -> Result<Connection, ConnectE
     match client.link(ReceiverStream::new(outgoing).map_while(Result::ok)).await {
         Ok(replies) => {
             let replies = LinkReceiver::Grpc(replies.into_inner());
-            Ok(Connection { requests: LinkSender::Grpc(requests), replies })
+            let (requests, peer_clock) = (LinkSender::Grpc(requests), PeerClock::default());
+            Ok(Connection { requests, replies, peer_clock })
         }
         Err(status) => Err(connect_error_from_status(&status)),
     }

@@ -15,8 +15,9 @@ use kvd_runtime::clock;
 use prost::Message;
 use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
 use tokio::time::{Interval, MissedTickBehavior};
 
 /// Tick interval of the idle timer for inbound links. A link is closed after two consecutive ticks
@@ -347,7 +348,7 @@ impl InboundConnection {
         let summary = summary.map(|summary| (summary, Arc::clone(&self.node), self.from));
         self.node.spawn(async move {
             let began = clock::now();
-            let outcomes = tokio::time::timeout_at((began + timeout).into(), work).await.ok();
+            let outcomes = tokio::time::timeout_at(began + timeout, work).await.ok();
             if let Some((summary, node, from)) = summary {
                 let failed = |all: &Vec<(u64, Result<_, Failure>)>| {
                     let mut failures = all.iter().filter_map(|(_, outcome)| outcome.as_ref().err());

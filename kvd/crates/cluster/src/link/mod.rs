@@ -21,6 +21,10 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// Minimum time for which a node in a large cluster leaves the invitation of a new member to the node
+/// that added it. Every invitation carries the whole layout history.
+const INVITE_DELAY: Duration = Duration::from_secs(3);
+
 /// Delay before reconnecting a failed bulk link (the peer connection for background work).
 const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
@@ -55,7 +59,7 @@ fn start_links_to_new_peers(node: &Arc<Node>, cluster: &Cluster) {
 
 /// Keeps the request link to `peer` open, reconnecting with backoff whenever it fails.
 async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
-    let mut backoff = BACKOFF_MIN;
+    let (mut backoff, mut may_defer) = (BACKOFF_MIN, true);
     loop {
         match connection::connect(node, &peer.address).await {
             Ok(connection) => {
@@ -69,6 +73,11 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
             }
             // The peer is blank. It either missed its invitation, or lost its disk and now has a
             // new identity.
+            Err(error) if error.blank && std::mem::take(&mut may_defer) && !is_inviter(node) => {
+                let delay = INVITE_DELAY + jitter(node.heartbeat_interval() * 2);
+                let _ = tokio::time::timeout(delay, peer.reconnect.notified()).await;
+                continue;
+            }
             Err(error) if error.blank => {
                 if let Err(reason) = forming::invite(node, peer).await {
                     record_link_failure(node, peer, &reason);
@@ -76,8 +85,7 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
             }
             Err(error) => record_link_failure(node, peer, &error.why),
         }
-        let jitter = clock::random_u64() % (backoff.as_millis() as u64 / 2 + 1);
-        let pause = tokio::time::sleep(backoff / 2 + Duration::from_millis(jitter));
+        let pause = tokio::time::sleep(backoff / 2 + jitter(backoff / 2));
         tokio::pin!(pause);
         loop {
             tokio::select! {
@@ -86,8 +94,19 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
                 () = call_queue.wait_for_calls() => call_queue.fail_all(&peer.unavailable_reason()),
             }
         }
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        // A peer that restarts connects to this node, which cancels the backoff.
+        backoff = (backoff * 2).min(BACKOFF_MAX.max(node.heartbeat_interval() / 2));
     }
+}
+
+/// Returns whether this node should invite a new member without waiting for another node to do so.
+fn is_inviter(node: &Node) -> bool {
+    node.cluster().is_ok_and(|it| it.is_small() || node.layouts.is_author_of(&it.layout))
+}
+
+/// Returns a random duration of at most `max`.
+fn jitter(max: Duration) -> Duration {
+    Duration::from_millis(clock::random_u64() % (max.as_millis() as u64 + 1))
 }
 
 fn record_link_failure(node: &Node, peer: &Peer, reason: &str) {
@@ -119,6 +138,9 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: 
             reason = run => (reason, BULK_RECONNECT_DELAY),
             () = gone => (peer.unavailable_reason(), Duration::ZERO),
         };
+        if reason == connection::IDLE {
+            continue;
+        }
         tracing::debug!(why = reason, "lost bulk connection to {}", node.name_of(peer.uid));
         call_queue.fail_all(&reason);
         tokio::time::sleep(pause).await;

@@ -11,7 +11,8 @@ use kvd_runtime::clock;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Interval between DNS lookups of a host name. Failed lookups are retried sooner, and new names
 /// are resolved within [`CHECK_INTERVAL`].
@@ -65,9 +66,8 @@ impl MemberAddresses {
 
     /// Resolves host names periodically until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
         loop {
-            ticker.tick().await;
+            clock::sleep_until_tick(CHECK_INTERVAL).await;
             self.resolve_due_hosts().await;
         }
     }

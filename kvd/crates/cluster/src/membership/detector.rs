@@ -23,15 +23,16 @@ use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 /// Minimum interval between checks of the links and of `foca`'s timers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum interval between checks while every peer is either connected or down. A link change
 /// triggers a check sooner.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time limit for the response to a gossip packet.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,7 +64,7 @@ fn build_foca_config() -> Config {
         notify_down_members: true,
         periodic_announce: every(5_000, 1),
         periodic_announce_to_down_members: None, // a down member that responds is sent an announcement instead
-        periodic_gossip: every(200, 3),
+        periodic_gossip: every(250, 3),
     }
 }
 
@@ -83,6 +84,8 @@ struct Swim {
     timers_set: u64,
     watches: BTreeMap<Uid, LivenessMonitor>,
     last_check: Instant,
+    /// Whether the current check has already announced this node to a peer.
+    has_announced: bool,
     packet_permits: Arc<Semaphore>,
 }
 
@@ -116,7 +119,7 @@ impl Swim {
         if !cluster.peers.iter().all(is_stable) {
             return self.last_check;
         }
-        let idle_check = self.last_check + IDLE_CHECK_INTERVAL;
+        let idle_check = clock::next_tick(self.last_check, IDLE_CHECK_INTERVAL);
         self.timers.keys().next().map_or(idle_check, |(due, _)| idle_check.min(*due))
     }
 
@@ -129,6 +132,7 @@ impl Swim {
             timers_set: 0,
             watches: BTreeMap::new(),
             last_check: clock::now(),
+            has_announced: false,
             packet_permits: Arc::new(Semaphore::new(PACKETS_MAX)),
         }
     }
@@ -147,7 +151,12 @@ impl Swim {
         }
         for (after, event) in actions.timers {
             self.timers_set += 1;
-            self.timers.insert((clock::now() + after, self.timers_set), event);
+            let due = match event {
+                // Gossip on the shared schedule, so that an idle node wakes up less often.
+                Timer::PeriodicGossip(_) => clock::next_tick(clock::now(), after),
+                _ => clock::now() + after,
+            };
+            self.timers.insert((due, self.timers_set), event);
         }
         for (to, packet) in actions.packets {
             let Some(peer) = cluster.peers.get(&to).filter(|peer| peer.is_usable()) else {
@@ -192,23 +201,27 @@ impl FailureDetector {
     /// Monitors the other members until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut members: Option<Vec<Uid>> = None;
+        let (mut layouts, mut reported) = (self.node.layouts.subscribe(), None);
+        while self.node.cluster().is_err() {
+            let _ = layouts.changed().await; // the sender lives as long as the node
+        }
         loop {
             let checked_at = clock::now();
-            self.node.pauses.tick(checked_at);
             let mut next_check = checked_at + CHECK_INTERVAL;
             if let Ok(cluster) = self.node.cluster() {
                 if !members.as_ref().is_some_and(|known| known.iter().eq(cluster.peers.keys())) {
                     members = Some(cluster.peers.keys().copied().collect());
                     self.sync_members(&cluster);
                 }
+                report_status_change(&self.node, &cluster, &mut reported);
                 if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
                     check_all_peers(&self.node, &cluster, swim);
                     next_check = next_check.max(swim.next_check(&cluster));
                 }
             }
             let link_changed = self.node.liveness.link_changed.notified();
-            if tokio::time::timeout_at(next_check.into(), link_changed).await.is_ok() {
-                tokio::time::sleep_until((checked_at + CHECK_INTERVAL).into()).await;
+            if tokio::time::timeout_at(next_check, link_changed).await.is_ok() {
+                tokio::time::sleep_until(checked_at + CHECK_INTERVAL).await;
             }
         }
     }
@@ -219,10 +232,12 @@ impl FailureDetector {
         let node = &self.node;
         let mut swim = lock_ignoring_poison(&self.swim);
         let swim = swim.get_or_insert_with(|| Swim::new(node));
-        let now_ms = uptime_ms(node);
+        let now_ms = node.uptime_ms();
         swim.watches.retain(|uid, _| cluster.peers.contains_key(uid));
         for uid in cluster.peers.keys() {
-            swim.watches.entry(*uid).or_insert_with(|| LivenessMonitor::new(now_ms));
+            swim.watches
+                .entry(*uid)
+                .or_insert_with(|| LivenessMonitor::new(now_ms, cluster.peers.len()));
         }
         let known = swim.foca.iter_membership_state().map(|member| *member.id());
         let gone =
@@ -253,6 +268,16 @@ impl FailureDetector {
     }
 }
 
+/// Sends an early heartbeat to every peer if this node's ability to serve requests has changed since
+/// `reported`. In a large cluster, the next periodic heartbeat may be many seconds away.
+fn report_status_change(node: &Node, cluster: &Cluster, reported: &mut Option<[bool; 3]>) {
+    let (admission, is_eligible) = (&node.admission, node.read_eligibility.is_eligible());
+    let status = [admission.is_closed(), admission.is_disk_full(), is_eligible];
+    if reported.replace(status).is_some_and(|before| before != status) && !cluster.is_small() {
+        cluster.peers.values().for_each(|peer| peer.heartbeat_due.notify_one());
+    }
+}
+
 fn check_all_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     let now = clock::now();
     let away = now.duration_since(std::mem::replace(&mut swim.last_check, now));
@@ -270,6 +295,7 @@ fn check_all_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     swim.fire_due_timers(node, cluster);
     let members = swim.members();
     let linked = cluster.peers.values().filter(|peer| peer.is_usable()).count();
+    swim.has_announced = false;
     for peer in cluster.peers.values() {
         if let Some(member) = members.get(&peer.uid) {
             let has_other_links = linked > usize::from(peer.is_usable());
@@ -295,7 +321,7 @@ fn check_peer(
         seen: *member.id() != GossipIdentity::placeholder(peer.uid),
         linked: peer.is_usable(),
         witnessed: has_other_links,
-        now_ms: uptime_ms(node),
+        now_ms: node.uptime_ms(),
     };
     let step = watch.observe(look);
     update_liveness(node, cluster, peer, watch.state(), look.linked);
@@ -303,6 +329,11 @@ fn check_peer(
     let update = match step {
         None => return,
         Some(LivenessAction::Announce) => {
+            // The response lists dozens of members, so a large cluster needs few announcements.
+            let is_redundant = std::mem::replace(&mut swim.has_announced, true);
+            if is_redundant && !cluster.is_small() && look.gossip != GossipState::Down {
+                return;
+            }
             swim.drive(node, cluster, |foca, actions| foca.announce(*member.id(), actions));
             return;
         }
@@ -327,10 +358,6 @@ fn update_liveness(node: &Node, cluster: &Cluster, peer: &Peer, state: State, li
         }
         _ => node.events.add(Level::Ok, format!("{name} up")),
     }
-}
-
-fn uptime_ms(node: &Node) -> u64 {
-    clock::now().duration_since(node.started).as_millis() as u64
 }
 
 fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

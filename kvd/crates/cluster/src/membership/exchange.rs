@@ -10,6 +10,7 @@ use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{ClusterId, LayoutId, Uid};
+use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::Layout;
 use kvd_core::version::context::ContextSealer;
@@ -19,7 +20,8 @@ use kvd_storage::StoreError;
 use proto::v1::{LayoutAnswer, LayoutCall, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Time limit for a layout exchange with one peer.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -326,12 +328,25 @@ pub async fn commit_layout(
     // Most transitions finish within a second, so wait briefly instead of failing a rapid series of
     // changes.
     let until = clock::now() + LAYOUT_SLOT_TIMEOUT;
-    while node.cluster()?.history.layouts().len() >= ACTIVE_LAYOUTS_MAX && clock::now() < until {
+    let may_settle_soon = |cluster: &Cluster| {
+        cluster.history.layouts().len() >= ACTIVE_LAYOUTS_MAX
+            && find_awaited_peer(cluster).is_none()
+    };
+    while may_settle_soon(&*node.cluster()?) && clock::now() < until {
         tokio::time::sleep(LAYOUT_SLOT_POLL_INTERVAL).await;
     }
     update_history(node, |history| {
         let child = build_child(history)?;
         id = child.id();
+        // Earlier releases can track fewer layouts.
+        if history.layouts().len() >= ACTIVE_LAYOUTS_MAX
+            && child.differs_only_by_keyspace_list(history.head())
+            && !node.has_feature(Feature::LongHistory)
+        {
+            let (found, allowed) = (history.layouts().len() + 1, ACTIVE_LAYOUTS_MAX);
+            return Err(too_many_layouts_failure(node, &HistoryError::TooMany { found, allowed }));
+        }
+        node.layouts.set_authored(&child);
         let next = history.with_child(child).map_err(|error| match &error {
             HistoryError::Layout(error) => errors::layout_rejected(error),
             _ => too_many_layouts_failure(node, &error),
@@ -346,12 +361,8 @@ pub async fn commit_layout(
 /// Builds the error for a change that exceeds the limit on active layouts. If the earlier changes
 /// are waiting for a node that is down, the error names that node.
 fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
-    let absent = node.cluster().ok().and_then(|cluster| {
-        let is_awaited = |peer: &&Arc<Peer>| {
-            !peer.is_usable() && !cluster.history.has_acknowledged_head(peer.uid)
-        };
-        Some(cluster.name_of(cluster.peers.values().find(is_awaited)?.uid))
-    });
+    let awaited = |cluster: Arc<Cluster>| Some(cluster.name_of(find_awaited_peer(&cluster)?));
+    let absent = node.cluster().ok().and_then(awaited);
     match absent {
         Some(name) => errors::plan_rejected(
             format!("earlier layout changes are waiting for {name}, which is unreachable: {error}"),
@@ -364,4 +375,11 @@ fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
             "wait for a running operation to finish\nkvctl ops list",
         ),
     }
+}
+
+/// Returns an unreachable peer that has not acknowledged the newest layout, if there is one.
+fn find_awaited_peer(cluster: &Cluster) -> Option<Uid> {
+    let is_awaited =
+        |peer: &&Arc<Peer>| !peer.is_usable() && !cluster.history.has_acknowledged_head(peer.uid);
+    cluster.peers.values().find(is_awaited).map(|peer| peer.uid)
 }

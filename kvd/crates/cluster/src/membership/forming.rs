@@ -58,6 +58,7 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     let id = ClusterId(clock::random_u128());
     let secret = clock::random_u128().to_be_bytes();
     levels::initialize_active_level(node, level).await?;
+    node.layouts.set_authored(&layout);
     persist_and_install(node, id, secret, History::new(layout)).await?;
     let cluster = node.cluster()?;
     node.events.add(Level::Ok, format!("created cluster {}, id {id}", request.name));

@@ -21,7 +21,7 @@ use prost::Message;
 use proto::v1::{self, LayoutAnswer, LayoutCall, answer, call};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// A peer's response to [`send_history`].
 pub(super) struct HistoryResponse {

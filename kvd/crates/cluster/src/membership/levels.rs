@@ -85,6 +85,10 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     if !differing.is_empty() {
         exchange_announcements(node, differing[clock::random_u64() as usize % differing.len()])
             .await;
+        if !cluster.is_small() {
+            // The other digests stay out of date until the next heartbeats arrive.
+            tokio::time::sleep(node.heartbeat_interval() / 2).await;
+        }
         return true;
     }
     if lowest <= features.active_level() {

@@ -65,7 +65,7 @@ pub async fn run(node: Arc<Node>) {
         }
     }
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        clock::sleep_until_tick(CHECK_INTERVAL).await;
         let Ok(cluster) = node.cluster() else { continue };
         let Some(member) = cluster.layout.member(node.uid) else { continue };
         if !addresses.has_moved(&node.address, &member.address) || !is_in_sync_with_a_peer(&cluster)

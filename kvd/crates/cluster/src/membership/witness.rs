@@ -10,7 +10,7 @@ use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::start::{RecordedStart, StartAnnouncement, StartCheck, check_start};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::blocking;
+use kvd_runtime::{blocking, clock};
 use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,13 @@ use std::time::Duration;
 /// After this time, the node may have written many keys under its new incarnation, so resuming the
 /// previous one would change the actor ID for those keys a second time.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
+
+/// The number of peers that must confirm a restart in a large cluster, where some member is usually
+/// down. In a small cluster, all peers must confirm it.
+const WITNESSES: usize = 5;
+
+/// Name of the node metadata entry that holds an incarnation followed by the IDs of its witnesses.
+const WITNESSES_ENTRY: &str = "witnesses";
 
 fn start_entry_name(member: Uid) -> String {
     format!("start/{member}")
@@ -111,20 +118,51 @@ pub fn is_known_start(peer: &Peer, reported: StartAnnouncement) -> bool {
     check_start(peer.latest_start(), reported) == StartCheck::Known
 }
 
-/// Handles a peer's confirmation that this node's data directory has not been rolled back. If all
-/// peers have confirmed and the last shutdown was clean, the node switches back to the incarnation
-/// that it used before the restart.
+/// Chooses the witnesses of the current incarnation before a clean shutdown, unless it already has
+/// them. An incarnation's witnesses never change, so they have seen every start that resumed it.
+pub async fn choose_witnesses(node: &Node) {
+    let incarnation = node.store.incarnation();
+    let Some(cluster) = node.layouts.cluster().filter(|cluster| !cluster.is_small()) else {
+        return;
+    };
+    let mut usable: Vec<Uid> = cluster.peers.keys().copied().collect();
+    usable.retain(|uid| cluster.is_usable(*uid));
+    if usable.len() < WITNESSES || !load_witnesses(node, incarnation).is_empty() {
+        return;
+    }
+    usable.sort_by_cached_key(|_| clock::random_u64());
+    let witnesses = usable[..WITNESSES].iter().flat_map(|uid| uid.to_bytes());
+    let entry = incarnation.to_bytes().into_iter().chain(witnesses).collect();
+    // Without the entry, the next start needs confirmation from all peers.
+    let _ = node.store.put_node_metadata(WITNESSES_ENTRY, entry).await;
+}
+
+/// Returns the witnesses of `incarnation`, or an empty list if none were chosen.
+fn load_witnesses(node: &Node, incarnation: Incarnation) -> Vec<Uid> {
+    let entry = node.store.node_metadata(WITNESSES_ENTRY).ok().flatten().unwrap_or_default();
+    let witnesses = entry.strip_prefix(&incarnation.to_bytes()).unwrap_or_default();
+    witnesses.chunks(size_of::<Uid>()).filter_map(Uid::from_slice).collect()
+}
+
+/// Handles a peer's confirmation that this node's data directory has not been rolled back. If the
+/// last shutdown was clean, and either all peers or all witnesses have confirmed, the node switches
+/// back to the incarnation that it used before the restart.
 pub fn on_peer_confirmed(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
-    let in_time = node.started.elapsed() < RESUME_WITHIN;
-    let all = cluster.peers.values().all(|peer| peer.has_confirmed());
-    // A single-node cluster has no witness.
-    if !in_time || !all || cluster.peers.is_empty() {
+    let resumable = node.identity.lock_directory().resumable_incarnation();
+    let Some(resumable) = resumable.filter(|_| node.started.elapsed() < RESUME_WITHIN) else {
+        return;
+    };
+    let has_confirmed = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.has_confirmed());
+    let have_confirmed = |uids: Vec<Uid>| !uids.is_empty() && uids.iter().all(has_confirmed);
+    if !have_confirmed(cluster.peers.keys().copied().collect())
+        && !have_confirmed(load_witnesses(node, resumable))
+    {
         return;
     }
     if let Some(incarnation) = node.identity.lock_directory().resume_incarnation() {
         node.store.set_incarnation(incarnation);
-        tracing::info!(%incarnation, "all members confirmed the last start; resuming the previous incarnation");
+        tracing::info!(%incarnation, "peers confirmed the last start; resuming the previous incarnation");
     }
 }
 

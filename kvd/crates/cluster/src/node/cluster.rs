@@ -98,6 +98,8 @@ pub struct Layouts {
     pub exchanges: AtomicCounter,
     /// The total size of the calls and responses in those exchanges, in bytes.
     pub exchange_bytes: AtomicCounter,
+    /// The last layout that this node created.
+    authored: Mutex<Option<LayoutId>>,
     /// The peers that have reported that this node was removed from the cluster.
     removed_by: Mutex<BTreeSet<Uid>>,
 }
@@ -112,6 +114,7 @@ impl Default for Layouts {
             delta_bases: DeltaBases::default(),
             exchanges: AtomicCounter::default(),
             exchange_bytes: AtomicCounter::default(),
+            authored: Mutex::default(),
             removed_by: Mutex::default(),
         }
     }
@@ -134,6 +137,16 @@ impl Layouts {
     /// this node was removed.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
+    }
+
+    /// Records that this node created `layout`.
+    pub fn set_authored(&self, layout: &Layout) {
+        *self.authored.lock().unwrap_or_else(PoisonError::into_inner) = Some(layout.id());
+    }
+
+    /// Returns whether `layout` is the last layout that this node created.
+    pub fn is_author_of(&self, layout: &Layout) -> bool {
+        *self.authored.lock().unwrap_or_else(PoisonError::into_inner) == Some(layout.id())
     }
 
     /// Records whether `peer` currently reports this node as removed.

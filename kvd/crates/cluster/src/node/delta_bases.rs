@@ -10,6 +10,9 @@ use std::sync::{Mutex, PoisonError};
 /// Maximum number of cached encodings. A node needs two for each of its overlay neighbors.
 const ENTRIES_MAX: usize = 32;
 
+/// Maximum total size of the cached encodings, in bytes.
+const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 /// The side of an exchange that this node was on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExchangeRole {
@@ -49,7 +52,13 @@ impl DeltaBases {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|(key, _)| *key != (peer, role));
         entries.push_front(((peer, role), base));
-        entries.truncate(ENTRIES_MAX);
+        let mut bytes = 0;
+        let fits = |(_, base): &&(_, DeltaBase)| {
+            bytes += base.bytes.len();
+            bytes <= CACHE_BYTES_MAX
+        };
+        let kept = entries.iter().take(ENTRIES_MAX).take_while(fits).count();
+        entries.truncate(kept);
     }
 }
 

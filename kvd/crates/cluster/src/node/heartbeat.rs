@@ -7,17 +7,12 @@
 use super::peer::Peer;
 use super::{Node, wire};
 use kvd_core::id::Uid;
+use kvd_core::membership::overlay;
 use kvd_runtime::clock;
 use proto::v1::{Beat, NodeStats, PairCheck};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
-
-/// Interval between heartbeats in a small cluster.
-pub const SMALL_CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Interval between heartbeats in a large cluster. The longer interval delays the detection of a
-/// hung peer only on idle links, because an unanswered call triggers an early heartbeat.
-const LARGE_CLUSTER_INTERVAL: Duration = Duration::from_secs(2);
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Time for which collected statistics are reused, so that one round of brief heartbeats collects
 /// them only once.
@@ -46,18 +41,25 @@ impl Node {
 
     /// Returns when the periodic heartbeat that follows one sent at `last` is due. All links use the
     /// same schedule, so that an idle node wakes up once per interval instead of once per peer.
-    pub fn next_heartbeat_after(&self, last: Instant) -> Instant {
-        let interval = self.heartbeat_interval();
-        let elapsed = last.saturating_duration_since(self.started);
-        last + interval - Duration::from_nanos((elapsed.as_nanos() % interval.as_nanos()) as u64)
+    pub fn next_heartbeat_after(&self, peer: &Peer, last: Instant) -> Instant {
+        clock::next_tick(last, self.heartbeat_interval_for(peer))
+    }
+
+    /// Returns the interval between the periodic heartbeats to `peer`.
+    pub fn heartbeat_interval_for(&self, peer: &Peer) -> Duration {
+        match peer.accepts_compact_messages() {
+            true => self.heartbeat_interval(),
+            false => self.heartbeat_interval().min(overlay::LARGE_CLUSTER_HEARTBEAT_MIN),
+        }
     }
 
     /// Returns the interval between periodic heartbeats for the current cluster size.
     pub fn heartbeat_interval(&self) -> Duration {
-        if self.is_cluster_small() { SMALL_CLUSTER_INTERVAL } else { LARGE_CLUSTER_INTERVAL }
+        overlay::heartbeat_interval(self.layouts.cluster().map_or(0, |it| it.peers.len()))
     }
 
-    fn is_cluster_small(&self) -> bool {
+    /// Returns whether the cluster is [small](super::Cluster::is_small).
+    pub fn is_cluster_small(&self) -> bool {
         self.layouts.cluster().is_none_or(|cluster| cluster.is_small())
     }
 
@@ -71,6 +73,7 @@ impl Node {
             announcements_digest: self.features.digest(),
             accepts_compact: true,
             brief: false,
+            interval_ms: self.heartbeat_interval().as_millis() as u32,
         }
     }
 

@@ -10,8 +10,8 @@ use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, cal
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 use tokio::time::timeout_at;
 
 /// Maximum number of calls that are batched into one message to a peer.
@@ -187,7 +187,7 @@ impl CallQueue {
             return Err(CallError::NotSent("has too many queued requests from this node".into()));
         };
         self.wakeup.wake_link();
-        match timeout_at(deadline.into(), answer).await {
+        match timeout_at(deadline, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(CallError::Lost("connection lost".into())),
             Err(_) => {
@@ -230,7 +230,7 @@ impl CallQueue {
             let trace = Trace::current_to_wire();
             self.calls.send(OutgoingCall { bytes, body, trace, deadline, reply, memory }).await.ok()
         };
-        timeout_at(deadline.into(), enqueue).await.ok()??;
+        timeout_at(deadline, enqueue).await.ok()??;
         Some(answer)
     }
 
@@ -390,17 +390,17 @@ mod tests {
         let first = requests.call(sample_call_body(), too_much, deadline_after_ms(60_000));
         tokio::pin!(first);
         assert!(
-            timeout_at(deadline_after_ms(50).into(), &mut first).await.is_err(),
+            timeout_at(deadline_after_ms(50), &mut first).await.is_err(),
             "the first call is still queued"
         );
         let second = requests.call(sample_call_body(), 0, deadline_after_ms(60_000));
-        let second = timeout_at(deadline_after_ms(10_000).into(), second).await.unwrap();
+        let second = timeout_at(deadline_after_ms(10_000), second).await.unwrap();
         assert!(matches!(second, Err(CallError::NotSent(_))));
 
         let (bulk, mut waiting) = CallQueue::new(Lane::Bulk);
         let first = bulk.call(sample_call_body(), too_much, deadline_after_ms(60_000));
         tokio::pin!(first);
-        assert!(timeout_at(deadline_after_ms(50).into(), &mut first).await.is_err());
+        assert!(timeout_at(deadline_after_ms(50), &mut first).await.is_err());
         let late = bulk.call(sample_call_body(), 0, deadline_after_ms(50)).await;
         assert!(
             matches!(late, Err(CallError::NotSent(_))),

@@ -3,7 +3,8 @@
 
 use kvd_runtime::clock;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A peer is considered busy if its average latency exceeds its baseline (lowest) latency by this
 /// factor.

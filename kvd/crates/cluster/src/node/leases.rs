@@ -9,7 +9,8 @@ use kvd_core::version::vector::Dot;
 use kvd_runtime::clock;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of leases tracked in memory. Additional leases are discovered later by scanning
 /// the expiry index.

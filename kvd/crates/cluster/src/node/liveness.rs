@@ -7,8 +7,9 @@ use kvd_runtime::clock;
 use proto::v1::{self, NodeState};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// One node's view of whether another node is up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -12,7 +12,6 @@ pub mod lane;
 mod latency;
 mod leases;
 pub mod liveness;
-pub mod pause;
 pub mod peer;
 pub mod presence;
 mod read_eligibility;
@@ -43,9 +42,10 @@ use liveness::LivenessTable;
 use proto::v1::{NodeStats, Stamp};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Default timeout for client requests that do not specify one.
@@ -98,8 +98,6 @@ pub struct Node {
     /// A lock that is held while polling the peers for statistics, so that concurrent clients share
     /// one poll.
     pub stats_poll: tokio::sync::Mutex<()>,
-    /// Detects pauses of this process.
-    pub pauses: pause::PauseDetector,
     stats_cache: heartbeat::StatsCache,
     status: OnceLock<Box<dyn Fn() -> NodeStats + Send + Sync>>,
 }
@@ -140,7 +138,6 @@ impl Node {
             stop: CancellationToken::new(),
             threads: Handle::current(),
             stats_poll: tokio::sync::Mutex::default(),
-            pauses: pause::PauseDetector::default(),
             stats_cache: heartbeat::StatsCache::default(),
             status: OnceLock::new(),
         })
@@ -201,7 +198,14 @@ impl Node {
             history: cluster.digest,
             protocol_level: self.features.supported.0,
             active_level: self.features.active_level().0,
+            uptime_ms: self.uptime_ms(),
+            recipient_uptime_ms: 0,
         }
+    }
+
+    /// Returns the time since the node started, in milliseconds.
+    pub fn uptime_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
     }
 
     /// Returns the statistics that this node reports to its peers.

@@ -11,11 +11,12 @@ use proto::v1::{Beat, LayoutRef, NodeStats, Stamp, answer, call};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Time for which the statistics in a peer's heartbeat remain valid.
+/// Minimum time for which the statistics in a peer's heartbeat remain valid.
 const HEARTBEAT_TTL: Duration = Duration::from_secs(5);
 
 /// Time for which the full statistics from a poll take precedence over later brief heartbeats.
@@ -91,6 +92,8 @@ pub struct Peer {
     reads: LatencyTracker,
     /// Cancels the reconnect backoff. Notified when the peer connects to this node.
     pub reconnect: Notify,
+    /// Triggers a heartbeat to the peer.
+    pub heartbeat_due: Notify,
     /// Notified when the connection for client requests fails, so that the connection for
     /// background traffic is closed too.
     pub disconnected: Notify,
@@ -129,6 +132,7 @@ impl Peer {
             latency: LatencyTracker::default(),
             reads: LatencyTracker::default(),
             reconnect: Notify::new(),
+            heartbeat_due: Notify::new(),
             disconnected: Notify::new(),
             retired: CancellationToken::new(),
             exchanging: AtomicBool::new(false),
@@ -201,8 +205,15 @@ impl Peer {
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
         let health = lock_ignoring_poison(&self.health);
         let (beat, at_ms) = health.beat.as_ref()?;
-        let fresh = is_newer_than(*at_ms, HEARTBEAT_TTL);
+        let fresh = self.is_fresh(beat, *at_ms);
         Some((beat.stats.clone().filter(|_| fresh)?, *at_ms))
+    }
+
+    /// Returns whether a heartbeat that was received at `at_ms` is still valid. While the peer
+    /// responds, a heartbeat outlasts two of the peer's heartbeat intervals.
+    fn is_fresh(&self, beat: &Beat, at_ms: u64) -> bool {
+        let interval_ms = if self.is_usable() { beat.interval_ms } else { 0 };
+        is_newer_than(at_ms, HEARTBEAT_TTL.max(Duration::from_millis(interval_ms.into()) * 5 / 2))
     }
 
     /// Returns whether the peer recently reported a full disk, in which case it rejects puts.
@@ -224,7 +235,7 @@ impl Peer {
     fn has_reported(&self, predicate: impl FnOnce(&NodeStats) -> bool) -> bool {
         let health = lock_ignoring_poison(&self.health);
         let Some((beat, at_ms)) = &health.beat else { return false };
-        let fresh = is_newer_than(*at_ms, HEARTBEAT_TTL);
+        let fresh = self.is_fresh(beat, *at_ms);
         fresh && beat.stats.as_ref().is_some_and(predicate)
     }
 
@@ -354,7 +365,7 @@ impl Peer {
     pub fn detailed_stats(&self) -> Option<(NodeStats, u64)> {
         let health = lock_ignoring_poison(&self.health);
         let (beat, at_ms) = health.detailed_beat()?;
-        Some((beat.stats.clone().filter(|_| is_newer_than(*at_ms, HEARTBEAT_TTL))?, *at_ms))
+        Some((beat.stats.clone().filter(|_| self.is_fresh(beat, *at_ms))?, *at_ms))
     }
 
     /// Returns the time at which the link was established, in Unix milliseconds, or 0 if there is no

@@ -5,7 +5,7 @@ use kvd_runtime::clock;
 use kvd_storage::identity::DataDirectory;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Tracks whether this node counts toward read quorums.
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use kvd_runtime::clock;
 use proto::v1::{self, DecideAnswer, DecideCall, Promise, answer, call};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// An acceptor's response to a successful prepare or accept.
 #[derive(Clone, Debug)]

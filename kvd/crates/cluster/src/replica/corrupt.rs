@@ -16,7 +16,8 @@ use kvd_runtime::clock;
 use kvd_storage::StoreError;
 use proto::v1::ReadCall;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Time to keep waiting for the remaining replicas once enough have responded. A write that used a
 /// lower W than the keyspace default may exist only on one of the slower replicas.
@@ -63,9 +64,7 @@ pub async fn repair_copy(
     });
     let mut fetches: FuturesUnordered<_> = fetches.collect();
     let mut until = until;
-    while let Ok(Some((from, response))) =
-        tokio::time::timeout_at(until.into(), fetches.next()).await
-    {
+    while let Ok(Some((from, response))) = tokio::time::timeout_at(until, fetches.next()).await {
         if let Some((copy, counts)) = response {
             healing.add_copy(from, &copy, counts);
         }

@@ -17,7 +17,7 @@ use proto::v1::{
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Handles a read RPC from a peer by returning the local object or the stored hints for a key.
 /// Fails if this node no longer serves reads for the caller's layout.

@@ -1,5 +1,5 @@
-//! Handles batched read and write RPCs from peers. A batched RPC fails if a layout transition is in
-//! progress or a local record is not intact. The peer then falls back to one RPC per key.
+//! Handles batched read and write RPCs from peers. A batched RPC fails if the sender's layout is
+//! out of date for any key, or if a local record is not intact. The peer then falls back to one RPC per key.
 
 use crate::node::Node;
 use crate::node::wire::{key_from_peer, parse_layout_id};
@@ -7,6 +7,7 @@ use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use kvd_core::id::LayoutId;
 use kvd_core::key::Key;
+use kvd_core::placement::history::{ConfigCoverage, History};
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
@@ -19,17 +20,21 @@ use std::sync::atomic::Ordering;
 /// if it contains only one object.
 const RESPONSE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Returns whether `id` is the only active layout on this node.
-fn is_only_active_layout(node: &Node, id: Option<LayoutId>) -> bool {
-    node.cluster().is_ok_and(|now| now.history.is_settled() && id == Some(now.layout.id()))
+/// Returns whether `check` accepts the sender's `layout` for every key.
+fn is_layout_current(
+    node: &Node,
+    (layout, keys): (Option<LayoutId>, &[Key]),
+    check: impl Fn(&History, LayoutId, &Key) -> ConfigCoverage,
+) -> bool {
+    let (Ok(cluster), Some(layout)) = (node.cluster(), layout) else { return false };
+    let history = &cluster.history;
+    (history.is_settled() && layout == cluster.layout.id())
+        || keys.iter().all(|key| check(history, layout, key) == ConfigCoverage::Known)
 }
 
 /// Merges a batch of objects from a peer into the local store and waits until they are durable.
 pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::Body, Failure> {
     let layout = parse_layout_id(&request.layout_id);
-    if !is_only_active_layout(node, layout) {
-        return Err(errors::coordinator_layout_stale());
-    }
     if request.keys.len() != request.objects.len() {
         return Err(errors::invalid_argument(
             "invalid batch merge request",
@@ -42,6 +47,15 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
         Ok((key_from_peer(request.keyspace, key)?, object))
     });
     let objects = objects.collect::<Result<Vec<_>, Failure>>()?;
+    let keys: Vec<Key> = objects.iter().map(|(key, _)| key.clone()).collect();
+    let is_current = || {
+        is_layout_current(node, (layout, &keys), |history, layout, key| {
+            history.check_write((layout, &[]), key.keyspace(), key.token())
+        })
+    };
+    if !is_current() {
+        return Err(errors::coordinator_layout_stale());
+    }
     let ranked =
         objects.iter().filter_map(|(key, object)| Some((key.clone(), object.ranked_write()?)));
     let ranked: Vec<_> = ranked.collect();
@@ -51,7 +65,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
         .map_err(|error| store_error_to_failure(&error))?;
     // Check again after the write, because a layout learned in the meantime may already have moved
     // reads elsewhere.
-    if !is_only_active_layout(node, layout) {
+    if !is_current() {
         node.has_stray.store(true, Ordering::Relaxed);
         return Err(errors::coordinator_layout_stale());
     }
@@ -93,7 +107,7 @@ pub async fn read_local(
 }
 
 /// Reads `keys` from the local store in order, stopping at the response size limit. Fails if this
-/// node is excluded from read quorums or if `layout` is not the only active layout.
+/// node is excluded from read quorums or no longer serves reads of the keys under `layout`.
 async fn read_copies<T: Send + 'static>(
     node: &Arc<Node>,
     keys: Vec<Key>,
@@ -105,23 +119,25 @@ async fn read_copies<T: Send + 'static>(
     // Use a blocking thread, because this may read hundreds of uncached records.
     let walk = blocking::spawn(move || {
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-        for key in keys {
-            let (length, copy) = read(&this, &key)?;
+        for key in &keys {
+            let (length, copy) = read(&this, key)?;
             bytes += length;
             if bytes > RESPONSE_BYTES_MAX && !found.is_empty() {
                 break;
             }
             found.push(copy);
         }
-        Ok(found)
+        Ok((found, keys))
     });
     let found =
         walk.await.map_err(|_| errors::internal_error("the batch read task was aborted"))?;
-    let found = found.map_err(|error: StoreError| store_error_to_failure(&error))?;
+    let (found, keys) = found.map_err(|error: StoreError| store_error_to_failure(&error))?;
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
-    match was_eligible && node.read_eligibility.is_eligible() && is_only_active_layout(node, layout)
-    {
+    let is_current = is_layout_current(node, (layout, &keys), |history, layout, key| {
+        history.check_read(node.uid, layout, key.keyspace(), key.token())
+    });
+    match was_eligible && node.read_eligibility.is_eligible() && is_current {
         true => Ok(found),
         false => Err(errors::replica_closed_for_reads()),
     }

@@ -33,7 +33,7 @@ use proto::v1::{
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Returns whether `error` was caused by a layout change. If so, a retry with the current layout
 /// may succeed.

@@ -26,7 +26,8 @@ use proto::v1::{
     ErrorDetail, GetManyReply, GetManyRequest, GetOutcome, GetReply, GetRequest, get_outcome,
 };
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum size of a batched get response, in bytes. A response that contains only one key may be
 /// larger. gRPC clients accept up to 4 MiB by default.
@@ -122,7 +123,7 @@ impl BatchReader {
         let may_be_elsewhere = self.keyspace.mode == Mode::Sloppy
             && cluster.layout.members().len() > replica_sets.primaries.len()
             && !replica_sets.primaries.iter().all(|uid| cluster.is_usable(*uid));
-        if !cluster.history.is_settled() || may_be_elsewhere || self.keyspace.is_linearizable() {
+        if replica_sets.write.len() > 1 || may_be_elsewhere || self.keyspace.is_linearizable() {
             return None;
         }
         let (mode, needed) = (self.keyspace.mode, self.quorum.needed);
@@ -161,7 +162,7 @@ impl BatchReader {
                     None => read.record_failure(from, &indexes),
                 },
                 () = &mut late => {
-                    late.as_mut().reset((clock::now() + late_after).into());
+                    late.as_mut().reset(clock::now() + late_after);
                     mark_late(&self.cluster, read.waiting());
                     calls.extend(ask(read.hedge()));
                 }

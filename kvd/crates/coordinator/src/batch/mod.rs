@@ -18,8 +18,8 @@ use proto::v1::{
 };
 use puts::BatchPut;
 use std::sync::Arc;
-use std::time::Instant;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 
 /// The maximum number of keys in a batch.
 pub const KEYS_MAX: usize = 1024;
@@ -102,7 +102,7 @@ impl BatchExecutor {
     }
 
     async fn acquire_permit(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Failure> {
-        let permit = tokio::time::timeout_at(deadline.into(), self.permits.acquire()).await;
+        let permit = tokio::time::timeout_at(deadline, self.permits.acquire()).await;
         let permit = permit.ok().and_then(Result::ok);
         permit.ok_or_else(|| errors::node_overloaded("too many batch requests are queued"))
     }

@@ -24,7 +24,7 @@ use kvd_storage::StoreError;
 use proto::v1::{GetManyRequest, WriteReply, get_outcome};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Maximum size, in bytes, of a value that is batched with other puts. Larger values are written
 /// individually, because they gain little from batching and would delay the other puts.
@@ -165,7 +165,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
 }
 
 /// Chooses the execution route for a put. A put can be batched only if it needs no
-/// read-before-write, needs no fallback node, and does not run during a layout transition.
+/// read-before-write, needs no fallback node, and has only one replica set.
 fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
     let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
@@ -176,10 +176,13 @@ fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
     let write = item.request.validate(node, item.precedence(), item.started)?;
     let is_lww = write.intent.record.rank.is_some();
     let needs_context = !is_forwarded && !is_lww && item.request.replaces_current_values();
-    if needs_context || write.intent.needs_replica_read() || !write.cluster.history.is_settled() {
+    if needs_context || write.intent.needs_replica_read() {
         return Ok(PutRoute::Individual);
     }
     let replica_sets = write.replica_sets()?;
+    if replica_sets.write.len() > 1 {
+        return Ok(PutRoute::Individual);
+    }
     match write
         .routing(node, &replica_sets, is_forwarded)
         .choose_coordinator(|uid| write.is_reachable(uid))
@@ -244,8 +247,7 @@ async fn coordinate_group(
     }
     let (mut applied, synced) = node.store.coordinate_all(writes, clock::now_ms());
     let failed = |failure| RemainingWork::Done(Err(failure));
-    let applied = match tokio::time::timeout_at(plans[0].write.deadline.into(), &mut applied).await
-    {
+    let applied = match tokio::time::timeout_at(plans[0].write.deadline, &mut applied).await {
         Ok(Ok(Ok(applied))) => applied,
         Ok(Ok(Err(error))) => return fail_all(items, &store_error_to_failure(&error)),
         Ok(Err(_)) => return fail_all(items, &errors::storage_writer_exited()),
@@ -308,7 +310,10 @@ impl BatchPut {
         self.forwarded.unwrap_or_else(Precedence::now)
     }
 
-    async fn complete(self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
+    async fn complete(mut self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
+        if matches!(&remaining, RemainingWork::Retry(forwarder) if forwarder.is_in_doubt()) {
+            self.request.mark_as_retry();
+        }
         let (request, started) = (&self.request, self.started);
         let is_from_client = self.forwarded.is_none();
         let result = 'result: {

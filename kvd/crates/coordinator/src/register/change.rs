@@ -16,7 +16,7 @@ use kvd_core::version::vector::Clock;
 use kvd_net::errors::{self, Failure};
 use kvd_storage::record::compute_value_checksum;
 use proto::v1::OnlyIf;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Converts a client's write into the change to apply to the key's register.
 pub(super) async fn build_change(

@@ -37,7 +37,7 @@ use proto::v1::{
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Maximum size, in bytes, of a value that is included in a failed-precondition error.
 const ERROR_VALUE_BYTES_MAX: usize = 1024;
@@ -331,7 +331,7 @@ async fn read_register(
 }
 
 /// Returns the register state if a quorum of replicas agrees on it. Returns `None` if no quorum
-/// agrees or a layout transition is in progress. Initially only a quorum is queried. The remaining
+/// agrees or the key's partition is in transition. Initially only a quorum is queried. The remaining
 /// replicas are queried if a replica disagrees, fails or is slow.
 async fn read_if_quorum_agrees(
     node: &Arc<Node>,
@@ -340,7 +340,7 @@ async fn read_if_quorum_agrees(
     until: Instant,
 ) -> Option<(Register, Vec<Uid>)> {
     let replica_sets = lookup_replica_sets(cluster, key, required).ok()?;
-    if !cluster.history.is_settled() {
+    if !cluster.history.has_single_config(key.keyspace(), key.token()) {
         return None;
     }
     let rank = |uid: &Uid| {

@@ -3,7 +3,7 @@
 
 use super::page::{PageBuilder, ResponseSummary};
 use kvd_runtime::clock;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// The time budget for building one scan page. A non-empty page is returned once half of the
 /// timeout has elapsed. If the page is still empty at that point, the scan continues in "overtime"
@@ -40,7 +40,7 @@ impl ScanTimeBudget {
         self,
         round: impl Future<Output = Result<(T, ResponseSummary), E>>,
     ) -> Option<(T, ResponseSummary)> {
-        let outcome = tokio::time::timeout_at(self.end.into(), round).await;
+        let outcome = tokio::time::timeout_at(self.end, round).await;
         outcome.ok()?.ok().filter(|(_, responses)| responses.complete)
     }
 }

@@ -13,7 +13,7 @@ use kvd_runtime::clock;
 use proto::v1::GetRequest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// Maximum number of concurrent gets used to resolve the divergent keys of one scan page.
 const CONCURRENT_GETS_MAX: usize = 16;

@@ -23,8 +23,8 @@ use replica::KeySelection;
 use scanner::Scanner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 const LIMIT_DEFAULT: u32 = 256;
 const LIMIT_MAX: u32 = 1024;
@@ -79,7 +79,7 @@ async fn scan_page(
 ) -> Result<ScanReply, Failure> {
     let deadline = compute_deadline(started, request.timeout_ms);
     let half = started + deadline.saturating_duration_since(started) / 2;
-    let permit = tokio::time::timeout_at(half.into(), scans.build_permits.acquire()).await;
+    let permit = tokio::time::timeout_at(half, scans.build_permits.acquire()).await;
     let _permit = permit.map_err(|_| errors::node_overloaded("too many scans are queued"))?;
     let node = Arc::clone(&scans.node);
     let cluster = node.cluster()?;

@@ -19,7 +19,8 @@ use kvd_storage::StoreError;
 use proto::token::Token;
 use proto::v1::{KeyRange, ScanAnswer, ScanCall, ScanEntry, answer, call};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Timeout for repairing the corrupt records in a scan page before the page is returned.
 const REPAIR_TIMEOUT: Duration = Duration::from_millis(500);
@@ -125,7 +126,7 @@ pub async fn handle_scan_call(
             tracing::debug!(%sender, "rejected scan: this node no longer serves reads under the requested layout");
             return Err(errors::replica_closed_for_reads());
         }
-        is_sure = is_only_read_layout(&cluster, read_layout);
+        is_sure = is_only_read_layout(&cluster, keyspace, read_layout);
     }
     let entry = |(key, copy): (Bytes, PageEntry)| match copy {
         PageEntry::Full(object) => {
@@ -176,7 +177,10 @@ pub(super) async fn read_page(
         }
         let (page, empty_through) =
             response.map_err(|error| CallError::Refused(store_error_to_failure(&error)))?;
-        return Ok((page, empty_through.filter(|_| is_only_read_layout(&now, read_layout))));
+        return Ok((
+            page,
+            empty_through.filter(|_| is_only_read_layout(&now, keyspace, read_layout)),
+        ));
     }
     let Some(peer) = cluster.peers.get(&target) else {
         return Err(CallError::NotSent("is not a cluster member".into()));
@@ -190,10 +194,9 @@ pub(super) async fn read_page(
     }
 }
 
-/// Returns whether `read_layout` is the only active layout. If so, it determines the read replicas
-/// of every partition.
-fn is_only_read_layout(cluster: &Cluster, read_layout: LayoutId) -> bool {
-    cluster.history.is_settled() && cluster.layout.id() == read_layout
+/// Returns whether `read_layout` determines the read replicas of every partition of `keyspace`.
+fn is_only_read_layout(cluster: &Cluster, keyspace: KeyspaceId, read_layout: LayoutId) -> bool {
+    cluster.history.stable_origin(keyspace) == Some(read_layout)
 }
 
 async fn read_local_page(

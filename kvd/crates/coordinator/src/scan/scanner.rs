@@ -35,7 +35,8 @@ use kvd_runtime::clock;
 use proto::token::Token;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Delay before retrying a scan round after a layout exchange that left the local layout unchanged.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);

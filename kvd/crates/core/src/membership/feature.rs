@@ -83,6 +83,10 @@ pub enum Feature {
     /// Counters with a TTL. The increment that creates a counter may set its TTL, and later
     /// increments do not extend it.
     CounterTtl,
+    /// Retry records in object metadata, which identify the abandoned attempts of a put.
+    RetryRecords,
+    /// Keyspace creations beyond the ordinary limit on active layouts.
+    LongHistory,
 }
 
 impl Feature {
@@ -92,6 +96,7 @@ impl Feature {
             Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
             Self::RequestHistory => Level(3),
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
+            Self::RetryRecords | Self::LongHistory => Level(5),
         }
     }
 
@@ -106,6 +111,8 @@ impl Feature {
             Self::RequestHistory => "the request history of linearizable keys",
             Self::ObjectMetadata => "object metadata for counters and touches",
             Self::CounterTtl => "an increment with a TTL",
+            Self::RetryRecords => "the deduplication of abandoned attempts",
+            Self::LongHistory => "creating more keyspaces while earlier operations are pending",
         }
     }
 }
@@ -226,7 +233,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::CounterTtl.level(), Level::NEWEST);
+        assert_eq!(Feature::RetryRecords.level(), Level::NEWEST);
     }
 
     #[test]

@@ -10,12 +10,21 @@
 //! up if other nodes can still reach it, and is marked down if no node can. Neither outcome has to
 //! wait for a scheduled SWIM probe to time out.
 
-/// How long a suspect member has to refute the suspicion before it is declared down.
+/// How long a suspect member has to refute the suspicion before it is declared down. Gossip takes
+/// longer in a large cluster, so the timeout is multiplied by the number of decimal digits in the
+/// number of peers.
 pub const SUSPICION_TIMEOUT_MS: u64 = 2_500;
 
 /// Timeout for the first connection to a member, measured from the start of monitoring. If the
 /// timeout expires, the member is marked as suspect.
 pub const FIRST_LINK_TIMEOUT_MS: u64 = 1_000;
+
+/// The time allowed per peer for the first connection to a member, if that exceeds
+/// [`FIRST_LINK_TIMEOUT_MS`]. A node that starts connects to all of its peers at once.
+const FIRST_LINK_MS_PER_PEER: u64 = 125;
+
+/// The upper limit on the timeout for the first connection to a member.
+const FIRST_LINK_TIMEOUT_MAX_MS: u64 = 20_000;
 
 /// Maximum time for which this node trusts gossip while it is disconnected from all other members.
 /// After this time, it ignores earlier reports that an unreachable member is alive.
@@ -110,6 +119,7 @@ pub struct LivenessMonitor {
     /// monotonic milliseconds.
     suspect_from_ms: u64,
     suspicion: Suspicion,
+    suspicion_timeout_ms: u64,
     /// The time since which gossip has reported the member as alive.
     alive_ms: Option<u64>,
     /// The time since which this node has had no connection to any other member.
@@ -126,13 +136,16 @@ enum Suspicion {
 }
 
 impl LivenessMonitor {
-    /// Starts monitoring a member at `now_ms`.
-    pub fn new(now_ms: u64) -> Self {
+    /// Starts monitoring a member at `now_ms`. `peers` is the number of other members.
+    pub fn new(now_ms: u64, peers: usize) -> Self {
+        let first_link_ms = peers as u64 * FIRST_LINK_MS_PER_PEER;
         Self {
+            suspicion_timeout_ms: SUSPICION_TIMEOUT_MS * u64::from(peers.max(1).ilog10() + 1),
             state: State::default(),
             linked: false,
             observed_ms: now_ms,
-            suspect_from_ms: now_ms + FIRST_LINK_TIMEOUT_MS,
+            suspect_from_ms: now_ms
+                + first_link_ms.clamp(FIRST_LINK_TIMEOUT_MS, FIRST_LINK_TIMEOUT_MAX_MS),
             suspicion: Suspicion::None,
             alive_ms: None,
             unwitnessed_ms: None,
@@ -213,7 +226,7 @@ impl LivenessMonitor {
                 self.raise_suspicion(observation)
             }
             (Suspicion::Raised { at_ms }, GossipState::Suspect) => {
-                (observation.now_ms.saturating_sub(at_ms) >= SUSPICION_TIMEOUT_MS)
+                (observation.now_ms.saturating_sub(at_ms) >= self.suspicion_timeout_ms)
                     .then_some(LivenessAction::DeclareDown)
             }
             // Other nodes can reach the member. From now on, it is up to them to suspect it.
@@ -268,7 +281,7 @@ mod tests {
     impl Scenario {
         fn new() -> Self {
             Self {
-                monitor: LivenessMonitor::new(0),
+                monitor: LivenessMonitor::new(0, 2),
                 gossip: GossipState::Alive,
                 seen: false,
                 linked: false,

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`gossip`] | The encoding of SWIM packets |
 //! | [`liveness`] | Classification of peers as up, suspect or down |
-//! | [`overlay`] | The tree along which layout updates spread |
+//! | [`overlay`] | The tree along which layout updates spread, and the heartbeat interval |
+//! | [`peer_clock`] | Estimation of the age of a peer's message |
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
 //! | [`read_eligibility`] | Readmission to read quorums after data loss |
 //! | [`feature`] | Protocol levels and feature gates |
@@ -13,5 +14,6 @@ pub mod feature;
 pub mod gossip;
 pub mod liveness;
 pub mod overlay;
+pub mod peer_clock;
 pub mod read_eligibility;
 pub mod start;

@@ -10,6 +10,7 @@
 //! differs from its own.
 
 use crate::id::Uid;
+use std::time::Duration;
 
 /// The maximum number of children of a node in the tree.
 pub const FANOUT: usize = 8;
@@ -30,6 +31,32 @@ pub fn neighbors(me: Uid, reachable: &[Uid]) -> Vec<Uid> {
     // Tree positions include this node, but `reachable` does not.
     let uid_at = |index: usize| reachable.get(index - usize::from(index > own_index)).copied();
     parent.into_iter().chain(children).filter_map(uid_at).collect()
+}
+
+/// Interval between heartbeats in a small cluster.
+pub const SMALL_CLUSTER_HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// The minimum interval between heartbeats in a large cluster. It is also the longest interval that
+/// earlier releases tolerate.
+pub const LARGE_CLUSTER_HEARTBEAT_MIN: Duration = Duration::from_secs(2);
+
+/// The maximum interval between heartbeats. It must be shorter than the idle timeout of a link.
+const LARGE_CLUSTER_HEARTBEAT_MAX: Duration = Duration::from_secs(10);
+
+/// The number of heartbeats that a node in a large cluster sends per second, within the limits on
+/// the interval.
+const HEARTBEATS_PER_SECOND: u64 = 10;
+
+/// Returns the interval between the heartbeats that a node with `peers` peers sends on each link.
+///
+/// A long interval does not delay failure detection. Gossip probes each member about once per
+/// second regardless of the cluster size, and any unanswered call triggers an early heartbeat.
+pub fn heartbeat_interval(peers: usize) -> Duration {
+    if peers <= SMALL_CLUSTER_PEERS_MAX {
+        return SMALL_CLUSTER_HEARTBEAT;
+    }
+    let interval = Duration::from_secs((peers as u64).div_ceil(HEARTBEATS_PER_SECOND));
+    interval.clamp(LARGE_CLUSTER_HEARTBEAT_MIN, LARGE_CLUSTER_HEARTBEAT_MAX)
 }
 
 #[cfg(test)]

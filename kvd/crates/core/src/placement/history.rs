@@ -31,8 +31,11 @@
 //! This transition protocol follows Garage's layout history and RAMBO's reconfiguration (Lynch and
 //! Shvartsman, DISC 2002).
 
+mod bitset;
 mod config;
+mod index;
 mod marks;
+mod order;
 mod progress;
 
 pub use config::{ConfigCoverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
@@ -40,13 +43,17 @@ pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
 pub use progress::TransitionProgress;
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
-use crate::placement::layout::{Layout, LayoutError, Member, PARENTS_MAX};
+use crate::placement::layout::{Layout, LayoutError, Member};
+use bitset::BitSet;
+use index::LayoutIndex;
+use order::{find_heads, find_merge_parents, sort_topologically};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 /// Maximum number of active layouts for ordinary layout changes. Changes that only update quorums
 /// or addresses have higher limits. Node removals are exempt, because an operator may need to
-/// remove a node to unblock a stalled transition.
+/// remove a node to unblock a stalled transition. Layouts that only create or drop keyspaces do not
+/// count toward these limits.
 pub const ACTIVE_LAYOUTS_MAX: usize = 16;
 
 /// Limit on the number of active layouts that applies to changes that only update R or W. It is
@@ -59,16 +66,17 @@ pub const ACTIVE_LAYOUTS_FOR_QUORUM_MAX: usize = 24;
 /// must not stay unreachable just because another node is down and is stalling layout transitions.
 pub const ACTIVE_LAYOUTS_FOR_ADDRESS_MAX: usize = 32;
 
-/// Maximum number of layouts that a node can track, equal to the width of [`BitSet`].
-///
-/// This limit must be well above [`ACTIVE_LAYOUTS_MAX`], because each side of a network partition
-/// may create that many layouts. Concurrent changes also produce intermediate merge layouts,
-/// because each node merges the changes that it has received so far. These intermediate layouts can
-/// differ between nodes and remain active until the layout transition completes.
-const LAYOUTS_MAX: usize = BitSet::BITS as usize;
+/// Maximum number of active layouts that only create or drop keyspaces. They move no data, so they
+/// have a separate limit.
+pub const KEYSPACE_LAYOUTS_MAX: usize = 128;
 
-/// A set of layouts or replica configurations, in which bit `i` represents the item at index `i`.
-type BitSet = u128;
+/// Maximum number of layouts that a node can track.
+///
+/// This limit must be well above the sum of the other limits, because each side of a network
+/// partition may create that many layouts. Concurrent changes also produce intermediate merge
+/// layouts, because each node merges the changes that it has received so far. These intermediate
+/// layouts can differ between nodes and remain active until the layout transition completes.
+const LAYOUTS_MAX: usize = 1024;
 
 /// Maximum number of superseded layout IDs to retain. A node that falls behind by more than this
 /// many layouts must be removed from the cluster and added again.
@@ -160,10 +168,8 @@ pub struct History {
     /// that removes it only after handing off all its data.
     acknowledged: BTreeMap<Uid, LayoutId>,
     control: RebalanceControl,
-    /// The partitions that have more than one replica configuration, computed lazily. The list is
-    /// cached because a layout change usually affects few partitions, and the list does not change
-    /// during a transition.
-    in_transition: Arc<OnceLock<Vec<KeyspacePartition>>>,
+    /// Data derived from `layouts`, shared by all histories that differ only in their progress.
+    index: Arc<LayoutIndex>,
 }
 
 impl PartialEq for History {
@@ -182,13 +188,13 @@ impl History {
         let settled = BTreeMap::from([(first.id(), SettledLayout::default())]);
         Self {
             layouts: vec![Arc::new(first)],
-            predecessors: vec![0],
+            predecessors: vec![BitSet::default()],
             head: 0,
             settled,
             marks: TransitionMarks::default(),
             acknowledged: BTreeMap::new(),
             control: RebalanceControl::default(),
-            in_transition: Arc::default(),
+            index: Arc::default(),
         }
     }
 
@@ -229,7 +235,6 @@ impl History {
                 [head] => {
                     let (marks, left) = (TransitionMarks::default(), left.clone());
                     let settled = settled.clone();
-                    let open = Arc::default();
                     break Self {
                         layouts: all,
                         predecessors: below,
@@ -238,7 +243,7 @@ impl History {
                         marks,
                         acknowledged: left,
                         control,
-                        in_transition: open,
+                        index: Arc::default(),
                     };
                 }
                 _ => {
@@ -304,7 +309,8 @@ impl History {
     }
 
     fn position(&self, id: LayoutId) -> Option<usize> {
-        self.layouts.iter().position(|layout| layout.id() == id)
+        // Most lookups are for the newest layout.
+        self.layouts.iter().rposition(|layout| layout.id() == id)
     }
 
     /// Returns the base-2 logarithm of the largest partition count among the active layouts.
@@ -326,12 +332,6 @@ impl History {
         there.cloned().collect()
     }
 
-    /// Returns whether node `uid` was removed from the cluster as dead. Layout transitions do not
-    /// wait for such nodes.
-    pub fn is_lost(&self, uid: Uid) -> bool {
-        self.layouts.iter().any(|layout| layout.is_lost(uid))
-    }
-
     /// Returns whether node `me` should accept that it has been removed from the cluster.
     /// `reported_by` contains the nodes that reported the removal.
     ///
@@ -350,6 +350,12 @@ impl History {
         self.layouts.iter().flat_map(|layout| layout.keyspaces().keys().copied()).collect()
     }
 
+    /// Returns the number of active layouts, excluding those that only create or drop keyspaces.
+    pub fn placement_layout_count(&self) -> usize {
+        let changes = self.layouts.windows(2);
+        1 + changes.filter(|pair| !pair[1].differs_only_by_keyspace_list(&pair[0])).count()
+    }
+
     // === Extending the history ===
 
     /// Returns a copy of the history extended with `child`, which must be a child of the newest
@@ -360,13 +366,15 @@ impl History {
     /// Fails if too many layouts would be active. The limit does not apply if `child` removes a
     /// node.
     pub fn with_child(&self, child: Layout) -> Result<Self, HistoryError> {
-        let (found, head) = (self.layouts.len() + 1, self.head());
-        let allowed = if child.differs_only_by_addresses(head) {
-            ACTIVE_LAYOUTS_FOR_ADDRESS_MAX
+        let (placement_layouts, head) = (self.placement_layout_count(), self.head());
+        let (found, allowed) = if child.differs_only_by_addresses(head) {
+            (placement_layouts + 1, ACTIVE_LAYOUTS_FOR_ADDRESS_MAX)
+        } else if child.differs_only_by_keyspace_list(head) {
+            (self.layouts.len() - placement_layouts + 1, KEYSPACE_LAYOUTS_MAX)
         } else if child.differs_only_by_quorums(head) {
-            ACTIVE_LAYOUTS_FOR_QUORUM_MAX
+            (placement_layouts + 1, ACTIVE_LAYOUTS_FOR_QUORUM_MAX)
         } else {
-            ACTIVE_LAYOUTS_MAX
+            (placement_layouts + 1, ACTIVE_LAYOUTS_MAX)
         };
         let removes = child.removed().len() > self.head().removed().len()
             || child.removed().values().any(|removed| removed.stamp == child.depth());
@@ -414,7 +422,7 @@ impl History {
         marks.merge(&other.marks);
         let mut next = Self::build(layouts, settled, marks, self.acknowledged.clone(), control)?;
         if next.predecessors == self.predecessors && next.ids().eq(self.ids()) {
-            next.in_transition = Arc::clone(&self.in_transition);
+            next.index = Arc::clone(&self.index);
         }
         next.merge_acknowledgements(&other.acknowledged);
         Ok(next)
@@ -486,21 +494,20 @@ impl History {
             let others = (0..self.layouts.len()).filter(|&other| other != at);
             self.settled.contains_key(&self.layouts[at].id())
                 && others.into_iter().all(|other| {
-                    self.predecessors[at] >> other & 1 == 1
-                        || self.predecessors[other] >> at & 1 == 1
+                    self.predecessors[at].contains(other) || self.predecessors[other].contains(at)
                 })
         });
         let Some(base) = base.filter(|_| self.layouts.len() > 1) else { return };
-        let gone = self.predecessors[base];
-        if gone == 0 {
+        let gone = self.predecessors[base].clone();
+        if gone.is_empty() {
             return;
         }
         // Rebase the marks first, while the dropped layouts can still identify the origin of each
         // config.
         let root = self.layouts[base].id();
-        let marks = self.rebase_marks(base, gone);
+        let marks = self.rebase_marks(base, &gone);
         let mut settled = self.settled.get(&root).cloned().unwrap_or_default();
-        for at in (0..self.layouts.len()).filter(|at| gone >> at & 1 == 1) {
+        for at in gone.iter() {
             let layout = &self.layouts[at];
             let below = self.settled.remove(&layout.id());
             let ended_at_ms = below.as_ref().map_or(settled.at_ms, |it| it.at_ms);
@@ -511,9 +518,9 @@ impl History {
         }
         settled.compact();
         self.settled.insert(root, settled);
-        self.in_transition = Arc::default();
+        self.index = Arc::default();
         let head = self.head().id();
-        let kept = |at: &usize| gone >> at & 1 == 0;
+        let kept = |at: &usize| !gone.contains(*at);
         let left = (0..self.layouts.len()).filter(kept).map(|at| Arc::clone(&self.layouts[at]));
         (self.layouts, self.predecessors) = sort_topologically(left.collect(), &self.settled);
         self.head = self.position(head).expect("the newest layout should never be pruned");
@@ -553,116 +560,6 @@ impl SettledLayout {
         let bare = self.past.len().saturating_sub(NOTES_MAX);
         self.past[..bare].iter_mut().for_each(|past| past.note.clear());
     }
-}
-
-/// Sorts the layouts topologically, ancestors first, and returns each layout's set of predecessors.
-fn sort_topologically(
-    mut all: Vec<Arc<Layout>>,
-    settled: &BTreeMap<LayoutId, SettledLayout>,
-) -> (Vec<Arc<Layout>>, Vec<BitSet>) {
-    all.sort_by_key(|layout| (layout.depth(), layout.id()));
-    let below_each = compute_predecessors(&all, settled);
-    let mut order: Vec<usize> = (0..all.len()).collect();
-    // Depth is not enough, because a merge of more changes may be no deeper than a merge of fewer.
-    // A later layout always has more predecessors.
-    order.sort_by_key(|at| (below_each[*at].count_ones(), *at));
-    let place = |bits: BitSet| {
-        let moved = order.iter().enumerate().filter(|(_, at)| bits >> **at & 1 == 1);
-        moved.fold(0, |all, (to, _)| all | 1 << to)
-    };
-    let below = order.iter().map(|at| place(below_each[*at])).collect();
-    (order.iter().map(|at| Arc::clone(&all[*at])).collect(), below)
-}
-
-/// Computes, for each layout, the set of layouts that strictly precede it. Layout A precedes layout
-/// B if B includes all of A's changes. If two layouts include the same changes, their order in
-/// `all` breaks the tie.
-fn compute_predecessors(
-    all: &[Arc<Layout>],
-    settled: &BTreeMap<LayoutId, SettledLayout>,
-) -> Vec<BitSet> {
-    // The IDs of each layout and all its ancestors.
-    let mut ancestries: Vec<BTreeSet<LayoutId>> = Vec::with_capacity(all.len());
-    for (at, layout) in all.iter().enumerate() {
-        let mut ancestry = BTreeSet::from([layout.id()]);
-        ancestry.extend(layout.parents());
-        if let Some(settled) = settled.get(&layout.id()) {
-            ancestry.extend(settled.past.iter().map(|past| past.id));
-        }
-        for before in 0..at {
-            if ancestry.contains(&all[before].id()) {
-                ancestry.extend(ancestries[before].clone());
-            }
-        }
-        ancestries.push(ancestry);
-    }
-    // Iterate to a fixed point, because ancestors may be discovered in any order and a merge of
-    // merges is equivalent to a merge of all their changes.
-    let is_within = |one: &Layout, ancestry: &BTreeSet<LayoutId>| {
-        ancestry.contains(&one.id())
-            || (one.parents().len() > 1
-                && one.parents().iter().all(|parent| ancestry.contains(parent)))
-    };
-    loop {
-        let mut grew = false;
-        for at in 0..all.len() {
-            for other in 0..all.len() {
-                if at != other && is_within(&all[other], &ancestries[at]) {
-                    let mut more = ancestries[other].clone();
-                    more.insert(all[other].id());
-                    let size = ancestries[at].len();
-                    ancestries[at].extend(more);
-                    grew |= ancestries[at].len() > size;
-                }
-            }
-        }
-        if !grew {
-            break;
-        }
-    }
-    let within = |one: usize, other: usize| is_within(&all[one], &ancestries[other]);
-    let is_below = |one: usize, other: usize| {
-        one != other && within(one, other) && (!within(other, one) || one < other)
-    };
-    (0..all.len())
-        .map(|at| (0..all.len()).filter(|&one| is_below(one, at)).map(|one| 1 << one).sum())
-        .collect()
-}
-
-fn find_heads(below: &[BitSet]) -> Vec<usize> {
-    let covered = below.iter().fold(0, |all, below| all | below);
-    (0..below.len()).filter(|at| covered >> at & 1 == 0).collect()
-}
-
-/// Returns the layouts to use as parents when merging `heads`. A head that is itself a merge is
-/// replaced by its parents, so that the same set of changes always produces the same merge layout.
-fn find_merge_parents<'a>(
-    all: &'a [Arc<Layout>],
-    below: &[BitSet],
-    heads: &[usize],
-) -> Vec<&'a Layout> {
-    let position = |id: &LayoutId| all.iter().position(|layout| layout.id() == *id);
-    let mut changes: BTreeSet<usize> = heads.iter().copied().collect();
-    loop {
-        let merge = changes.iter().copied().find_map(|at| {
-            let parents = all[at].parents();
-            let known: Vec<usize> = parents.iter().filter_map(position).collect();
-            (parents.len() > 1 && known.len() == parents.len()).then_some((at, known))
-        });
-        let Some((at, parents)) = merge else { break };
-        changes.remove(&at);
-        changes.extend(parents);
-    }
-    let is_newest =
-        |at: &usize| !changes.iter().any(|other| other != at && below[*other] >> at & 1 == 1);
-    let mut newest: Vec<usize> = changes.iter().copied().filter(is_newest).collect();
-    // There are more changes than a layout can have parents. Merge some of the heads now; the
-    // result is then merged with the rest.
-    if newest.len() > PARENTS_MAX {
-        newest = heads.to_vec();
-        newest.truncate(PARENTS_MAX);
-    }
-    newest.into_iter().map(|at| &*all[at]).collect()
 }
 
 #[cfg(test)]

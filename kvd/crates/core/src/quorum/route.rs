@@ -225,7 +225,7 @@ pub struct BatchReaders {
 }
 
 /// Selects the replicas to query for one key of a batch. Returns `None` if too few replicas are
-/// responsive or any replica is unsynced.
+/// responsive or a responsive replica is unsynced.
 pub fn select_batch_readers(
     replica_sets: &ReplicaSets,
     mode: Mode,
@@ -240,7 +240,8 @@ pub fn select_batch_readers(
     let needed = usize::from(needed);
     let mut order = sort_by_rank(&replica_sets.read, &rank);
     order.retain(|uid| rank(*uid) != NodeRank::Unreachable);
-    let is_enough = order.len() >= needed && replica_sets.unsynced.is_empty();
+    let is_enough =
+        order.len() >= needed && order.iter().all(|it| !replica_sets.unsynced.contains(it));
     is_enough.then_some(BatchReaders { order, needed })
 }
 

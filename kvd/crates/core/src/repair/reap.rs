@@ -24,6 +24,7 @@ use crate::id::Uid;
 use crate::key::Key;
 use crate::repair::merkle::Digest;
 use proto_base::token::Token;
+use siphasher::sip::SipHasher13;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A member's response to a tombstone collection query.
@@ -161,43 +162,50 @@ pub fn removal_cutoff_ms(ttl_max_ms: u64, now_ms: u64) -> Option<u64> {
     since.checked_sub(ttl_max_ms + max_clock_skew_ms(ttl_max_ms))
 }
 
-/// The approximate memory overhead of one tracked key, in bytes, excluding the key itself.
-const ENTRY_BYTES: usize = 96;
+/// The approximate memory use of one tracked key, in bytes.
+const ENTRY_BYTES: usize = 48;
 
 /// Tracks the tombstones that are in their grace period, between the first and second confirmation
 /// by all members.
+///
+/// The tracker must hold every key that is deleted during one grace period, so it stores hashes
+/// instead of keys. Two keys with the same hash restart each other's grace period, which is safe.
 #[derive(Debug)]
 pub struct GracePeriodTracker {
-    bytes_max: usize,
-    bytes: usize,
-    scan: u64,
-    pending: BTreeMap<Key, PendingTombstone>,
+    capacity: usize,
+    /// The keys that the current scan has not visited yet, by hash.
+    unvisited: BTreeMap<u64, PendingTombstone>,
+    visited: BTreeMap<u64, PendingTombstone>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct PendingTombstone {
-    digest: Digest,
+    /// The low half of the tombstone's digest.
+    digest: u64,
     since_ms: u64,
-    /// The sequence number of the last tombstone scan that visited this entry.
-    scan: u64,
 }
 
 impl GracePeriodTracker {
     /// Creates an empty tracker that uses at most about `bytes_max` bytes of memory. When the
     /// tracker is full, new tombstones are ignored until a later scan finds free capacity.
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, bytes: 0, scan: 0, pending: BTreeMap::new() }
+        let (unvisited, visited) = Default::default();
+        Self { capacity: bytes_max / ENTRY_BYTES, unvisited, visited }
     }
 
     /// Starts a scan over all tombstones.
     pub fn begin_scan(&mut self) {
-        self.scan += 1;
+        self.unvisited.append(&mut self.visited);
     }
 
-    /// Returns whether the key is already tracked or there is capacity to track it. If this returns
-    /// `false`, the caller can skip querying the members about the key.
-    pub fn can_track(&self, key: &Key) -> bool {
-        self.pending.contains_key(key) || self.bytes + Self::entry_size(key) <= self.bytes_max
+    /// Marks the key as visited by the current scan, and returns whether the members should be
+    /// queried about it. A query is useless if the key's grace period of `after_ms` is still running,
+    /// or if the key is untracked and the tracker is full.
+    pub fn needs_query(&mut self, key: &Key, now_ms: u64, after_ms: u64) -> bool {
+        match self.visit(hash_key(key)) {
+            Some(pending) => now_ms.saturating_sub(pending.since_ms) >= after_ms,
+            None => self.len() < self.capacity,
+        }
     }
 
     /// Records that all members confirmed the tombstone with the given digest at monotonic time
@@ -210,17 +218,13 @@ impl GracePeriodTracker {
         now_ms: u64,
         after_ms: u64,
     ) -> bool {
-        if let Some(pending) = self.pending.get_mut(key) {
-            if pending.digest != digest {
-                (pending.digest, pending.since_ms) = (digest, now_ms);
-            }
-            pending.scan = self.scan;
+        let (hash, digest) = (hash_key(key), digest.0 as u64);
+        let known = self.visit(hash);
+        if let Some(pending) = known.filter(|pending| pending.digest == digest) {
             return now_ms.saturating_sub(pending.since_ms) >= after_ms;
         }
-        if self.can_track(key) {
-            self.bytes += Self::entry_size(key);
-            let pending = PendingTombstone { digest, since_ms: now_ms, scan: self.scan };
-            self.pending.insert(key.clone(), pending);
+        if known.is_some() || self.len() < self.capacity {
+            self.visited.insert(hash, PendingTombstone { digest, since_ms: now_ms });
         }
         false
     }
@@ -228,32 +232,35 @@ impl GracePeriodTracker {
     /// Stops tracking a key, either because its tombstone was collected or because it must be kept.
     /// The next confirmation starts a new grace period.
     pub fn remove(&mut self, key: &Key) {
-        if self.pending.remove(key).is_some() {
-            self.bytes -= Self::entry_size(key);
-        }
+        let hash = hash_key(key);
+        self.unvisited.remove(&hash);
+        self.visited.remove(&hash);
     }
 
     /// Ends a tombstone scan and stops tracking the keys that it did not visit, because those keys
     /// no longer have tombstones.
     pub fn end_scan(&mut self) {
-        let missed = self.pending.iter().filter(|(_, pending)| pending.scan < self.scan);
-        let missed: Vec<Key> = missed.map(|(key, _)| key.clone()).collect();
-        missed.iter().for_each(|key| self.remove(key));
+        self.unvisited.clear();
     }
 
     /// Returns the number of tombstones in their grace period.
     pub fn len(&self) -> usize {
-        self.pending.len()
+        self.unvisited.len() + self.visited.len()
     }
 
     /// Returns whether no tombstones are in their grace period.
     pub fn is_empty(&self) -> bool {
-        self.pending.is_empty()
+        self.len() == 0
     }
 
-    fn entry_size(key: &Key) -> usize {
-        key.bytes().len() + ENTRY_BYTES
+    fn visit(&mut self, hash: u64) -> Option<PendingTombstone> {
+        self.visited.extend(self.unvisited.remove_entry(&hash));
+        self.visited.get(&hash).copied()
     }
+}
+
+fn hash_key(key: &Key) -> u64 {
+    SipHasher13::new_with_keys(key.keyspace().0, 0).hash(key.bytes())
 }
 
 #[cfg(test)]
@@ -397,17 +404,18 @@ mod tests {
         );
         tracker.begin_scan();
         tracker.end_scan();
-        assert!(tracker.is_empty() && tracker.bytes == 0);
+        assert!(tracker.is_empty());
     }
 
     #[test]
     fn tracker_memory_is_bounded_and_excess_keys_are_deferred() {
-        let mut tracker = GracePeriodTracker::new(2 * (ENTRY_BYTES + 1));
+        let mut tracker = GracePeriodTracker::new(2 * ENTRY_BYTES);
         for name in ["a", "b", "c"] {
             assert!(!tracker.record_confirmation(&make_key(name), Digest(7), 0, 10));
         }
-        assert_eq!((tracker.len(), tracker.can_track(&make_key("a"))), (2, true));
-        assert!(!tracker.can_track(&make_key("c")), "the tracker should be full");
+        assert_eq!((tracker.len(), tracker.needs_query(&make_key("a"), 10, 10)), (2, true));
+        assert!(!tracker.needs_query(&make_key("a"), 9, 10), "the grace period has not elapsed");
+        assert!(!tracker.needs_query(&make_key("c"), 10, 10), "the tracker should be full");
         assert!(tracker.record_confirmation(&make_key("a"), Digest(7), 10, 10));
         assert!(
             !tracker.record_confirmation(&make_key("c"), Digest(7), 10, 10),

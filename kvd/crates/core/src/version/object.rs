@@ -16,6 +16,7 @@ mod lww;
 pub(crate) mod metadata;
 mod outline;
 mod retire;
+mod retries;
 #[cfg(test)]
 mod tests;
 mod touch;
@@ -204,6 +205,7 @@ impl Object {
         let has_new_versions =
             self.merge_ranked(other).unwrap_or_else(|| self.merge_siblings(other));
         self.metadata.merge(&other.metadata);
+        self.drop_abandoned_attempts();
         self.prune_metadata();
         self.release_marked_actor();
         has_new_versions || self.metadata != metadata_before

@@ -5,7 +5,7 @@
 //! deletes and repair. It accepts puts again automatically when space is freed.
 
 use kvd_cluster::node::Node;
-use kvd_runtime::blocking;
+use kvd_runtime::{blocking, clock};
 use kvd_storage::disk::DiskSpace;
 use proto::v1::Level;
 use std::sync::Arc;
@@ -32,10 +32,7 @@ enum DiskState {
 /// Checks disk usage once per second until the node stops.
 pub async fn monitor_disk_usage(node: Arc<Node>, watermarks: Watermarks) {
     let mut before = DiskState::Normal;
-    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        ticker.tick().await;
         let store = node.store.clone();
         // Recreating the reserved space can block briefly.
         let checked = blocking::spawn(move || (store.restore_reserve(), store.disk_space()));
@@ -57,6 +54,7 @@ pub async fn monitor_disk_usage(node: Arc<Node>, watermarks: Watermarks) {
             node.events.add(level, format!("disk {description} ({used}% used{reserve})"));
         }
         before = now;
+        clock::sleep_until_tick(CHECK_INTERVAL).await;
     }
 }
 

@@ -12,7 +12,8 @@ use kvd_runtime::{clock, platform};
 use proto::v1::{self, HotGroup};
 use std::cell::Cell;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The mean sampling period: on average, one out of every `SAMPLE_PERIOD` requests is sampled. The
 /// gap between samples is randomized, because a fixed gap could always select the same key when a

@@ -18,7 +18,7 @@ use proto::v1::{
     self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeStats, NodeView,
     OpSummary, SeenBy, Verdict,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The keyspace whose replica placement is used for the cluster-wide ring statistics.
 const REFERENCE_KEYSPACE: &str = "default";
@@ -26,13 +26,30 @@ const REFERENCE_KEYSPACE: &str = "default";
 /// Builds this node's view of the cluster. The view includes the events whose sequence numbers are
 /// greater than `events_since`.
 pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
+    build_view(node, events_since, Detail::AllNodes)
+}
+
+/// Builds a cluster view without events, `seen_by` lists and the lag of other nodes. The omitted
+/// parts grow with the square of the cluster size, and a metrics scrape does not need them.
+pub fn build_local_view(node: &Node) -> ClusterView {
+    build_view(node, u64::MAX, Detail::LocalNode)
+}
+
+/// The nodes for which a cluster view combines the reports of all members.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    AllNodes,
+    LocalNode,
+}
+
+fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
     let Ok(cluster) = node.cluster() else {
         return build_blank_node_view(node, events_since);
     };
     let layout = &cluster.layout;
     let reference =
         layout.keyspace(REFERENCE_KEYSPACE).expect("every layout has the default keyspace");
-    let mut nodes = build_node_views(node, &cluster, reference.n);
+    let mut nodes = build_node_views(node, &cluster, reference.n, detail);
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let up = nodes.iter().filter(|n| n.state() == NodeState::Up);
     let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
@@ -41,10 +58,22 @@ pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
     let agreed =
         nodes.iter().filter(|n| n.state() == NodeState::Up && n.layout.as_ref() == Some(&ours));
     let seen = NodeStatesView::new(&present);
+    // Keyspaces that are not in transition have the same margins if their settings are the same.
+    let mut known: Vec<(&Keyspace, QuorumMargins)> = Vec::new();
     let of_keyspace = |keyspace| {
+        let settings = |it: &Keyspace| {
+            cluster.history.stable_origin(it.id()).map(|_| (it.n, it.r, it.w, it.mode))
+        };
+        let own = settings(keyspace);
+        let same = known.iter().find(|(other, _)| own.is_some() && settings(other) == own);
+        if let Some((_, margins)) = same {
+            return (keyspace, *margins);
+        }
         let partitions = availability::iter_partitions(&cluster.history, keyspace);
         let services = partitions.map(|partition| partition.availability(&seen));
-        (keyspace, summary::compute_margins(keyspace, services))
+        let margins = summary::compute_margins(keyspace, services);
+        known.push((keyspace, margins));
+        (keyspace, margins)
     };
     let keyspaces: Vec<(&Keyspace, QuorumMargins)> =
         layout.keyspaces().values().map(of_keyspace).collect();
@@ -121,12 +150,16 @@ fn build_blank_node_view(node: &Node, events_since: u64) -> ClusterView {
     }
 }
 
-fn build_node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
+fn build_node_views(node: &Node, cluster: &Cluster, n: u8, detail: Detail) -> Vec<NodeView> {
     let layout = &cluster.layout;
     let (copies, fair) = (layout.copies_by_slot(n), layout.fair_shares(n));
     let all = f64::from(layout.partitions()) * f64::from(n);
     let member_stats = collect_member_stats(node, cluster);
     let lag_reports = collect_lag_reports(&member_stats);
+    let observers = match detail {
+        Detail::AllNodes => index_observations(&member_stats),
+        Detail::LocalNode => Vec::new(),
+    };
     // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
     let base_view = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
@@ -149,10 +182,11 @@ fn build_node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
                 None => build_local_node_view(node, cluster, base_view),
                 Some(peer) => build_peer_view(node, cluster, peer, base_view),
             };
-            let lag = Some(lag_to_wire(lag::estimate_lag(member.uid, &lag_reports)));
+            let needs_lag = detail == Detail::AllNodes || member.uid == node.uid;
+            let lag = needs_lag.then(|| lag_to_wire(lag::estimate_lag(member.uid, &lag_reports)));
             let draining = view.stats.as_ref().is_some_and(|stats| stats.draining);
             let membership = classify_membership(cluster, member.uid).into();
-            let seen_by = collect_liveness_observations(member.uid, &member_stats);
+            let seen_by = collect_liveness_observations(member.uid, &observers);
             NodeView { lag, seen_by, membership, draining, ..view }
         })
         .collect()
@@ -219,13 +253,27 @@ fn lag_to_wire(lag: Lag) -> v1::Lag {
     v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing }
 }
 
+/// A member's ID, its name, and its latest observation of each other member.
+type Observer<'a> = (Uid, &'a String, BTreeMap<Uid, &'a v1::Opinion>);
+
+/// Indexes the liveness observations of all members, ordered by the observer's name.
+fn index_observations(member_stats: &[MemberStats]) -> Vec<Observer<'_>> {
+    let mut observers = Vec::with_capacity(member_stats.len());
+    for (uid, name, stats) in member_stats {
+        let opinions = stats.iter().flat_map(|(stats, _)| &stats.opinions);
+        let by_target = opinions.filter_map(|it| Some((Uid::from_slice(&it.uid)?, it)));
+        observers.push((*uid, name, by_target.collect()));
+    }
+    observers.sort_by_key(|(_, name, _)| *name);
+    observers
+}
+
 /// Returns the liveness state of `target` as observed by each other member. The state is unknown if
 /// the observing member has not reported recently.
-fn collect_liveness_observations(target: Uid, member_stats: &[MemberStats]) -> Vec<SeenBy> {
-    let others = member_stats.iter().filter(|(uid, ..)| *uid != target);
-    let to_seen_by = |(_, name, stats): &MemberStats| {
-        let mut opinions = stats.iter().flat_map(|(stats, _)| &stats.opinions);
-        let opinion = opinions.find(|opinion| opinion.uid[..] == target.to_bytes());
+fn collect_liveness_observations(target: Uid, observers: &[Observer<'_>]) -> Vec<SeenBy> {
+    let others = observers.iter().filter(|(uid, ..)| *uid != target);
+    let to_seen_by = |(_, name, opinions): &Observer<'_>| {
+        let opinion = opinions.get(&target);
         let unknown = SeenBy { state: NodeState::Unknown.into(), ..Default::default() };
         let reported = opinion.map_or(unknown, |opinion| SeenBy {
             state: opinion.state,
@@ -233,11 +281,9 @@ fn collect_liveness_observations(target: Uid, member_stats: &[MemberStats]) -> V
             linked: opinion.linked,
             ..Default::default()
         });
-        SeenBy { node: name.clone(), ..reported }
+        SeenBy { node: (*name).clone(), ..reported }
     };
-    let mut reported: Vec<SeenBy> = others.map(to_seen_by).collect();
-    reported.sort_by(|a, b| a.node.cmp(&b.node));
-    reported
+    others.map(to_seen_by).collect()
 }
 
 fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) -> NodeView {

@@ -220,7 +220,7 @@ async fn throttle_fetch(rebalancer: &Rebalancer, from: &Peer, bytes: u64) {
     // Sleep in short steps, so that a rate change or a pause takes effect promptly.
     let limit = rebalancer.rate_limit();
     while clock::now() < until && rebalancer.rate_limit() == limit && !is_rebalancing_paused(node) {
-        tokio::time::sleep_until(until.min(clock::now() + THROTTLE_POLL_INTERVAL).into()).await;
+        tokio::time::sleep_until(until.min(clock::now() + THROTTLE_POLL_INTERVAL)).await;
     }
     if rebalancer.rate_limit() != limit {
         *lock_ignoring_poison(&rebalancer.throttle) = AdaptiveThrottle::default();

@@ -25,6 +25,7 @@ use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{History, SyncTask};
+use kvd_core::placement::layout::Layout;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
@@ -33,18 +34,19 @@ use proto::v1::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use throttle::AdaptiveThrottle;
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
 use verify::Verifications;
 
-/// Polling interval of the rebalancing loop during a layout transition. At other times, the loop
+/// Polling interval of the rebalancing loop while this node has work to do. At other times, the loop
 /// uses `IDLE_POLL_INTERVAL`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between checks for partitions that this node stores but no longer owns. It applies when
-/// no layout transition is in progress.
+/// no partition is moving away from this node.
 const SWEEP_EVERY: Duration = Duration::from_secs(300);
 
 /// Interval between cleanup passes during a layout transition.
@@ -207,25 +209,26 @@ impl Rebalancer {
 pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
     let (node, mut changes) = (&rebalancer.node, rebalancer.node.layouts.subscribe());
     checkpoint::restore_transfer_progress(&rebalancer);
-    let mut stored = clock::now();
+    let (mut stored, mut has_work) = (clock::now(), true);
     loop {
-        let settled = node.cluster().is_ok_and(|cluster| cluster.history.is_settled());
-        let pause = if settled { IDLE_POLL_INTERVAL } else { POLL_INTERVAL };
+        let pause = if has_work { POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
         tokio::select! {
             () = rebalancer.wakeup.notified() => {}
             _ = changes.changed() => {}
-            () = tokio::time::sleep(pause) => {}
+            () = clock::sleep_until_tick(pause) => {}
         }
         let Ok(cluster) = node.cluster() else { continue };
         if check_and_log_removal(node, &cluster) {
             announce_departure(&rebalancer).await;
             return;
         }
-        if let Err(failure) = advance_transition(&rebalancer).await {
+        let advanced = advance_transition(&rebalancer).await;
+        has_work = !matches!(advanced, Ok(false));
+        if let Err(failure) = advanced {
             tracing::warn!(why = failure.why, "{}", failure.what);
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        if !cluster.history.is_settled() && stored.elapsed() > CHECKPOINT_INTERVAL {
+        if has_work && stored.elapsed() > CHECKPOINT_INTERVAL {
             stored = clock::now();
             checkpoint::save_transfer_progress(&rebalancer).await;
         }
@@ -236,31 +239,45 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
 /// stops.
 pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
     let node = &rebalancer.node;
-    let mut swept: Option<Instant> = None;
+    // The time and history digest of the last successful pass.
+    let mut swept: Option<(Instant, u64)> = None;
+    let mut seen: Option<Arc<Layout>> = None;
     // Unless a transition has occurred, writes since the last checkpoint cannot be misplaced.
-    let mut has_moved = false;
+    let (mut has_moved, mut is_giving_up) = (false, false);
     loop {
-        tokio::time::sleep(SWEEP_PAUSE).await;
-        let is_open = node.cluster().is_ok_and(|cluster| !cluster.history.is_settled());
+        clock::sleep_until_tick(SWEEP_PAUSE).await;
+        let Ok(cluster) = node.cluster() else { continue };
+        let is_open = !cluster.history.is_settled();
+        let before = seen.replace(Arc::clone(&cluster.layout));
+        if before.as_ref().is_none_or(|before| before.id() != cluster.layout.id()) {
+            // A short transition can end between two passes.
+            let has_changed = |it: Arc<Layout>| !cluster.layout.differs_only_by_keyspace_list(&it);
+            has_moved |= !is_open && before.is_some_and(has_changed);
+            let (history, me) = (Arc::clone(&cluster.history), node.uid);
+            let gives_up = blocking::spawn(move || history.is_giving_up_partitions(me));
+            is_giving_up |= gives_up.await.unwrap_or(true);
+        }
+        let is_leaving = cluster.layout.member(node.uid).is_none();
         // A write that was in flight when the layout settled may have left a stray record.
-        let has_stray = node.has_stray.swap(false, Ordering::Relaxed);
-        has_moved |= is_open || has_stray;
-        // Run one more pass after the layout has settled.
-        let due = has_stray
-            || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
-            || cleanup::has_dropped_keyspace_data(&rebalancer);
-        if !is_open && !due {
+        has_moved |= node.has_stray.swap(false, Ordering::Relaxed)
+            || is_leaving
+            || (is_giving_up && swept.is_none_or(|(_, digest)| digest != cluster.digest));
+        let is_due = has_moved
+            || swept.is_none_or(|(at, _)| at.elapsed() > SWEEP_EVERY)
+            || (!is_open && cleanup::has_dropped_keyspace_data(&rebalancer));
+        if !is_due {
             continue;
         }
         match cleanup::drop_unowned_partitions(&rebalancer, has_moved).await {
             Ok(()) if !is_open => {
                 rebalancer.set_handoff_blocker(None);
                 lock_ignoring_poison(&rebalancer.verifications).clear();
-                (swept, has_moved) = (Some(clock::now()), false);
+                swept = Some((clock::now(), cluster.digest));
+                (has_moved, is_giving_up) = (false, false);
             }
             Ok(()) => {
                 rebalancer.set_handoff_blocker(rebalancer.hints.handoff_blocker());
-                swept = None;
+                (swept, has_moved) = (Some((clock::now(), cluster.digest)), false);
             }
             Err(reason) => {
                 tracing::debug!(why = reason, "cannot drop unowned partitions yet");
@@ -309,8 +326,9 @@ async fn announce_departure(rebalancer: &Rebalancer) {
     rebalancer.departed.notify_one();
 }
 
-/// Advances the layout transition as far as this node currently can.
-async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<(), Failure> {
+/// Advances the layout transition as far as this node currently can. Returns whether this node has
+/// partitions to synchronize or hand off. Otherwise it is only waiting for other nodes.
+async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<bool, Failure> {
     let (node, me) = (&rebalancer.node, rebalancer.node.uid);
     // Close old replica sets first, because writers are waiting for that.
     exchange::update_history(node, |history| Ok(history.with_closed(me))).await?;
@@ -320,13 +338,14 @@ async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<(), Failure>
         if !std::mem::take(&mut *lock_ignoring_poison(&rebalancer.transfers)).is_empty() {
             checkpoint::save_transfer_progress(rebalancer).await;
         }
-        return Ok(());
+        return Ok(false);
     }
     let history = Arc::clone(&cluster.history);
     let tasks = blocking::spawn(move || history.sync_tasks(me));
     let tasks = tasks
         .await
         .map_err(|_| errors::internal_error("failed to list the partitions to synchronize"))?;
+    let has_tasks = !tasks.is_empty();
     fetch_and_sync_partitions(rebalancer, &cluster, tasks).await?;
     let leaves = cluster.layout.member(me).is_none() && !cluster.history.has_acknowledged_head(me);
     if leaves && cleanup::has_handed_off_everything(rebalancer, &cluster).await? {
@@ -350,7 +369,7 @@ async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<(), Failure>
     if next.await.unwrap_or(false) {
         exchange::update_history(node, |history| Ok(settles(history))).await?;
     }
-    Ok(())
+    Ok(has_tasks || leaves)
 }
 
 // === Fetching partitions ===

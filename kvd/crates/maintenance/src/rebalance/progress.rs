@@ -125,6 +125,11 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
     for member in leaving.filter(|member| down.contains_key(&member.uid)) {
         stalls.entry((member.uid, "hand over")).or_insert((KeyspaceId(0), 0, 1));
     }
+    for uid in down.keys().filter(|uid| !cluster.history.has_acknowledged_head(**uid)) {
+        if !stalls.keys().any(|(stalled, _)| stalled == uid) {
+            stalls.insert((*uid, "acknowledge"), (KeyspaceId(0), 0, 1));
+        }
+    }
     let mut found = lock_ignoring_poison(&moves.stalls);
     for ((uid, step), (keyspace, partition, count)) in stalls {
         let keyspace = cluster.layout.keyspace_by_id(keyspace);

@@ -1,6 +1,7 @@
 //! Adaptive rate limiting for partition transfers, which gives client requests priority.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Minimum interval between adjustments of the transfer rate. The interval allows each adjustment
 /// to take effect on request latency before the next one is made.

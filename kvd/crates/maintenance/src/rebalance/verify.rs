@@ -19,7 +19,8 @@ use kvd_runtime::clock;
 use proto::v1::{ErrorCode, ProveAnswer, ProveCall, TreeSpan, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long a node spends on a verification request before it responds with its progress so far. A
 /// disk read in progress can delay the response further.

@@ -24,7 +24,8 @@ use kvd_runtime::clock;
 use proto::v1::{DigestsCall, KeyDigest, TreeCall, TreeSpan, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of Merkle leaves that are compared concurrently. Comparing a leaf fetches its
 /// record digests from both nodes.
@@ -38,6 +39,10 @@ const KEYS_MAX: usize = 16;
 /// differ between the nodes although its records match. Additional suspect leaves are left for
 /// later rounds.
 const SUSPECTS_MAX: usize = 64;
+
+/// A round that reuses an old checkpoint rechecks its suspect leaves once in this many rounds. Recent
+/// writes explain most of those leaves, and a recheck forces a checkpoint.
+const RECHECK_EVERY: u64 = 16;
 
 const TREE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +66,9 @@ pub struct AntiEntropyRound<'a> {
     peer: &'a Arc<Peer>,
     /// Whether both nodes have refreshed their Merkle hashes during this round.
     is_fresh: bool,
+    /// If set, the round needs to compare only the writes before this time, and can therefore reuse
+    /// any later checkpoint.
+    pub horizon: Option<Instant>,
     /// The Merkle leaves whose hashes differ between the two nodes although their records match.
     suspects: Vec<(KeyspaceId, u32)>,
     /// The number of local Merkle leaves that had incorrect hashes and were rebuilt.
@@ -97,6 +105,7 @@ impl<'a> AntiEntropyRound<'a> {
             cluster,
             peer,
             is_fresh: false,
+            horizon: None,
             suspects: Vec::new(),
             rebuilt: 0,
             unrepaired: 0,
@@ -169,10 +178,11 @@ impl AntiEntropyRound<'_> {
     /// Returns an error message if the round was aborted.
     pub async fn compare_and_repair(&mut self) -> Result<(), String> {
         let cluster = self.cluster;
+        let find =
+            |n: &u8| (*n, find_shared_spans(&cluster.layout, *n, self.node.uid, self.peer.uid));
+        let shared: BTreeMap<u8, Vec<Span>> = cluster.layout.tables().keys().map(find).collect();
         for keyspace in cluster.layout.keyspaces().values() {
-            let history = &cluster.history;
-            let mut spans =
-                find_shared_spans(&cluster.layout, keyspace.n, self.node.uid, self.peer.uid);
+            let (history, mut spans) = (&cluster.history, shared[&keyspace.n].clone());
             if !self.node.read_eligibility.is_eligible() && !history.is_settled() {
                 // After data loss, sync with the replicas of every active layout. Otherwise the
                 // transition would keep waiting for this node to count toward read quorums.
@@ -187,6 +197,9 @@ impl AntiEntropyRound<'_> {
                 spans.retain(|span| history.configs(keyspace.id(), span.first_token()).len() == 1);
             }
             self.compare_keyspace(keyspace.id(), spans).await?;
+        }
+        if self.horizon.is_some() && !clock::random_u64().is_multiple_of(RECHECK_EVERY) {
+            return Ok(());
         }
         self.recheck_suspect_leaves().await
     }
@@ -258,7 +271,8 @@ impl AntiEntropyRound<'_> {
         fresh: bool,
     ) -> Result<Vec<u128>, String> {
         if fresh {
-            self.tree.refresh().await.map_err(format_failure)?;
+            let through = self.horizon.unwrap_or_else(clock::now);
+            self.tree.refresh_through(through).await.map_err(format_failure)?;
         }
         self.tree.read_hashes(keyspace, spans.to_vec()).await.map_err(format_failure)
     }
@@ -304,7 +318,9 @@ impl AntiEntropyRound<'_> {
         };
         let spans = wire.collect();
         let lossy = self.is_lossy;
-        let request = TreeCall { keyspace: keyspace.0, spans, fresh, layout_id, under, lossy };
+        let slack_ms = self.horizon.map_or(0, |horizon| horizon.elapsed().as_millis() as u32);
+        let request =
+            TreeCall { keyspace: keyspace.0, spans, fresh, layout_id, under, lossy, slack_ms };
         let (bytes, count) = (size_of_val(&request.spans[..]), request.spans.len());
         let answer = match fresh {
             true => self.call_with_probes(request, bytes).await,

@@ -16,7 +16,7 @@ use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_cluster::store_errors::store_error_to_failure;
-use kvd_core::id::Uid;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::preference;
 use kvd_core::repair::merkle::Digest;
@@ -44,7 +44,11 @@ const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
 
 /// Approximate memory limit for tracking tombstones during their grace period, in bytes. At the
 /// limit, additional tombstones are not tracked until the tracked ones have been collected.
-const GRACE_TRACKER_BYTES: usize = 32 * 1024 * 1024;
+const GRACE_TRACKER_BYTES: usize = 96 * 1024 * 1024;
+
+/// The number of keys that are read from the tombstone or expiry index at a time. Most of them need
+/// no query, because another replica coordinates them or their grace period is still running.
+const INDEX_PAGE_KEYS: usize = 8192;
 
 /// Maximum interval between tombstone collection passes. `PASS_INTERVAL_MIN` is the minimum.
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(300);
@@ -172,7 +176,10 @@ impl TombstoneCollector {
         let node = &self.node;
         let cluster = node.cluster()?;
         // During a layout transition, additional nodes may still hold the deleted values.
-        let is_settled = cluster.history.is_settled();
+        let is_stable =
+            |it: &Tombstone| cluster.history.stable_origin(KeyspaceId(it.keyspace)).is_some();
+        let is_settled = cluster.history.is_settled()
+            || (params.horizons && params.tombstones.iter().all(is_stable));
         if params.layout_id[..] != cluster.layout.id().to_bytes() || !is_settled {
             return Err(errors::layout_stale());
         }
@@ -279,18 +286,19 @@ impl CollectionPass<'_> {
         let mut after: Option<Key> = None;
         loop {
             self.yield_and_check_members().await?;
-            let read = move |store: &Store| store.list_tombstones(after.as_ref(), BATCH_MAX);
+            let read = move |store: &Store| store.list_tombstones(after.as_ref(), INDEX_PAGE_KEYS);
             let page =
                 self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
-            self.collect_batch(page).await?;
+            self.collect_page(page).await?;
         }
         let now_ms = clock::now_ms();
         let mut after: Option<(u64, Key)> = None;
         loop {
             self.yield_and_check_members().await?;
-            let read = move |store: &Store| store.expired_keys(after.as_ref(), now_ms, BATCH_MAX);
+            let read =
+                move |store: &Store| store.expired_keys(after.as_ref(), now_ms, INDEX_PAGE_KEYS);
             let page =
                 self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
@@ -303,7 +311,7 @@ impl CollectionPass<'_> {
                 })
             };
             let keys = page.into_iter().filter(needs_query).map(|(_, key)| key).collect();
-            self.collect_batch(keys).await?;
+            self.collect_page(keys).await?;
         }
         self.grace_tracker.end_scan();
         Ok(())
@@ -316,14 +324,28 @@ impl CollectionPass<'_> {
 
     /// Removes the tombstones in `keys` whose grace period has elapsed. Skips any key for which
     /// another node coordinates tombstone collection.
-    async fn collect_batch(&mut self, keys: Vec<Key>) -> Result<(), String> {
-        let candidates = self.load_candidates(keys).await.map_err(|failure| failure.what)?;
-        if candidates.is_empty() {
-            return Ok(());
+    async fn collect_page(&mut self, keys: Vec<Key>) -> Result<(), String> {
+        let (now_ms, grace_period_ms) =
+            (self.node.uptime_ms(), self.grace_period.as_millis() as u64);
+        let mut due = Vec::new();
+        for key in keys {
+            tokio::task::consume_budget().await; // a full page takes several milliseconds
+            if let Some(primaries) = self.find_primaries_if_coordinator(&key)
+                && self.grace_tracker.needs_query(&key, now_ms, grace_period_ms)
+            {
+                due.push((key, primaries));
+            }
         }
-        let confirmed = self.confirm_candidates(candidates).await;
-        self.remove_tombstones(confirmed).await?;
-        tokio::time::sleep(BATCH_PAUSE).await;
+        for batch in due.chunks(BATCH_MAX) {
+            self.check_all_members_available()?;
+            let candidates = self.load_candidates(batch.to_vec()).await;
+            let candidates = candidates.map_err(|failure| failure.what)?;
+            if !candidates.is_empty() {
+                let confirmed = self.confirm_candidates(candidates).await;
+                self.remove_tombstones(confirmed).await?;
+                tokio::time::sleep(BATCH_PAUSE).await;
+            }
+        }
         Ok(())
     }
 
@@ -356,19 +378,11 @@ impl CollectionPass<'_> {
             .then_some(primaries)
     }
 
-    /// Loads the tombstones in `keys` that this node is responsible for collecting. The other keys,
-    /// typically two thirds of the batch, are skipped without a disk read.
-    async fn load_candidates(&self, keys: Vec<Key>) -> Result<Vec<TombstoneCandidate>, Failure> {
-        let ours = keys.into_iter().filter_map(|key| {
-            let primaries = self
-                .find_primaries_if_coordinator(&key)
-                .filter(|_| self.grace_tracker.can_track(&key))?;
-            Some((key, primaries))
-        });
-        let ours: Vec<(Key, BTreeSet<Uid>)> = ours.collect();
-        if ours.is_empty() {
-            return Ok(Vec::new());
-        }
+    /// Loads the tombstones of the given keys, each of which is paired with its primary replicas.
+    async fn load_candidates(
+        &self,
+        ours: Vec<(Key, BTreeSet<Uid>)>,
+    ) -> Result<Vec<TombstoneCandidate>, Failure> {
         let now_ms = clock::now_ms();
         self.gc
             .tree
@@ -391,7 +405,7 @@ impl CollectionPass<'_> {
         candidates: Vec<TombstoneCandidate>,
     ) -> Vec<TombstoneCandidate> {
         let responses = self.query_members(&candidates, false).await;
-        let now_ms = self.node.started.elapsed().as_millis() as u64;
+        let now_ms = self.node.uptime_ms();
         let grace_period_ms = self.grace_period.as_millis() as u64;
         let mut confirmed = Vec::new();
         for (at, it) in candidates.into_iter().enumerate() {

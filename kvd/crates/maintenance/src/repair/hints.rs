@@ -17,8 +17,9 @@ use proto::v1::{
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Interval at which the node checks whether the targets of pending hints are reachable again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,7 +73,7 @@ impl HintedHandoff {
         loop {
             tokio::select! {
                 () = self.wakeup.notified() => {}
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = clock::sleep_until_tick(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
             for (target, totals) in node.store.hint_totals() {

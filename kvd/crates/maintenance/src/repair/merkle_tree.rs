@@ -13,8 +13,9 @@ use kvd_runtime::{blocking, clock};
 use kvd_storage::{DigestPage, Store, StoreError};
 use proto::v1::{DigestsAnswer, DigestsCall, KeyDigest, TreeAnswer, TreeCall};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
+use tokio::time::Instant;
 
 /// The minimum interval between the checkpoints that anti-entropy requests, as a multiple of the
 /// last checkpoint's duration. Checkpoints are expensive because they sync every file, and a
@@ -56,14 +57,19 @@ impl MerkleTree {
     /// Waits until the Merkle hashes include every write that was acknowledged before this call.
     /// Concurrent callers are coalesced into a single checkpoint.
     pub async fn refresh(&self) -> Result<(), Failure> {
-        let called_at = clock::now();
+        self.refresh_through(clock::now()).await
+    }
+
+    /// Waits until the Merkle hashes include every write that was acknowledged before `through`.
+    pub async fn refresh_through(&self, through: Instant) -> Result<(), Failure> {
         let mut last = self.checkpointed.lock().await;
         if let Some((last, took)) = *last {
-            if last >= called_at {
+            // Two readings of the clock can be equal, in which case their order is unknown.
+            if last > through {
                 return Ok(());
             }
             let pause = (took * CHECKPOINT_SHARE).clamp(CHECKPOINT_PAUSE_MIN, CHECKPOINT_PAUSE_MAX);
-            tokio::time::sleep_until((last + pause).into()).await;
+            tokio::time::sleep_until(last + pause).await;
         }
         let began = clock::now();
         let done = self.store.checkpoint().await;
@@ -173,7 +179,8 @@ impl MerkleTree {
             )
         })?;
         if request.fresh {
-            self.refresh().await?;
+            let (now, slack) = (clock::now(), Duration::from_millis(request.slack_ms.into()));
+            self.refresh_through(now.checked_sub(slack).unwrap_or(now)).await?;
         }
         let sums = self.read_hashes(KeyspaceId(request.keyspace), spans).await?;
         let sums = sums.into_iter().map(|sum| Bytes::copy_from_slice(&sum.to_be_bytes()));

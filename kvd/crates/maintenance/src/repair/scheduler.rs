@@ -12,7 +12,6 @@ use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::read_eligibility;
-use kvd_core::repair::anti_entropy::find_shared_spans;
 use kvd_net::errors::Failure;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
@@ -21,14 +20,23 @@ use proto::v1::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Interval at which the scheduler checks whether an anti-entropy round is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before retrying an anti-entropy round that was aborted or that failed to repair some keys.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The maximum age of a checkpoint that an automatic round reuses in a large cluster. Otherwise each
+/// of a node's many rounds would force a checkpoint and a merge of its sorted runs.
+const TREE_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// The pause between automatic rounds in a large cluster. It spreads out the rounds that become due
+/// together, as they do after a restart.
+const ROUND_PAUSE: Duration = Duration::from_millis(500);
 
 /// The anti-entropy scheduler of a node.
 pub struct RepairScheduler {
@@ -112,7 +120,7 @@ impl RepairScheduler {
         loop {
             tokio::select! {
                 () = self.wakeup.notified() => {}
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = clock::sleep_until_tick(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
             let revoked_at =
@@ -121,7 +129,14 @@ impl RepairScheduler {
                 let matched = self.peers_in_sync_since(at, cluster.layout.id());
                 restore_read_eligibility(node, &cluster, at, &matched).await;
             }
-            for peer in cluster.peers.values() {
+            // A node that has lost data may also need the replicas of older layouts.
+            let sharing = self.peers_sharing_partitions(&cluster);
+            let is_partner = |peer: &&Arc<Peer>| {
+                revoked_at.is_some()
+                    || cluster.is_small()
+                    || sharing.binary_search(&peer.uid).is_ok()
+            };
+            for peer in cluster.peers.values().filter(is_partner) {
                 // Reload the cluster state, because the layout may have changed during the previous
                 // round.
                 let Ok(cluster) = node.cluster() else { break };
@@ -130,20 +145,40 @@ impl RepairScheduler {
                 if !peer.is_usable() || node.admission.is_stopping() {
                     continue;
                 }
-                let is_due = {
+                let (is_due, is_requested) = {
                     let mut pairs = lock_ignoring_poison(&self.pairs);
                     let pair = pairs.entry(peer.uid).or_default();
-                    pair.is_due(self.interval, (revoked_at, layout), connected_ms, clock::now())
+                    let state = (revoked_at, layout);
+                    (
+                        pair.is_due(self.interval, state, connected_ms, clock::now()),
+                        pair.is_requested,
+                    )
                 };
-                if is_due {
-                    self.run_round(&cluster, peer, connected_ms).await;
+                if !is_due {
+                    continue;
                 }
+                if is_requested || revoked_at.is_some() || cluster.is_small() {
+                    self.run_round(&cluster, (peer, connected_ms), Duration::ZERO).await;
+                    continue;
+                }
+                // The round must cover the writes that the peer missed before it connected.
+                let connected_for = clock::now_ms().saturating_sub(connected_ms);
+                let slack = Duration::from_millis(connected_for).min(TREE_AGE_MAX);
+                let slack = slack.min(self.interval.unwrap_or_default() / 10);
+                self.run_round(&cluster, (peer, connected_ms), slack).await;
+                tokio::time::sleep(ROUND_PAUSE.min(slack)).await;
             }
         }
     }
 
-    /// Runs one anti-entropy round with a peer and records its result.
-    async fn run_round(&self, cluster: &Arc<Cluster>, peer: &Arc<Peer>, up_since_ms: u64) {
+    /// Runs one anti-entropy round with a peer and records its result. The round may skip the writes
+    /// of the last `slack`.
+    async fn run_round(
+        &self,
+        cluster: &Arc<Cluster>,
+        (peer, up_since_ms): (&Arc<Peer>, u64),
+        slack: Duration,
+    ) {
         let node = &self.node;
         let began = clock::now();
         let began_ms = clock::now_ms();
@@ -161,6 +196,7 @@ impl RepairScheduler {
         };
         let mut round =
             AntiEntropyRound::new((node, &self.tree), cluster, peer, Some(&on_repaired));
+        round.horizon = (!slack.is_zero()).then(|| began - slack);
         let outcome = round.compare_and_repair().await;
         let error = match outcome {
             Err(why) => why,
@@ -192,8 +228,8 @@ impl RepairScheduler {
             if error.is_empty() {
                 // Use the start time, because writes that arrived later were not necessarily
                 // compared.
-                pair.view.matched_at_ms = began_ms;
-                pair.last_clean_round = Some((began, cluster.layout.id()));
+                pair.view.matched_at_ms = began_ms - slack.as_millis() as u64;
+                pair.last_clean_round = Some((began - slack, cluster.layout.id()));
             }
             (pair.unrepaired, pair.ended_at) = (left, Some(clock::now()));
             pair.view.error.clone_from(&error);
@@ -273,16 +309,16 @@ impl RepairScheduler {
     /// Returns the latest anti-entropy result for each peer that shares partitions with this node.
     pub fn latest_results(&self) -> Vec<PairCheck> {
         let Ok(cluster) = self.node.cluster() else { return Vec::new() };
+        let now = clock::now();
         let check = |uid: Uid| {
-            let pair = self.with_peer_state(uid, |pair| pair.clone());
-            let ago_ms = |at: Instant| at.elapsed().as_millis() as u64;
-            PairCheck {
+            let ago_ms = |at: Instant| now.duration_since(at).as_millis() as u64;
+            self.with_peer_state(uid, |pair| PairCheck {
                 peer_uid: uid.to_bytes().to_vec().into(),
                 ever: pair.last_clean_round.is_some(),
                 ago_ms: pair.last_clean_round.map_or(0, |(at, _)| ago_ms(at)),
                 differing: pair.unrepaired,
                 tried_ago_ms: pair.ended_at.map_or(0, |at| ago_ms(at).max(1)),
-            }
+            })
         };
         self.peers_sharing_partitions(&cluster).into_iter().map(check).collect()
     }
@@ -297,13 +333,8 @@ impl RepairScheduler {
         {
             return sharing.clone();
         }
-        let shares = |peer: &Uid| {
-            layout
-                .tables()
-                .keys()
-                .any(|n| !find_shared_spans(layout, *n, self.node.uid, *peer).is_empty())
-        };
-        let sharing: Vec<Uid> = cluster.peers.keys().copied().filter(shares).collect();
+        let mut sharing = Vec::from_iter(layout.neighbors(self.node.uid));
+        sharing.retain(|uid| cluster.peers.contains_key(uid));
         *known = Some((layout.id(), sharing.clone()));
         sharing
     }

@@ -20,8 +20,9 @@ use proto::token::Token;
 use proto::v1::{Level, ScrubCall, ScrubReply, ScrubRequest, ScrubView, answer, call};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// The node metadata key under which the scrub schedule is persisted.
 const SCHEDULE_KEY: &str = "scrub_cycle";
@@ -196,7 +197,7 @@ impl Scrubber {
             let mut compaction = self.node.store.subscribe_to_compaction();
             if healed < page.corrupt_keys.len() as u64 && compaction.borrow().running {
                 let ended = compaction.wait_for(|compaction| !compaction.running);
-                let _ = tokio::time::timeout_at(until.into(), ended).await; // the peer requests this span again
+                let _ = tokio::time::timeout_at(until, ended).await; // the peer requests this span again
                 return Ok(Some(span));
             }
             let Some(next) = page.next else { return Ok(None) };

@@ -79,7 +79,7 @@ struct PurgeRound<'a> {
 pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
     let mut postponed = None;
     loop {
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        clock::sleep_until_tick(ROUND_INTERVAL).await;
         let Ok(cluster) = node.cluster() else { continue };
         let now_ms = clock::now_ms();
         let responsive = cluster.peers.keys().copied().filter(|uid| cluster.is_usable(*uid));
@@ -158,7 +158,7 @@ impl PurgeRule {
         let through_ms = match needs_reports {
             false => reap::removal_cutoff_ms(ttl_max_ms, now_ms)?,
             // While data moves, a majority of one replica set need not overlap a majority of the other.
-            true if !cluster.history.is_settled() => return None,
+            true if cluster.history.stable_origin(keyspace.id()).is_none() => return None,
             true => reap::horizon_limit_ms(ttl_max_ms, now_ms, all_members_can_report)?,
         };
         Some(Self { ttl_max_ms, replicas: keyspace.n, through_ms, needs_reports })

@@ -13,8 +13,9 @@ use kvd_core::admission::{self, Admission};
 use kvd_runtime::{clock, preemption};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 
 /// Hard upper bound on in-flight client requests. The adaptive concurrency limit is usually lower.
 const REQUESTS_MAX: usize = 4096;
@@ -198,10 +199,8 @@ impl AdmissionControl {
     pub async fn run_limit_adjustment(self: Arc<Self>) {
         let mut admission = Admission::new(REQUESTS_MAX);
         let (mut before, mut last_tick) = (0, clock::now());
-        let mut ticker = tokio::time::interval(ADJUST_EVERY);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         for ticks in 1.. {
-            ticker.tick().await;
+            clock::sleep_until_tick(ADJUST_EVERY).await;
             let now = self.completed.load(Ordering::Relaxed);
             let ms = last_tick.elapsed().as_millis() as u64;
             if ms == 0 {

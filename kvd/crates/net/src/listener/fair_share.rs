@@ -7,8 +7,9 @@ use kvd_runtime::clock;
 use std::num::NonZero;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 /// Number of concurrent requests that one connection may run per CPU. The resulting per-connection
 /// limit is never lower than `CONCURRENCY_MIN`. It scales with the CPU count because connections

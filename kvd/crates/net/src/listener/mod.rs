@@ -49,11 +49,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
@@ -158,8 +159,17 @@ pub struct Listener {
     log: Arc<ThrottledLog>,
 }
 
-/// A plaintext or TLS stream.
-pub type Stream = Either<TcpStream, tokio_rustls::server::TlsStream<TcpStream>>;
+/// A plaintext or TLS stream. A plaintext stream is a socket or, in a simulation, an in-memory pipe.
+pub type Stream =
+    Either<Either<TcpStream, DuplexStream>, tokio_rustls::server::TlsStream<TcpStream>>;
+
+/// A source of new connections.
+pub enum ConnectionSource {
+    /// A listening socket.
+    Socket(TcpListener),
+    /// In-memory pipes with their remote addresses, for simulations.
+    Pipes(mpsc::Receiver<(DuplexStream, SocketAddr)>),
+}
 
 /// An accepted connection.
 pub type IncomingConnection = CoalescingStream<GuardedStream<Stream>>;
@@ -189,11 +199,11 @@ impl Listener {
         })
     }
 
-    /// Starts accepting connections from `listener`. Client connections are handled on
+    /// Starts accepting connections from `source`. Client connections are handled on
     /// `client_threads`. The accept loop ends when both the node and client receivers are dropped.
     pub fn start(
         self: &Arc<Self>,
-        listener: TcpListener,
+        source: ConnectionSource,
         client_threads: Handle,
     ) -> AcceptedConnections {
         let (nodes, nodes_in) = mpsc::channel(ACCEPTED_MAX);
@@ -208,8 +218,16 @@ impl Listener {
                 senders.nodes.closed().await;
                 senders.clients.closed().await;
             };
+            let accept = async {
+                match source {
+                    ConnectionSource::Socket(listener) => {
+                        this.run_accept_loop(listener, &senders, &client_threads).await;
+                    }
+                    ConnectionSource::Pipes(pipes) => this.accept_pipes(pipes, &senders).await,
+                }
+            };
             tokio::select! {
-                () = this.run_accept_loop(listener, &senders, &client_threads) => {}
+                () = accept => {}
                 () = all_gone => {}
             }
         });
@@ -232,6 +250,25 @@ impl Listener {
             lock_ignoring_poison(&self.sessions).iter().filter_map(Weak::upgrade).collect();
         for session in sessions.iter().filter(|session| !now.still_trusts(session.chain())) {
             session.close(NOT_TRUSTED);
+        }
+    }
+
+    /// Serves in-memory connections, which have no handshake and are exempt from the connection
+    /// limits.
+    async fn accept_pipes(
+        &self,
+        mut pipes: mpsc::Receiver<(DuplexStream, SocketAddr)>,
+        senders: &AcceptSenders,
+    ) {
+        while let Some((pipe, from)) = pipes.recv().await {
+            let session = Session::new(from, true, None, self.limits.age, self.shares.register());
+            let Ok(session) = session else { continue };
+            let (stream, is_node) =
+                (Either::Left(Either::Right(pipe)), self.members.is_member(from.ip()));
+            let established = EstablishedConnection { stream, session, slot: None, is_node };
+            let incoming = self.prepare_for_serving(established, senders.links.clone(), false);
+            let sender = if is_node { &senders.nodes } else { &senders.clients };
+            drop(sender.send(incoming).await); // fails only during shutdown
         }
     }
 
@@ -387,7 +424,7 @@ impl Listener {
         // one.
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
         let (stream, chain) = match &self.tls {
-            None => (Either::Left(stream), None),
+            None => (Either::Left(Either::Left(stream)), None),
             Some(tls) => {
                 let tls_stream = accept_tls(stream, tls).await?;
                 let chain = tls_stream.get_ref().1.peer_certificates();
@@ -435,11 +472,12 @@ impl Listener {
         changes_runtime: bool,
     ) -> io::Result<IncomingConnection> {
         let EstablishedConnection { mut stream, session, slot: place, .. } = established;
-        if changes_runtime {
-            let tcp = match &mut stream {
-                Either::Left(tcp) => tcp,
-                Either::Right(tls_stream) => tls_stream.get_mut().0,
-            };
+        let socket = match &mut stream {
+            Either::Left(Either::Left(tcp)) => Some(tcp),
+            Either::Left(Either::Right(_)) => None,
+            Either::Right(tls_stream) => Some(tls_stream.get_mut().0),
+        };
+        if let Some(tcp) = socket.filter(|_| changes_runtime) {
             // Register the socket with this runtime. Otherwise the other runtime would have to wake
             // this one for every I/O event.
             let same = std::net::TcpStream::from(tcp.as_fd().try_clone_to_owned()?);

@@ -14,7 +14,8 @@ use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio::time::timeout_at;
 use tonic::Status;
 use tonic::body::Body;
@@ -98,7 +99,7 @@ async fn call_with_time_limit(
         Protocol::Http => request.map(|body| Body::new(DeadlineBody { body, deadline, limit })),
     };
     let mut response = pin!(call_handler(handler, protocol, request));
-    if let Ok(response) = timeout_at(deadline.into(), &mut response).await {
+    if let Ok(response) = timeout_at(deadline, &mut response).await {
         return response;
     }
     match protocol {
@@ -106,7 +107,7 @@ async fn call_with_time_limit(
         // A handler that is still waiting for the body now fails on its own and knows that it
         // stored nothing. Any other handler is bounded by its own deadline, and its response is
         // more precise than "unknown".
-        Protocol::Http => timeout_at((started + RESPONSE_TIMEOUT).into(), response)
+        Protocol::Http => timeout_at(started + RESPONSE_TIMEOUT, response)
             .await
             .unwrap_or_else(|_| Err(failures::request_timed_out(RESPONSE_TIMEOUT))),
     }

@@ -13,10 +13,11 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::time::{Sleep, sleep};
+use tokio::time::Instant;
+use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 
 /// Time limit for receiving the first 24 bytes of a connection, which is the length of the HTTP/2
@@ -44,6 +45,9 @@ const GRACE: Duration = Duration::from_secs(30);
 
 /// Interval between checks of a connection's timeouts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between checks of a plaintext peer link, to which only the maximum age applies.
+const PLAINTEXT_LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Length of the HTTP/2 preface in bytes.
 const PREFACE_BYTES: u64 = 24;
@@ -219,6 +223,13 @@ impl Session {
         self.active_ms.store(since, Ordering::Relaxed);
     }
 
+    fn check_interval(&self) -> Duration {
+        match self.identity.is_none() && self.is_link.load(Ordering::Relaxed) {
+            true => PLAINTEXT_LINK_CHECK_INTERVAL,
+            false => CHECK_INTERVAL,
+        }
+    }
+
     fn bytes_transferred(&self) -> u64 {
         self.read.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed)
     }
@@ -316,7 +327,7 @@ impl<S> GuardedStream<S> {
         slot: Box<dyn Send>,
     ) -> Self {
         let progress = TransferProgress { bytes: 0, at: clock::now() };
-        let check_timer = Box::pin(sleep(CHECK_INTERVAL));
+        let check_timer = Box::pin(clock::sleep_until_tick(CHECK_INTERVAL));
         Self {
             stream: Some(stream),
             session,
@@ -363,7 +374,7 @@ impl<S> GuardedStream<S> {
                 tracing::debug!(from = %self.session.describe(), why = reason, "closing connection");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
-            self.check_timer.set(sleep(CHECK_INTERVAL));
+            self.check_timer.set(clock::sleep_until_tick(self.session.check_interval()));
         }
         Ok(())
     }

@@ -10,7 +10,8 @@ use proto::v1::{ErrorCode, ReplicaAnswer};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of slow request log lines per second. Further lines are suppressed, and the next
 /// line that is logged reports how many were skipped.

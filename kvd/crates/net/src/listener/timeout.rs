@@ -3,7 +3,8 @@
 
 use http::{Extensions, HeaderMap};
 use kvd_runtime::clock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum safety margin subtracted from a client's timeout. The margin is 5% of the timeout,
 /// capped at this value. Responding slightly before the deadline lets the client receive a detailed

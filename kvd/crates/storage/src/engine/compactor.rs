@@ -12,8 +12,9 @@ use crate::shards::{
 };
 use kvd_runtime::clock;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot::error::TryRecvError;
+use tokio::time::Instant;
 
 /// The rate limit for compaction, in bytes copied per second. The limit leaves disk bandwidth for
 /// client requests.

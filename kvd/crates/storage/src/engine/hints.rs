@@ -19,8 +19,8 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::time::Instant;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// The number of existing hints that are counted in each step of the startup scan. Writes are
 /// blocked while a step runs.

@@ -23,7 +23,7 @@ use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_runtime::clock;
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Condvar, Mutex, RwLock, Weak};
 use std::thread::JoinHandle;
@@ -239,6 +239,7 @@ impl Store {
             is_full: AtomicBool::default(),
             reclaim_all: AtomicBool::default(),
             flush_count: AtomicU64::default(),
+            pending_jobs: AtomicI64::default(),
             merge_backlog_ms: AtomicU64::default(),
             first_active_segment: AtomicU64::new(log.active_segment()),
             position: AtomicU64::new(log.recovered_position()),
@@ -365,5 +366,10 @@ fn maintain_spares(store: &Weak<StoreInner>, spares: &SparePool, taken: &Receive
 
 fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     let named = std::thread::Builder::new().name(name.into());
+    let simulation = clock::simulation_runtime();
+    let work = move || {
+        let _virtual_clock = simulation.as_ref().map(|runtime| runtime.enter());
+        work();
+    };
     named.spawn(work).expect("failed to spawn a storage thread")
 }

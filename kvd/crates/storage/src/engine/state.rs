@@ -26,11 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, RwLock};
 use std::thread::JoinHandle;
-use std::time::Instant;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 /// The size limit of a scan page, in bytes. A page ends once its objects reach this total size.
 pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -118,6 +118,9 @@ pub(super) struct StoreInner {
     /// The number of memtables flushed to the database. It is incremented before the frozen
     /// memtable is dropped.
     pub(super) flush_count: AtomicU64,
+    /// The number of jobs that the writer has not finished. It can be briefly negative, because a job
+    /// is counted after it has been queued.
+    pub(super) pending_jobs: AtomicI64,
     /// The estimated time, in milliseconds, for which sorted-run merges will block the next
     /// memtable flush. Zero if no flush is blocked.
     pub(super) merge_backlog_ms: AtomicU64,
@@ -168,7 +171,10 @@ impl StoreInner {
         let (job, error) = match jobs {
             None => (job, StoreError::Stopped("the node is shutting down".into())),
             Some(jobs) => match jobs.try_send((job, permit)) {
-                Ok(()) => return,
+                Ok(()) => {
+                    self.pending_jobs.fetch_add(1, Ordering::Relaxed);
+                    return;
+                }
                 Err(mpsc::error::TrySendError::Full((job, _))) => (job, StoreError::Overloaded),
                 Err(mpsc::error::TrySendError::Closed((job, _))) => {
                     (job, StoreError::Stopped("the writer thread has exited".into()))

@@ -222,6 +222,14 @@ impl Store {
         self.inner.request_checkpoint()
     }
 
+    /// Returns whether a write or a memtable flush is in progress. A simulation holds its virtual
+    /// clock while this is true, because the storage threads run in real time.
+    pub fn is_busy(&self) -> bool {
+        let is_working = self.inner.pending_jobs.load(Ordering::Acquire) > 0
+            || lock(&self.inner.checkpoint).segments.is_some();
+        is_working && self.inner.check_running().is_ok()
+    }
+
     /// Returns the node incarnation that the store uses in the dots (version IDs) of new writes.
     pub fn incarnation(&self) -> Incarnation {
         *read(&self.inner.incarnation)

@@ -25,8 +25,9 @@ use kvd_runtime::{clock, preemption};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// The name of the node metadata entry that stores the upper bound on this node's dot counters.
 pub(super) const CLOCK_CEILING_ENTRY: &str = "clock_ceiling";
@@ -58,6 +59,8 @@ pub(super) struct Writer {
     throttle: throttle::Throttle,
     /// How long the next commit group waits for more writes before it is committed.
     linger: Duration,
+    /// The number of jobs taken from the queue for the current commit group.
+    jobs_taken: usize,
 }
 
 impl Writer {
@@ -72,6 +75,7 @@ impl Writer {
             resumed_at: clock::now(),
             throttle: throttle::Throttle::default(),
             linger: Duration::ZERO,
+            jobs_taken: 0,
         }
     }
 
@@ -114,6 +118,8 @@ impl Writer {
                     group.drain(..).for_each(|(job, _)| job.reject(error.clone()));
                 }
             }
+            let finished = std::mem::take(&mut self.jobs_taken);
+            store.pending_jobs.fetch_sub(finished as i64, Ordering::Release);
         }
     }
 
@@ -130,6 +136,7 @@ impl Writer {
         let mut linger = std::mem::take(&mut self.linger);
         while !group.is_empty() {
             free_slots -= group.len();
+            self.jobs_taken += group.len();
             self.apply_jobs(store, group, batch)?;
             if batch.log.bytes() >= GATHERED_BYTES_MAX || free_slots == 0 {
                 break;

@@ -24,7 +24,8 @@ use std::collections::BinaryHeap;
 use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The redb table that stores the blocks of all sorted runs, keyed by run number and block number.
 /// Block 0 of each run holds its header, which is written last.

@@ -10,13 +10,13 @@ use super::step::{KEYS, Keyspace, KeyspaceKind, Transport, TtlPolicy};
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::replica_answer::Verdict;
-use proto::v1::{DeleteRequest, GetRequest, LocateRequest, PutRequest, ReadCopyRequest};
-use std::time::{Duration, Instant};
+use proto::v1::{DeleteRequest, GcRequest, GetRequest, LocateRequest, PutRequest, ReadCopyRequest};
+use std::sync::Arc;
+use std::time::Duration;
 use tempfile::TempDir;
 use tests::http::Connection;
-use tests::process::{Kvctl, run};
-use tests::{WAIT_TIMEOUT, eventually};
-use tokio::runtime::{Builder, Runtime};
+use tests::{WAIT_TIMEOUT, eventually, time};
+use tokio::runtime::Runtime;
 use tonic::Code;
 
 /// The request timeout. It is long enough that requests to a healthy cluster do not time out on a
@@ -42,7 +42,7 @@ pub(crate) struct Clients {
     addresses: Vec<String>,
     grpc: Vec<Client>,
     http: Vec<Connection>,
-    runtime: Runtime,
+    runtime: Arc<Runtime>,
     /// A temporary directory that serves as kvctl's home directory and stores backups.
     dir: TempDir,
     last_output: Bytes,
@@ -51,8 +51,8 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(crate) fn connect(addresses: &[String]) -> Self {
-        // Use a worker thread, so that HTTP/2 pings are answered while this thread waits for kvctl.
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        // The runtime's worker thread answers HTTP/2 pings while this thread waits for kvctl.
+        let runtime = time::runtime();
         let (mut grpc, mut http, mut foreign_context) = (Vec::new(), Vec::new(), Bytes::new());
         // A node closes a connection that does not send its first request promptly.
         for address in addresses {
@@ -111,7 +111,7 @@ impl Clients {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         };
-        let until = Instant::now() + Duration::from_millis(TIMEOUT_MS.into());
+        let until = time::now() + Duration::from_millis(TIMEOUT_MS.into());
         loop {
             let reply = self.runtime.block_on(self.grpc[0].kv().get(get.clone()));
             let reply =
@@ -123,7 +123,7 @@ impl Clients {
             {
                 return Ok(grpc::build_read_response(reply.siblings, reply.context, true));
             }
-            if Instant::now() > until {
+            if time::now() > until {
                 return Err(format!(
                     "timed out waiting for the replicas of {key} to converge: {reply:?}"
                 ));
@@ -146,7 +146,8 @@ impl Clients {
         replicas: &[usize],
     ) {
         // Otherwise the collector sees the tombstone only after the next periodic checkpoint.
-        run(Kvctl::new(self.dir.path(), &self.addresses[0], &["gc", "run"]));
+        let collect = GcRequest { run: true, ..GcRequest::default() };
+        let _ = self.runtime.block_on(self.grpc[0].admin().gc(collect));
         // Under --ttl-max an expired value stays until the maximum TTL has passed as well.
         let keeps_expired = keyspace.ttl == TtlPolicy::Max;
         let (keyspace, key) = (keyspace.name.clone(), key.to_owned().into());

@@ -62,7 +62,7 @@ impl ReplicaConfig {
     /// Returns whether this config precedes `other`. Both must be elements of `all`.
     pub fn precedes(&self, other: &Self, all: &[Self]) -> bool {
         let at = all.iter().position(|config| config.origin == self.origin);
-        at.is_some_and(|at| other.predecessors >> at & 1 == 1)
+        at.is_some_and(|at| other.predecessors.contains(at))
     }
 
     /// Returns the replicas that still serve reads under this config.
@@ -168,7 +168,15 @@ impl History {
     /// Returns all replica configs that the active layouts define for `token` in `keyspace`, oldest
     /// first. The last config belongs to the newest layout, if that layout contains the keyspace.
     pub fn configs(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReplicaConfig> {
-        self.configs_by_layout(keyspace, token).0
+        match self.single_config(keyspace, token) {
+            Some(config) => vec![config],
+            None => self.configs_by_layout(keyspace, token).0,
+        }
+    }
+
+    /// Returns whether the active layouts all define the same replica config for `token`.
+    pub fn has_single_config(&self, keyspace: KeyspaceId, token: Token) -> bool {
+        self.find_single_config(keyspace, token).is_some()
     }
 
     /// Returns the replica configs of `partition`, on a ring with 2^[`History::partition_bits`]
@@ -184,10 +192,6 @@ impl History {
         keyspace: KeyspaceId,
         token: Token,
     ) -> (Vec<ReplicaConfig>, Vec<Option<usize>>) {
-        if let Some(mut config) = self.single_config(keyspace, token) {
-            config.lost = config.members.iter().copied().filter(|it| self.is_lost(*it)).collect();
-            return (vec![config], vec![Some(0); self.layouts.len()]);
-        }
         let (configs, of_layout) = self.compute_config_lineage(keyspace, token);
         let configs = self.apply_marks(configs, &of_layout, keyspace, token);
         (configs, of_layout)
@@ -196,20 +200,35 @@ impl History {
     /// Returns the partition's replica configuration if it is the same in all active layouts, or
     /// `None` otherwise. This is a fast path, because most partitions are not in transition.
     fn single_config(&self, keyspace: KeyspaceId, token: Token) -> Option<ReplicaConfig> {
-        let (first, others) = self.layouts.split_first()?;
-        let policy = first.keyspace_by_id(keyspace)?;
-        let slots = first.row(policy.n, first.partition_of(token));
-        let is_kept = |(layout, below): (&Arc<Layout>, &BitSet)| {
-            let theirs = layout.keyspace_by_id(keyspace);
+        let (origin, policy) = self.find_single_config(keyspace, token)?;
+        let slots = origin.row(policy.n, origin.partition_of(token));
+        let mut config = ReplicaConfig::new(origin, policy, slots, BitSet::default());
+        config.lost = config.members.iter().copied().filter(|it| self.is_lost(*it)).collect();
+        Some(config)
+    }
+
+    /// Returns the layout that introduced the partition's only replica configuration, and the
+    /// keyspace's settings in that layout.
+    fn find_single_config(
+        &self,
+        keyspace: KeyspaceId,
+        token: Token,
+    ) -> Option<(&Arc<Layout>, &Keyspace)> {
+        let (&first, later) = self.change_points(keyspace).split_first()?;
+        let origin = &self.layouts[first];
+        let policy = origin.keyspace_by_id(keyspace)?;
+        let slots = origin.row(policy.n, origin.partition_of(token));
+        let is_kept = |&at: &usize| {
+            let layout = &self.layouts[at];
             let same = |it: &Keyspace| (it.n, it.r, it.w) == (policy.n, policy.r, policy.w);
-            below & 1 == 1 && theirs.is_some_and(same) && {
+            let is_successor = self.predecessors[at].contains(first);
+            is_successor && layout.keyspace_by_id(keyspace).is_some_and(same) && {
                 let theirs = layout.row(policy.n, layout.partition_of(token));
-                slots_to_uids(first, slots)
+                slots_to_uids(origin, slots)
                     .all(|uid| slots_to_uids(layout, theirs).any(|it| it == uid))
             }
         };
-        let all_keep_it = others.iter().zip(&self.predecessors[1..]).all(is_kept);
-        all_keep_it.then(|| ReplicaConfig::new(first, policy, slots, 0))
+        later.iter().all(is_kept).then_some((origin, policy))
     }
 
     /// Computes the replica configurations for a token, and a mapping from each layout to the index
@@ -222,26 +241,34 @@ impl History {
     ) -> (Vec<ReplicaConfig>, Vec<Option<usize>>) {
         let mut configs: Vec<ReplicaConfig> = Vec::with_capacity(1);
         let mut of_layout: Vec<Option<usize>> = Vec::with_capacity(self.layouts.len());
-        for (at, layout) in self.layouts.iter().enumerate() {
+        let change_points = self.change_points(keyspace);
+        for (position, &at) in change_points.iter().enumerate() {
+            of_layout.resize(at, of_layout.last().copied().flatten());
+            let layout = &self.layouts[at];
             let Some(policy) = layout.keyspace_by_id(keyspace) else {
                 of_layout.push(None);
                 continue;
             };
-            let lower = (0..at).filter(|one| self.predecessors[at] >> one & 1 == 1);
-            let all =
-                lower.filter_map(|one| of_layout[one]).fold(0, |all: BitSet, one| all | 1 << one);
-            let covered = (0..configs.len()).filter(|one| all >> one & 1 == 1);
-            let covered = covered.fold(0, |covered, one| covered | configs[one].predecessors);
-            let newest = all & !covered;
-            let only = (newest.count_ones() == 1).then(|| newest.trailing_zeros() as usize);
-            let slots = layout.row(policy.n, layout.partition_of(token));
-            let kept = only.filter(|only| configs[*only].matches_layout(layout, policy, slots));
-            of_layout.push(Some(kept.unwrap_or(configs.len())));
-            if kept.is_none() {
-                let below = compute_transitive_predecessors(&configs, all);
-                configs.push(ReplicaConfig::new(layout, policy, slots, below));
+            // A layout between change points follows the previous one and has the same config.
+            let earlier = change_points[..position].iter();
+            let earlier = earlier.filter(|one| self.predecessors[at].contains(**one));
+            let mut all: BitSet = earlier.filter_map(|one| of_layout[*one]).collect();
+            let mut covered = BitSet::default();
+            all.iter().for_each(|one| _ = covered.insert_all(&configs[one].predecessors));
+            let newest: Vec<usize> = all.iter().filter(|one| !covered.contains(*one)).collect();
+            match newest[..] {
+                [only] if configs[only].matches_layout(layout, policy, token) => {
+                    of_layout.push(Some(only));
+                }
+                _ => {
+                    all.insert_all(&covered);
+                    of_layout.push(Some(configs.len()));
+                    let slots = layout.row(policy.n, layout.partition_of(token));
+                    configs.push(ReplicaConfig::new(layout, policy, slots, all));
+                }
             }
         }
+        of_layout.resize(self.layouts.len(), of_layout.last().copied().flatten());
         (configs, of_layout)
     }
 
@@ -257,20 +284,15 @@ impl History {
             return configs;
         }
         let bits = self.partition_bits();
-        let place = (bits, token.partition(bits));
-        let settled: Vec<usize> = (0..self.layouts.len())
-            .filter(|at| self.settled.contains_key(&self.layouts[*at].id()))
-            .filter_map(|at| of_layout[at])
-            .collect();
+        let partition = token.partition(bits);
+        let settled = self.settled.keys().filter_map(|id| of_layout[self.position(*id)?]);
+        let settled: Vec<usize> = settled.collect();
         for (at, config) in configs.iter_mut().enumerate() {
-            let key = (config.origin, keyspace);
-            let ours = |uid: &Uid| config.members.contains(uid);
-            config.synced =
-                self.marks.marked_nodes(key, place, |mark: &TransitionMark| &mark.synced);
-            config.closed =
-                self.marks.marked_nodes(key, place, |mark: &TransitionMark| &mark.closed);
-            config.synced.retain(ours);
-            config.closed.retain(ours);
+            for &uid in &config.members {
+                let Some(mark) = self.marks.get((config.origin, keyspace, uid)) else { continue };
+                config.synced.extend(mark.synced.contains(bits, partition).then_some(uid));
+                config.closed.extend(mark.closed.contains(bits, partition).then_some(uid));
+            }
             config.lost = config.members.iter().copied().filter(|uid| self.is_lost(*uid)).collect();
             config.settled = settled.contains(&at);
             config.is_readable = config.initial || config.settled || config.has_enough_synced();
@@ -280,8 +302,7 @@ impl History {
         }
         // Every config that precedes a settled one is retired, regardless of which marks are known.
         for above in settled {
-            let below = configs[above].predecessors;
-            for at in (0..configs.len()).filter(|at| below >> at & 1 == 1) {
+            for at in configs[above].predecessors.clone().iter() {
                 configs[at].is_retired = true;
             }
         }
@@ -296,6 +317,9 @@ impl History {
         token: Token,
     ) -> Option<ReplicaConfig> {
         let at = self.position(layout)?;
+        if let Some(config) = self.single_config(keyspace, token) {
+            return self.layouts[at].keyspace_by_id(keyspace).map(|_| config);
+        }
         let (mut configs, of_layout) = self.configs_by_layout(keyspace, token);
         Some(configs.swap_remove(of_layout[at]?))
     }
@@ -304,8 +328,8 @@ impl History {
     /// layout that introduced it.
     fn origin_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<LayoutId> {
         let at = self.position(layout)?;
-        if let Some(config) = self.single_config(keyspace, token) {
-            return Some(config.origin);
+        if let Some((origin, _)) = self.find_single_config(keyspace, token) {
+            return self.layouts[at].keyspace_by_id(keyspace).map(|_| origin.id());
         }
         let (configs, of_layout) = self.compute_config_lineage(keyspace, token);
         Some(configs[of_layout[at]?].origin)
@@ -337,33 +361,32 @@ impl History {
                 ConfigCoverage::Ahead
             };
         };
-        let ancestry = self.ancestry(at);
         let known = |config: &ReplicaConfig| {
-            let origin = self
-                .position(config.origin)
-                .expect("the origin of a config should be an active layout");
-            ancestry >> origin & 1 == 1 || sets.contains(&config.origin)
+            let is_ancestor = |origin| self.has_ancestor(at, origin);
+            sets.contains(&config.origin) || self.position(config.origin).is_some_and(is_ancestor)
         };
         let active = self.configs(keyspace, token);
         let mut active = active.iter().filter(|config| !config.is_retired);
         if active.all(known) { ConfigCoverage::Known } else { ConfigCoverage::Stale }
     }
 
-    /// Returns the layout at index `at` and its ancestors, as a bit set.
-    fn ancestry(&self, at: usize) -> BitSet {
-        let (mut ancestry, mut to_visit): (BitSet, _) = (1 << at, vec![at]);
+    /// Returns whether the layout at index `ancestor` is the layout at index `at` or one of its
+    /// ancestors.
+    fn has_ancestor(&self, at: usize, ancestor: usize) -> bool {
+        // Fast path: each layout in between is the only parent of the next one.
+        let is_in_chain = |at: usize| self.layouts[at].parents() == [self.layouts[at - 1].id()];
+        if ancestor <= at && (ancestor + 1..=at).all(is_in_chain) {
+            return true;
+        }
+        let (mut ancestry, mut to_visit) = (BitSet::from_iter([at]), vec![at]);
         while let Some(at) = to_visit.pop() {
             let layout = &self.layouts[at];
             let past = self.settled.get(&layout.id()).into_iter().flat_map(|it| &it.past);
             let before = layout.parents().iter().copied().chain(past.map(|past| past.id));
-            for one in before.filter_map(|id| self.position(id)) {
-                if ancestry >> one & 1 == 0 {
-                    ancestry |= 1 << one;
-                    to_visit.push(one);
-                }
-            }
+            let before = before.filter_map(|id| self.position(id));
+            to_visit.extend(before.filter(|one| ancestry.insert(*one)));
         }
-        ancestry
+        ancestry.contains(ancestor)
     }
 
     /// Checks whether node `me` may serve reads and anti-entropy requests for a key. `under`
@@ -491,11 +514,10 @@ impl History {
     ) -> Option<Self> {
         let (mut next, bits, mut any) = (self.clone(), self.partition_bits(), false);
         self.for_each_in_transition_among(parts, |keyspace, partition, configs| {
-            let flipped = configs.iter().filter(|config| config.is_readable);
-            let superseded = flipped.fold(0, |superseded, config| superseded | config.predecessors);
+            let flipped = || configs.iter().filter(|config| config.is_readable);
             for (at, config) in configs.iter().enumerate() {
                 let ours = config.members.contains(&me) && !config.closed.contains(&me);
-                if ours && superseded >> at & 1 == 1 {
+                if ours && flipped().any(|newer| newer.predecessors.contains(at)) {
                     any |= next.marks.mark_closed((config.origin, keyspace, me), bits, partition);
                 }
             }
@@ -589,13 +611,28 @@ impl History {
     /// Returns the partitions that are in transition, meaning that they have more than one replica
     /// configuration.
     pub fn partitions_in_transition(&self) -> &[KeyspacePartition] {
-        self.in_transition.get_or_init(|| {
-            let is_open = |part: &KeyspacePartition| {
-                let token = Token::range(part.1, self.partition_bits()).0;
-                self.single_config(part.0, token).is_none()
-                    && self.compute_config_lineage(part.0, token).0.len() > 1
+        self.index.in_transition.get_or_init(|| {
+            let bits = self.partition_bits();
+            let is_open = |&(keyspace, partition): &KeyspacePartition| {
+                let token = Token::range(partition, bits).0;
+                !self.has_single_config(keyspace, token)
+                    && self.compute_config_lineage(keyspace, token).0.len() > 1
             };
-            self.all_partitions().filter(is_open).collect()
+            let keyspaces = self.head().keyspaces().keys().copied();
+            let changed = keyspaces.filter(|keyspace| self.stable_origin(*keyspace).is_none());
+            let partitions = changed.flat_map(|id| (0..1_u32 << bits).map(move |at| (id, at)));
+            partitions.filter(is_open).collect()
+        })
+    }
+
+    /// Returns whether node `me` is a replica of some partition in an older layout, but not in the
+    /// newest one.
+    pub fn is_giving_up_partitions(&self, me: Uid) -> bool {
+        let bits = self.partition_bits();
+        self.partitions_in_transition().iter().any(|&(keyspace, partition)| {
+            let configs = self.compute_config_lineage(keyspace, Token::range(partition, bits).0).0;
+            let is_replica = |config: &ReplicaConfig| config.members.contains(&me);
+            configs.iter().any(is_replica) && !configs.last().is_some_and(is_replica)
         })
     }
 
@@ -634,7 +671,7 @@ impl History {
 
     /// Returns whether the layout has no active predecessor to synchronize from.
     fn is_root(&self, layout: LayoutId) -> bool {
-        self.position(layout).is_some_and(|at| self.predecessors[at] == 0)
+        self.position(layout).is_some_and(|at| self.predecessors[at].is_empty())
     }
 
     /// Returns a copy of `marks` in which each progress record is re-keyed by the layout that,
@@ -677,12 +714,12 @@ impl History {
     /// Returns the transition progress records that remain after the layouts in `gone` are dropped.
     /// If layout `base` still uses a replica configuration that a dropped layout introduced, the
     /// records for that configuration are reassigned to `base`.
-    pub(super) fn rebase_marks(&self, base: usize, gone: BitSet) -> TransitionMarks {
+    pub(super) fn rebase_marks(&self, base: usize, gone: &BitSet) -> TransitionMarks {
         let root = self.layouts[base].id();
         let mut out = TransitionMarks::default();
         for ((layout, keyspace, uid), mark) in self.marks.iter() {
             let at = self.position(*layout);
-            if at.is_none_or(|at| gone >> at & 1 == 0) {
+            if at.is_none_or(|at| !gone.contains(at)) {
                 out.merge_mark((*layout, *keyspace, *uid), mark);
                 continue;
             }
@@ -741,7 +778,7 @@ fn build_sync_task(
     at: usize,
 ) -> Option<SyncTask> {
     let config = &configs[at];
-    let sources = (0..=at).rev().filter(|one| *one == at || config.predecessors >> one & 1 == 1);
+    let sources = (0..=at).rev().filter(|one| *one == at || config.predecessors.contains(*one));
     let sources: Vec<&ReplicaConfig> =
         sources.map(|one| &configs[one]).filter(|source| source.is_readable).collect();
     let has = |source: &&&ReplicaConfig, needed: usize| source.readable_members().count() >= needed;
@@ -751,10 +788,9 @@ fn build_sync_task(
     let source = source?;
     let has_its_writes = |other: &ReplicaConfig| {
         let at_other = configs.iter().position(|it| it.origin == other.origin);
-        other.origin == source.origin
-            || at_other.is_some_and(|it| source.predecessors >> it & 1 == 1)
+        other.origin == source.origin || at_other.is_some_and(|it| source.predecessors.contains(it))
     };
-    let also = (0..at).filter(|one| config.predecessors >> one & 1 == 1).map(|one| &configs[one]);
+    let also = config.predecessors.iter().map(|one| &configs[one]);
     let also = also.filter(|it| it.initial && !it.is_retired && !has_its_writes(it));
     let also: Vec<SyncSource> = also.map(SyncSource::from_config).collect();
     if also.iter().any(|source| source.candidates.len() < source.needed) {
@@ -777,11 +813,6 @@ fn build_sync_task(
     })
 }
 
-fn compute_transitive_predecessors(configs: &[ReplicaConfig], all: BitSet) -> BitSet {
-    let under = (0..configs.len()).filter(|one| all >> one & 1 == 1);
-    under.fold(all, |below, one| below | configs[one].predecessors)
-}
-
 impl ReplicaConfig {
     fn new(layout: &Arc<Layout>, policy: &Keyspace, slots: &[u16], below: BitSet) -> Self {
         Self {
@@ -792,16 +823,17 @@ impl ReplicaConfig {
             synced: Vec::new(),
             closed: Vec::new(),
             lost: Vec::new(),
-            is_readable: below == 0,
+            is_readable: below.is_empty(),
             is_retired: false,
-            initial: below == 0,
+            initial: below.is_empty(),
             settled: false,
             predecessors: below,
         }
     }
 
     /// Returns whether `layout` defines the same replicas, R and W as this replica configuration.
-    fn matches_layout(&self, layout: &Layout, policy: &Keyspace, slots: &[u16]) -> bool {
+    fn matches_layout(&self, layout: &Layout, policy: &Keyspace, token: Token) -> bool {
+        let slots = layout.row(policy.n, layout.partition_of(token));
         (self.r, self.w) == (policy.r, policy.w)
             && self.members.len() == slots.len()
             && slots_to_uids(layout, slots).all(|uid| self.members.contains(&uid))

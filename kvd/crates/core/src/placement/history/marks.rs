@@ -159,18 +159,9 @@ impl TransitionMarks {
         ours.closed.merge(&mark.closed);
     }
 
-    /// Returns the nodes that have synced or closed a partition under the given layout and
-    /// keyspace. `select` chooses which of the two partition sets to check.
-    pub(super) fn marked_nodes(
-        &self,
-        (layout, keyspace): (LayoutId, KeyspaceId),
-        (bits, partition): (u32, u32),
-        select: impl Fn(&TransitionMark) -> &PartitionSet,
-    ) -> Vec<Uid> {
-        let range = (layout, keyspace, Uid(0))..=(layout, keyspace, Uid(u128::MAX));
-        let marked =
-            self.all.range(range).filter(|(_, mark)| select(mark).contains(bits, partition));
-        marked.map(|((.., uid), _)| *uid).collect()
+    /// Returns the transition progress record stored for `key`.
+    pub(super) fn get(&self, key: MarkKey) -> Option<&TransitionMark> {
+        self.all.get(&key)
     }
 
     pub(super) fn mark_synced(

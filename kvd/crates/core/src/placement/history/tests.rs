@@ -376,14 +376,16 @@ fn losing_a_synced_replica_does_not_make_config_readable() {
 #[test]
 fn active_layout_limit_rejects_changes_except_removals() {
     let mut history = History::new(sample_layout(&[1, 1, 1, 1], 1));
+    let reweigh = |history: &History, weight| {
+        let member = Member { weight, ..history.head().members()[1].clone() };
+        history.with_child(make_child_layout(history, Change::Set(member)))
+    };
     for i in 1..ACTIVE_LAYOUTS_MAX {
-        let keyspace = sample_keyspace(&format!("k{i}"), 3);
-        history = history
-            .with_child(make_child_layout(&history, Change::CreateKeyspace(keyspace)))
-            .unwrap();
+        history = with_new_keyspace(&history, &format!("k{i}")).unwrap();
+        history = reweigh(&history, i as u32 + 1).unwrap();
     }
-    let more = make_child_layout(&history, Change::CreateKeyspace(sample_keyspace("more", 3)));
-    assert!(matches!(history.with_child(more), Err(HistoryError::TooMany { found: 17, .. })));
+    assert!(matches!(reweigh(&history, 1), Err(HistoryError::TooMany { found: 17, .. })));
+    assert!(with_new_keyspace(&history, "more").is_ok());
     let uid = history.head().members()[0].uid;
     let removal = make_child_layout(&history, Change::Remove { uid, lost: true });
     assert!(history.with_child(removal).is_ok());
@@ -691,7 +693,7 @@ fn any_number_of_concurrent_changes_is_merged() {
         let change = Change::CreateKeyspace(sample_keyspace(&format!("k{at}"), 3));
         first.with_child(make_child_layout(&first, change)).unwrap()
     };
-    let sides: Vec<History> = (0..PARENTS_MAX + 4).map(side).collect();
+    let sides: Vec<History> = (0..crate::placement::layout::PARENTS_MAX + 4).map(side).collect();
     let all = |order: &mut dyn Iterator<Item = &History>| {
         let first = order.next().unwrap().clone();
         order.fold(first, |all, one| all.merge(one).unwrap())
@@ -800,4 +802,47 @@ proptest! {
             prop_assert!(round < 29, "history did not settle: {} active layouts", nodes[0].layouts().len());
         }
     }
+}
+
+fn with_new_keyspace(history: &History, name: &str) -> Result<History, HistoryError> {
+    history.with_child(make_child_layout(history, Change::CreateKeyspace(sample_keyspace(name, 3))))
+}
+
+#[test]
+fn keyspace_creations_have_their_own_limit_and_leave_other_keyspaces_stable() {
+    let (first, fourth) = make_cluster_and_new_member();
+    let mut history = first.clone();
+    for number in 0..KEYSPACE_LAYOUTS_MAX {
+        history = with_new_keyspace(&history, &format!("k{number}")).unwrap();
+    }
+    assert!(matches!(with_new_keyspace(&history, "more"), Err(HistoryError::TooMany { .. })));
+    assert_eq!(history.placement_layout_count(), 1);
+    assert_eq!(history.stable_origin(default_keyspace_id()), Some(first.head().id()));
+    assert_eq!(
+        history.stable_origin(KeyspaceId::from_name("k9")),
+        Some(history.layouts()[10].id())
+    );
+    assert!(history.partitions_in_transition().is_empty());
+
+    let grown =
+        history.with_child(make_child_layout(&history, Change::Add(fourth.clone()))).unwrap();
+    assert_eq!(grown.stable_origin(default_keyspace_id()), None);
+    assert!(grown.is_giving_up_partitions(first.head().members()[0].uid));
+    assert!(!grown.is_giving_up_partitions(fourth.uid));
+}
+
+#[test]
+fn long_concurrent_histories_merge_and_settle() {
+    let first = History::new(sample_layout(&[1, 1, 1], 1));
+    let [left, right] = ["left", "right"].map(|side| {
+        let create = |history, number| with_new_keyspace(&history, &format!("{side}{number}"));
+        (0..100).try_fold(first.clone(), create).unwrap()
+    });
+    let merged = left.merge(&right).unwrap();
+    assert_eq!(merged, right.merge(&left).unwrap());
+    assert_eq!((merged.layouts().len(), merged.head().keyspaces().len()), (202, 201));
+    for name in ["default", "left0", "right99"] {
+        assert_eq!(merged.configs(KeyspaceId::from_name(name), Token(7)).len(), 1, "{name}");
+    }
+    assert!(run_to_completion(merged).is_settled());
 }

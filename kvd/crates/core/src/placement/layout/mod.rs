@@ -248,6 +248,23 @@ impl Layout {
             && (&self.dropped, self.spread) == (&before.dropped, before.spread)
     }
 
+    /// Returns whether this layout differs from `before` at most in which keyspaces exist.
+    pub fn differs_only_by_keyspace_list(&self, before: &Self) -> bool {
+        let keeps_keyspace = |(id, now)| before.keyspaces.get(id).is_none_or(|was| was == now);
+        let keeps_table = |(n, now)| before.tables.get(n).is_none_or(|was| was == now);
+        (&self.members, self.spread) == (&before.members, before.spread)
+            && self.keyspaces.iter().all(keeps_keyspace)
+            && self.tables.iter().all(keeps_table)
+    }
+
+    /// Returns the other members that share at least one partition with the member `uid`.
+    pub fn neighbors(&self, uid: Uid) -> BTreeSet<Uid> {
+        let Some(own) = self.slot(uid) else { return BTreeSet::new() };
+        let rows = self.tables.values().flat_map(|it| it.slots().chunks(it.n().into()));
+        let slots = rows.filter(|row| row.contains(&own)).flatten().filter(|slot| **slot != own);
+        slots.map(|slot| self.members[usize::from(*slot)].uid).collect()
+    }
+
     /// Returns the member with the given UID.
     pub fn member(&self, uid: Uid) -> Option<&Member> {
         self.slot(uid).map(|slot| &self.members[usize::from(slot)])

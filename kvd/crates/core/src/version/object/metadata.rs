@@ -6,16 +6,17 @@ mod encoding;
 pub(crate) use encoding::{decode_position, encode_position};
 
 use super::counter::PnCounter;
+use super::retries::{Retry, add_retries};
 use crate::version::vector::{Clock, Dot};
 use siphasher::sip::SipHasher13;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
 /// The sentinel expiry time for a value that has no TTL.
 pub(super) const NO_EXPIRY: u64 = u64::MAX;
 
-/// An object's mergeable metadata: TTL updates, counter state and actor retirement state. Most
-/// objects have no metadata.
+/// An object's mergeable metadata: TTL updates, counter state, actor retirement state and retry
+/// records. Most objects have no metadata.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Metadata(Option<Box<MetadataFields>>);
 
@@ -27,6 +28,7 @@ pub(super) struct MetadataFields {
     pub(super) touched_until_ms: u64,
     pub(super) counter: Option<PnCounter>,
     pub(super) retirement: Retirement,
+    pub(super) retries: BTreeSet<Retry>,
 }
 
 /// A touch (TTL update), which overrides a sibling's original expiry time. If a sibling is touched
@@ -153,6 +155,7 @@ impl Metadata {
         if theirs.retirement.precedence() > ours.retirement.precedence() {
             ours.retirement = theirs.retirement.clone();
         }
+        add_retries(&mut ours.retries, theirs.retries.iter().copied());
     }
 
     /// Drops the metadata entries that refer to siblings that no longer exist.

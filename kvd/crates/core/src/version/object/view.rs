@@ -112,8 +112,7 @@ impl Object {
     /// original expiry times, without TTL updates applied.
     ///
     /// A put that was retried through another coordinator creates two duplicate siblings, and only
-    /// one of them is returned. Duplicates are filtered on read and are not removed from storage,
-    /// because removing one during a merge would prevent the replicas from converging.
+    /// one of them is returned. Both stay in storage until a later write supersedes them.
     pub fn live_values(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
         let mut requests = BTreeSet::new();
         let is_first = |(_, it): &(Dot, &Record)| requests.insert((it.request, it.checksum));

@@ -35,6 +35,9 @@ pub struct WriteIntent {
     /// The result of reading the key's replicas before this write, if the coordinator performed
     /// such a read.
     pub read: Option<Box<ReplicaRead>>,
+    /// For a retry, the latest time at which an earlier attempt can be applied, in Unix
+    /// milliseconds. `None` for a first attempt, or if the cluster does not support retry records.
+    pub retry_until_ms: Option<u64>,
 }
 
 /// The kind of a write.
@@ -88,7 +91,8 @@ impl WriteIntent {
     /// Creates a put or delete for a cluster that does not use object metadata.
     pub fn new(context: Option<Clock>, record: Record) -> Self {
         let context = context.map(CausalContext::from);
-        Self { action: WriteAction::Write, context, record, uses_metadata: false, read: None }
+        let action = WriteAction::Write;
+        Self { action, context, record, uses_metadata: false, read: None, retry_until_ms: None }
     }
 
     /// Returns whether this write always requires the coordinator to read the replicas first,
@@ -208,7 +212,8 @@ impl Object {
         if intent.action == WriteAction::Touch {
             return object.touch(intent.record.expires_at_ms, now_ms);
         }
-        if let Some(dot) = object.find_earlier_attempt(intent) {
+        if let Some(dot) = object.find_earlier_attempt(&intent.record) {
+            object.record_retry(dot, intent.retry_until_ms);
             return Ok(AppliedWrite { object, dot, ceiling: None });
         }
         // The coordinating node may not know yet that a concurrent creation made this keyspace
@@ -225,12 +230,16 @@ impl Object {
         object.supersede(intent.context.as_ref(), now_ms)?;
         object.remove_tombstones_and_expired(intent, now_ms)?;
         object.check_limits(&intent.record, before, now_ms)?;
+        let record = object.distinguish_from_abandoned(&intent.record, now_ms);
 
         // Generate the dot only after all checks pass, because a new clock ceiling would be lost if
         // the write were then rejected.
         let (dot, ceiling) = object.next_dot(dot_source, seen);
-        object.siblings.insert(dot, intent.record.clone());
+        object.siblings.insert(dot, record);
         object.clock.advance(dot);
+        object.record_retry(dot, intent.retry_until_ms);
+        object.drop_abandoned_attempts();
+        object.prune_metadata();
         Ok(AppliedWrite { object, dot, ceiling })
     }
 
@@ -254,14 +263,13 @@ impl Object {
 
     /// Returns the dot of an earlier attempt of the same write, if that attempt is still stored as
     /// a sibling.
-    fn find_earlier_attempt(&self, intent: &WriteIntent) -> Option<Dot> {
-        let request = intent.record.request;
+    fn find_earlier_attempt(&self, write: &Record) -> Option<Dot> {
         self.siblings
             .iter()
             .find(|(_, record)| {
-                record.request == request
-                    && record.checksum == intent.record.checksum
-                    && record.rank >= intent.record.rank
+                record.request == write.request
+                    && record.checksum == write.checksum
+                    && record.rank >= write.rank
             })
             .map(|(dot, _)| *dot)
     }
@@ -294,7 +302,11 @@ impl Object {
         // Keep the oldest values, because a replica that has long been unreachable can have touched
         // only those.
         expired.sort_by_key(|dot| dot.counter);
-        let removed: BTreeSet<Dot> = expired.into_iter().skip(kept).collect();
+        // Removing a retry would also drop its other attempts, which a touch may have extended.
+        let live: Vec<Dot> = self.live_siblings(now_ms).map(|(dot, _)| dot).collect();
+        let removed = expired.into_iter().skip(kept);
+        let removed: BTreeSet<Dot> =
+            removed.filter(|dot| !self.is_retry_of_any(*dot, &live)).collect();
         self.siblings.retain(|dot, record| record.value.is_some() && !removed.contains(dot));
         self.prune_metadata();
         Ok(())

@@ -96,7 +96,14 @@ fn make_intent(
     let record = Record { value, request, checksum: 0, rank: None, expires_at_ms };
     // The coordinator tried to read the other replicas and reached none.
     let read = ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial };
-    WriteIntent { action, context, record, uses_metadata: true, read: Some(Box::new(read)) }
+    WriteIntent {
+        action,
+        context,
+        record,
+        uses_metadata: true,
+        read: Some(Box::new(read)),
+        retry_until_ms: None,
+    }
 }
 
 pub(crate) fn make_put(

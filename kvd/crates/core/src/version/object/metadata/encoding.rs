@@ -3,12 +3,14 @@
 //! touched until u64
 //! n u32, then n × (dot, stamp u64, expiry u64)      touches of siblings
 //! generation u32, completed mark u64, clock         retirement; the clock lists the marked entries
-//! u8: 1 if a counter follows, otherwise 0
+//! flags u8 (1: a counter follows; 2: retry records follow, protocol level 5)
+//! counter:
 //!   opened u64, folded stage u32, folded siblings u64
 //!   n u32, then n × dot                             adopted siblings
 //!   n u32, then n × shard:
 //!     actor u64, latest position, span, request u128, reset position,
 //!     u8: 1 if a touch follows (stamp u64, span, version u64), otherwise 0
+//! n u32, then n × (until u64, dot, request u128, checksum u32)      retry records
 //!
 //! position: version u64, length u8, total (two's complement, in as few bytes as possible)
 //! span:     start position, window expiry u64, window opened u64
@@ -24,8 +26,13 @@ use crate::version::object::counter::{
 use crate::version::object::encoding::{
     DOT_BYTES, DecodeError, decode_clock, decode_count, decode_dot, encode_clock, encode_dot,
 };
+use crate::version::object::retries::Retry;
 use crate::version::vector::Actor;
 use bytes::{Buf, BufMut, Bytes};
+use std::collections::BTreeSet;
+
+const HAS_COUNTER: u8 = 1;
+const HAS_RETRIES: u8 = 2;
 
 impl Metadata {
     /// Returns the canonical encoding, which is empty if the metadata is empty.
@@ -42,8 +49,12 @@ impl Metadata {
         out.put_u32(fields.retirement.generation);
         out.put_u64(fields.retirement.completed);
         encode_clock(&mut out, &fields.retirement.marked);
-        out.put_u8(fields.counter.is_some().into());
+        let counter_flag = if fields.counter.is_some() { HAS_COUNTER } else { 0 };
+        out.put_u8(counter_flag | if fields.retries.is_empty() { 0 } else { HAS_RETRIES });
         fields.counter.iter().for_each(|counter| encode_counter(&mut out, counter));
+        if !fields.retries.is_empty() {
+            encode_retries(&mut out, &fields.retries);
+        }
         out
     }
 
@@ -61,8 +72,11 @@ impl Metadata {
             completed: bytes.try_get_u64()?,
             marked: decode_clock(bytes)?,
         };
-        let counter = (bytes.try_get_u8()? != 0).then(|| decode_counter(bytes)).transpose()?;
-        let fields = MetadataFields { touches, touched_until_ms, counter, retirement };
+        let flags = bytes.try_get_u8()?;
+        let counter = (flags & HAS_COUNTER != 0).then(|| decode_counter(bytes)).transpose()?;
+        let retries = (flags & HAS_RETRIES != 0).then(|| decode_retries(bytes)).transpose()?;
+        let retries = retries.unwrap_or_default();
+        let fields = MetadataFields { touches, touched_until_ms, counter, retirement, retries };
         let metadata = Self((fields != MetadataFields::default()).then(|| Box::new(fields)));
         // Digests hash the encoding, so a second encoding of the same state must not exist.
         match metadata.encode() == start[..start.len() - bytes.len()] {
@@ -70,6 +84,25 @@ impl Metadata {
             false => Err(DecodeError::Malformed("object metadata is not in canonical form")),
         }
     }
+}
+
+fn encode_retries(out: &mut Vec<u8>, retries: &BTreeSet<Retry>) {
+    out.put_u32(retries.len() as u32);
+    for retry in retries {
+        out.put_u64(retry.until_ms);
+        encode_dot(out, retry.dot);
+        out.put_u128(retry.request.0);
+        out.put_u32(retry.checksum);
+    }
+}
+
+fn decode_retries(bytes: &mut Bytes) -> Result<BTreeSet<Retry>, DecodeError> {
+    let retries = (0..decode_count(bytes, DOT_BYTES)?).map(|_| {
+        let (until_ms, dot) = (bytes.try_get_u64()?, decode_dot(bytes)?);
+        let (request, checksum) = (RequestId(bytes.try_get_u128()?), bytes.try_get_u32()?);
+        Ok(Retry { until_ms, dot, request, checksum })
+    });
+    retries.collect()
 }
 
 fn encode_counter(out: &mut Vec<u8>, counter: &PnCounter) {

@@ -1,0 +1,116 @@
+//! Tests that an abandoned attempt of a forwarded write cannot undo the client's later writes.
+
+use super::Simulation;
+use bytes::Bytes;
+use proto::client::Client;
+use proto::v1::{DeleteRequest, GetRequest, PutManyRequest, PutRequest, put_outcome};
+use std::time::Duration;
+use tests::rng::choose_test_seed;
+use tests::time;
+
+/// The node that receives the client's requests. It is not a replica of any key in these tests.
+const FORWARDER: usize = 0;
+
+/// The replica whose attempts are abandoned.
+const SLOW: usize = 1;
+
+/// Starts a cluster, and returns it with keys whose first replica is `SLOW`.
+fn start() -> (Simulation, Vec<Bytes>) {
+    let simulation = Simulation::start(5, choose_test_seed(), &[]);
+    let is_suitable = |key: &String| {
+        let nodes = simulation.preference_list("", key);
+        nodes[0] == SLOW && !nodes[..3].contains(&FORWARDER)
+    };
+    let keys = (0..).map(|number| format!("k{number}")).filter(is_suitable);
+    let keys = keys.take(4).map(Bytes::from).collect();
+    (simulation, keys)
+}
+
+/// Puts all keys concurrently, and returns the contexts from the responses. The first half of the
+/// keys is sent as a batch.
+fn put_all(
+    simulation: &Simulation,
+    client: &Client,
+    keys: &[Bytes],
+    value: &'static str,
+) -> Vec<Bytes> {
+    let put =
+        |key: &Bytes| PutRequest { key: key.clone(), value: value.into(), ..Default::default() };
+    let (batched, single) = keys.split_at(keys.len().div_ceil(2));
+    let batch = async {
+        let request =
+            PutManyRequest { puts: batched.iter().map(put).collect(), ..Default::default() };
+        let outcomes = client.kv().put_many(request).await.unwrap().into_inner().outcomes;
+        outcomes.into_iter().map(|it| match it.outcome {
+            Some(put_outcome::Outcome::Stored(reply)) => reply.context,
+            other => panic!("the batched put failed: {other:?}"),
+        })
+    };
+    let singles = single
+        .iter()
+        .map(|key| async { client.kv().put(put(key)).await.unwrap().into_inner().context });
+    let (batch, singles) =
+        simulation.block_on(async { tokio::join!(batch, futures_util::future::join_all(singles)) });
+    batch.chain(singles).collect()
+}
+
+/// Deletes all keys concurrently, each with the corresponding context.
+fn delete_all(simulation: &Simulation, client: &Client, keys: &[Bytes], contexts: Vec<Bytes>) {
+    let deletes = keys.iter().cloned().zip(contexts).map(|(key, context)| async {
+        client.kv().delete(DeleteRequest { key, context, ..Default::default() }).await.unwrap()
+    });
+    simulation.block_on(futures_util::future::join_all(deletes));
+}
+
+/// Heals the network, waits for delayed messages and hints, and checks the values of all keys.
+fn heal_and_check(simulation: &Simulation, keys: &[Bytes], expected: &[&str]) {
+    simulation.network.heal();
+    time::sleep(Duration::from_secs(10));
+    simulation.wait_until_healed();
+    for key in keys {
+        let get = GetRequest { key: key.clone(), r: Some(3), ..Default::default() };
+        let reply = simulation.block_on(simulation.client(SLOW).kv().get(get)).unwrap();
+        let values: Vec<Bytes> =
+            reply.into_inner().siblings.into_iter().map(|it| it.value).collect();
+        assert_eq!(values, expected, "{key:?}");
+    }
+}
+
+#[test]
+fn put_that_was_delayed_in_the_network_does_not_reappear_after_a_delete() {
+    let (simulation, keys) = start();
+    let client = simulation.client(FORWARDER);
+    simulation.isolate(&[SLOW]);
+    let contexts = put_all(&simulation, &client, &keys, "old");
+    delete_all(&simulation, &client, &keys, contexts);
+    heal_and_check(&simulation, &keys, &[]);
+}
+
+#[test]
+fn put_that_an_isolated_replica_applied_does_not_reappear_after_a_delete() {
+    let (mut simulation, keys) = start();
+    // After a crash, a node that has coordinated a write issues dots ahead of its wall clock.
+    put_all(&simulation, &simulation.client(SLOW), &keys[..1], "warm-up");
+    delete_all(&simulation, &simulation.client(SLOW), &keys[..1], vec![Bytes::new()]);
+    simulation.crash(SLOW);
+    simulation.restart(SLOW);
+    time::sleep(Duration::from_secs(6)); // let the measured latencies expire
+    simulation.wait_until_connected();
+    let client = simulation.client(FORWARDER);
+    simulation.cut_one_way(&[SLOW], &[0, 2, 3, 4]);
+    simulation.cut_one_way(&[2, 3, 4], &[SLOW]);
+    let contexts = put_all(&simulation, &client, &keys, "old");
+    assert_eq!(simulation.running_nodes()[SLOW].store.stats().keys, keys.len() as u64);
+    delete_all(&simulation, &client, &keys, contexts);
+    heal_and_check(&simulation, &keys, &[]);
+}
+
+#[test]
+fn delete_that_was_delayed_in_the_network_does_not_remove_a_later_put() {
+    let (simulation, keys) = start();
+    let client = simulation.client(FORWARDER);
+    simulation.cut_one_way(&[FORWARDER], &[SLOW]);
+    delete_all(&simulation, &client, &keys, vec![Bytes::new(); keys.len()]);
+    put_all(&simulation, &simulation.client(SLOW), &keys, "new");
+    heal_and_check(&simulation, &keys, &["new"]);
+}

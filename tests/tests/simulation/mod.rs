@@ -1,0 +1,223 @@
+//! Tests that run the daemon's code for many nodes in one process, on virtual time.
+//!
+//! All nodes and clients share one paused, single-threaded runtime, which runs whenever the test
+//! waits. The network and the disks are in memory. A seed determines the faults and the network
+//! delays, but a run does not replay exactly, because each store has its own threads.
+
+mod disk;
+mod faults;
+mod forwarding;
+mod network;
+mod node_down;
+mod scale;
+
+use disk::MemoryDisk;
+use kvd::simulation::{Node, now_ms, start_node};
+use network::Network;
+use proto::client::Client;
+use proto::v1::{
+    ApplyPlanRequest, Change, CreateKeyspaceRequest, InitClusterRequest, Keyspace, LocateRequest,
+    MakePlanRequest, Mode, NewMember,
+};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tempfile::TempDir;
+use tests::{WAIT_TIMEOUT, eventually, time};
+use tokio::runtime::{Builder, Runtime};
+
+/// The running nodes, by index.
+type Nodes = Mutex<Vec<Option<Arc<Node>>>>;
+
+/// A simulated cluster. Node `i` is named `n{i + 1}`.
+pub(crate) struct Simulation {
+    pub(crate) network: Arc<Network>,
+    runtime: Arc<Runtime>,
+    nodes: Arc<Nodes>,
+    /// Each node's store and the directory that holds its identity file.
+    storage: Vec<(Arc<MemoryDisk>, PathBuf)>,
+    flags: Vec<String>,
+    dir: TempDir,
+}
+
+impl Simulation {
+    /// Starts `count` nodes with the given flags, and waits until they have formed a cluster.
+    pub(crate) fn start(count: usize, seed: u64, flags: &[&str]) -> Self {
+        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
+        let (runtime, nodes) = (Arc::new(runtime.unwrap()), Arc::<Nodes>::default());
+        time::simulate(Arc::clone(&runtime), now_ms);
+        runtime.spawn(hold_clock_for_storage(Arc::clone(&nodes)));
+        let small = ["--cache-mib", "8", "--write-buffer-mib", "1"];
+        let flags = small.iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
+        let (network, dir) = (Network::install(seed), TempDir::new().unwrap());
+        let mut simulation = Self { network, runtime, nodes, storage: Vec::new(), flags, dir };
+        let members = (0..count).map(|_| simulation.start_blank_node()).collect();
+        let request = InitClusterRequest { name: "test".into(), members, default_keyspace: None };
+        simulation.block_on(simulation.client(0).admin().init_cluster(request)).unwrap();
+        simulation.wait_until_connected();
+        simulation
+    }
+
+    /// Starts a node that does not belong to the cluster yet.
+    pub(crate) fn start_blank_node(&mut self) -> NewMember {
+        let index = self.storage.len();
+        self.storage.push((Arc::default(), self.dir.path().join(name_of(index))));
+        self.nodes.lock().unwrap().push(None);
+        self.restart(index);
+        NewMember {
+            name: name_of(index),
+            address: address_of(index).to_string(),
+            ..Default::default()
+        }
+    }
+
+    /// Starts a node that has crashed.
+    pub(crate) fn restart(&self, index: usize) {
+        let ((disk, dir), address) = (&self.storage[index], address_of(index));
+        let own = ["--listen", &address.to_string(), "--data-dir", dir.to_str().unwrap()]
+            .map(String::from);
+        let (flags, pipes) = ([&self.flags[..], &own].concat(), self.network.listen(address.ip()));
+        let node = self.block_on(start_node(&flags, Arc::clone(disk) as _, pipes)).unwrap();
+        self.nodes.lock().unwrap()[index] = Some(node);
+    }
+
+    /// Stops a node as a power failure would.
+    pub(crate) fn crash(&mut self, index: usize) {
+        let node = self.nodes.lock().unwrap()[index].take().unwrap();
+        self.network.disconnect(ip_of(index));
+        node.stop.cancel();
+        // The stopped node still holds the lock on its data directory, so continue with a copy.
+        let (disk, dir) = &self.storage[index];
+        let copy = TempDir::new_in(self.dir.path()).unwrap().keep();
+        std::fs::copy(dir.join("identity.toml"), copy.join("identity.toml")).unwrap();
+        self.storage[index] = (Arc::new(disk.after_crash()), copy);
+        node.store.close();
+    }
+
+    /// Stops the traffic from each node in `from` to each node in `to`.
+    pub(crate) fn cut_one_way(&self, from: &[usize], to: &[usize]) {
+        for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
+            self.network.cut(ip_of(*from), ip_of(*to));
+        }
+    }
+
+    /// Stops all traffic between the nodes in `group` and the other nodes.
+    pub(crate) fn isolate(&self, group: &[usize]) {
+        let rest: Vec<usize> = (0..self.storage.len()).filter(|it| !group.contains(it)).collect();
+        self.cut_one_way(group, &rest);
+        self.cut_one_way(&rest, group);
+    }
+
+    pub(crate) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.runtime.block_on(work)
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        (0..self.storage.len()).map(|index| address_of(index).to_string()).collect()
+    }
+
+    pub(crate) fn names_and_addresses(&self) -> Vec<(String, String)> {
+        (0..).map(name_of).zip(self.addresses()).collect()
+    }
+
+    pub(crate) fn client(&self, index: usize) -> Client {
+        self.block_on(Client::connect(&[address_of(index).to_string()], WAIT_TIMEOUT)).unwrap()
+    }
+
+    pub(crate) fn running_nodes(&self) -> Vec<Arc<Node>> {
+        self.nodes.lock().unwrap().iter().flatten().cloned().collect()
+    }
+
+    pub(crate) fn create_keyspace(&self, via: usize, keyspace: Keyspace) {
+        let request = CreateKeyspaceRequest { keyspace: Some(keyspace) };
+        self.block_on(self.client(via).admin().create_keyspace(request)).unwrap();
+    }
+
+    /// Plans and applies a topology change, and returns the ID of the operation.
+    pub(crate) fn apply(
+        &self,
+        changes: Vec<Change>,
+        force: &[&str],
+    ) -> Result<String, tonic::Status> {
+        let mut admin = self.client(0).admin();
+        let plan = self.block_on(admin.make_plan(MakePlanRequest { changes }))?.into_inner();
+        let force = force.iter().map(|it| (*it).to_owned()).collect();
+        let (changes, digest) = (plan.changes, plan.digest);
+        let request = ApplyPlanRequest { changes, digest, force, ..Default::default() };
+        Ok(self.block_on(admin.apply_plan(request))?.into_inner().id)
+    }
+
+    /// Returns the indexes of the nodes in a key's preference list. The replicas come first.
+    pub(crate) fn preference_list(&self, keyspace: &str, key: &str) -> Vec<usize> {
+        let request = LocateRequest { keyspace: keyspace.into(), key: key.to_owned().into() };
+        let reply = self.block_on(self.client(0).admin().locate(request)).unwrap().into_inner();
+        reply.preference.iter().map(|it| it.node[1..].parse::<usize>().unwrap() - 1).collect()
+    }
+
+    /// Waits until every running node can send requests to all the others, and to no other member.
+    pub(crate) fn wait_until_connected(&self) {
+        self.wait_for_all_nodes("the nodes to connect", |node, running| {
+            let count = |peers: Vec<bool>| peers.into_iter().filter(|is_usable| *is_usable).count();
+            let usable =
+                node.cluster().map(|it| it.peers.values().map(|it| it.is_usable()).collect());
+            usable.is_ok_and(|peers| count(peers) == running - 1)
+        });
+    }
+
+    pub(crate) fn wait_until_settled(&self) {
+        self.wait_for_all_nodes("the layout to settle", |node, _| {
+            node.cluster().is_ok_and(|cluster| cluster.history.is_settled())
+        });
+    }
+
+    /// Waits until all nodes are connected and all hints have been delivered.
+    pub(crate) fn wait_until_healed(&self) {
+        self.wait_until_connected();
+        self.wait_for_all_nodes("hints to be delivered", |node, _| {
+            node.store.hint_totals().values().all(|totals| totals.keys == 0)
+        });
+    }
+
+    fn wait_for_all_nodes(&self, description: &str, is_done: impl Fn(&Node, usize) -> bool) {
+        let nodes = self.running_nodes();
+        eventually(description, || {
+            nodes.iter().all(|node| is_done(node, nodes.len())).then_some(())
+        });
+    }
+}
+
+/// Keeps virtual time from advancing by more than a millisecond while any store is working. Without
+/// this, the runtime would consider itself idle and skip ahead to the next timeout.
+async fn hold_clock_for_storage(nodes: Arc<Nodes>) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        for node in nodes.lock().unwrap().iter().flatten() {
+            while node.store.is_busy() {
+                std::thread::sleep(Duration::from_micros(20));
+            }
+        }
+    }
+}
+
+/// Returns the settings of a keyspace with N=3, R=2 and W=2.
+pub(crate) fn make_keyspace(name: &str, mode: Mode) -> Keyspace {
+    Keyspace { name: name.into(), n: 3, r: 2, w: 2, mode: mode.into(), ..Keyspace::default() }
+}
+
+fn name_of(index: usize) -> String {
+    format!("n{}", index + 1)
+}
+
+fn ip_of(index: usize) -> IpAddr {
+    IpAddr::from([127, 1, (index / 200) as u8, (index % 200) as u8 + 1])
+}
+
+/// Returns a node's simulated address. No socket is ever bound to it.
+fn address_of(index: usize) -> SocketAddr {
+    SocketAddr::new(ip_of(index), 7400)
+}

@@ -1,0 +1,138 @@
+//! An in-memory network with seeded delays, in which links can be cut.
+//!
+//! Like TCP, a connection never drops or reorders bytes. Bytes that were sent during a cut arrive
+//! after it has healed, even if their sender has closed the connection in the meantime.
+
+use futures_util::FutureExt;
+use proto::dial::Stream;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tests::rng::Rng;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+/// The source address of all clients.
+const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+const SOCKET_BUFFER_BYTES: usize = 256 * 1024;
+const DELAY_MS_MAX: usize = 3;
+
+/// The maximum time between the end of a cut and the next retransmission on a connection.
+const RETRANSMIT_MS_MAX: usize = 3000;
+
+type Accepted = (DuplexStream, SocketAddr);
+
+/// A running node's accept queue, and a token that resets its connections.
+type Host = (mpsc::Sender<Accepted>, CancellationToken);
+
+pub(crate) struct Network {
+    hosts: Mutex<BTreeMap<IpAddr, Host>>,
+    /// The pairs of source and destination between which no bytes pass.
+    cuts: watch::Sender<BTreeSet<(IpAddr, IpAddr)>>,
+    rng: Mutex<Rng>,
+    peer_bytes: AtomicU64,
+}
+
+impl Network {
+    /// Creates a network, and routes all connections of the calling thread through it.
+    pub(super) fn install(seed: u64) -> Arc<Self> {
+        let (hosts, cuts, peer_bytes) = Default::default();
+        let network = Arc::new(Self { hosts, cuts, rng: Mutex::new(Rng::new(seed)), peer_bytes });
+        let shared = Arc::clone(&network);
+        proto::dial::simulate_network(Box::new(move |from, to| {
+            let to: SocketAddr = to.parse().unwrap();
+            Arc::clone(&shared).connect(from.unwrap_or(CLIENT), to.ip()).boxed()
+        }));
+        network
+    }
+
+    /// Returns the number of bytes that nodes have sent to each other.
+    pub(crate) fn peer_bytes(&self) -> u64 {
+        self.peer_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Removes all cuts.
+    pub(crate) fn heal(&self) {
+        self.cuts.send_replace(BTreeSet::new());
+    }
+
+    /// Stops the traffic from `from` to `to`.
+    pub(super) fn cut(&self, from: IpAddr, to: IpAddr) {
+        self.cuts.send_modify(|cuts| _ = cuts.insert((from, to)));
+    }
+
+    pub(super) fn listen(&self, address: IpAddr) -> mpsc::Receiver<Accepted> {
+        let (accept, accepted) = mpsc::channel(1024);
+        self.hosts.lock().unwrap().insert(address, (accept, CancellationToken::new()));
+        accepted
+    }
+
+    /// Resets all connections from and to `address`, and refuses new ones.
+    pub(super) fn disconnect(&self, address: IpAddr) {
+        self.hosts.lock().unwrap().remove(&address).unwrap().1.cancel();
+    }
+
+    async fn connect(self: Arc<Self>, from: IpAddr, to: IpAddr) -> io::Result<Box<dyn Stream>> {
+        self.transmit(from, to).await;
+        self.transmit(to, from).await;
+        let find = |address| self.hosts.lock().unwrap().get(&address).cloned();
+        let refused = || io::Error::other("Connection refused");
+        let (accept, reset) = find(to).ok_or_else(refused)?;
+        let local_reset = match from {
+            CLIENT => CancellationToken::new(),
+            _ => find(from).ok_or_else(refused)?.1,
+        };
+        let [(client, near), (server, far)] = [(); 2].map(|()| duplex(SOCKET_BUFFER_BYTES));
+        accept.send((server, SocketAddr::new(from, 0))).await.map_err(|_| refused())?;
+        let ((near_in, near_out), (far_in, far_out)) = (split(near), split(far));
+        tokio::spawn(async move {
+            let both = async {
+                tokio::join!(
+                    self.pump((from, near_in), (to, far_out)),
+                    self.pump((to, far_in), (from, near_out))
+                )
+            };
+            local_reset.run_until_cancelled(reset.run_until_cancelled(both)).await;
+        });
+        Ok(Box::new(client))
+    }
+
+    /// Carries the bytes of one direction of a connection.
+    async fn pump(
+        &self,
+        (from, mut source): (IpAddr, ReadHalf<DuplexStream>),
+        (to, mut destination): (IpAddr, WriteHalf<DuplexStream>),
+    ) {
+        let mut bytes = Vec::with_capacity(1024);
+        loop {
+            let is_open = source.read_buf(&mut bytes).await.is_ok_and(|read| read > 0);
+            self.transmit(from, to).await;
+            if ![from, to].contains(&CLIENT) {
+                self.peer_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            }
+            if !is_open || destination.write_all(&bytes).await.is_err() {
+                return drop(destination.shutdown().await);
+            }
+            bytes.reserve(bytes.len()); // grow the buffer if it was filled
+            bytes.clear();
+        }
+    }
+
+    /// Waits for as long as a packet takes to get from `from` to `to`.
+    async fn transmit(&self, from: IpAddr, to: IpAddr) {
+        let random_delay = |max_ms| {
+            sleep(Duration::from_millis(1 + self.rng.lock().unwrap().below(max_ms) as u64))
+        };
+        while self.cuts.borrow().contains(&(from, to)) {
+            drop(self.cuts.subscribe().wait_for(|cuts| !cuts.contains(&(from, to))).await);
+            random_delay(RETRANSMIT_MS_MAX).await;
+        }
+        random_delay(DELAY_MS_MAX).await;
+    }
+}

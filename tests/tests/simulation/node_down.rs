@@ -1,0 +1,82 @@
+//! Tests that a cluster stays manageable while one member is down.
+
+use super::faults::start_loads;
+use super::{Simulation, make_keyspace};
+use proto::v1::{GetManyRequest, Mode, OpsRequest, PutManyRequest, PutRequest};
+use tests::check::assert_consistent;
+use tests::eventually;
+use tests::rng::choose_test_seed;
+use tests::topology::{make_drop_keyspace_change, make_quorum_change};
+
+const DOWN: usize = 4;
+
+fn start_with_a_node_down() -> Simulation {
+    let mut simulation = Simulation::start(5, choose_test_seed(), &[]);
+    simulation.crash(DOWN);
+    simulation.wait_until_connected();
+    simulation
+}
+
+#[test(long)]
+fn a_hundred_keyspaces_and_a_quorum_change_succeed_and_settle_when_the_node_returns() {
+    let simulation = start_with_a_node_down();
+    let loads = start_loads(&simulation, choose_test_seed(), 20);
+    for number in 0..100 {
+        simulation
+            .create_keyspace(number % DOWN, make_keyspace(&format!("k{number}"), Mode::Strict));
+    }
+    simulation.apply(vec![make_drop_keyspace_change("k0")], &["data-loss"]).unwrap();
+    simulation.apply(vec![make_quorum_change("k1", 3, 3, 1)], &[]).unwrap();
+    let put = PutRequest { keyspace: "k99".into(), key: "key".into(), ..Default::default() };
+    simulation.block_on(simulation.client(1).kv().put(put)).unwrap();
+    simulation.restart(DOWN);
+    simulation.wait_until_settled();
+    simulation.wait_until_healed();
+    loads
+        .into_iter()
+        .for_each(|load| assert_consistent(&load.stop_and_read_all(3), simulation.dir()));
+}
+
+#[test]
+fn pending_operation_and_exhausted_limit_name_the_awaited_node() {
+    let simulation = start_with_a_node_down();
+    simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
+    let mut admin = simulation.client(0).admin();
+    let stall = eventually("the stall to be reported", || {
+        let ops = simulation.block_on(admin.ops(OpsRequest::default())).unwrap().into_inner().ops;
+        ops[0].stuck.first().cloned()
+    });
+    assert_eq!((&stall.node[..], &stall.step[..]), ("n5", "acknowledge"));
+    let change =
+        |number: u32| simulation.apply(vec![make_quorum_change("new", 3, 2 + number % 2, 2)], &[]);
+    (1..24).for_each(|number| _ = change(number).unwrap());
+    let rejected = proto::error::detail(&change(24).unwrap_err()).unwrap();
+    assert!(rejected.why.contains("waiting for n5"), "{rejected:?}");
+    assert!(rejected.advice.contains("kvctl nodes remove n5 --dead"), "{rejected:?}");
+}
+
+#[test]
+fn batches_cost_no_more_traffic_while_changes_are_pending() {
+    let mut simulation = Simulation::start(5, choose_test_seed(), &[]);
+    simulation.create_keyspace(0, make_keyspace("old", Mode::Strict));
+    simulation.wait_until_settled();
+    simulation.crash(DOWN);
+    simulation.wait_until_connected();
+    let measure = |keyspace: &str| {
+        let (mut kv, keyspace) = (simulation.client(0).kv(), keyspace.to_owned());
+        let keys: Vec<_> = (0..500).map(|number| format!("key{number}").into()).collect();
+        let put = |key| PutRequest { keyspace: keyspace.clone(), key, ..Default::default() };
+        let puts =
+            PutManyRequest { puts: keys.iter().cloned().map(put).collect(), ..Default::default() };
+        let before = simulation.network.peer_bytes();
+        simulation.block_on(kv.put_many(puts)).unwrap();
+        simulation
+            .block_on(kv.get_many(GetManyRequest { keyspace, keys, ..Default::default() }))
+            .unwrap();
+        simulation.network.peer_bytes() - before
+    };
+    let settled = measure("old");
+    simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
+    let pending = measure("new");
+    assert!(pending < settled * 6 / 5, "{pending} bytes, compared with {settled}");
+}
