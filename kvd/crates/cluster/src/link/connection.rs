@@ -395,7 +395,7 @@ impl Link {
                     continue;
                 }
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(self.node.scale_timeout(CHECK_INTERVAL)).await;
         }
     }
 
@@ -421,16 +421,18 @@ impl Link {
         let waiting_since = [activity.heartbeat_pending_since, activity.sending_since];
         let waited = waiting_since.iter().flatten().map(Instant::elapsed).max().unwrap_or_default();
         let timeout = SILENT_AFTER + self.node.heartbeat_interval() - SMALL_CLUSTER_HEARTBEAT;
+        let [timeout, suspect_after, probe_after] =
+            [timeout, SUSPECT_AFTER, PROBE_AFTER].map(|it| self.node.scale_timeout(it));
         if silent > timeout {
             return Err(format!("did not respond for {} s", timeout.as_secs()));
         }
-        if silent > SUSPECT_AFTER && waited > SUSPECT_AFTER && self.peer.is_usable() {
-            self.peer.mark_silent(SUSPECT_AFTER);
+        if silent > suspect_after && waited > suspect_after && self.peer.is_usable() {
+            self.peer.mark_silent(suspect_after);
             self.node.liveness.link_changed.notify_one();
         }
         let is_due = |last| self.node.next_heartbeat_after(&self.peer, last) <= clock::now();
-        let should_probe = silent > PROBE_AFTER
-            && unanswered.oldest.is_some_and(|since| since.elapsed() > PROBE_AFTER);
+        let should_probe = silent > probe_after
+            && unanswered.oldest.is_some_and(|since| since.elapsed() > probe_after);
         if activity.last_heartbeat.is_none_or(is_due)
             || (should_probe && activity.heartbeat_pending_since.is_none())
         {
@@ -455,7 +457,9 @@ impl Link {
         activity.last_timed_out = activity.last_timed_out.max(unanswered.expired);
         let has_timed_out =
             activity.last_timed_out.is_some_and(|sent| sent > activity.last_received);
-        match has_timed_out && activity.last_received.elapsed() > SILENT_AFTER {
+        match has_timed_out
+            && activity.last_received.elapsed() > self.node.scale_timeout(SILENT_AFTER)
+        {
             true => {
                 Err(format!("did not respond for {} s", activity.last_received.elapsed().as_secs()))
             }
@@ -522,14 +526,15 @@ impl From<String> for ConnectError {
 
 /// Connects to a peer.
 pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, ConnectError> {
-    let dial = node.security.dial_options(address);
+    let (dial, timeout) =
+        (node.security.dial_options(address), node.scale_timeout(CONNECT_TIMEOUT));
     let connecting = async {
-        match connect_native(&dial, address).await? {
+        match connect_native(&dial, address, timeout).await? {
             Some(connection) => Ok(connection),
             // The peer is an older version that supports only gRPC links, or it requires TLS and
             // will report that over gRPC.
             None => {
-                let connection = connect_grpc(&dial, address).await?;
+                let connection = connect_grpc(&dial, address, timeout).await?;
                 tracing::info!(
                     address,
                     "peer runs an older kvd version; falling back to the slower gRPC link"
@@ -538,23 +543,27 @@ pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Co
             }
         }
     };
-    match tokio::time::timeout(CONNECT_TIMEOUT * 2, connecting).await {
+    match tokio::time::timeout(timeout * 2, connecting).await {
         Ok(connected) => connected,
-        Err(_) => Err(format!("did not respond within {} s", CONNECT_TIMEOUT.as_secs() * 2).into()),
+        Err(_) => Err(format!("did not respond within {} s", timeout.as_secs() * 2).into()),
     }
 }
 
 /// Connects to a peer using kvd's native framing protocol instead of gRPC. Returns `None` if the
 /// peer does not support the native protocol.
-async fn connect_native(dial: &Dial, address: &str) -> Result<Option<Connection>, ConnectError> {
+async fn connect_native(
+    dial: &Dial,
+    address: &str,
+    timeout: Duration,
+) -> Result<Option<Connection>, ConnectError> {
     let stream =
-        dial.stream(address, CONNECT_TIMEOUT).await.map_err(|error| normalize_error(&error.why))?;
+        dial.stream(address, timeout).await.map_err(|error| normalize_error(&error.why))?;
     let (mut reader, mut writer) = messages::split_stream(stream, &[]);
     let greeted = async {
         writer.send_greeting().await?;
         reader.read_greeting().await
     };
-    match tokio::time::timeout(CONNECT_TIMEOUT, greeted).await {
+    match tokio::time::timeout(timeout, greeted).await {
         Ok(Ok(true)) => {
             let (requests, replies) = (LinkSender::Native(writer), LinkReceiver::Native(reader));
             Ok(Some(Connection { requests, replies, peer_clock: PeerClock::default() }))
@@ -564,17 +573,21 @@ async fn connect_native(dial: &Dial, address: &str) -> Result<Option<Connection>
             Err(connect_error_from_status(&proto::error::status(&reason)))
         }
         Ok(Err(FrameError::Lost(error))) => Err(normalize_error(&proto::tls::words(&error)).into()),
-        Err(_) => Err(format!("did not respond within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
+        Err(_) => Err(format!("did not respond within {} ms", timeout.as_millis()).into()),
     }
 }
 
-async fn connect_grpc(dial: &Dial, address: &str) -> Result<Connection, ConnectError> {
+async fn connect_grpc(
+    dial: &Dial,
+    address: &str,
+    timeout: Duration,
+) -> Result<Connection, ConnectError> {
     let windows = |endpoint: Endpoint| {
         endpoint
             .initial_stream_window_size(4 * 1024 * 1024)
             .initial_connection_window_size(8 * 1024 * 1024)
     };
-    let channel = dial.channel(address, CONNECT_TIMEOUT, windows).await;
+    let channel = dial.channel(address, timeout, windows).await;
     let channel = channel.map_err(|error| normalize_error(&error.why))?;
     let (requests, outgoing) = mpsc::channel(4);
     let mut client = ReplicaClient::new(channel)

@@ -15,6 +15,7 @@ use kvd_core::membership::gossip::{self, GossipIdentity, PACKET_BYTES_MAX, Packe
 use kvd_core::membership::liveness::{
     GossipState, LivenessAction, LivenessMonitor, Observation, PAUSE_THRESHOLD_MS, State,
 };
+use kvd_core::membership::starvation::StarvationMonitor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{GossipCall, Level, call};
@@ -22,6 +23,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroUsize};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -151,6 +153,7 @@ impl Swim {
         }
         for (after, event) in actions.timers {
             self.timers_set += 1;
+            let after = node.scale_timeout(after);
             let due = match event {
                 // Gossip on the shared schedule, so that an idle node wakes up less often.
                 Timer::PeriodicGossip(_) => clock::next_tick(clock::now(), after),
@@ -205,6 +208,7 @@ impl FailureDetector {
         while self.node.cluster().is_err() {
             let _ = layouts.changed().await; // the sender lives as long as the node
         }
+        let mut starvation = StarvationMonitor::default();
         loop {
             let checked_at = clock::now();
             let mut next_check = checked_at + CHECK_INTERVAL;
@@ -221,8 +225,14 @@ impl FailureDetector {
             }
             let link_changed = self.node.liveness.link_changed.notified();
             if tokio::time::timeout_at(next_check, link_changed).await.is_ok() {
-                tokio::time::sleep_until(checked_at + CHECK_INTERVAL).await;
+                next_check = clock::now().max(checked_at + CHECK_INTERVAL);
+                tokio::time::sleep_until(next_check).await;
             }
+            // A small cluster has too few links for reconnections to overload it.
+            let late_ms =
+                if self.node.is_cluster_small() { 0 } else { next_check.elapsed().as_millis() };
+            let multiplier = starvation.observe(late_ms as u64, self.node.uptime_ms());
+            self.node.timeout_multiplier.store(multiplier, Ordering::Relaxed);
         }
     }
 

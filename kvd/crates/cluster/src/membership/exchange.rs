@@ -151,7 +151,9 @@ async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Fai
 /// whether the exchange succeeded.
 pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
-    let outcome = push_layouts(node, &cluster, peer, clock::now() + EXCHANGE_TIMEOUT).await;
+    let outcome =
+        push_layouts(node, &cluster, peer, clock::now() + node.scale_timeout(EXCHANGE_TIMEOUT))
+            .await;
     if let Err(error) = &outcome {
         tracing::warn!(peer = cluster.name_of(peer.uid), why = error, "failed to exchange layouts");
     }
@@ -280,7 +282,7 @@ pub async fn update_history(
 /// node's, and waits for the pushes to finish.
 pub async fn push_to_peers(node: &Arc<Node>) {
     let Ok(cluster) = node.cluster() else { return };
-    let until = clock::now() + EXCHANGE_TIMEOUT;
+    let until = clock::now() + node.scale_timeout(EXCHANGE_TIMEOUT);
     let behind = cluster.peers.values().filter(|peer| peer.is_usable());
     let behind = behind.filter(|peer| peer.history_digest() != Some(cluster.digest));
     let pushes = behind.map(|peer| async {

@@ -33,7 +33,8 @@ pub async fn run(node: Arc<Node>) {
     loop {
         node.layouts.exchange_needed.notified().await;
         let is_small = node.cluster().is_ok_and(|cluster| cluster.is_small());
-        tokio::time::sleep(if is_small { SMALL_CLUSTER_DELAY } else { LARGE_CLUSTER_DELAY }).await;
+        let delay = if is_small { SMALL_CLUSTER_DELAY } else { LARGE_CLUSTER_DELAY };
+        tokio::time::sleep(node.scale_timeout(delay)).await;
         let Ok(cluster) = node.cluster() else { continue };
         if std::mem::replace(&mut digest, cluster.digest) != cluster.digest {
             quiet_since = clock::now();
@@ -44,7 +45,8 @@ pub async fn run(node: Arc<Node>) {
         let diverged = usable.filter(|peer| is_diverged(&cluster, peer));
         let (mut targets, others): (Vec<_>, Vec<_>) =
             diverged.partition(|peer| neighbors.contains(&peer.uid));
-        if !others.is_empty() && quiet_since.elapsed() >= RANDOM_EXCHANGE_DELAY {
+        if !others.is_empty() && quiet_since.elapsed() >= node.scale_timeout(RANDOM_EXCHANGE_DELAY)
+        {
             quiet_since = clock::now();
             targets.push(others[clock::random_u64() as usize % others.len()]);
         }

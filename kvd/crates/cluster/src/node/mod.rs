@@ -40,7 +40,7 @@ use kvd_storage::identity::DataDirectory;
 use leases::Leases;
 use liveness::LivenessTable;
 use proto::v1::{NodeStats, Stamp};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -98,6 +98,8 @@ pub struct Node {
     /// A lock that is held while polling the peers for statistics, so that concurrent clients share
     /// one poll.
     pub stats_poll: tokio::sync::Mutex<()>,
+    /// The factor that [`Self::scale_timeout`] applies.
+    pub(crate) timeout_multiplier: AtomicU32,
     stats_cache: heartbeat::StatsCache,
     status: OnceLock<Box<dyn Fn() -> NodeStats + Send + Sync>>,
 }
@@ -138,6 +140,7 @@ impl Node {
             stop: CancellationToken::new(),
             threads: Handle::current(),
             stats_poll: tokio::sync::Mutex::default(),
+            timeout_multiplier: AtomicU32::new(1),
             stats_cache: heartbeat::StatsCache::default(),
             status: OnceLock::new(),
         })
@@ -201,6 +204,12 @@ impl Node {
             uptime_ms: self.uptime_ms(),
             recipient_uptime_ms: 0,
         }
+    }
+
+    /// Extends a timeout or a delay of the control plane while this node is starved of CPU time. See
+    /// [`kvd_core::membership::starvation`].
+    pub fn scale_timeout(&self, timeout: Duration) -> Duration {
+        timeout * self.timeout_multiplier.load(Ordering::Relaxed)
     }
 
     /// Returns the time since the node started, in milliseconds.

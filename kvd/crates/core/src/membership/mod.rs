@@ -7,6 +7,7 @@
 //! | [`overlay`] | The tree along which layout updates spread, and the heartbeat interval |
 //! | [`peer_clock`] | Estimation of the age of a peer's message |
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
+//! | [`starvation`] | Longer timeouts on a node that lacks CPU time |
 //! | [`read_eligibility`] | Readmission to read quorums after data loss |
 //! | [`feature`] | Protocol levels and feature gates |
 
@@ -17,3 +18,4 @@ pub mod overlay;
 pub mod peer_clock;
 pub mod read_eligibility;
 pub mod start;
+pub mod starvation;

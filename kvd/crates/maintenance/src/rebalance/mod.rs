@@ -25,7 +25,6 @@ use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{History, SyncTask};
-use kvd_core::placement::layout::Layout;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
@@ -44,6 +43,9 @@ use verify::Verifications;
 /// uses `IDLE_POLL_INTERVAL`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Minimum pause between two passes of the rebalancing loop in a large cluster.
+const LARGE_CLUSTER_PAUSE: Duration = Duration::from_millis(100);
 
 /// Interval between checks for partitions that this node stores but no longer owns. It applies when
 /// no partition is moving away from this node.
@@ -228,6 +230,10 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
             tracing::warn!(why = failure.why, "{}", failure.what);
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        if !cluster.is_small() {
+            // Many nodes report progress at once, so process several of their updates together.
+            tokio::time::sleep(node.scale_timeout(LARGE_CLUSTER_PAUSE)).await;
+        }
         if has_work && stored.elapsed() > CHECKPOINT_INTERVAL {
             stored = clock::now();
             checkpoint::save_transfer_progress(&rebalancer).await;
@@ -239,31 +245,29 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
 /// stops.
 pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
     let node = &rebalancer.node;
-    // The time and history digest of the last successful pass.
-    let mut swept: Option<(Instant, u64)> = None;
-    let mut seen: Option<Arc<Layout>> = None;
+    let mut swept: Option<Instant> = None;
+    let (mut seen, mut released): (Option<Arc<Cluster>>, usize) = (None, 0);
     // Unless a transition has occurred, writes since the last checkpoint cannot be misplaced.
-    let (mut has_moved, mut is_giving_up) = (false, false);
+    let (mut has_moved, mut has_placement_changed) = (false, false);
     loop {
         clock::sleep_until_tick(SWEEP_PAUSE).await;
         let Ok(cluster) = node.cluster() else { continue };
         let is_open = !cluster.history.is_settled();
-        let before = seen.replace(Arc::clone(&cluster.layout));
-        if before.as_ref().is_none_or(|before| before.id() != cluster.layout.id()) {
-            // A short transition can end between two passes.
-            let has_changed = |it: Arc<Layout>| !cluster.layout.differs_only_by_keyspace_list(&it);
-            has_moved |= !is_open && before.is_some_and(has_changed);
+        let before = seen.replace(Arc::clone(&cluster));
+        if before.as_ref().is_none_or(|before| before.digest != cluster.digest) {
+            has_placement_changed |= before
+                .map_or(is_open, |it| !cluster.layout.differs_only_by_keyspace_list(&it.layout));
             let (history, me) = (Arc::clone(&cluster.history), node.uid);
-            let gives_up = blocking::spawn(move || history.is_giving_up_partitions(me));
-            is_giving_up |= gives_up.await.unwrap_or(true);
+            let count = blocking::spawn(move || history.released_partition_count(me));
+            let count = count.await.unwrap_or(usize::MAX);
+            has_moved |= std::mem::replace(&mut released, count) != count;
         }
-        let is_leaving = cluster.layout.member(node.uid).is_none();
         // A write that was in flight when the layout settled may have left a stray record.
         has_moved |= node.has_stray.swap(false, Ordering::Relaxed)
-            || is_leaving
-            || (is_giving_up && swept.is_none_or(|(_, digest)| digest != cluster.digest));
+            || cluster.layout.member(node.uid).is_none()
+            || (!is_open && std::mem::take(&mut has_placement_changed));
         let is_due = has_moved
-            || swept.is_none_or(|(at, _)| at.elapsed() > SWEEP_EVERY)
+            || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
             || (!is_open && cleanup::has_dropped_keyspace_data(&rebalancer));
         if !is_due {
             continue;
@@ -272,12 +276,11 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
             Ok(()) if !is_open => {
                 rebalancer.set_handoff_blocker(None);
                 lock_ignoring_poison(&rebalancer.verifications).clear();
-                swept = Some((clock::now(), cluster.digest));
-                (has_moved, is_giving_up) = (false, false);
+                (swept, has_moved) = (Some(clock::now()), false);
             }
             Ok(()) => {
                 rebalancer.set_handoff_blocker(rebalancer.hints.handoff_blocker());
-                (swept, has_moved) = (Some((clock::now(), cluster.digest)), false);
+                (swept, has_moved) = (Some(clock::now()), false);
             }
             Err(reason) => {
                 tracing::debug!(why = reason, "cannot drop unowned partitions yet");

@@ -104,20 +104,20 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
         return;
     }
     let mut stalls: BTreeMap<(Uid, &'static str), (KeyspaceId, u32, u32)> = BTreeMap::new();
-    cluster.history.for_each_in_transition(|keyspace, partition, configs| {
-        let Some((newest, before)) = configs.split_last() else { return };
-        let mut note = |uid: &Uid, step| {
-            if down.contains_key(uid) {
-                let first = stalls.entry((*uid, step)).or_insert((keyspace, partition, 0));
-                first.2 += 1;
+    for &uid in down.keys() {
+        for &(keyspace, partition) in cluster.history.partitions_in_transition_of(uid) {
+            let configs = cluster.history.partition_configs(keyspace, partition);
+            let Some((newest, before)) = configs.split_last() else { continue };
+            let mut note =
+                |step| stalls.entry((uid, step)).or_insert((keyspace, partition, 0)).2 += 1;
+            if newest.members.contains(&uid) && !newest.synced.contains(&uid) {
+                note("sync");
             }
-        };
-        let unsynced = newest.members.iter().filter(|uid| !newest.synced.contains(uid));
-        unsynced.for_each(|uid| note(uid, "sync"));
-        for config in before.iter().filter(|config| !config.is_retired && newest.is_readable) {
-            config.readable_members().for_each(|uid| note(&uid, "close"));
+            let open = before.iter().filter(|config| !config.is_retired && newest.is_readable);
+            open.filter(|config| config.readable_members().any(|it| it == uid))
+                .for_each(|_| note("close"));
         }
-    });
+    }
     let leaving = cluster.history.members().into_iter().filter(|member| {
         cluster.layout.member(member.uid).is_none()
             && !cluster.history.has_acknowledged_head(member.uid)

@@ -166,7 +166,7 @@ impl RepairScheduler {
                 let slack = Duration::from_millis(connected_for).min(TREE_AGE_MAX);
                 let slack = slack.min(self.interval.unwrap_or_default() / 10);
                 self.run_round(&cluster, (peer, connected_ms), slack).await;
-                tokio::time::sleep(ROUND_PAUSE.min(slack)).await;
+                tokio::time::sleep(node.scale_timeout(ROUND_PAUSE.min(slack))).await;
             }
         }
     }

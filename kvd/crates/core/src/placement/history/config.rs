@@ -5,7 +5,7 @@ use super::{BitSet, History, PartitionSet, TransitionMark, TransitionMarks};
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Keyspace, Layout};
 use proto_base::token::Token;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The replica set, R and W of one partition of a keyspace, together with the progress of its
@@ -437,7 +437,7 @@ impl History {
     /// Returns the pending partition sync tasks of node `me`. Tasks that have no usable source
     /// replicas are omitted.
     pub fn sync_tasks(&self, me: Uid) -> Vec<SyncTask> {
-        self.sync_tasks_among(me, self.partitions_in_transition().iter().copied())
+        self.sync_tasks_among(me, self.partitions_in_transition_of(me).iter().copied())
     }
 
     /// Returns the pending sync tasks of node `me` for the given partitions only. See
@@ -502,7 +502,7 @@ impl History {
     /// stopped serving reads under every superseded replica configuration. Returns `None` if
     /// nothing would change.
     pub fn with_closed(&self, me: Uid) -> Option<Self> {
-        self.with_closed_among(me, self.partitions_in_transition().iter().copied())
+        self.with_closed_among(me, self.partitions_in_transition_of(me).iter().copied())
     }
 
     /// Behaves like [`History::with_closed`], but closes superseded replica configurations only in
@@ -585,20 +585,17 @@ impl History {
         &self,
         parts: impl IntoIterator<Item = KeyspacePartition>,
     ) -> bool {
-        let mut waits = self.members().iter().any(|it| !self.has_acknowledged_head(it.uid));
-        if waits {
-            return true;
-        }
-        self.for_each_partition(parts, |keyspace, _, configs| {
-            let Some((newest, before)) = configs.split_last() else { return };
-            waits |= before.iter().any(|config| !config.is_retired);
-            if self.head().keyspace_by_id(keyspace).is_none() {
-                return; // the keyspace was dropped, so no replica needs to sync
-            }
+        let is_pending = |(keyspace, partition): KeyspacePartition| {
+            let configs = self.partition_configs(keyspace, partition);
+            let Some((newest, before)) = configs.split_last() else { return false };
             let is_synced = |uid: &Uid| newest.synced.contains(uid) || newest.lost.contains(uid);
-            waits |= !newest.initial && !newest.members.iter().all(is_synced);
-        });
-        waits
+            // If the keyspace was dropped, no replica needs to sync.
+            let needs_sync = !newest.initial && self.head().keyspace_by_id(keyspace).is_some();
+            before.iter().any(|config| !config.is_retired)
+                || (needs_sync && !newest.members.iter().all(is_synced))
+        };
+        self.members().iter().any(|it| !self.has_acknowledged_head(it.uid))
+            || parts.into_iter().any(is_pending)
     }
 
     /// Returns every partition of every keyspace in the newest layout.
@@ -625,31 +622,34 @@ impl History {
         })
     }
 
-    /// Returns whether node `me` is a replica of some partition in an older layout, but not in the
-    /// newest one.
-    pub fn is_giving_up_partitions(&self, me: Uid) -> bool {
-        let bits = self.partition_bits();
-        self.partitions_in_transition().iter().any(|&(keyspace, partition)| {
-            let configs = self.compute_config_lineage(keyspace, Token::range(partition, bits).0).0;
-            let is_replica = |config: &ReplicaConfig| config.members.contains(&me);
-            configs.iter().any(is_replica) && !configs.last().is_some_and(is_replica)
-        })
+    /// Returns the partitions in transition of which node `uid` is a replica in any active layout.
+    /// A node's own transition steps concern only these partitions.
+    pub fn partitions_in_transition_of(&self, uid: Uid) -> &[KeyspacePartition] {
+        let by_node = self.index.in_transition_by_node.get_or_init(|| {
+            let mut by_node = BTreeMap::<Uid, Vec<KeyspacePartition>>::new();
+            let bits = self.partition_bits();
+            for &part in self.partitions_in_transition() {
+                let configs = self.compute_config_lineage(part.0, Token::range(part.1, bits).0).0;
+                let replicas = configs.into_iter().flat_map(|config| config.members);
+                for replica in BTreeSet::from_iter(replicas) {
+                    by_node.entry(replica).or_default().push(part);
+                }
+            }
+            by_node
+        });
+        by_node.get(&uid).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the number of partitions in transition that node `me` used to store and may now drop.
+    pub fn released_partition_count(&self, me: Uid) -> usize {
+        let own = self.partitions_in_transition_of(me).iter();
+        own.filter(|(keyspace, partition)| !self.is_replica_of(me, *keyspace, *partition)).count()
     }
 
     /// Calls `visit` with the keyspace ID, partition number and replica configurations of each
     /// partition that is in transition. Only keyspaces in the newest layout are visited.
     pub fn for_each_in_transition(&self, visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig])) {
         self.for_each_in_transition_among(self.partitions_in_transition().iter().copied(), visit);
-    }
-
-    fn for_each_partition(
-        &self,
-        parts: impl IntoIterator<Item = KeyspacePartition>,
-        mut visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig]),
-    ) {
-        for (keyspace, partition) in parts {
-            visit(keyspace, partition, &self.partition_configs(keyspace, partition));
-        }
     }
 
     fn for_each_in_transition_among(
@@ -660,11 +660,12 @@ impl History {
         if self.is_settled() {
             return;
         }
-        self.for_each_partition(parts, |keyspace, partition, configs| {
+        for (keyspace, partition) in parts {
+            let configs = self.partition_configs(keyspace, partition);
             if configs.len() > 1 {
-                visit(keyspace, partition, configs);
+                visit(keyspace, partition, &configs);
             }
-        });
+        }
     }
 
     // === Updating marks when layouts are added or dropped ===

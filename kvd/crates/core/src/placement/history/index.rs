@@ -12,6 +12,8 @@ use std::sync::{Arc, OnceLock};
 pub(super) struct LayoutIndex {
     /// The partitions that have more than one replica configuration.
     pub(super) in_transition: OnceLock<Vec<KeyspacePartition>>,
+    /// The partitions in transition of which each node is a replica in any configuration.
+    pub(super) in_transition_by_node: OnceLock<BTreeMap<Uid, Vec<KeyspacePartition>>>,
     keyspaces: OnceLock<BTreeMap<KeyspaceId, KeyspaceIndex>>,
     lost: OnceLock<BTreeSet<Uid>>,
 }

@@ -827,8 +827,9 @@ fn keyspace_creations_have_their_own_limit_and_leave_other_keyspaces_stable() {
     let grown =
         history.with_child(make_child_layout(&history, Change::Add(fourth.clone()))).unwrap();
     assert_eq!(grown.stable_origin(default_keyspace_id()), None);
-    assert!(grown.is_giving_up_partitions(first.head().members()[0].uid));
-    assert!(!grown.is_giving_up_partitions(fourth.uid));
+    let own = grown.partitions_in_transition_of(fourth.uid);
+    assert!(!own.is_empty() && own == grown.partitions_in_transition());
+    assert_eq!(grown.released_partition_count(first.head().members()[0].uid), 0);
 }
 
 #[test]
