@@ -319,7 +319,7 @@ fn node_to_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
         "share": seen.share_ratio,
         "fair": seen.fair_ratio,
         "copies": seen.copies,
-        "lag_ms": node.lag().age(now).filter(|_| node.lag() != Lag::NoneKnown),
+        "lag_ms": node.lag().age(now).filter(|_| node.lag() != Lag::NoneReported),
         "lag_min_ms": node.lag().age(now),
         "lag_known": lag.is_some_and(|lag| !lag.more && lag.unheard.is_empty()),
         "lag_keys": lag.map(|lag| lag.keys),

@@ -388,7 +388,7 @@ impl Daemon {
             Some(call::Body::CoordinateMany(request)) => {
                 let (batches, sent_at) =
                     (Arc::clone(&self.batches), estimate_send_time(&node, stamp));
-                let work = async move { batches.coordinate(request).await };
+                let work = async move { batches.coordinate(request, sent_at).await };
                 coordinate_forwarded_writes(link, (id, timeout), sent_at, part, work).await;
             }
             Some(call::Body::Scan(request)) => {

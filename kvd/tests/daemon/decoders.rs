@@ -252,6 +252,7 @@ fn decodes_as_context(bytes: &[u8]) -> bool {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
+        forwarding_id: None,
     };
     let intent =
         WriteIntent { context: Some(seen), uses_metadata: true, ..WriteIntent::new(None, record) };

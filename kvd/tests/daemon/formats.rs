@@ -40,7 +40,14 @@ fn make_dot(actor: u64, ms: u64) -> Dot {
 }
 
 fn make_record(value: Option<Value>, request: u128, checksum: u32) -> Record {
-    Record { value, request: RequestId(request), checksum, rank: None, expires_at_ms: None }
+    Record {
+        value,
+        request: RequestId(request),
+        checksum,
+        rank: None,
+        expires_at_ms: None,
+        forwarding_id: None,
+    }
 }
 
 fn sample_plain_value() -> Option<Value> {
@@ -237,7 +244,7 @@ fn sample_counter() -> Object {
             record,
             uses_metadata: true,
             read: None,
-            retry_until_ms: None,
+            is_retry: false,
         };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
         let minter = DotSource { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
@@ -268,7 +275,8 @@ fn object_v5_matches_golden_file() {
 #[test]
 fn object_v5_with_a_retry_record_matches_golden_file() {
     let first = WriteIntent::new(Some(Clock::new()), make_record(sample_plain_value(), 3, 1));
-    let retry = WriteIntent { retry_until_ms: Some(7000), ..first };
+    let mut retry = WriteIntent { is_retry: true, ..first };
+    retry.record.forwarding_id = 6.try_into().ok();
     let clock = &mut HybridClock::resume(Counter::default());
     let source = DotSource { incarnation: Incarnation(8), clock, now_ms: 9, fresh_actor: Actor(5) };
     let object = Object::coordinate(None, &retry, source).unwrap().object.with_local_actor(None);

@@ -100,8 +100,14 @@ fn assert_store_contains(store: &Store, expected: &[ExpectedEntry]) {
 fn overwrite_key(store: &Store, name: &str, text: String, request: u128) {
     let value = Some(Value::Plain(text.into()));
     let seen = store.read(&make_key(name)).unwrap().unwrap().clock().clone();
-    let record =
-        Record { value, request: RequestId(request), checksum: 0, rank: None, expires_at_ms: None };
+    let record = Record {
+        value,
+        request: RequestId(request),
+        checksum: 0,
+        rank: None,
+        expires_at_ms: None,
+        forwarding_id: None,
+    };
     let intent = WriteIntent::new(Some(seen), record);
     let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();

@@ -44,7 +44,7 @@ pub enum Lag {
     Unknown,
     /// The nodes that responded know of no missing writes, but a node that may hold hints did not
     /// respond.
-    NoneKnown,
+    NoneReported,
     /// The node is not missing any writes, and every node that could hold hints for it responded.
     InSync,
     /// The node is missing writes. `at_ms` is the timestamp of the oldest write known to be
@@ -59,7 +59,7 @@ impl Lag {
         let more = lag.more || !lag.unheard.is_empty();
         match lag.since_ms {
             0 if lag.more => Self::Unknown,
-            0 if more => Self::NoneKnown,
+            0 if more => Self::NoneReported,
             0 => Self::InSync,
             at_ms => Self::Since { at_ms, more },
         }
@@ -79,7 +79,7 @@ impl Lag {
     pub fn age(self, now: Millis) -> Option<Millis> {
         match self {
             Self::Unknown => None,
-            Self::InSync | Self::NoneKnown => Some(0),
+            Self::InSync | Self::NoneReported => Some(0),
             Self::Since { at_ms, .. } => Some(now.saturating_sub(at_ms)),
         }
     }
@@ -98,7 +98,7 @@ impl Lag {
     pub fn rank(self, now: Millis) -> (u8, Millis) {
         match self {
             Self::Since { .. } => (2, self.age(now).unwrap_or(0)),
-            Self::Unknown | Self::NoneKnown => (1, 0),
+            Self::Unknown | Self::NoneReported => (1, 0),
             Self::InSync => (0, 0),
         }
     }
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn lag_is_zero_only_if_all_nodes_responded() {
         assert_eq!(Lag::from_proto(None), Lag::Unknown);
-        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &["n2"]))), Lag::NoneKnown);
+        assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &["n2"]))), Lag::NoneReported);
         assert_eq!(Lag::from_proto(Some(&make_lag_report(0, 0, &[]))), Lag::InSync);
         let since = Lag::from_proto(Some(&make_lag_report(4, 1_000, &["n2"])));
         assert_eq!(since, Lag::Since { at_ms: 1_000, more: true });

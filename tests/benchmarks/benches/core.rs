@@ -76,6 +76,7 @@ fn coordinate_put(
         checksum: 0,
         rank: None,
         expires_at_ms: None,
+        forwarding_id: None,
     };
     let minter = DotSource {
         incarnation: Incarnation(u128::from(actor)),

@@ -17,8 +17,8 @@ fn large_cluster_is_quiet_and_survives_failures_and_growth() {
     let before = simulation.network.peer_bytes();
     time::sleep(Duration::from_secs(10));
     let idle = (simulation.network.peer_bytes() - before) / 10 / nodes as u64;
-    eprintln!("idle traffic: {idle} bytes per node and second");
-    assert!(idle < 12_000, "{idle} bytes per node and second");
+    eprintln!("idle traffic: {idle} bytes per node per second");
+    assert!(idle < 12_000, "{idle} bytes per node per second");
 
     let loads = start_loads(&simulation, seed, 8);
     simulation.crash(3);

@@ -386,7 +386,7 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
     let lasting = format_elapsed(now_ms, node.since_ms);
     field("state age", lasting.unwrap_or_else(|| "?".into()).into());
     field("why", dash_if_empty(&node.why).into());
-    field("seen by", format_peer_views(settings, &node.seen_by).into());
+    field("seen by", format_peer_views(settings, &node.seen_by, usize::MAX).into());
     field("share", percent(node.share_ratio).into());
     field("fair", percent(node.fair_ratio).into());
     field("dev", format_deviation_cell(settings, node.share_ratio, node.fair_ratio));
@@ -467,24 +467,31 @@ fn format_label_cell(name: &str) -> Cell {
     }
 }
 
+/// The maximum number of members that a `views` line names for one state.
+const STATUS_NAMES_MAX: usize = 8;
+
 /// Returns whether a member has reported that it cannot send requests to the node.
 fn is_link_down(report: &SeenBy) -> bool {
     !report.linked && !matches!(report.state(), NodeState::Unknown | NodeState::Unspecified)
 }
 
 /// Formats the liveness states that the other members report for a node, such as `up n1 n3 · down
-/// n2 (no link)`.
-fn format_peer_views(settings: &Settings, report: &[SeenBy]) -> String {
+/// n2 (no link)`. A group of more than `names_max` members is shown as a count.
+fn format_peer_views(settings: &Settings, report: &[SeenBy], names_max: usize) -> String {
     let separator = if settings.ascii { " | " } else { " · " };
     let order = [NodeState::Up, NodeState::Suspect, NodeState::Down, NodeState::Unknown];
     let groups = order.into_iter().filter_map(|state| {
         let same = report.iter().filter(|report| state_name(report.state()) == state_name(state));
-        let names: Vec<String> = same
-            .map(|report| match is_link_down(report) {
-                true => format!("{} (no link)", report.node),
-                false => report.node.clone(),
-            })
-            .collect();
+        let (count, unlinked) = (same.clone().count(), same.clone().filter(|it| is_link_down(it)));
+        let describe = |report: &SeenBy| match is_link_down(report) {
+            true => format!("{} (no link)", report.node),
+            false => report.node.clone(),
+        };
+        let names: Vec<String> = match unlinked.count() {
+            _ if count <= names_max => same.map(describe).collect(),
+            0 => vec![format!("{count} nodes")],
+            unlinked => vec![format!("{count} nodes ({unlinked} without a link)")],
+        };
         (!names.is_empty()).then(|| format!("{} {}", state_name(state), names.join(" ")))
     });
     dash_if_empty(&groups.collect::<Vec<_>>().join(separator))
@@ -505,7 +512,8 @@ pub(crate) fn describe_disagreements(settings: &Settings, view: &ClusterView) ->
         let disagree = up && any_reports(NodeState::Down);
         if disagree || (up && live.iter().any(is_link_down)) {
             let what = if disagree { "nodes disagree about" } else { "some nodes cannot reach" };
-            let report = escape_control_chars(&format_peer_views(settings, &live));
+            let report =
+                escape_control_chars(&format_peer_views(settings, &live, STATUS_NAMES_MAX));
             lines += &format!("  views  {what} {}: {report}\n", escape_control_chars(&node.name));
         }
     }
@@ -738,7 +746,9 @@ mod tests {
             make_peer_view("n5", NodeState::Unknown, false),
         ];
         let words = "up n1 n3 (no link) | down n2 (no link) | unknown n5";
-        assert_eq!(format_peer_views(&make_settings(), &n4.seen_by), words);
+        assert_eq!(format_peer_views(&make_settings(), &n4.seen_by, 2), words);
+        let counted = "up 2 nodes (1 without a link) | down n2 (no link) | unknown n5";
+        assert_eq!(format_peer_views(&make_settings(), &n4.seen_by, 1), counted);
         let views = serde_json::to_value(PeerViewsJson::from_view(&n4)).unwrap();
         assert_eq!(views["up"], serde_json::json!(["n1", "n3"]));
         assert_eq!(views["down"], serde_json::json!(["n2"]));

@@ -207,7 +207,14 @@ pub async fn expire_lease(
     let started = clock::now();
     let request = RequestId(clock::random_u128());
     let checksum = compute_value_checksum(key.bytes(), None);
-    let tombstone = Record { value: None, request, checksum, rank: None, expires_at_ms: None };
+    let tombstone = Record {
+        value: None,
+        request,
+        checksum,
+        rank: None,
+        expires_at_ms: None,
+        forwarding_id: None,
+    };
     let condition = Condition::Leased(origin);
     let change = Change {
         request,

@@ -1,11 +1,12 @@
 //! Forwarding of client writes to the replica that coordinates them. The caller chooses the replicas
 //! and the retry [`ForwardPolicy`].
 
-use super::write::{ClientWrite, Precedence};
+use super::write::{ClientWrite, ForwardAttempt, Precedence};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::CallError;
 use kvd_core::id::Uid;
 use kvd_core::quorum::forward::{ForwardAttempts, ForwardFailure, ForwardPolicy};
+use kvd_core::version::object::ForwardingId;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 
 /// Forwards one write to a coordinating replica and tracks the attempts made so far.
 pub(crate) struct Forwarder {
+    id: ForwardingId,
     attempts: ForwardAttempts,
     /// The error message from each abandoned forwarding attempt.
     errors: Vec<String>,
@@ -24,7 +26,17 @@ pub(crate) type ForwardResult = Option<Result<WriteReply, Failure>>;
 
 impl Forwarder {
     pub(crate) fn new(policy: ForwardPolicy) -> Self {
-        Self { attempts: ForwardAttempts::new(policy), errors: Vec::new() }
+        let id = ForwardingId::new(clock::random_u64() as u32).unwrap_or(ForwardingId::MIN);
+        Self { id, attempts: ForwardAttempts::new(policy), errors: Vec::new() }
+    }
+
+    /// Returns the precedence of the next attempt. If `precedence` already belongs to an attempt, as
+    /// it does for a put that failed in a batch, its forwarding ID is kept.
+    pub(crate) fn next_attempt(&self, mut precedence: Precedence) -> Precedence {
+        let ForwardAttempt { id, is_retry } = &mut precedence.attempt;
+        id.get_or_insert(self.id);
+        *is_retry |= self.is_in_doubt();
+        precedence
     }
 
     /// Forwards the write to each replica in turn, until one returns a final result or the retry
@@ -38,11 +50,8 @@ impl Forwarder {
     ) -> ForwardResult {
         for &replica in replicas {
             let timeout = self.next_timeout(deadline)?;
-            let mut attempt = request.clone();
-            if self.is_in_doubt() {
-                attempt.mark_as_retry();
-            }
-            let body = call::Body::Coordinate(Box::new(attempt.into_call(precedence, timeout)));
+            let attempt = request.clone().into_call(self.next_attempt(precedence), timeout);
+            let body = call::Body::Coordinate(Box::new(attempt));
             let response = match call_replica(cluster, replica, body, request.size(), timeout).await
             {
                 Ok(answer::Body::Coordinate(reply)) => Ok(*reply),
@@ -65,9 +74,10 @@ impl Forwarder {
     ) -> Vec<(Self, ForwardResult)> {
         let timeout = Self::new(ForwardPolicy::Batched).next_timeout(deadline).unwrap_or_default();
         let bytes = puts.iter().map(|(request, _)| request.size()).sum();
-        let writes = puts
-            .iter()
-            .map(|&(request, precedence)| request.clone().into_call(precedence, timeout));
+        let forwarders = Vec::from_iter(puts.iter().map(|_| Self::new(ForwardPolicy::Batched)));
+        let writes = puts.iter().zip(&forwarders).map(|(&(request, precedence), forwarder)| {
+            request.clone().into_call(forwarder.next_attempt(precedence), timeout)
+        });
         let body = call::Body::CoordinateMany(CoordinateManyCall { writes: writes.collect() });
         // A replica of an earlier release rejects this call, and the puts are retried individually.
         let (outcomes, error) = match call_replica(cluster, replica, body, bytes, timeout).await {
@@ -78,7 +88,7 @@ impl Forwarder {
             Err(error) => (Vec::new(), error),
         };
         let mut outcomes = outcomes.into_iter();
-        let receive = |_| {
+        let receive = |mut forwarder: Self| {
             let response = match outcomes.next().and_then(|put| put.outcome) {
                 Some(put_outcome::Outcome::Stored(reply)) => Ok(reply),
                 Some(put_outcome::Outcome::Failed(detail)) => {
@@ -86,11 +96,10 @@ impl Forwarder {
                 }
                 None => Err(error.clone()),
             };
-            let mut forwarder = Self::new(ForwardPolicy::Batched);
             let result = forwarder.handle_response(cluster, replica, response);
             (forwarder, result)
         };
-        puts.iter().map(receive).collect()
+        forwarders.into_iter().map(receive).collect()
     }
 
     /// Returns whether an earlier, abandoned attempt may still be applied by the replica that

@@ -234,6 +234,7 @@ mod tests {
                 checksum,
                 rank: None,
                 expires_at_ms: None,
+                forwarding_id: None,
             };
             decode_verified(&key, &record).map_err(|failure| failure.code())
         };
@@ -278,6 +279,7 @@ mod tests {
                     checksum,
                     rank: None,
                     expires_at_ms: None,
+                    forwarding_id: None,
                 };
                 let tombstone = Record { value: None, ..record.clone() };
                 let decoded = decode_all(&key, vec![record, tombstone], later).await.unwrap();

@@ -17,8 +17,7 @@ use kvd_core::quorum::route::{self, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::write::WriteSpec;
 use kvd_core::value::{Codec, Value};
-use kvd_core::version::hlc::DRIFT_MS_MAX;
-use kvd_core::version::object::{Rank, Record, WriteAction, WriteIntent};
+use kvd_core::version::object::{ForwardingId, Rank, Record, WriteAction, WriteIntent};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
 use kvd_storage::record::compute_value_checksum;
@@ -30,7 +29,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The ordering of a write relative to other writes to the same key in a last-write-wins keyspace.
+/// The ordering of a write relative to its own earlier attempts and, in a last-write-wins keyspace,
+/// to other writes to the same key.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Precedence {
     /// The write's sort key for last-write-wins conflict resolution, or 0 if it has none. The
@@ -39,24 +39,38 @@ pub(crate) struct Precedence {
     /// Whether `rank` is known to exceed the rank of every earlier write to the key. If true, any
     /// write with a higher rank must have happened later.
     is_above: bool,
+    pub(crate) attempt: ForwardAttempt,
+}
+
+/// Identifies one attempt to forward a write.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ForwardAttempt {
+    /// The ID shared by all attempts, or `None` if the write has not been forwarded.
+    pub(crate) id: Option<ForwardingId>,
+    /// Whether an earlier attempt may have been applied.
+    pub(crate) is_retry: bool,
 }
 
 impl Precedence {
     /// Returns the last-write-wins precedence for a new write, based on the current time.
     pub(crate) fn now() -> Self {
-        Self { rank: Rank::now(clock::now_ms(), None).0, is_above: false }
+        Self { rank: Rank::now(clock::now_ms(), None).0, ..Self::default() }
     }
 
     /// Returns a precedence greater than `rank`. Used to retry a write that lost to a stored value
     /// with that rank.
     pub(crate) fn above(rank: Rank) -> Self {
-        Self { rank: Rank::now(clock::now_ms(), Some(rank)).0, is_above: true }
+        Self { rank: Rank::now(clock::now_ms(), Some(rank)).0, is_above: true, ..Self::default() }
     }
 
     /// Returns a precedence immediately above `rank`, so that the write supersedes the value with
     /// that rank but not any later write.
     pub(crate) fn just_above(rank: Option<Rank>) -> Self {
-        Self { rank: rank.map_or(0, |rank| rank.0.saturating_add(1)), is_above: true }
+        Self {
+            rank: rank.map_or(0, |rank| rank.0.saturating_add(1)),
+            is_above: true,
+            ..Self::default()
+        }
     }
 }
 
@@ -154,7 +168,9 @@ impl ClientWrite {
             Some(coordinate_call::Write::Touch(touch)) => Self::Touch(touch),
             None => return Err(errors::invalid_argument("the forwarded write is empty", "")),
         };
-        Ok((request, Precedence { rank: call.rank, is_above: call.is_above }))
+        let attempt =
+            ForwardAttempt { id: ForwardingId::new(call.forwarding_id), is_retry: call.is_retry };
+        Ok((request, Precedence { rank: call.rank, is_above: call.is_above, attempt }))
     }
 
     /// Encodes the write for forwarding.
@@ -167,7 +183,9 @@ impl ClientWrite {
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
             Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
         };
-        CoordinateCall { write: Some(write), rank: precedence.rank, is_above: precedence.is_above }
+        let Precedence { rank, is_above, attempt: ForwardAttempt { id, is_retry } } = precedence;
+        let forwarding_id = id.map_or(0, ForwardingId::get);
+        CoordinateCall { write: Some(write), rank, is_above, forwarding_id, is_retry }
     }
 
     /// Returns the size of the key and the value, in bytes.
@@ -187,13 +205,6 @@ impl ClientWrite {
         };
         if id.is_empty() {
             *id = clock::random_u128().to_be_bytes().to_vec().into();
-        }
-    }
-
-    /// Marks a put as a retry, because an earlier attempt may have been applied.
-    pub(crate) fn mark_as_retry(&mut self) {
-        if let Self::Put(put) = self {
-            put.retry = true;
         }
     }
 
@@ -334,26 +345,27 @@ impl ClientWrite {
         for (_, feature) in features.into_iter().filter(|(is_used, _)| *is_used) {
             node.require_feature(feature)?;
         }
+        // A duplicate tombstone is harmless, and a last-write-wins object has only one sibling.
+        let is_sibling = action == WriteAction::Write && value.is_some() && !is_lww;
+        let forwarding_id =
+            precedence.attempt.id.filter(|_| is_sibling && node.has_feature(Feature::RetryRecords));
         let record = Record {
             value: value.cloned().map(Value::Plain),
             request,
             checksum: compute_value_checksum(key.bytes(), value.map(|value| &value[..])),
             rank: is_lww.then_some(Rank(precedence.rank)),
             expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
+            forwarding_id,
         };
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
         let deadline = compute_deadline(started, fields.timeout_ms);
-        // A forwarded write gets half of the client's remaining time, and no attempt starts later.
-        // An attempt's dot can be ahead of the wall clock, for example after its coordinator crashed.
-        let attempts_end = 2 * (deadline - started) + Duration::from_millis(DRIFT_MS_MAX);
-        let is_retry = fields.retry && node.has_feature(Feature::RetryRecords);
         let intent = WriteIntent {
             action,
             context: (!blind_delete).then_some(seen),
             record,
             uses_metadata: node.has_feature(Feature::ObjectMetadata),
             read: None,
-            retry_until_ms: is_retry.then(|| clock::now_ms() + attempts_end.as_millis() as u64),
+            is_retry: precedence.attempt.is_retry,
         };
         Ok(ValidatedWrite {
             verb,
@@ -397,12 +409,14 @@ impl ValidatedWrite {
 
     pub(crate) fn precedence(&self) -> Precedence {
         let rank = self.intent.record.rank.map_or(0, |rank| rank.0);
-        Precedence { rank, is_above: self.is_above }
+        let attempt =
+            ForwardAttempt { id: self.intent.record.forwarding_id, is_retry: self.intent.is_retry };
+        Precedence { rank, is_above: self.is_above, attempt }
     }
 
     /// Returns whether the write is a blind delete. A blind delete has no context and removes
     /// whichever versions the coordinator stores.
-    fn is_blind_delete(&self) -> bool {
+    pub(crate) fn is_blind_delete(&self) -> bool {
         self.intent.context.is_none()
     }
 

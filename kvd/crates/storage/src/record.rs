@@ -507,6 +507,7 @@ mod tests {
             checksum: 1,
             rank: None,
             expires_at_ms: None,
+            forwarding_id: None,
         };
         let local_actor = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
         Object::from_parts(clock, [(dot, record)]).with_local_actor(Some(local_actor))
@@ -544,8 +545,14 @@ mod tests {
         assert_eq!(to_database_entry(&sample_key(), &small, (7, 4096)), small);
         let dot = Dot { actor: Actor(5), counter: Counter::at_ms(9) };
         let value = Some(Value::Plain(vec![7; VALUE_LOG_RECORD_BYTES_MIN].into()));
-        let record =
-            Record { value, request: RequestId(3), checksum: 1, rank: None, expires_at_ms: None };
+        let record = Record {
+            value,
+            request: RequestId(3),
+            checksum: 1,
+            rank: None,
+            expires_at_ms: None,
+            forwarding_id: None,
+        };
         let local_actor = sample_object().local_actor();
         let large = Object::from_parts(sample_object().clock().clone(), [(dot, record)])
             .with_local_actor(local_actor);

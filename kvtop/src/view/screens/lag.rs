@@ -367,7 +367,7 @@ fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: 
     });
     let (behind, unknown) = lags.iter().fold((0, 0), |(behind, unknown), lag| match lag {
         Lag::Since { .. } => (behind + 1, unknown),
-        Lag::Unknown | Lag::NoneKnown => (behind, unknown + 1),
+        Lag::Unknown | Lag::NoneReported => (behind, unknown + 1),
         Lag::InSync => (behind, unknown),
     });
     let mut text = format!("{behind}/{} partitions lagging", lags.len());
@@ -415,7 +415,7 @@ fn format_node_state_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severi
 
 /// Returns `+` if the reported lag is only a lower bound, and an empty string otherwise.
 fn lower_bound_suffix(lag: Lag) -> &'static str {
-    if matches!(lag, Lag::Since { more: true, .. } | Lag::NoneKnown) { "+" } else { "" }
+    if matches!(lag, Lag::Since { more: true, .. } | Lag::NoneReported) { "+" } else { "" }
 }
 
 fn format_missing_keys_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
@@ -448,7 +448,7 @@ pub(crate) fn format_sparkline_cell(node: &Node, at: &RenderContext<'_>) -> (Str
 
 fn format_drain_rate_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
     let text = match node.lag() {
-        Lag::InSync | Lag::NoneKnown => String::new(),
+        Lag::InSync | Lag::NoneReported => String::new(),
         lag => {
             let history = at.cluster.lag_history(node);
             history

@@ -59,7 +59,7 @@ pub(crate) fn format_lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
     let text = match lag {
         Lag::Unknown => UNKNOWN.into(),
         Lag::InSync => "0".into(),
-        Lag::NoneKnown => "0+".into(),
+        Lag::NoneReported => "0+".into(),
         Lag::Since { at_ms, more } => {
             let more = if more { "+" } else { "" };
             format_millis(now.saturating_sub(at_ms)) + more

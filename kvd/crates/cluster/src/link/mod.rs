@@ -21,8 +21,8 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Minimum time for which a node in a large cluster leaves the invitation of a new member to the node
-/// that added it. Every invitation carries the whole layout history.
+/// Minimum time that a node in a large cluster waits before it invites a new member, so that the node
+/// that added the member can do so first. Every invitation carries the whole layout history.
 const INVITE_DELAY: Duration = Duration::from_secs(3);
 
 /// Delay before reconnecting a failed bulk link (the peer connection for background work).

@@ -331,8 +331,11 @@ pub async fn commit_layout(
     // changes.
     let until = clock::now() + LAYOUT_SLOT_TIMEOUT;
     let may_settle_soon = |cluster: &Cluster| {
-        cluster.history.layouts().len() >= ACTIVE_LAYOUTS_MAX
-            && find_awaited_peer(cluster).is_none()
+        let active = match node.has_feature(Feature::LongHistory) {
+            true => cluster.history.placement_layout_count(),
+            false => cluster.history.layouts().len(),
+        };
+        active >= ACTIVE_LAYOUTS_MAX && find_awaited_peer(cluster).is_none()
     };
     while may_settle_soon(&*node.cluster()?) && clock::now() < until {
         tokio::time::sleep(LAYOUT_SLOT_POLL_INTERVAL).await;

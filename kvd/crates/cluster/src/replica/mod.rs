@@ -234,7 +234,7 @@ fn extract_newer_rank(stored: &MergeAnswer) -> Option<Rank> {
     (stored.newest > 0).then_some(Rank(stored.newest))
 }
 
-/// Writes several keys to a remote replica in one RPC. Must not be used during a layout transition.
+/// Writes several keys to a remote replica in one RPC. Their partitions must not be in transition.
 /// For each key, returns the last-write-wins rank of the peer's value if it is newer than the value
 /// sent, and 0 otherwise.
 pub async fn merge_many_remote(
@@ -261,8 +261,8 @@ pub async fn merge_many_remote(
     }
 }
 
-/// Reads several keys from a remote replica in one RPC. Fails during a layout transition or if the
-/// peer is excluded from read quorums. The response may cover only the first few entries of `keys`.
+/// Reads several keys from a remote replica in one RPC. Fails if a partition is in transition or
+/// the peer is excluded from read quorums. The response may cover only the first few entries of `keys`.
 pub async fn read_many_remote(
     cluster: &Cluster,
     target: Uid,

@@ -65,10 +65,14 @@ impl BatchExecutor {
     }
 
     /// Coordinates a batch of puts that another node forwarded. Forwarded puts are never forwarded
-    /// again.
-    pub async fn coordinate(&self, call: CoordinateManyCall) -> Result<answer::Body, Failure> {
+    /// again. Their timeouts start at `sent_at`.
+    pub async fn coordinate(
+        &self,
+        call: CoordinateManyCall,
+        sent_at: Instant,
+    ) -> Result<answer::Body, Failure> {
         check_batch_size(call.writes.len())?;
-        let admitted = self.node.admission.admit()?;
+        let _admitted = self.node.admission.admit()?;
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
             let (request @ ClientWrite::Put(_), precedence) = ClientWrite::from_call(write)? else {
@@ -78,7 +82,7 @@ impl BatchExecutor {
                 ));
             };
             let forwarded = Some(precedence);
-            items.push(BatchPut { index, request, forwarded, started: admitted.since });
+            items.push(BatchPut { index, request, forwarded, started: sent_at });
         }
         let outcomes = puts::put_all(&self.node, items).await.into_iter().map(|result| {
             let outcome = match result {

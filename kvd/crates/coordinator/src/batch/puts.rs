@@ -310,17 +310,17 @@ impl BatchPut {
         self.forwarded.unwrap_or_else(Precedence::now)
     }
 
-    async fn complete(mut self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
-        if matches!(&remaining, RemainingWork::Retry(forwarder) if forwarder.is_in_doubt()) {
-            self.request.mark_as_retry();
-        }
+    async fn complete(self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
         let (request, started) = (&self.request, self.started);
         let is_from_client = self.forwarded.is_none();
         let result = 'result: {
             let result = match remaining {
-                RemainingWork::Write => break 'result self.write_individually(node).await,
+                RemainingWork::Write => {
+                    break 'result self.write_individually(node, self.precedence()).await;
+                }
                 RemainingWork::Retry(forwarder) => {
-                    let result = self.write_individually(node).await;
+                    let precedence = forwarder.next_attempt(self.precedence());
+                    let result = self.write_individually(node, precedence).await;
                     let qualify = |failure| {
                         request.with_retry_details(forwarder.mark_unknown_if_in_doubt(failure))
                     };
@@ -345,8 +345,9 @@ impl BatchPut {
     fn write_individually<'a>(
         &self,
         node: &'a Arc<Node>,
+        precedence: Precedence,
     ) -> BoxFuture<'a, Result<WriteReply, Failure>> {
         let may_forward = self.forwarded.is_none();
-        put::write(node, self.request.clone(), self.precedence(), may_forward, self.started).boxed()
+        put::write(node, self.request.clone(), precedence, may_forward, self.started).boxed()
     }
 }

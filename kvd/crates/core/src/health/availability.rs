@@ -502,6 +502,7 @@ mod tests {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
+            forwarding_id: None,
         };
         Object::from_parts(clock, [(dot, record)])
     }

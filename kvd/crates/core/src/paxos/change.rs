@@ -354,6 +354,7 @@ impl Change {
                     value: Some(Value::Plain(text)),
                     rank: None,
                     expires_at_ms: counter.map_or(*ends_ms, |counter| counter.expires_at_ms),
+                    forwarding_id: None,
                 };
                 (RecordedResult::Added { sum }, Some(record))
             }

@@ -89,7 +89,14 @@ mod tests {
     fn make_object(write: u64) -> Object {
         let dot = Dot { actor: Actor(write), counter: Counter(1) };
         let (value, request) = (Some(Value::Plain("v".into())), RequestId(write.into()));
-        let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
+        let record = Record {
+            value,
+            request,
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+            forwarding_id: None,
+        };
         Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }
 

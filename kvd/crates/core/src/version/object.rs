@@ -34,6 +34,7 @@ pub use lww::Rank;
 pub use metadata::Metadata;
 pub use outline::Outline;
 pub use retire::RETIREMENT_THRESHOLD;
+pub use retries::ForwardingId;
 pub use view::VisibleValue;
 pub(crate) use view::parse_integer;
 pub use write::{
@@ -100,6 +101,8 @@ pub struct Record {
     /// The value's original expiry time, in Unix milliseconds. A later touch (TTL update) overrides
     /// it.
     pub expires_at_ms: Option<u64>,
+    /// For a forwarded put, the ID shared by all of the forwarding node's attempts.
+    pub forwarding_id: Option<ForwardingId>,
 }
 
 impl Object {

@@ -51,7 +51,7 @@ const LARGE_CLUSTER_PAUSE: Duration = Duration::from_millis(100);
 /// no partition is moving away from this node.
 const SWEEP_EVERY: Duration = Duration::from_secs(300);
 
-/// Interval between cleanup passes during a layout transition.
+/// Interval at which the node checks whether a cleanup pass is needed.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum number of transfer pages that this node serves concurrently.

@@ -117,14 +117,15 @@ impl RepairScheduler {
     /// Runs anti-entropy rounds until the node stops.
     pub async fn run(self: Arc<Self>) {
         let node = &self.node;
+        let read_revoked_at =
+            || (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
         loop {
             tokio::select! {
                 () = self.wakeup.notified() => {}
                 () = clock::sleep_until_tick(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
-            let revoked_at =
-                (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
+            let revoked_at = read_revoked_at();
             if let Some(at) = revoked_at {
                 let matched = self.peers_in_sync_since(at, cluster.layout.id());
                 restore_read_eligibility(node, &cluster, at, &matched).await;
@@ -140,7 +141,7 @@ impl RepairScheduler {
                 // Reload the cluster state, because the layout may have changed during the previous
                 // round.
                 let Ok(cluster) = node.cluster() else { break };
-                let layout = cluster.layout.id();
+                let (layout, revoked_at) = (cluster.layout.id(), read_revoked_at());
                 let connected_ms = peer.connected_ms();
                 if !peer.is_usable() || node.admission.is_stopping() {
                     continue;
@@ -171,8 +172,8 @@ impl RepairScheduler {
         }
     }
 
-    /// Runs one anti-entropy round with a peer and records its result. The round may skip the writes
-    /// of the last `slack`.
+    /// Runs one anti-entropy round with a peer and records its result. The round may use a
+    /// checkpoint that is up to `slack` old, and then does not cover more recent writes.
     async fn run_round(
         &self,
         cluster: &Arc<Cluster>,
@@ -184,7 +185,7 @@ impl RepairScheduler {
         let began_ms = clock::now_ms();
         self.with_peer_state(peer.uid, |pair| {
             (pair.is_requested, pair.peer_up_since_ms) = (false, up_since_ms);
-            pair.started_at = Some(began);
+            pair.started_at = began.checked_sub(slack);
             pair.view.running = true;
             (pair.view.started_at_ms, pair.view.repaired_last) = (began_ms, 0);
         });

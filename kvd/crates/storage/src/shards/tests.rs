@@ -61,8 +61,14 @@ fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
     let mut clock = Clock::new();
     clock.advance(dot);
     let value = Some(Value::Plain(vec![version as u8; length.into()].into()));
-    let record =
-        Record { value, request: RequestId(1), checksum: 0, rank: None, expires_at_ms: None };
+    let record = Record {
+        value,
+        request: RequestId(1),
+        checksum: 0,
+        rank: None,
+        expires_at_ms: None,
+        forwarding_id: None,
+    };
     let record = record::encode(key, &Object::from_parts(clock, [(dot, record)]));
     record::to_database_entry(key, &record.into(), (version, 4096))
 }

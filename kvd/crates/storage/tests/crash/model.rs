@@ -105,7 +105,14 @@ pub(crate) fn apply_write(
 
 pub(crate) fn make_touch_intent(expiry_ms: u64) -> WriteIntent {
     let (request, expiry_ms) = (RequestId(0), Some(expiry_ms));
-    let record = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: expiry_ms };
+    let record = Record {
+        value: None,
+        request,
+        checksum: 0,
+        rank: None,
+        expires_at_ms: expiry_ms,
+        forwarding_id: None,
+    };
     WriteIntent {
         action: WriteAction::Touch,
         uses_metadata: true,

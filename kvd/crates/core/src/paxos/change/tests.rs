@@ -49,7 +49,8 @@ fn make_increment(request: RequestId) -> Change {
 fn make_write(request: RequestId, value: Option<&'static str>, condition: Condition) -> Change {
     let checksum = crc32fast::hash(value.unwrap_or_default().as_bytes());
     let value = value.map(|text| Value::Plain(text.into()));
-    let record = Record { value, request, checksum, rank: None, expires_at_ms: None };
+    let record =
+        Record { value, request, checksum, rank: None, expires_at_ms: None, forwarding_id: None };
     Change { request, attempt: Attempt::First, condition, operation: Operation::Write(record) }
 }
 
@@ -243,7 +244,14 @@ fn make_put_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
 }
 
 fn make_expiry(request: RequestId, origin: Dot) -> Change {
-    let tombstone = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: None };
+    let tombstone = Record {
+        value: None,
+        request,
+        checksum: 0,
+        rank: None,
+        expires_at_ms: None,
+        forwarding_id: None,
+    };
     Change {
         operation: Operation::Expire(tombstone),
         condition: Condition::Leased(origin),

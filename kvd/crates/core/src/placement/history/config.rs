@@ -622,7 +622,7 @@ impl History {
         })
     }
 
-    /// Returns the partitions in transition of which node `uid` is a replica in any active layout.
+    /// Returns the partitions that are in transition and have `uid` as a replica in any active layout.
     /// A node's own transition steps concern only these partitions.
     pub fn partitions_in_transition_of(&self, uid: Uid) -> &[KeyspacePartition] {
         let by_node = self.index.in_transition_by_node.get_or_init(|| {

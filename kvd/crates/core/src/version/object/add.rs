@@ -263,8 +263,14 @@ mod tests {
         /// Applies an increment and returns the counter's new value on this replica.
         fn add(&mut self, delta: i64, request: u128) -> Result<i64, WriteRejection> {
             let request = RequestId(request);
-            let template =
-                Record { value: None, request, checksum: 0, rank: None, expires_at_ms: None };
+            let template = Record {
+                value: None,
+                request,
+                checksum: 0,
+                rank: None,
+                expires_at_ms: None,
+                forwarding_id: None,
+            };
             let template = WriteIntent::new(None, template);
             let fresh_actor = Actor(self.incarnation.0 as u64);
             let incarnation = self.incarnation;

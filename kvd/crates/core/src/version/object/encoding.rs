@@ -8,8 +8,10 @@
 //! n u32, then n × sibling, dots ascending:
 //!   actor u64, counter u64, request u128, checksum u32,
 //!   codec u8 (0 none, 1 lz4, 2 zstd)           since version 2
-//!   flags u8 (2: has a rank, 4: has an expiry), then rank u64 and expiry u64 (Unix ms) if present
-//!                                              since version 3
+//!   flags u8                                   since version 3
+//!   rank u64                                   only with flag 2
+//!   expiry u64 (Unix ms)                       only with flag 4
+//!   forwarding ID u32, nonzero                 only with flag 8 (protocol level 5)
 //!   length u32 (u32::MAX: tombstone),
 //!   uncompressed length u32                    only with a codec
 //!   value
@@ -19,10 +21,10 @@
 //!
 //! An object is written in the lowest version that can represent it, so equal objects have equal
 //! bytes and older nodes can read any object that uses no newer feature. Version 2 adds compressed
-//! values, version 3 ranks and expiry times, version 4 the request history of a linearizable
+//! values, version 3 the optional sibling fields, version 4 the request history of a linearizable
 //! register, and version 5 metadata.
 
-use super::{Metadata, Object, Rank, Record};
+use super::{ForwardingId, Metadata, Object, Rank, Record};
 use crate::id::RequestId;
 use crate::small_map::{SmallMap, SmallSet};
 use crate::value::{Codec, Value};
@@ -44,6 +46,7 @@ pub(super) const DOT_BYTES: usize = 16;
 pub(super) const SIBLING_BYTES: usize = DOT_BYTES + 16 + 4 + 4;
 const IS_RANKED: u8 = 2;
 const HAS_EXPIRY: u8 = 4;
+const HAS_FORWARDING_ID: u8 = 8;
 const TOMBSTONE: u32 = u32::MAX;
 
 /// An error decoding an object.
@@ -83,7 +86,7 @@ impl Object {
         let optional_fields = |record: &Record| match version {
             VERSION_PLAIN => 0,
             VERSION_COMPRESSED => 1,
-            _ => 2 + 8 * (record.rank.iter().count() + record.expires_at_ms.iter().count()),
+            _ => 1 + record.optional_fields().encoded_len(),
         };
         let optional_fields: usize = self.siblings.values().map(optional_fields).sum();
         let history = if version == VERSION_HISTORY { 4 + self.history.len() } else { 0 };
@@ -116,7 +119,7 @@ impl Object {
         match () {
             () if !self.metadata.is_empty() => VERSION,
             () if !self.history.is_empty() => VERSION_HISTORY,
-            () if self.siblings.values().any(Record::has_rank_or_expiry) => VERSION_RANK_EXPIRY,
+            () if self.siblings.values().any(Record::has_optional_fields) => VERSION_RANK_EXPIRY,
             () if self.values().any(|value| value.codec().is_some()) => VERSION_COMPRESSED,
             () => VERSION_PLAIN,
         }
@@ -255,51 +258,73 @@ fn decode_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), Decod
     let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Truncated)?);
     let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
     let codec = decode_codec(bytes, version)?;
-    let (rank, expires_at_ms, has_unknown_flag) = match version {
-        VERSION_RANK_EXPIRY.. => decode_rank_and_expiry(bytes)?,
-        _ => (None, None, false),
+    let (fields, has_unknown_flag) = match version {
+        VERSION_RANK_EXPIRY.. => OptionalFields::decode(bytes)?,
+        _ => Default::default(),
     };
     if has_unknown_flag {
         return Err(DecodeError::Malformed("a sibling has unknown flags"));
     }
     let value = decode_value(bytes, codec)?;
-    Ok((dot, Record { value, request, checksum, rank, expires_at_ms }))
+    let OptionalFields { rank, expires_at_ms, forwarding_id } = fields;
+    Ok((dot, Record { value, request, checksum, rank, expires_at_ms, forwarding_id }))
 }
 
 impl Record {
-    fn has_rank_or_expiry(&self) -> bool {
-        self.rank.is_some() || self.expires_at_ms.is_some()
+    pub(super) fn optional_fields(&self) -> OptionalFields {
+        let Self { rank, expires_at_ms, forwarding_id, .. } = *self;
+        OptionalFields { rank, expires_at_ms, forwarding_id }
+    }
+
+    fn has_optional_fields(&self) -> bool {
+        self.optional_fields() != OptionalFields::default()
     }
 }
 
-/// Appends a flags byte to `out`, followed by the last-write-wins timestamp and the expiry time if
-/// they are present. The `flag` argument is stored in the lowest bit of the flags byte.
-pub(super) fn encode_rank_and_expiry(
-    out: &mut Vec<u8>,
-    optional_fields: (Option<Rank>, Option<u64>),
-    flag: bool,
-) {
-    let (rank, expires_at_ms) = optional_fields;
-    let is_ranked = if rank.is_some() { IS_RANKED } else { 0 };
-    let ends = if expires_at_ms.is_some() { HAS_EXPIRY } else { 0 };
-    out.put_u8(ends | is_ranked | u8::from(flag));
-    rank.into_iter().for_each(|rank| out.put_u64(rank.0));
-    expires_at_ms.into_iter().for_each(|expires_at_ms| out.put_u64(expires_at_ms));
+/// The fields of a sibling whose presence is indicated by its flags byte.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct OptionalFields {
+    pub(super) rank: Option<Rank>,
+    pub(super) expires_at_ms: Option<u64>,
+    pub(super) forwarding_id: Option<ForwardingId>,
 }
 
-/// Decodes the fields written by [`encode_rank_and_expiry`].
-pub(super) fn decode_rank_and_expiry(
-    bytes: &mut Bytes,
-) -> Result<(Option<Rank>, Option<u64>, bool), DecodeError> {
-    let flags = bytes.try_get_u8().map_err(|_| DecodeError::Truncated)?;
-    if flags > IS_RANKED | HAS_EXPIRY | 1 {
-        return Err(DecodeError::Malformed("a sibling has unknown flags"));
+impl OptionalFields {
+    fn encoded_len(self) -> usize {
+        1 + self.rank.map_or(0, |_| 8)
+            + self.expires_at_ms.map_or(0, |_| 8)
+            + self.forwarding_id.map_or(0, |_| 4)
     }
-    let mut term = |flag| match flags & flag {
-        0 => Ok(None),
-        _ => bytes.try_get_u64().map(Some).map_err(|_| DecodeError::Truncated),
-    };
-    Ok((term(IS_RANKED)?.map(Rank), term(HAS_EXPIRY)?, flags & 1 == 1))
+
+    /// Appends the flags byte and the fields that are present. `flag` is stored in the lowest bit of
+    /// the flags byte.
+    pub(super) fn encode(self, out: &mut Vec<u8>, flag: bool) {
+        let flags = self.rank.map_or(0, |_| IS_RANKED)
+            | self.expires_at_ms.map_or(0, |_| HAS_EXPIRY)
+            | self.forwarding_id.map_or(0, |_| HAS_FORWARDING_ID);
+        out.put_u8(flags | u8::from(flag));
+        self.rank.into_iter().for_each(|rank| out.put_u64(rank.0));
+        self.expires_at_ms.into_iter().for_each(|expires_at_ms| out.put_u64(expires_at_ms));
+        self.forwarding_id.into_iter().for_each(|id| out.put_u32(id.get()));
+    }
+
+    /// Decodes the output of [`Self::encode`].
+    pub(super) fn decode(bytes: &mut Bytes) -> Result<(Self, bool), DecodeError> {
+        let flags = bytes.try_get_u8()?;
+        if flags > IS_RANKED | HAS_EXPIRY | HAS_FORWARDING_ID | 1 {
+            return Err(DecodeError::Malformed("a sibling has unknown flags"));
+        }
+        let has = |flag| flags & flag != 0;
+        let rank = has(IS_RANKED).then(|| bytes.try_get_u64().map(Rank)).transpose()?;
+        let expires_at_ms = has(HAS_EXPIRY).then(|| bytes.try_get_u64()).transpose()?;
+        let forwarding_id =
+            has(HAS_FORWARDING_ID).then(|| decode_forwarding_id(bytes)).transpose()?;
+        Ok((Self { rank, expires_at_ms, forwarding_id }, has(1)))
+    }
+}
+
+pub(super) fn decode_forwarding_id(bytes: &mut Bytes) -> Result<ForwardingId, DecodeError> {
+    ForwardingId::new(bytes.try_get_u32()?).ok_or(DecodeError::Malformed("a forwarding ID is zero"))
 }
 
 fn encode_value(out: &mut Vec<u8>, record: &Record, version: u8) {
@@ -308,7 +333,7 @@ fn encode_value(out: &mut Vec<u8>, record: &Record, version: u8) {
         out.put_u8(Codec::to_byte(value.and_then(Value::codec)));
     }
     if version >= VERSION_RANK_EXPIRY {
-        encode_rank_and_expiry(out, (record.rank, record.expires_at_ms), false);
+        record.optional_fields().encode(out, false);
     }
     let Some(value) = value else { return out.put_u32(TOMBSTONE) };
     out.put_u32(value.stored_bytes().len() as u32);

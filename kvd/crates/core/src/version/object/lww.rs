@@ -84,7 +84,14 @@ mod tests {
 
     fn make_ranked_record(request: u128, rank: u64) -> Record {
         let (value, rank) = (Some(Value::Plain("v".into())), Some(Rank(rank)));
-        Record { value, request: RequestId(request), checksum: 0, rank, expires_at_ms: None }
+        Record {
+            value,
+            request: RequestId(request),
+            checksum: 0,
+            rank,
+            expires_at_ms: None,
+            forwarding_id: None,
+        }
     }
 
     /// A simulated put, including the simulation steps at which it started and was acknowledged.

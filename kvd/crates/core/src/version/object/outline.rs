@@ -2,9 +2,12 @@
 //! Most writes do not need to load the values, because a write that supersedes them only needs to
 //! know which ones exist.
 
-use super::encoding::{self, DecodeError};
+use super::encoding::{self, DecodeError, OptionalFields};
 use super::metadata::NO_EXPIRY;
-use super::{LocalActor, Metadata, Object, Rank, Record, ShardPosition, WriteAction, WriteIntent};
+use super::{
+    ForwardingId, LocalActor, Metadata, Object, Rank, Record, ShardPosition, WriteAction,
+    WriteIntent,
+};
 use crate::id::RequestId;
 use crate::small_map::SmallMap;
 use crate::value::Value;
@@ -28,18 +31,20 @@ struct Sibling {
     has_value: bool,
     rank: Option<Rank>,
     expires_at_ms: Option<u64>,
+    forwarding_id: Option<ForwardingId>,
 }
 
 impl Sibling {
     fn from_record(record: &Record) -> Self {
-        let Record { request, checksum, rank, expires_at_ms: ends_ms, .. } = *record;
-        Self { request, checksum, has_value: record.value.is_some(), rank, expires_at_ms: ends_ms }
+        let Record { request, checksum, rank, expires_at_ms, forwarding_id, .. } = *record;
+        let has_value = record.value.is_some();
+        Self { request, checksum, has_value, rank, expires_at_ms, forwarding_id }
     }
 
     /// Converts the sibling into a record without a value.
     fn without_value(self) -> Record {
-        let Self { request, checksum, rank, expires_at_ms: ends_ms, .. } = self;
-        Record { value: None, request, checksum, rank, expires_at_ms: ends_ms }
+        let Self { request, checksum, rank, expires_at_ms, forwarding_id, .. } = self;
+        Record { value: None, request, checksum, rank, expires_at_ms, forwarding_id }
     }
 }
 
@@ -221,7 +226,7 @@ impl Outline {
 
     /// Appends the outline's encoding to `out`. The encoding consists of the clock, a u32 sibling
     /// count, the siblings, and the metadata if there is any. Each sibling has a dot, a request ID
-    /// (u128), a checksum (u32), and the same flags, rank and expiry fields as in an object. Flag 1
+    /// (u128), a checksum (u32), and the same flags and optional fields as in an object. Flag 1
     /// is set if the sibling has a value.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         encoding::encode_clock(out, &self.clock);
@@ -230,7 +235,7 @@ impl Outline {
             encoding::encode_dot(out, *dot);
             out.put_u128(it.request.0);
             out.put_u32(it.checksum);
-            encoding::encode_rank_and_expiry(out, (it.rank, it.expires_at_ms), it.has_value);
+            it.without_value().optional_fields().encode(out, it.has_value);
         }
         out.put_slice(&self.metadata.encode());
     }
@@ -244,7 +249,8 @@ impl Outline {
             let dot = encoding::decode_dot(&mut bytes)?;
             let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Truncated)?);
             let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
-            let (rank, expires_at_ms, has_value) = encoding::decode_rank_and_expiry(&mut bytes)?;
+            let (OptionalFields { rank, expires_at_ms, forwarding_id }, has_value) =
+                OptionalFields::decode(&mut bytes)?;
             if siblings.last_key_value().is_some_and(|(last, _)| dot <= *last) {
                 return Err(DecodeError::Malformed("siblings are out of order"));
             }
@@ -253,7 +259,10 @@ impl Outline {
                     "a sibling is not covered by the object's clock",
                 ));
             }
-            siblings.insert(dot, Sibling { request, checksum, has_value, rank, expires_at_ms });
+            siblings.insert(
+                dot,
+                Sibling { request, checksum, has_value, rank, expires_at_ms, forwarding_id },
+            );
         }
         let metadata = match bytes.is_empty() {
             true => Metadata::default(),
@@ -290,7 +299,7 @@ mod tests {
         let dot = Dot { actor: Actor(1), counter: Counter::at_ms(9) };
         let record = |rank| {
             let (value, request) = (Some(Value::Plain("v".into())), RequestId(1));
-            Record { value, request, checksum: 0, rank, expires_at_ms: None }
+            Record { value, request, checksum: 0, rank, expires_at_ms: None, forwarding_id: None }
         };
         let clock = Clock::from_dots([dot]);
         let ranked = Object::from_parts(clock.clone(), [(dot, record(Some(Rank(5))))]);
@@ -314,8 +323,14 @@ mod tests {
         let dot = |actor| Dot { actor: Actor(actor), counter: Counter::at_ms(9) };
         let record = |value: Option<Value>, request: u64| {
             let request_id = RequestId(request.into());
-            let record =
-                Record { value, request: request_id, checksum: 0, rank: None, expires_at_ms: None };
+            let record = Record {
+                value,
+                request: request_id,
+                checksum: 0,
+                rank: None,
+                expires_at_ms: None,
+                forwarding_id: None,
+            };
             (dot(request), record)
         };
         let put = Some(Value::Plain("put meanwhile".into()));
@@ -377,7 +392,7 @@ mod tests {
             let context = [None, Some(a.clock().clone()), Some(b.clock().clone()), Some(Clock::new())];
             let earlier = c.siblings().values().next().filter(|_| retry).cloned();
             let value = (!deletes).then(|| Value::Plain("new".into()));
-            let new = Record { value, request: RequestId(77), checksum: 7, rank: None, expires_at_ms: None };
+            let new = Record { value, request: RequestId(77), checksum: 7, rank: None, expires_at_ms: None, forwarding_id: None };
             let intent = WriteIntent::new(context[seen].clone(), earlier.unwrap_or(new));
             if let Some(outlined) = Outline::from_object(&a).base_for_write(&intent) {
                 prop_assert_eq!(apply_write(outlined, &intent), apply_write(a, &intent));

@@ -1,28 +1,49 @@
 //! Retry records, which prevent an abandoned attempt of a write from outliving its retry.
 //!
-//! A write that is retried on another coordinator can be stored twice, under different dots. The
-//! client receives a context that covers only the retry, so its next write would leave the abandoned
-//! attempt in place. The coordinator of a retry therefore records the retry in the object's
+//! A forwarded put that is retried on another coordinator can be stored twice, under different dots.
+//! The client receives a context that covers only the retry, so its next write would leave the
+//! abandoned attempt in place. The coordinator of a retry therefore records the retry in the object's
 //! metadata. Once the retry has been superseded, every replica drops the other attempts.
 
-use super::{Object, Record};
+use super::{Object, Record, WriteIntent};
 use crate::id::RequestId;
 use crate::version::vector::Dot;
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 
-/// The maximum number of retry records in an object. The records that expire last are kept.
+/// The maximum number of retry records in an object. The newest records are kept.
 const RETRIES_MAX: usize = 8;
 
+/// A random ID that a node assigns to all of its attempts to forward one client request. The request
+/// ID is not sufficient to identify these attempts, because a client may reuse it for a later write.
+pub type ForwardingId = NonZeroU32;
+
 /// A record of one write that had an earlier attempt with an unknown outcome.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Retry {
-    /// The latest time at which an earlier attempt can have received its dot, in Unix milliseconds.
-    /// Without this bound, a later write that reuses the request ID would also be dropped, and
-    /// `kvctl load` does reuse request IDs.
-    pub(super) until_ms: u64,
     pub(super) dot: Dot,
     pub(super) request: RequestId,
-    pub(super) checksum: u32,
+    pub(super) forwarding_id: ForwardingId,
+}
+
+impl Retry {
+    fn has_attempt(&self, record: &Record) -> bool {
+        (self.request, Some(self.forwarding_id)) == (record.request, record.forwarding_id)
+    }
+}
+
+/// Orders the records by age, whereas dots are ordered by actor.
+impl Ord for Retry {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let key = |it: &Self| (it.dot.counter, it.dot.actor, it.request, it.forwarding_id);
+        key(self).cmp(&key(other))
+    }
+}
+
+impl PartialOrd for Retry {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 /// Adds `more` to `retries`, and evicts the oldest records beyond [`RETRIES_MAX`].
@@ -34,62 +55,35 @@ pub(super) fn add_retries(retries: &mut BTreeSet<Retry>, more: impl IntoIterator
 }
 
 impl Object {
-    /// Records that the sibling `dot` was stored by a retry whose earlier attempts cannot have been
-    /// applied after `until_ms`.
-    pub(super) fn record_retry(&mut self, dot: Dot, until_ms: Option<u64>) {
-        let (Some(until_ms), Some(record)) = (until_ms, self.siblings.get(&dot)) else { return };
-        // A duplicate tombstone is harmless, and a last-write-wins object has only one sibling.
-        if record.value.is_some()
-            && record.rank.is_none()
-            && self.retries().all(|retry| retry.dot != dot || retry.until_ms < until_ms)
-        {
-            let retry = Retry { until_ms, dot, request: record.request, checksum: record.checksum };
+    /// If `intent` is a retry, records that its value is stored as the sibling `dot`.
+    pub(super) fn record_retry(&mut self, dot: Dot, intent: &WriteIntent) {
+        if let (true, Some(forwarding_id)) = (intent.is_retry, intent.record.forwarding_id) {
+            let retry = Retry { dot, request: intent.record.request, forwarding_id };
             add_retries(&mut self.metadata.fields_mut().retries, [retry]);
         }
     }
 
-    /// Removes the values that are earlier attempts of a superseded retry. The clock still covers
-    /// them, so merging this object also removes them from the other replicas.
+    /// Removes the other attempts of every superseded retry. The clock still covers them, so merging
+    /// this object also removes them from the other replicas.
     pub(super) fn drop_abandoned_attempts(&mut self) {
-        if self.retries().next().is_none() {
-            return;
-        }
-        let abandoned = self.siblings.iter().filter(|(dot, record)| {
-            record.value.is_some() && self.is_abandoned(record, dot.counter.ms())
-        });
-        let abandoned: Vec<Dot> = abandoned.map(|(dot, _)| *dot).collect();
-        // An attempt cannot have superseded the write that superseded its retry. If no other
-        // sibling remains, the value is therefore a new write that reuses the request ID.
-        if abandoned.len() < self.siblings.len() {
-            self.siblings.retain(|dot, _| !abandoned.contains(dot));
+        // A dropped attempt may itself be a recorded retry, so the search is repeated.
+        while let Some(abandoned) = self.find_abandoned_attempt() {
+            self.siblings.retain(|dot, _| *dot != abandoned);
         }
     }
 
-    /// Returns the record to store for a write at `now_ms`. If the write reuses the request ID of a
-    /// superseded retry, the ID is changed so that the write is not dropped as an abandoned attempt.
-    pub(super) fn distinguish_from_abandoned(&self, record: &Record, now_ms: u64) -> Record {
-        // The sequence does not repeat, and all coordinators derive the same ID.
-        const MULTIPLIER: u128 = 0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645;
-        let mut record = record.clone();
-        while self.is_abandoned(&record, now_ms) {
-            record.request = RequestId(record.request.0.wrapping_mul(MULTIPLIER).wrapping_add(1));
-        }
-        record
+    fn find_abandoned_attempt(&self) -> Option<Dot> {
+        let mut superseded = self.retries().filter(|retry| !self.siblings.contains_key(&retry.dot));
+        superseded.find_map(|retry| {
+            self.siblings.iter().find(|(_, record)| retry.has_attempt(record)).map(|(dot, _)| *dot)
+        })
     }
 
     /// Returns whether `dot` is a recorded retry that has another attempt among `candidates`.
     pub(super) fn is_retry_of_any(&self, dot: Dot, candidates: &[Dot]) -> bool {
         self.retries().filter(|retry| retry.dot == dot).any(|retry| {
             let mut records = candidates.iter().filter_map(|other| self.siblings.get(other));
-            records.any(|record| record.request == retry.request)
-        })
-    }
-
-    fn is_abandoned(&self, record: &Record, written_at_ms: u64) -> bool {
-        self.retries().any(|retry| {
-            (retry.request, retry.checksum) == (record.request, record.checksum)
-                && written_at_ms <= retry.until_ms
-                && !self.siblings.contains_key(&retry.dot)
+            records.any(|record| retry.has_attempt(record))
         })
     }
 
@@ -104,19 +98,19 @@ mod tests {
     use crate::id::Incarnation;
     use crate::value::Value;
     use crate::version::hlc::{Counter, HybridClock};
-    use crate::version::object::{DotSource, Outline, WriteIntent};
+    use crate::version::object::{DotSource, Outline};
     use crate::version::vector::{Actor, Clock};
-
-    const UNTIL_MS: u64 = 5000;
 
     fn intent(context: &Clock, value: Option<&'static str>, request: u128) -> WriteIntent {
         let (value, request) = (value.map(|text| Value::Plain(text.into())), RequestId(request));
-        let record = Record { value, request, checksum: 7, rank: None, expires_at_ms: None };
+        let forwarding_id = ForwardingId::new(1).filter(|_| value.is_some());
+        let record =
+            Record { value, request, checksum: 7, rank: None, expires_at_ms: None, forwarding_id };
         WriteIntent::new(Some(context.clone()), record)
     }
 
     fn retry_of(first: &WriteIntent) -> WriteIntent {
-        WriteIntent { retry_until_ms: Some(UNTIL_MS), ..first.clone() }
+        WriteIntent { is_retry: true, ..first.clone() }
     }
 
     /// Applies a write to `base` under a new actor.
@@ -167,13 +161,28 @@ mod tests {
         let (empty, put) = (Object::default(), intent(&Clock::new(), Some("v"), 1));
         let retried = apply(&empty, &retry_of(&put), 1, 1000);
         let deleted = apply(&retried, &intent(retried.clock(), None, 2), 2, 1100);
-        let stale_put = intent(deleted.clock(), Some("v"), 1);
-        for (base, put, now_ms) in
-            [(&deleted, &put, 1200), (&empty, &put, UNTIL_MS + 1), (&empty, &stale_put, 1200)]
-        {
-            let again = apply(base, put, 3, now_ms);
-            assert_eq!(values(&merged(&[&deleted, &again])), [b"v"]);
+        let concurrent = apply(&empty, &intent(&Clock::new(), Some("w"), 3), 4, 1150);
+        for base in [&deleted, &empty] {
+            for context in [deleted.clock(), &Clock::new()] {
+                for forwarding_id in [None, ForwardingId::new(2)] {
+                    let mut put = intent(context, Some("v"), 1);
+                    put.record.forwarding_id = forwarding_id;
+                    let all = merged(&[&deleted, &apply(base, &put, 3, 1200), &concurrent]);
+                    assert_eq!(values(&all), [b"v", b"w"]);
+                }
+            }
         }
+    }
+
+    #[test]
+    fn late_attempt_is_dropped_by_its_own_coordinator() {
+        let (empty, put) = (Object::default(), intent(&Clock::new(), Some("v"), 1));
+        let retried = apply(&empty, &retry_of(&put), 1, 1000);
+        let deleted = apply(&retried, &intent(retried.clock(), None, 2), 2, 1100);
+        let late = apply(&deleted, &put, 3, 1200);
+        assert!(values(&late).is_empty());
+        assert!(values(&merged(&[&retried, &deleted, &late])).is_empty());
+        assert_eq!(Object::decode(late.encode().into()), Ok(late));
     }
 
     #[test]

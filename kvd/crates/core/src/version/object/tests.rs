@@ -22,7 +22,10 @@ fn make_intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Wr
     // Some values expire shortly after the time at which these tests write.
     let expires_at_ms = [None, None, Some(1), Some(10), None][(request % 5) as usize];
     let (request, rank) = (RequestId(request), None);
-    WriteIntent::new(context, Record { value, request, checksum: 7, rank, expires_at_ms })
+    WriteIntent::new(
+        context,
+        Record { value, request, checksum: 7, rank, expires_at_ms, forwarding_id: None },
+    )
 }
 
 /// A standalone test replica, with its own copy of the key, incarnation and clock.

@@ -35,9 +35,8 @@ pub struct WriteIntent {
     /// The result of reading the key's replicas before this write, if the coordinator performed
     /// such a read.
     pub read: Option<Box<ReplicaRead>>,
-    /// For a retry, the latest time at which an earlier attempt can be applied, in Unix
-    /// milliseconds. `None` for a first attempt, or if the cluster does not support retry records.
-    pub retry_until_ms: Option<u64>,
+    /// Whether an earlier attempt with the record's forwarding ID may have been applied.
+    pub is_retry: bool,
 }
 
 /// The kind of a write.
@@ -92,7 +91,7 @@ impl WriteIntent {
     pub fn new(context: Option<Clock>, record: Record) -> Self {
         let context = context.map(CausalContext::from);
         let action = WriteAction::Write;
-        Self { action, context, record, uses_metadata: false, read: None, retry_until_ms: None }
+        Self { action, context, record, uses_metadata: false, read: None, is_retry: false }
     }
 
     /// Returns whether this write always requires the coordinator to read the replicas first,
@@ -213,7 +212,7 @@ impl Object {
             return object.touch(intent.record.expires_at_ms, now_ms);
         }
         if let Some(dot) = object.find_earlier_attempt(&intent.record) {
-            object.record_retry(dot, intent.retry_until_ms);
+            object.record_retry(dot, intent);
             return Ok(AppliedWrite { object, dot, ceiling: None });
         }
         // The coordinating node may not know yet that a concurrent creation made this keyspace
@@ -230,14 +229,13 @@ impl Object {
         object.supersede(intent.context.as_ref(), now_ms)?;
         object.remove_tombstones_and_expired(intent, now_ms)?;
         object.check_limits(&intent.record, before, now_ms)?;
-        let record = object.distinguish_from_abandoned(&intent.record, now_ms);
 
         // Generate the dot only after all checks pass, because a new clock ceiling would be lost if
         // the write were then rejected.
         let (dot, ceiling) = object.next_dot(dot_source, seen);
-        object.siblings.insert(dot, record);
+        object.siblings.insert(dot, intent.record.clone());
         object.clock.advance(dot);
-        object.record_retry(dot, intent.retry_until_ms);
+        object.record_retry(dot, intent);
         object.drop_abandoned_attempts();
         object.prune_metadata();
         Ok(AppliedWrite { object, dot, ceiling })

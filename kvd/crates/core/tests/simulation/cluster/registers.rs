@@ -194,7 +194,14 @@ impl Sim {
             _ => (Condition::None, Observation::Any),
         };
         let request = RequestId(u128::from(number + 1) << 64 | 1);
-        let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
+        let record = Record {
+            value,
+            request,
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+            forwarding_id: None,
+        };
         let change = Change {
             request,
             attempt: Attempt::First,

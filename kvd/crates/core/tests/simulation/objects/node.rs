@@ -93,7 +93,8 @@ fn make_intent(
     static REQUESTS: AtomicU64 = AtomicU64::new(1);
     let request = RequestId(REQUESTS.fetch_add(1, Ordering::Relaxed).into());
     let value = value.map(|text| Value::Plain(Bytes::copy_from_slice(text.as_bytes())));
-    let record = Record { value, request, checksum: 0, rank: None, expires_at_ms };
+    let record =
+        Record { value, request, checksum: 0, rank: None, expires_at_ms, forwarding_id: None };
     // The coordinator tried to read the other replicas and reached none.
     let read = ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial };
     WriteIntent {
@@ -102,7 +103,7 @@ fn make_intent(
         record,
         uses_metadata: true,
         read: Some(Box::new(read)),
-        retry_until_ms: None,
+        is_retry: false,
     }
 }
 

@@ -21,7 +21,14 @@ fn merges_keep_up_with_continuous_writes() {
         let dot = Dot { actor: Actor(1), counter: Counter(counter) };
         let value = Some(Value::Plain(Bytes::from_static(b"value")));
         let request = RequestId(counter.into());
-        let record = Record { value, request, checksum: 0, rank: None, expires_at_ms: None };
+        let record = Record {
+            value,
+            request,
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+            forwarding_id: None,
+        };
         let object = Object::from_parts(Clock::from_dots([dot]), [(dot, record)]);
         (make_key(&format!("k{i}")), object)
     };

@@ -40,8 +40,14 @@ fn write_with_context(
     request: u128,
 ) {
     let value = Some(Value::Plain(value.to_owned().into()));
-    let record =
-        Record { value, request: RequestId(request), checksum: 0, rank: None, expires_at_ms: None };
+    let record = Record {
+        value,
+        request: RequestId(request),
+        checksum: 0,
+        rank: None,
+        expires_at_ms: None,
+        forwarding_id: None,
+    };
     let intent = WriteIntent::new(context, record);
     let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
@@ -90,6 +96,7 @@ fn space_of_overwritten_and_deleted_values_is_reclaimed() {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
+            forwarding_id: None,
         };
         let intent = WriteIntent::new(None, record);
         let (_, synced) =
@@ -126,7 +133,14 @@ fn space_of_overwritten_and_deleted_values_is_reclaimed() {
 /// Updates a key's expiry time, and returns the object that would be sent to the other replicas.
 fn touch(store: &Store, name: &str, expiry_ms: u64) -> Object {
     let (request, expiry_ms) = (RequestId(0), Some(expiry_ms));
-    let record = Record { value: None, request, checksum: 0, rank: None, expires_at_ms: expiry_ms };
+    let record = Record {
+        value: None,
+        request,
+        checksum: 0,
+        rank: None,
+        expires_at_ms: expiry_ms,
+        forwarding_id: None,
+    };
     let intent = WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, record) };
     let (prepared, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(0));
     synced.blocking_recv().unwrap().unwrap();
@@ -217,6 +231,7 @@ fn corrupt_record_does_not_block_relocation_of_its_commit_group() {
                 checksum: 0,
                 rank: None,
                 expires_at_ms: None,
+                forwarding_id: None,
             };
             let intent = WriteIntent::new(Some(Clock::new()), record);
             store.coordinate(make_key(&format!("k{i}")), intent, None, 1000, Actor(i as u64 + 1)).1

@@ -10,7 +10,7 @@
 //!   n u32, then n × shard:
 //!     actor u64, latest position, span, request u128, reset position,
 //!     u8: 1 if a touch follows (stamp u64, span, version u64), otherwise 0
-//! n u32, then n × (until u64, dot, request u128, checksum u32)      retry records
+//! n u32, then n × (dot, request u128, forwarding ID u32)            retry records
 //!
 //! position: version u64, length u8, total (two's complement, in as few bytes as possible)
 //! span:     start position, window expiry u64, window opened u64
@@ -24,7 +24,8 @@ use crate::version::object::counter::{
     ExpiryWindow, PnCounter, Shard, ShardHead, ShardPosition, ShardSpan, ShardTouch,
 };
 use crate::version::object::encoding::{
-    DOT_BYTES, DecodeError, decode_clock, decode_count, decode_dot, encode_clock, encode_dot,
+    DOT_BYTES, DecodeError, decode_clock, decode_count, decode_dot, decode_forwarding_id,
+    encode_clock, encode_dot,
 };
 use crate::version::object::retries::Retry;
 use crate::version::vector::Actor;
@@ -89,18 +90,16 @@ impl Metadata {
 fn encode_retries(out: &mut Vec<u8>, retries: &BTreeSet<Retry>) {
     out.put_u32(retries.len() as u32);
     for retry in retries {
-        out.put_u64(retry.until_ms);
         encode_dot(out, retry.dot);
         out.put_u128(retry.request.0);
-        out.put_u32(retry.checksum);
+        out.put_u32(retry.forwarding_id.get());
     }
 }
 
 fn decode_retries(bytes: &mut Bytes) -> Result<BTreeSet<Retry>, DecodeError> {
     let retries = (0..decode_count(bytes, DOT_BYTES)?).map(|_| {
-        let (until_ms, dot) = (bytes.try_get_u64()?, decode_dot(bytes)?);
-        let (request, checksum) = (RequestId(bytes.try_get_u128()?), bytes.try_get_u32()?);
-        Ok(Retry { until_ms, dot, request, checksum })
+        let (dot, request) = (decode_dot(bytes)?, RequestId(bytes.try_get_u128()?));
+        Ok(Retry { dot, request, forwarding_id: decode_forwarding_id(bytes)? })
     });
     retries.collect()
 }
