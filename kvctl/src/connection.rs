@@ -472,7 +472,7 @@ pub(crate) fn server_timeout_ms(budget: Duration) -> u32 {
     (ms - (ms / 20).clamp(1.min(ms), 250)).max(1)
 }
 
-const NO_CLUSTER: &str = "has no cluster yet";
+const NO_CLUSTER: &str = "does not belong to a cluster yet";
 
 /// Returns the error for a node that does not belong to a cluster.
 fn blank_node_status(at: &str) -> Status {

@@ -102,6 +102,7 @@ impl Scenario {
             seed: seed + 1,
             keyspace: "strict".into(),
             strict: true,
+            has_minority_reads: 2 * r <= n,
             ..sloppy.clone()
         };
         let start = |options| Load::start(&cluster.nodes, change(options));

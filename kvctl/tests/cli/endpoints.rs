@@ -44,7 +44,7 @@ fn cached_member_address_is_used_when_endpoint_is_down() {
 fn make_failing_endpoints(blank: &StubNode, draining: &StubNode) -> [(String, &'static str); 6] {
     [
         (closed_address().to_owned(), "Connection refused"),
-        (blank.address.clone(), "has no cluster yet"),
+        (blank.address.clone(), "does not belong to a cluster yet"),
         (draining.address.clone(), "is not accepting requests"),
         (start_fixed_reply_server(b""), "did not respond within "),
         (start_fixed_reply_server(b"\x15\x03\x03\0\x02\x02\x46"), "requires TLS"),
@@ -146,7 +146,7 @@ fn wait_commands_retry_until_cluster_is_available() {
         let mut running = RunningCommand::start(build_kvctl_command(home.path(), &address, &args));
         running.wait_for_stderr_line("Connection refused");
         let node = StubNode::start_at(port, 1, Some(ErrorCode::Blank));
-        running.wait_for_stderr_line("has no cluster yet");
+        running.wait_for_stderr_line("does not belong to a cluster yet");
         node.plans.lock().unwrap().closed = None;
         assert_exit(&running.wait(), 0);
     }

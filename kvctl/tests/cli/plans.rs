@@ -292,7 +292,7 @@ fn non_interactive_progress_is_printed_as_timestamped_lines() {
     assert_exit(&waited, 0);
     let messages = stderr_text(&waited);
     assert!(messages.starts_with(
-        "op-00000001 is in progress; to wait for it from elsewhere: kvctl ops wait op-00000001\n"
+        "op-00000001 is in progress; to wait for it from another terminal: kvctl ops wait op-00000001\n"
     ));
     let line = messages.lines().nth(1).unwrap();
     assert!(line.contains("Z op-00000001 ") && line.ends_with(" stuck=1"), "{messages}");

@@ -532,7 +532,7 @@ fn grpc_health_reports_serving_status_and_streams_every_change() {
             assert_eq!(reply.status(), expected, "{service:?}");
         }
     };
-    is_now(&cluster, NotServing); // the node has no cluster yet
+    is_now(&cluster, NotServing); // the node does not belong to a cluster yet
     let mut cluster = cluster.init();
     is_now(&cluster, Serving);
     run_ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));

@@ -305,7 +305,11 @@ pub(crate) fn format_paused_message(op: &Op) -> String {
 pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let until = if op.ended_at_ms > 0 { op.ended_at_ms } else { now_ms };
     let age = duration::format(Duration::from_millis(until.saturating_sub(op.at_ms)));
-    let mut head = format!("{}  {} {age}", op.id, describe_state(op));
+    let mut head = match op.state() {
+        // The end time is recorded only when all pending layout changes have completed.
+        OpState::Done if op.ended_at_ms == 0 => format!("{}  done, started {age} ago", op.id),
+        _ => format!("{}  {} {age}", op.id, describe_state(op)),
+    };
     if !op.by.is_empty() {
         head += &format!("  by {}", op.by);
     }

@@ -121,7 +121,10 @@ impl WaitDisplay {
         }
         print_note(
             settings,
-            &format!("{} is in progress; to wait for it from elsewhere: kvctl ops wait {0}", op.id),
+            &format!(
+                "{} is in progress; to wait for it from another terminal: kvctl ops wait {0}",
+                op.id
+            ),
         );
         if op.state() == OpState::Paused {
             print_note(settings, &op_view::format_paused_message(op));
@@ -206,10 +209,12 @@ fn format_detail_line(settings: &Settings, op: &Op) -> String {
 fn timeout_error(settings: &Settings, op: &Op) -> Failure {
     let limit = settings.wait_timeout.unwrap_or_default();
     let what = format!("{} did not finish within {}", op.id, duration::format(limit));
-    add_wait_advice(
-        Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::format_progress_line(op)),
-        op,
-    )
+    let mut failure =
+        Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::format_progress_line(op));
+    if !op.stuck.is_empty() || !op.unheard.is_empty() {
+        failure = failure.lines(op_view::list_stall_reasons(settings, op, now_ms()));
+    }
+    add_wait_advice(failure, op)
 }
 
 fn stall_error(settings: &Settings, op: &Op, limit: Duration) -> Failure {

@@ -26,16 +26,11 @@ use proto::v1::{
     PutRequest, TouchRequest, WriteReply,
 };
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of attempts for a write without a client-supplied causal context. The coordinator
 /// reads the context itself and retries if that context becomes stale.
 const READS_MAX: u32 = 4;
-
-/// The maximum time that a forwarded blind delete may spend in transit. A sender that loses its
-/// connection retries before the timeout, and the delayed attempt would then remove later writes.
-const BLIND_DELETE_TRANSIT_MAX: Duration = Duration::from_secs(1);
 
 /// Stores a value. `started` is the time at which the request arrived.
 pub async fn put(
@@ -169,12 +164,6 @@ pub(crate) async fn write(
     let mut attempts = 0;
     let result = loop {
         let mut write = request.validate(node, precedence, started)?;
-        if !may_forward
-            && write.is_blind_delete()
-            && clock::now() > started + BLIND_DELETE_TRANSIT_MAX
-        {
-            return Err(errors::forwarded_write_expired());
-        }
         if is_replacing && write.intent.record.rank.is_none() {
             match Box::pin(write.read_current_context(node)).await? {
                 Some(context) if context.is_empty() && !write.is_put() => {
@@ -310,7 +299,7 @@ async fn coordinate_locally(
         Box::pin(write.read_from_quorum(node)).await?;
     }
     let (prepared, synced) = loop {
-        if is_forwarded && clock::now() > write.deadline {
+        if is_forwarded && write.is_too_late_to_apply() {
             return Err(errors::forwarded_write_expired());
         }
         let (key, intent) = (write.key.clone(), write.intent.clone());

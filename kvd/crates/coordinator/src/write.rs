@@ -29,6 +29,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The maximum age at which a forwarded blind delete is applied. A sender that loses its connection
+/// retries before the timeout, and the delayed attempt would then remove later writes.
+const BLIND_DELETE_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// The ordering of a write relative to its own earlier attempts and, in a last-write-wins keyspace,
 /// to other writes to the same key.
 #[derive(Clone, Copy, Default)]
@@ -416,8 +420,14 @@ impl ValidatedWrite {
 
     /// Returns whether the write is a blind delete. A blind delete has no context and removes
     /// whichever versions the coordinator stores.
-    pub(crate) fn is_blind_delete(&self) -> bool {
+    fn is_blind_delete(&self) -> bool {
         self.intent.context.is_none()
+    }
+
+    /// Returns whether the node that forwarded this write may already have completed it elsewhere.
+    pub(crate) fn is_too_late_to_apply(&self) -> bool {
+        let now = clock::now();
+        now > self.deadline || (self.is_blind_delete() && now > self.started + BLIND_DELETE_AGE_MAX)
     }
 
     /// Returns whether a new member is still connecting and there is time to wait for it.

@@ -97,7 +97,7 @@ pub fn node_overloaded(reason: &str) -> Failure {
 
 /// Returns the error for a forwarded write whose deadline passed before this node could apply it.
 pub fn forwarded_write_expired() -> Failure {
-    node_overloaded("the deadline of the forwarded write passed before it could be applied")
+    node_overloaded("the forwarded write was delayed for too long to be applied safely")
 }
 
 /// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the

@@ -13,7 +13,7 @@
 //!
 //! A node cannot detect locally that its entire directory has been restored from a backup. It
 //! therefore always starts with a new incarnation. It resumes the previous incarnation only after
-//! all members or all witnesses confirm that they have not recorded a higher start count for it
+//! all peers or all witnesses confirm that they have not recorded a higher start count for it
 //! ([`kvd_core::membership::start`]).
 //!
 //! # Detecting data loss

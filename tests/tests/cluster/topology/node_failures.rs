@@ -150,6 +150,8 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
         warnings.contains("n1") && warnings.contains("writes stored only on n2 will be lost"),
         "{warnings}"
     );
+    // Until n2 is declared down, it is still reported as up although it has no link.
+    cluster.wait_until_up(0, &["n1"]);
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
 

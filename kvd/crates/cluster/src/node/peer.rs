@@ -210,7 +210,7 @@ impl Peer {
     }
 
     /// Returns whether a heartbeat that was received at `at_ms` is still valid. While the peer
-    /// responds, a heartbeat remains valid for two of its heartbeat intervals.
+    /// responds, a heartbeat remains valid for more than two heartbeat intervals.
     fn is_fresh(&self, beat: &Beat, at_ms: u64) -> bool {
         let interval_ms = if self.is_usable() { beat.interval_ms } else { 0 };
         is_newer_than(at_ms, HEARTBEAT_TTL.max(Duration::from_millis(interval_ms.into()) * 5 / 2))

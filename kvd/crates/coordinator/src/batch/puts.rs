@@ -38,7 +38,7 @@ pub(super) struct BatchPut {
     /// The index of the put within the batch.
     pub(super) index: usize,
     pub(super) request: ClientWrite,
-    /// The last-write-wins precedence assigned by the node that forwarded this put, or `None` if
+    /// The precedence assigned by the node that forwarded this put, or `None` if
     /// the put came directly from a client.
     pub(super) forwarded: Option<Precedence>,
     pub(super) started: Instant,
@@ -174,6 +174,9 @@ fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
         return Ok(PutRoute::Individual);
     }
     let write = item.request.validate(node, item.precedence(), item.started)?;
+    if is_forwarded && write.is_too_late_to_apply() {
+        return Err(errors::forwarded_write_expired());
+    }
     let is_lww = write.intent.record.rank.is_some();
     let needs_context = !is_forwarded && !is_lww && item.request.replaces_current_values();
     if needs_context || write.intent.needs_replica_read() {

@@ -3,7 +3,7 @@
 //! A node cannot detect locally that its whole directory was restored from an older copy, because
 //! the identity file and the database are still consistent with each other. Its peers can detect
 //! the rollback, because each node persists a record of every other member's most recent startup. A
-//! node resumes its previous incarnation only after every member, or every witness, confirms that it has
+//! node resumes its previous incarnation only after every peer, or every witness, confirms that it has
 //! not seen a later startup. Until then, and in any ambiguous case, the node versions its writes
 //! under an incarnation that is unique to the current process. This adds one actor to each key
 //! written, but cannot cause data loss.

@@ -191,7 +191,8 @@ impl Object {
     }
 
     /// Merges another replica's copy into this one, and returns whether anything changed. The merge is
-    /// commutative, associative and idempotent.
+    /// commutative and idempotent. It is also associative, except that the order of merges can decide
+    /// whether an abandoned attempt of a retried write is dropped. The replicas still converge.
     pub fn merge(&mut self, other: &Self) -> bool {
         if self.agrees_with(other) {
             return false;

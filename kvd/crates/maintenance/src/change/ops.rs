@@ -282,6 +282,16 @@ fn fill_progress(
         .filter(|(_, moves)| moves.is_err())
         .map(|(name, _)| name.clone())
         .collect();
+    op.stuck = responses().flat_map(|moves| moves.stuck.clone()).collect();
+    dedup_stalls(&mut op.stuck);
+    let moved_at = responses().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
+    let attention_after_ms = ATTENTION_AFTER.as_millis() as u64;
+    op.needs_attention =
+        !op.stuck.is_empty() && clock::now_ms().saturating_sub(moved_at) > attention_after_ms;
+    op.nodes = compute_node_shares(cluster, layout, counts);
+    if counts.transitions == 0 {
+        return; // any transfers belong to other operations
+    }
     op.bytes_per_second = responses().map(|moves| moves.bytes_per_second).sum();
     op.bytes_done = responses().flat_map(|it| &it.moves).map(|it| it.bytes_done).sum();
     let begun = responses().flat_map(|it| &it.moves).filter(|it| it.progress_ratio > 0.0);
@@ -298,13 +308,6 @@ fn fill_progress(
         pair.eta_ms =
             estimate_remaining_ms(pair.bytes_total - pair.bytes_done, pair.bytes_per_second);
     }
-    op.stuck = responses().flat_map(|moves| moves.stuck.clone()).collect();
-    dedup_stalls(&mut op.stuck);
-    op.nodes = compute_node_shares(cluster, layout, counts);
-    let moved_at = responses().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
-    let attention_after_ms = ATTENTION_AFTER.as_millis() as u64;
-    op.needs_attention =
-        !op.stuck.is_empty() && clock::now_ms().saturating_sub(moved_at) > attention_after_ms;
 }
 
 /// Returns the estimated time to transfer `bytes`, in milliseconds, or 0 if it is unknown.
@@ -415,13 +418,16 @@ pub fn summarize_operations(
         return Vec::new();
     }
     let (paused, cancelled) = (history.control().paused, collect_cancellation_times(history));
-    let mut all = Vec::new();
+    let (mut all, mut newest_moving) = (Vec::new(), None);
     let progress = compute_transition_progress(history, &collect_fetched_copies(node, cluster));
     for (layout, counts) in history.layouts().iter().zip(progress) {
         let id = format_operation_id(layout.id());
         let is_over =
             is_transition_complete(history, layout.id(), &counts) || cancelled.contains_key(&id);
         let Some(note) = note_from_layout(layout).filter(|_| !is_over) else { continue };
+        if counts.transitions > 0 {
+            newest_moving = Some(all.len());
+        }
         all.push(OpSummary {
             id,
             line: note.lines.first().cloned().unwrap_or_default(),
@@ -434,7 +440,8 @@ pub fn summarize_operations(
             stuck: None,
         });
     }
-    // All operations wait on the same stall, so report it only on the newest.
-    all.last_mut().into_iter().for_each(|newest| newest.stuck = stuck.cloned());
+    // All operations wait on the same stall, so it is reported only once.
+    let stalled = newest_moving.unwrap_or(all.len().saturating_sub(1));
+    all.get_mut(stalled).into_iter().for_each(|op| op.stuck = stuck.cloned());
     all
 }

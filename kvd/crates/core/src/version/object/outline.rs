@@ -100,8 +100,12 @@ impl Outline {
     /// has seen.
     ///
     /// Returns `u64::MAX` if the object contains a tombstone or a counter reset. Neither has an
-    /// expiry time, and either may be much newer than the values.
+    /// expiry time, and either may be much newer than the values. The same applies to an object with
+    /// a retry record, because an attempt that was later dropped may have removed a tombstone.
     pub fn horizon_ms(&self) -> u64 {
+        if self.metadata.retries().next().is_some() {
+            return NO_EXPIRY;
+        }
         let shards = self.metadata.counter().into_iter().flat_map(|it| it.shards.values());
         // A concurrent touch may have shortened the window to before the shard's last increment.
         let shards = shards.map(|shard| match shard.reset == ShardPosition::default() {

@@ -5,7 +5,7 @@
 //! abandoned attempt in place. The coordinator of a retry therefore records the retry in the object's
 //! metadata. Once the retry has been superseded, every replica drops the other attempts.
 
-use super::{Object, Record, WriteIntent};
+use super::{Metadata, Object, Record, WriteIntent};
 use crate::id::RequestId;
 use crate::version::vector::Dot;
 use std::collections::BTreeSet;
@@ -75,20 +75,30 @@ impl Object {
     fn find_abandoned_attempt(&self) -> Option<Dot> {
         let mut superseded = self.retries().filter(|retry| !self.siblings.contains_key(&retry.dot));
         superseded.find_map(|retry| {
-            self.siblings.iter().find(|(_, record)| retry.has_attempt(record)).map(|(dot, _)| *dot)
+            // An increment keeps one attempt as part of the counter and removes the others, which
+            // does not supersede the value.
+            let mut attempts = self.siblings.iter().filter(|(_, record)| retry.has_attempt(record));
+            attempts.find(|(dot, _)| !self.metadata.is_adopted(**dot)).map(|(dot, _)| *dot)
         })
     }
 
-    /// Returns whether `dot` is a recorded retry that has another attempt among `candidates`.
-    pub(super) fn is_retry_of_any(&self, dot: Dot, candidates: &[Dot]) -> bool {
+    /// Returns whether `dot` is a recorded retry that has an attempt outside `excluded`.
+    pub(super) fn has_other_attempt(&self, dot: Dot, excluded: &[Dot]) -> bool {
         self.retries().filter(|retry| retry.dot == dot).any(|retry| {
-            let mut records = candidates.iter().filter_map(|other| self.siblings.get(other));
-            records.any(|record| retry.has_attempt(record))
+            self.siblings
+                .iter()
+                .any(|(other, it)| retry.has_attempt(it) && !excluded.contains(other))
         })
     }
 
     fn retries(&self) -> impl Iterator<Item = &Retry> {
-        self.metadata.fields().into_iter().flat_map(|fields| &fields.retries)
+        self.metadata.retries()
+    }
+}
+
+impl Metadata {
+    pub(super) fn retries(&self) -> impl Iterator<Item = &Retry> {
+        self.fields().into_iter().flat_map(|fields| &fields.retries)
     }
 }
 
@@ -98,7 +108,7 @@ mod tests {
     use crate::id::Incarnation;
     use crate::value::Value;
     use crate::version::hlc::{Counter, HybridClock};
-    use crate::version::object::{DotSource, Outline};
+    use crate::version::object::{DotSource, Outline, RecentIncrements, WriteRejection};
     use crate::version::vector::{Actor, Clock};
 
     fn intent(context: &Clock, value: Option<&'static str>, request: u128) -> WriteIntent {
@@ -175,6 +185,51 @@ mod tests {
     }
 
     #[test]
+    fn write_is_not_deduplicated_against_a_stale_or_expired_attempt() {
+        let (empty, put) = (Object::default(), intent(&Clock::new(), Some("v"), 1));
+        let stale = apply(&empty, &put, 1, 1000);
+        let deleted = apply(&stale, &intent(stale.clock(), None, 2), 2, 1100);
+        let mut retry = retry_of(&put);
+        retry.record.forwarding_id = ForwardingId::new(2);
+        assert_eq!(values(&merged(&[&deleted, &apply(&stale, &retry, 3, 1200)])), [b"v"]);
+
+        let again = WriteIntent { uses_metadata: true, ..intent(deleted.clock(), Some("v"), 1) };
+        let clock = &mut HybridClock::resume(Counter::default());
+        let source =
+            DotSource { incarnation: Incarnation(0), clock, now_ms: 1200, fresh_actor: Actor(3) };
+        let rejection = Object::coordinate(Some(stale), &again, source).unwrap_err();
+        assert_eq!(rejection, WriteRejection::NeedsRead);
+
+        let mut expiring = put.clone();
+        expiring.record.expires_at_ms = Some(1100);
+        let expired = apply(&empty, &expiring, 1, 1000);
+        assert_eq!(apply(&expired, &put, 2, 1200).value_count(1200), 1);
+    }
+
+    #[test]
+    fn increment_keeps_the_value_of_a_retried_put() {
+        let (empty, put) = (Object::default(), intent(&Clock::new(), Some("100"), 1));
+        for (first, second) in [(1, 2), (2, 1)] {
+            let first = apply(&empty, &put, first, 1000);
+            let both = merged(&[&first, &apply(&empty, &retry_of(&put), second, 1100)]);
+            let add = WriteIntent { uses_metadata: true, ..intent(&Clock::new(), None, 2) };
+            let clock = &mut HybridClock::resume(Counter::default());
+            let source = DotSource {
+                incarnation: Incarnation(0),
+                clock,
+                now_ms: 1200,
+                fresh_actor: Actor(3),
+            };
+            let mut increments = RecentIncrements::default();
+            let added =
+                increments.coordinate(Some(both.clone()), (&add, 1), |_| 0, source).unwrap();
+            for replica in [&empty, &first, &both] {
+                assert_eq!(merged(&[replica, &added.object]).sum(1300), Ok(101));
+            }
+        }
+    }
+
+    #[test]
     fn late_attempt_is_dropped_by_its_own_coordinator() {
         let (empty, put) = (Object::default(), intent(&Clock::new(), Some("v"), 1));
         let retried = apply(&empty, &retry_of(&put), 1, 1000);
@@ -182,7 +237,11 @@ mod tests {
         let late = apply(&deleted, &put, 3, 1200);
         assert!(values(&late).is_empty());
         assert!(values(&merged(&[&retried, &deleted, &late])).is_empty());
-        assert_eq!(Object::decode(late.encode().into()), Ok(late));
+        assert_eq!(Object::decode(late.encode().into()), Ok(late.clone()));
+        let mut expiring = intent(&Clock::new(), Some("w"), 3);
+        expiring.record.expires_at_ms = Some(900);
+        let without_tombstone = merged(&[&late, &apply(&empty, &expiring, 4, 800)]);
+        assert_eq!(Outline::from_object(&without_tombstone).horizon_ms(), u64::MAX);
     }
 
     #[test]

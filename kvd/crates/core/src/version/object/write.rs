@@ -195,7 +195,7 @@ pub enum WriteRejection {
     /// The write cannot be applied until the coordinator has read the other replicas.
     #[error(
         "this write requires a read from the other replicas first, because they may hold a later \
-         expiry time for values that have expired locally"
+         expiry time or a delete that the coordinator has missed"
     )]
     NeedsRead,
 }
@@ -211,7 +211,17 @@ impl Object {
         if intent.action == WriteAction::Touch {
             return object.touch(intent.record.expires_at_ms, now_ms);
         }
-        if let Some(dot) = object.find_earlier_attempt(&intent.record) {
+        if let Some(dot) = object.find_earlier_attempt(intent, now_ms) {
+            // If the client has seen the earlier attempt, it may also have seen a delete that this
+            // replica missed. Acknowledging the attempt would then lose the new write.
+            let is_seen = intent.context.as_ref().is_some_and(|seen| seen.clock.covers(dot));
+            if is_seen
+                && intent.record.rank.is_none()
+                && intent.uses_metadata
+                && intent.read.is_none()
+            {
+                return Err(WriteRejection::NeedsRead);
+            }
             object.record_retry(dot, intent);
             return Ok(AppliedWrite { object, dot, ceiling: None });
         }
@@ -260,14 +270,20 @@ impl Object {
     }
 
     /// Returns the dot of an earlier attempt of the same write, if that attempt is still stored as
-    /// a sibling.
-    fn find_earlier_attempt(&self, write: &Record) -> Option<Dot> {
+    /// a sibling and has not expired.
+    fn find_earlier_attempt(&self, intent: &WriteIntent, now_ms: u64) -> Option<Dot> {
+        let write = &intent.record;
+        let has_expired =
+            |dot: &Dot| write.rank.is_none() && self.expired_siblings(now_ms).contains(dot);
         self.siblings
             .iter()
-            .find(|(_, record)| {
+            .find(|(dot, record)| {
                 record.request == write.request
                     && record.checksum == write.checksum
                     && record.rank >= write.rank
+                    && !has_expired(dot)
+                    // A retry record must not refer to the sibling of another request.
+                    && (!intent.is_retry || record.forwarding_id == write.forwarding_id)
             })
             .map(|(dot, _)| *dot)
     }
@@ -301,10 +317,10 @@ impl Object {
         // only those.
         expired.sort_by_key(|dot| dot.counter);
         // Removing a retry would also drop its other attempts, which a touch may have extended.
-        let live: Vec<Dot> = self.live_siblings(now_ms).map(|(dot, _)| dot).collect();
-        let removed = expired.into_iter().skip(kept);
+        let removable = &expired[kept.min(expired.len())..];
+        let removed = removable.iter().copied();
         let removed: BTreeSet<Dot> =
-            removed.filter(|dot| !self.is_retry_of_any(*dot, &live)).collect();
+            removed.filter(|dot| !self.has_other_attempt(*dot, removable)).collect();
         self.siblings.retain(|dot, record| record.value.is_some() && !removed.contains(dot));
         self.prune_metadata();
         Ok(())
