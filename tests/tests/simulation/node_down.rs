@@ -77,6 +77,12 @@ fn batches_cost_no_more_traffic_while_changes_are_pending() {
     };
     let settled = measure("old");
     simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
+    // Requests that overtake the new layout are retried, which is not the cost being measured.
+    eventually("the live nodes to exchange the layout", || {
+        let nodes = simulation.running_nodes();
+        let digests = Vec::from_iter(nodes.iter().map(|node| node.cluster().unwrap().digest));
+        digests.iter().all(|digest| *digest == digests[0]).then_some(())
+    });
     let pending = measure("new");
     assert!(pending < settled * 6 / 5, "{pending} bytes, compared with {settled}");
 }
