@@ -1,9 +1,10 @@
 //! Tests that an abandoned attempt of a forwarded write cannot undo the client's later writes.
 
-use super::Simulation;
+use super::{Simulation, ip_of};
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::{DeleteRequest, GetRequest, PutManyRequest, PutRequest, put_outcome};
+use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::choose_test_seed;
 use tests::time;
@@ -110,6 +111,20 @@ fn delete_that_was_delayed_in_the_network_does_not_remove_a_later_put() {
     let (simulation, keys) = start();
     let client = simulation.client(FORWARDER);
     simulation.cut_one_way(&[FORWARDER], &[SLOW]);
+    delete_all(&simulation, &client, &keys, vec![Bytes::new(); keys.len()]);
+    put_all(&simulation, &simulation.client(SLOW), &keys, "new");
+    heal_and_check(&simulation, &keys, &["new"]);
+}
+
+#[test]
+fn delete_that_outlives_its_connection_does_not_remove_a_later_put() {
+    let (simulation, keys) = start();
+    let (client, network) = (simulation.client(FORWARDER), Arc::clone(&simulation.network));
+    network.delay(ip_of(FORWARDER), ip_of(SLOW), Duration::from_millis(300));
+    simulation.runtime.spawn(async move {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        network.close(ip_of(SLOW), ip_of(FORWARDER));
+    });
     delete_all(&simulation, &client, &keys, vec![Bytes::new(); keys.len()]);
     put_all(&simulation, &simulation.client(SLOW), &keys, "new");
     heal_and_check(&simulation, &keys, &["new"]);

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tests::rng::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +35,10 @@ pub(crate) struct Network {
     hosts: Mutex<BTreeMap<IpAddr, Host>>,
     /// The pairs of source and destination between which no bytes pass.
     cuts: watch::Sender<BTreeSet<(IpAddr, IpAddr)>>,
+    /// Additional one-way delays, by source and destination.
+    delays: Mutex<BTreeMap<(IpAddr, IpAddr), Duration>>,
+    /// Announces the source and destination of streams that must end now.
+    closing: broadcast::Sender<(IpAddr, IpAddr)>,
     rng: Mutex<Rng>,
     peer_bytes: AtomicU64,
 }
@@ -42,8 +46,9 @@ pub(crate) struct Network {
 impl Network {
     /// Creates a network, and routes all connections of the calling thread through it.
     pub(super) fn install(seed: u64) -> Arc<Self> {
-        let (hosts, cuts, peer_bytes) = Default::default();
-        let network = Arc::new(Self { hosts, cuts, rng: Mutex::new(Rng::new(seed)), peer_bytes });
+        let (hosts, cuts, delays, peer_bytes) = Default::default();
+        let (closing, rng) = (broadcast::Sender::new(16), Mutex::new(Rng::new(seed)));
+        let network = Arc::new(Self { hosts, cuts, delays, closing, rng, peer_bytes });
         let shared = Arc::clone(&network);
         proto::dial::simulate_network(Box::new(move |from, to| {
             let to: SocketAddr = to.parse().unwrap();
@@ -57,9 +62,20 @@ impl Network {
         self.peer_bytes.load(Ordering::Relaxed)
     }
 
-    /// Removes all cuts.
+    /// Removes all cuts and additional delays.
     pub(crate) fn heal(&self) {
         self.cuts.send_replace(BTreeSet::new());
+        self.delays.lock().unwrap().clear();
+    }
+
+    /// Delays the traffic from `from` to `to`.
+    pub(super) fn delay(&self, from: IpAddr, to: IpAddr, delay: Duration) {
+        self.delays.lock().unwrap().insert((from, to), delay);
+    }
+
+    /// Ends the open streams from `from` to `to`. Bytes in the other direction still arrive.
+    pub(super) fn close(&self, from: IpAddr, to: IpAddr) {
+        self.closing.send((from, to)).unwrap();
     }
 
     /// Stops the traffic from `from` to `to`.
@@ -110,8 +126,13 @@ impl Network {
         (to, mut destination): (IpAddr, WriteHalf<DuplexStream>),
     ) {
         let mut bytes = Vec::with_capacity(1024);
+        let mut closing = self.closing.subscribe();
         loop {
-            let is_open = source.read_buf(&mut bytes).await.is_ok_and(|read| read > 0);
+            let is_open = tokio::select! {
+                biased;
+                () = async { while closing.recv().await != Ok((from, to)) {} } => false,
+                read = source.read_buf(&mut bytes) => read.is_ok_and(|read| read > 0),
+            };
             self.transmit(from, to).await;
             if ![from, to].contains(&CLIENT) {
                 self.peer_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -132,6 +153,10 @@ impl Network {
         while self.cuts.borrow().contains(&(from, to)) {
             drop(self.cuts.subscribe().wait_for(|cuts| !cuts.contains(&(from, to))).await);
             random_delay(RETRANSMIT_MS_MAX).await;
+        }
+        let delay = self.delays.lock().unwrap().get(&(from, to)).copied();
+        if let Some(delay) = delay {
+            sleep(delay).await;
         }
         random_delay(DELAY_MS_MAX).await;
     }

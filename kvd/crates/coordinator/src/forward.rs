@@ -5,7 +5,7 @@ use super::write::{ClientWrite, ForwardAttempt, Precedence};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::CallError;
 use kvd_core::id::Uid;
-use kvd_core::quorum::forward::{ForwardAttempts, ForwardFailure, ForwardPolicy};
+use kvd_core::quorum::forward::{ForwardAttempts, ForwardFailure, ForwardPolicy, attempt_lifetime};
 use kvd_core::version::object::ForwardingId;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -52,12 +52,22 @@ impl Forwarder {
             let timeout = self.next_timeout(deadline)?;
             let attempt = request.clone().into_call(self.next_attempt(precedence), timeout);
             let body = call::Body::Coordinate(Box::new(attempt));
+            let sent = clock::now();
             let response = match call_replica(cluster, replica, body, request.size(), timeout).await
             {
                 Ok(answer::Body::Coordinate(reply)) => Ok(*reply),
                 Ok(_) => Err(unexpected_response_error()),
                 Err(error) => Err(error),
             };
+            // The connection can fail while the attempt is still in flight.
+            let is_blind_delete = precedence.is_unranked()
+                && matches!(request, ClientWrite::Delete(delete) if delete.context.is_empty());
+            if is_blind_delete
+                && matches!(response, Err(CallError::Lost(_)))
+                && self.attempts.outwaits_blind_deletes()
+            {
+                tokio::time::sleep_until(sent + attempt_lifetime(timeout, true)).await;
+            }
             if let Some(result) = self.handle_response(cluster, replica, response) {
                 return Some(result);
             }

@@ -13,6 +13,7 @@ use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Mode};
 use kvd_core::placement::preference::{self, ReplicaSets};
+use kvd_core::quorum::forward::attempt_lifetime;
 use kvd_core::quorum::route::{self, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::write::WriteSpec;
@@ -28,10 +29,6 @@ use proto::v1::{
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// The maximum age at which a forwarded blind delete is applied. A sender that loses its connection
-/// retries before the timeout, and the delayed attempt would then remove later writes.
-const BLIND_DELETE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The ordering of a write relative to its own earlier attempts and, in a last-write-wins keyspace,
 /// to other writes to the same key.
@@ -59,6 +56,11 @@ impl Precedence {
     /// Returns the last-write-wins precedence for a new write, based on the current time.
     pub(crate) fn now() -> Self {
         Self { rank: Rank::now(clock::now_ms(), None).0, ..Self::default() }
+    }
+
+    /// Returns whether the write has no last-write-wins rank.
+    pub(crate) fn is_unranked(self) -> bool {
+        self.rank == 0
     }
 
     /// Returns a precedence greater than `rank`. Used to retry a write that lost to a stored value
@@ -426,8 +428,8 @@ impl ValidatedWrite {
 
     /// Returns whether the node that forwarded this write may already have completed it elsewhere.
     pub(crate) fn is_too_late_to_apply(&self) -> bool {
-        let now = clock::now();
-        now > self.deadline || (self.is_blind_delete() && now > self.started + BLIND_DELETE_AGE_MAX)
+        let timeout = self.deadline.saturating_duration_since(self.started);
+        self.started.elapsed() > attempt_lifetime(timeout, self.is_blind_delete())
     }
 
     /// Returns whether a new member is still connecting and there is time to wait for it.

@@ -4,6 +4,18 @@
 
 use std::time::Duration;
 
+/// The maximum age at which a forwarded blind delete is applied. Its sender must outwait a lost
+/// attempt, so this also bounds the delay that a failed connection adds to the delete.
+const BLIND_DELETE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// Returns how long after it was sent a forwarded write with the given timeout may still be applied.
+///
+/// A blind delete has no context, and removes whichever versions the coordinator stores. If it were
+/// applied after the client had received a response, it could remove the client's next write.
+pub fn attempt_lifetime(timeout: Duration, is_blind_delete: bool) -> Duration {
+    if is_blind_delete { timeout.min(BLIND_DELETE_AGE_MAX) } else { timeout }
+}
+
 /// The retry policy of a forwarded write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ForwardPolicy {
@@ -74,6 +86,12 @@ impl ForwardAttempts {
         // A final error already reports the outcome of its own attempt.
         self.is_in_doubt |= may_be_applied && !is_final;
         is_final
+    }
+
+    /// Returns whether the sender must wait for a lost attempt of a blind delete to expire before it
+    /// retries. A consensus register detects such attempts itself.
+    pub fn outwaits_blind_deletes(self) -> bool {
+        self.policy != ForwardPolicy::Linearizable
     }
 
     /// Returns whether an abandoned attempt may still be applied. If so, any later failure of the

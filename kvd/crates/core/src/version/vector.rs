@@ -102,6 +102,13 @@ impl Clock {
             || self.dots.contains(&dot)
     }
 
+    /// Returns whether this clock covers every dot that `other` covers.
+    pub fn includes(&self, other: &Self) -> bool {
+        let mut merged = self.clone();
+        merged.merge(other);
+        merged == *self
+    }
+
     /// Returns the greatest timestamp in the clock, or zero if the clock is empty.
     pub fn max_counter(&self) -> Counter {
         let upto = self.upto.values().copied();

@@ -75,10 +75,12 @@ impl Object {
     fn find_abandoned_attempt(&self) -> Option<Dot> {
         let mut superseded = self.retries().filter(|retry| !self.siblings.contains_key(&retry.dot));
         superseded.find_map(|retry| {
+            let attempts = self.siblings.iter().filter(|(_, record)| retry.has_attempt(record));
+            let attempts: Vec<Dot> = attempts.map(|(dot, _)| *dot).collect();
             // An increment keeps one attempt as part of the counter and removes the others, which
-            // does not supersede the value.
-            let mut attempts = self.siblings.iter().filter(|(_, record)| retry.has_attempt(record));
-            attempts.find(|(dot, _)| !self.metadata.is_adopted(**dot)).map(|(dot, _)| *dot)
+            // does not supersede the value. A concurrent increment may have kept a different one.
+            let is_adopted = attempts.iter().any(|dot| self.metadata.is_adopted(*dot));
+            attempts.first().copied().filter(|_| !is_adopted)
         })
     }
 
@@ -108,7 +110,9 @@ mod tests {
     use crate::id::Incarnation;
     use crate::value::Value;
     use crate::version::hlc::{Counter, HybridClock};
-    use crate::version::object::{DotSource, Outline, RecentIncrements, WriteRejection};
+    use crate::version::object::{
+        DotSource, Outline, ReadCoverage, RecentIncrements, ReplicaRead, WriteRejection,
+    };
     use crate::version::vector::{Actor, Clock};
 
     fn intent(context: &Clock, value: Option<&'static str>, request: u128) -> WriteIntent {
@@ -193,12 +197,18 @@ mod tests {
         retry.record.forwarding_id = ForwardingId::new(2);
         assert_eq!(values(&merged(&[&deleted, &apply(&stale, &retry, 3, 1200)])), [b"v"]);
 
-        let again = WriteIntent { uses_metadata: true, ..intent(deleted.clock(), Some("v"), 1) };
-        let clock = &mut HybridClock::resume(Counter::default());
-        let source =
-            DotSource { incarnation: Incarnation(0), clock, now_ms: 1200, fresh_actor: Actor(3) };
-        let rejection = Object::coordinate(Some(stale), &again, source).unwrap_err();
-        assert_eq!(rejection, WriteRejection::NeedsRead);
+        for context in [deleted.clock(), &Clock::new()] {
+            let again = WriteIntent { uses_metadata: true, ..intent(context, Some("v"), 1) };
+            let clock = &mut HybridClock::resume(Counter::default());
+            let source = DotSource {
+                incarnation: Incarnation(0),
+                clock,
+                now_ms: 1200,
+                fresh_actor: Actor(3),
+            };
+            let rejection = Object::coordinate(Some(stale.clone()), &again, source).unwrap_err();
+            assert_eq!(rejection, WriteRejection::NeedsRead);
+        }
 
         let mut expiring = put.clone();
         expiring.record.expires_at_ms = Some(1100);
@@ -207,24 +217,58 @@ mod tests {
     }
 
     #[test]
+    fn repeated_put_survives_if_the_coordinator_cannot_learn_of_the_delete() {
+        let (empty, put) = (Object::default(), intent(&Clock::new(), Some("v"), 1));
+        let first = apply(&empty, &put, 1, 1000);
+        let retried = apply(&empty, &retry_of(&put), 2, 1050);
+        let failed_read = ReplicaRead { merged: empty.clone(), coverage: ReadCoverage::Partial };
+        for seen in [&first, &retried] {
+            let deleted = apply(seen, &intent(seen.clock(), None, 2), 3, 1100);
+            for uses_metadata in [false, true] {
+                let read = uses_metadata.then(|| Box::new(failed_read.clone()));
+                let mut again = intent(deleted.clock(), Some("v"), 1);
+                again.record.forwarding_id = ForwardingId::new(2);
+                let again = WriteIntent { uses_metadata, read, ..again };
+                assert_eq!(values(&merged(&[&deleted, &apply(&first, &again, 4, 1200)])), [b"v"]);
+            }
+        }
+    }
+
+    /// Increments the counter in `base` by 1 under a new actor.
+    fn increment(base: &Object, actor: u64) -> Object {
+        let add = WriteIntent { uses_metadata: true, ..intent(&Clock::new(), None, actor.into()) };
+        let clock = &mut HybridClock::resume(Counter::default());
+        let source = DotSource {
+            incarnation: Incarnation(0),
+            clock,
+            now_ms: 1200,
+            fresh_actor: Actor(actor),
+        };
+        let mut increments = RecentIncrements::default();
+        increments.coordinate(Some(base.clone()), (&add, 1), |_| 0, source).unwrap().object
+    }
+
+    #[test]
+    fn concurrent_increments_that_keep_different_attempts_do_not_lose_the_value() {
+        let (empty, put) = (Object::default(), intent(&Clock::new(), Some("100"), 1));
+        let first = apply(&empty, &put, 1, 1000);
+        let [second, third] = [2, 3].map(|it| apply(&empty, &retry_of(&put), it, 1000 + it));
+        let one = increment(&merged(&[&second, &third]), 4);
+        let other = increment(&merged(&[&first, &second]), 5);
+        for order in [[&first, &one, &other], [&first, &other, &one], [&one, &other, &first]] {
+            assert_eq!(merged(&order).sum(1300), Ok(102));
+        }
+    }
+
+    #[test]
     fn increment_keeps_the_value_of_a_retried_put() {
         let (empty, put) = (Object::default(), intent(&Clock::new(), Some("100"), 1));
         for (first, second) in [(1, 2), (2, 1)] {
             let first = apply(&empty, &put, first, 1000);
             let both = merged(&[&first, &apply(&empty, &retry_of(&put), second, 1100)]);
-            let add = WriteIntent { uses_metadata: true, ..intent(&Clock::new(), None, 2) };
-            let clock = &mut HybridClock::resume(Counter::default());
-            let source = DotSource {
-                incarnation: Incarnation(0),
-                clock,
-                now_ms: 1200,
-                fresh_actor: Actor(3),
-            };
-            let mut increments = RecentIncrements::default();
-            let added =
-                increments.coordinate(Some(both.clone()), (&add, 1), |_| 0, source).unwrap();
+            let added = increment(&both, 3);
             for replica in [&empty, &first, &both] {
-                assert_eq!(merged(&[replica, &added.object]).sum(1300), Ok(101));
+                assert_eq!(merged(&[replica, &added]).sum(1300), Ok(101));
             }
         }
     }

@@ -212,18 +212,20 @@ impl Object {
             return object.touch(intent.record.expires_at_ms, now_ms);
         }
         if let Some(dot) = object.find_earlier_attempt(intent, now_ms) {
-            // If the client has seen the earlier attempt, it may also have seen a delete that this
-            // replica missed. Acknowledging the attempt would then lose the new write.
-            let is_seen = intent.context.as_ref().is_some_and(|seen| seen.clock.covers(dot));
-            if is_seen
-                && intent.record.rank.is_none()
-                && intent.uses_metadata
-                && intent.read.is_none()
-            {
+            // This replica may have missed a delete of the earlier attempt. Acknowledging that
+            // attempt would then lose a new write that reuses its request ID.
+            let is_ranked = intent.record.rank.is_some();
+            if !is_ranked && intent.uses_metadata && intent.read.is_none() {
                 return Err(WriteRejection::NeedsRead);
             }
-            object.record_retry(dot, intent);
-            return Ok(AppliedWrite { object, dot, ceiling: None });
+            // The read is best effort. If the client still knows more than this replica, a duplicate
+            // is safer than a lost write.
+            let seen = intent.context.as_ref().filter(|_| !is_ranked);
+            let is_stale = seen.is_some_and(|seen| !object.clock.includes(&seen.clock));
+            if !is_stale {
+                object.record_retry(dot, intent);
+                return Ok(AppliedWrite { object, dot, ceiling: None });
+            }
         }
         // The coordinating node may not know yet that a concurrent creation made this keyspace
         // last-write-wins.
