@@ -5,12 +5,13 @@
 use bytes::Bytes;
 use foca::Codec;
 use kvd_cluster::membership::documents;
+use kvd_cluster::membership::mark_encoding::{MarkEncoding, decode_partition_set};
 use kvd_coordinator::value;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId};
 use kvd_core::key::Key;
 use kvd_core::membership::gossip::PacketCodec;
 use kvd_core::paxos::{Register, change};
-use kvd_core::placement::history::{History, PartitionSet};
+use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout, Member};
 use kvd_core::version::context::ContextSealer;
 use kvd_core::version::hlc::{Counter, HybridClock};
@@ -87,7 +88,7 @@ fn mutated_layout_histories_never_cause_a_panic() {
     let child = LAYOUT.with_changes(&[Change::Set(heavier)], Vec::new(), None).unwrap();
     let history = History::new(Layout::clone(&LAYOUT)).with_child(child).unwrap();
     let stored = |id| history.layouts().iter().find(|layout| layout.id() == id).cloned();
-    fuzz_decoder("history", &documents::encode(&history).0, |bytes| {
+    fuzz_decoder("history", &documents::encode(&history, MarkEncoding::Sparse).0, |bytes| {
         documents::decode(bytes, stored).is_ok()
     });
 }
@@ -274,7 +275,7 @@ fn decodes_as_layout(bytes: &[u8]) -> bool {
 fn exercise_message_decoders(bytes: &[u8]) {
     let shared = Bytes::copy_from_slice(bytes);
     for bits in [0, 8, 20, u32::MAX] {
-        let _ = PartitionSet::from_bytes(bits, bytes);
+        let _ = decode_partition_set(bits, bytes);
     }
     let _ = PacketCodec.decode_header(bytes);
     let _ = PacketCodec.decode_member(bytes);

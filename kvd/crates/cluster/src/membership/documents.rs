@@ -1,11 +1,12 @@
 //! Encodes the layout history for storage and for transmission to peers. A layout is sent only if
 //! the peer does not already have it, and is delta-encoded against a parent layout where possible.
 
+use super::mark_encoding::{MarkEncoding, decode_partition_set};
 use crate::node::wire;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{
-    History, HistoryError, PartitionSet, PastLayout, RebalanceControl, SettledLayout,
-    TransitionMark, TransitionMarks,
+    History, HistoryError, PastLayout, RebalanceControl, SettledLayout, TransitionMark,
+    TransitionMarks,
 };
 use kvd_core::placement::layout::Layout;
 use prost::Message;
@@ -17,8 +18,12 @@ use std::sync::Arc;
 
 /// Encodes the layout history for a peer, omitting the contents of the layouts in `known`, which
 /// the peer already has.
-pub fn to_wire(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
-    let mut result = to_wire_ids_only(history);
+pub fn to_wire(
+    history: &History,
+    known: &BTreeSet<LayoutId>,
+    encoding: MarkEncoding,
+) -> v1::History {
+    let mut result = to_wire_ids_only(history, encoding);
     let mut earlier: BTreeMap<LayoutId, &Layout> = BTreeMap::new();
     for layout in history.layouts() {
         if !known.contains(&layout.id()) {
@@ -37,7 +42,7 @@ pub fn to_wire(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
 }
 
 /// Encodes the history with layout IDs only, omitting the layouts themselves.
-fn to_wire_ids_only(history: &History) -> v1::History {
+fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
     let settled = |(id, settled): (&LayoutId, &SettledLayout)| v1::Settled {
         layout_id: id.to_bytes().to_vec().into(),
         at_ms: settled.at_ms,
@@ -45,13 +50,14 @@ fn to_wire_ids_only(history: &History) -> v1::History {
     };
     let mark =
         |((layout, keyspace, uid), mark): (&(LayoutId, KeyspaceId, Uid), &TransitionMark)| {
+            let bits = mark.synced.bits().max(mark.closed.bits());
             v1::Marks {
                 uid: uid.to_bytes().to_vec().into(),
                 layout_id: layout.to_bytes().to_vec().into(),
                 keyspace: keyspace.0,
-                bits: mark.synced.bits().max(mark.closed.bits()),
-                synced: partition_set_to_wire(&mark.synced, mark.closed.bits()),
-                closed: partition_set_to_wire(&mark.closed, mark.synced.bits()),
+                bits,
+                synced: encoding.encode(&mark.synced, bits),
+                closed: encoding.encode(&mark.closed, bits),
             }
         };
     let left = |(uid, layout): (&Uid, &LayoutId)| v1::Left {
@@ -72,12 +78,6 @@ fn to_wire_ids_only(history: &History) -> v1::History {
             bytes_per_second: control.bytes_per_second,
         }),
     }
-}
-
-/// Encodes a set of partitions as a bitmap of at least `2^bits` bits. The caller uses `bits` to
-/// give the `synced` and `closed` bitmaps of a layout transition's progress record the same length.
-fn partition_set_to_wire(parts: &PartitionSet, bits: u32) -> bytes::Bytes {
-    parts.refined(bits).as_bytes().to_vec().into()
 }
 
 fn past_layout_to_wire(past: &PastLayout) -> v1::PastLayout {
@@ -154,7 +154,7 @@ fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<Histor
     for it in &wire.marks {
         let key = (decode_layout_id(&it.layout_id)?, KeyspaceId(it.keyspace), decode_uid(&it.uid)?);
         let parts = |bytes: &[u8]| {
-            PartitionSet::from_bytes(it.bits, bytes)
+            decode_partition_set(it.bits, bytes)
                 .ok_or("partition set does not match the partition count")
         };
         let mark = TransitionMark { synced: parts(&it.synced)?, closed: parts(&it.closed)? };
@@ -193,8 +193,8 @@ fn decode_uid(bytes: &[u8]) -> Result<Uid, String> {
 
 /// Encodes the layout history for storage, with layouts referenced by ID only. Returns the encoded
 /// bytes and their digest.
-pub fn encode(history: &History) -> (Vec<u8>, u64) {
-    let bytes = to_wire_ids_only(history).encode_to_vec();
+pub fn encode(history: &History, encoding: MarkEncoding) -> (Vec<u8>, u64) {
+    let bytes = to_wire_ids_only(history, encoding).encode_to_vec();
     let digest: [u8; 32] = Sha256::digest(&bytes).into();
     let digest = digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes");
     (bytes, u64::from_be_bytes(*digest))
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn missing_layout_is_sent_as_delta_and_known_layout_is_omitted() {
         let (before, after) = make_histories_before_and_after_change();
-        let wire = to_wire(&after, &collect_layout_ids(&before));
+        let wire = to_wire(&after, &collect_layout_ids(&before), MarkEncoding::Sparse);
         assert_eq!((wire.layouts.len(), wire.deltas.len()), (0, 1));
         assert!(wire.deltas[0].delta.len() < after.head().encode().len() / 4);
         let DecodedHistory::Complete(decoded) =
@@ -252,20 +252,20 @@ mod tests {
             panic!()
         };
         assert_eq!(decoded, after);
-        let again = to_wire(&after, &collect_layout_ids(&after));
+        let again = to_wire(&after, &collect_layout_ids(&after), MarkEncoding::Sparse);
         assert!(again.layouts.is_empty() && again.deltas.is_empty());
     }
 
     #[test]
     fn new_peer_receives_full_history_and_missing_layouts_are_reported() {
         let (before, after) = make_histories_before_and_after_change();
-        let whole = to_wire(&after, &BTreeSet::new());
+        let whole = to_wire(&after, &BTreeSet::new(), MarkEncoding::Sparse);
         assert_eq!((whole.layouts.len(), whole.deltas.len()), (1, 1));
         let DecodedHistory::Complete(decoded) = from_wire(&whole, |_| None).unwrap() else {
             panic!()
         };
         assert_eq!(decoded, after);
-        let wire = to_wire(&after, &collect_layout_ids(&before));
+        let wire = to_wire(&after, &collect_layout_ids(&before), MarkEncoding::Sparse);
         let DecodedHistory::Missing(missing) = from_wire(&wire, |_| None).unwrap() else {
             panic!()
         };
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn stored_history_refers_to_layouts_by_id() {
         let (_, after) = make_histories_before_and_after_change();
-        let (bytes, _) = encode(&after);
+        let (bytes, _) = encode(&after, MarkEncoding::Sparse);
         assert!(bytes.len() < 100);
         assert_eq!(decode(&bytes, |id| find_layout(&after, id)).unwrap(), after);
         let error = decode(&bytes, |_| None).unwrap_err();

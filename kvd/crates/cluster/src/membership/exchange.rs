@@ -5,6 +5,7 @@
 //! different digests exchange and merge their histories. [`super::propagation`] schedules those
 //! exchanges.
 
+use super::mark_encoding::MarkEncoding;
 use super::{documents, layout_rpc, witness};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -65,9 +66,21 @@ pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
         cluster.split_at_checked(16).ok_or("the stored cluster identity is corrupt")?;
     let id = ClusterId::from_slice(id).ok_or("the stored cluster identity is corrupt")?;
     let secret = secret.try_into().map_err(|_| "the stored cluster identity is corrupt")?;
-    let digest = documents::encode(&history).1;
+    let digest = documents::encode(&history, MarkEncoding::for_node(node)).1;
     install_cluster_snapshot(node, id, secret, (history, digest));
     Ok(())
+}
+
+/// Recomputes the history digest after a protocol level was activated. The digest depends on the
+/// encoding, and nodes whose digests differ keep exchanging their histories.
+pub(super) async fn refresh_digest(node: &Node) {
+    let _changing = node.layouts.changing.lock().await;
+    let Ok(cluster) = node.cluster() else { return };
+    let digest = documents::encode(&cluster.history, MarkEncoding::for_node(node)).1;
+    if digest != cluster.digest {
+        let history = History::clone(&cluster.history);
+        install_cluster_snapshot(node, cluster.id, cluster.secret, (history, digest));
+    }
 }
 
 /// Replaces the node's in-memory snapshot of the cluster state. Existing peer connections are kept
@@ -111,7 +124,7 @@ pub(super) async fn persist_and_install(
 ) -> Result<(), Failure> {
     let mut cluster = id.to_bytes().to_vec();
     cluster.extend(secret);
-    let (encoded, digest) = documents::encode(&history);
+    let (encoded, digest) = documents::encode(&history, MarkEncoding::for_node(node));
     let before = node.cluster().ok();
     // Persist the layouts before the history that refers to them. The cluster identity also
     // precedes the history, which is ignored without it. The identity never changes, so it is
@@ -370,7 +383,7 @@ fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
     let absent = node.cluster().ok().and_then(awaited);
     match absent {
         Some(name) => errors::plan_rejected(
-            format!("earlier layout changes are waiting for {name}, which is unreachable: {error}"),
+            format!("{error}; the earlier changes are waiting for {name}, which is unreachable"),
             &format!(
                 "restart {name}, or remove it if it is lost\nkvctl nodes remove {name} --dead"
             ),

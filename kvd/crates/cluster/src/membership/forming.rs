@@ -4,6 +4,7 @@
 use super::documents::{self, DecodedHistory};
 use super::exchange::{merge_history_locked, persist_and_install};
 use super::levels;
+use super::mark_encoding::MarkEncoding;
 use crate::node::peer::Peer;
 use crate::node::wire::keyspace_from_wire;
 use crate::node::{Cluster, Node};
@@ -166,7 +167,11 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
         cluster_id: cluster.id.to_bytes().to_vec().into(),
         cluster_name: cluster.layout.cluster_name().to_owned(),
         secret: cluster.secret.to_vec().into(),
-        history: Some(documents::to_wire(&cluster.history, &BTreeSet::new())),
+        history: Some(documents::to_wire(
+            &cluster.history,
+            &BTreeSet::new(),
+            MarkEncoding::for_node(node),
+        )),
         expected_uid: peer.uid.to_bytes().to_vec().into(),
         active_level: node.features.active_level().0,
     };

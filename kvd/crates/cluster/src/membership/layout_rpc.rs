@@ -8,6 +8,7 @@
 //! that runs an older release are not compressed.
 
 use super::documents::{self, DecodedHistory};
+use super::mark_encoding::MarkEncoding;
 use crate::node::delta_bases::{DeltaBase, ExchangeRole};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -41,7 +42,7 @@ pub(super) async fn send_history(
     known: &BTreeSet<LayoutId>,
     until: Instant,
 ) -> Result<HistoryResponse, String> {
-    let ours = documents::to_wire(&cluster.history, known);
+    let ours = documents::to_wire(&cluster.history, known, MarkEncoding::for_node(node));
     let answer = match call_with_delta(node, peer, &ours, until).await? {
         Some(answer) => answer,
         None => {
@@ -135,7 +136,7 @@ pub(super) async fn serve_call<F: Future<Output = Result<(), Failure>>>(
     }
     let missing = missing.into_iter().map(|id| id.to_bytes().to_vec().into()).collect();
     let mut answer = LayoutAnswer { missing, ..LayoutAnswer::default() };
-    let ours = documents::to_wire(&node.cluster()?.history, &known);
+    let ours = documents::to_wire(&node.cluster()?.history, &known, MarkEncoding::for_node(node));
     match response_base.filter(|_| ours.encoded_len() <= delta::DECODED_BYTES_MAX) {
         Some(base) => {
             let encoded = ours.encode_to_vec();

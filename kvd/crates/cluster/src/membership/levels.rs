@@ -7,6 +7,7 @@
 //! differs from its own. Announcements therefore also reach members that have no direct link to the
 //! announcing node.
 
+use super::exchange;
 use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node, presence};
@@ -46,7 +47,12 @@ pub fn load_announcements(node: &Node) {
 /// announced level or the cluster layout changes.
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.subscribe();
+    let mut digest_level = None;
     loop {
+        let level = Some(node.features.active_level());
+        if std::mem::replace(&mut digest_level, level) != level {
+            exchange::refresh_digest(&node).await;
+        }
         let is_pending = match node.cluster() {
             Ok(cluster) => run_round(&node, &cluster).await,
             Err(_) => false,
@@ -233,6 +239,7 @@ async fn persist_active_level(
         })?;
         node.features.set_active(level);
         node.features.init_typed_counters_timestamp(&node.store);
+        node.features.changed.notify_one();
         Ok(true)
     });
     persisted.await.map_err(|_| errors::storage_writer_exited())?

@@ -20,6 +20,7 @@ pub mod exchange;
 pub mod forming;
 mod layout_rpc;
 pub mod levels;
+pub mod mark_encoding;
 pub mod own_address;
 pub mod propagation;
 pub mod witness;

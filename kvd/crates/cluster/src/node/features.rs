@@ -22,8 +22,8 @@ pub struct Features {
     /// The protocol level that this node announces. It is the highest level that the build
     /// supports, capped by `--protocol-level-max`.
     pub supported: Level,
-    /// Notified when a member's announced protocol level changes, or when a peer's digest of the
-    /// announcements differs from this node's.
+    /// Notified when the active level or a member's announced level changes, or when a peer's digest
+    /// of the announcements differs from this node's.
     pub changed: Notify,
     active_level: AtomicU32,
     /// The highest protocol level that all members support. Cached from `known` so that requests

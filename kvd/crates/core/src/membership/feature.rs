@@ -87,6 +87,8 @@ pub enum Feature {
     RetryRecords,
     /// Keyspace creations beyond the ordinary limit on active layouts.
     LongHistory,
+    /// Transition progress encoded as lists of partitions instead of bitmaps.
+    SparseMarks,
 }
 
 impl Feature {
@@ -96,7 +98,7 @@ impl Feature {
             Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
             Self::RequestHistory => Level(3),
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
-            Self::RetryRecords | Self::LongHistory => Level(5),
+            Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
         }
     }
 
@@ -113,6 +115,7 @@ impl Feature {
             Self::CounterTtl => "an increment with a TTL",
             Self::RetryRecords => "the deduplication of abandoned attempts",
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
+            Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }
 }

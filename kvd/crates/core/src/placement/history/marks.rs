@@ -2,52 +2,50 @@
 //! synced and the partitions that it has closed for reads.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
+use roaring::RoaringBitmap;
 use std::collections::BTreeMap;
+use std::ops::{Range, RangeInclusive};
 
-/// A set of partitions, stored as a bitmap over a ring with 2^`bits` partitions. No bitmap is
-/// allocated for the empty set.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+/// The supported ring sizes, as base-2 logarithms of the number of partitions.
+const RING_BITS: RangeInclusive<u32> = 3..=20;
+
+/// A set of partitions of a ring with 2^`bits` partitions. Its size is proportional to the number of
+/// partitions in the set, because a node in a large cluster replicates a small part of the ring.
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct PartitionSet {
+    /// 0 if the set is empty.
     bits: u32,
-    bytes: Vec<u8>,
+    partitions: RoaringBitmap,
 }
 
+impl Eq for PartitionSet {}
+
 impl PartitionSet {
-    /// Decodes a stored or received bitmap. Returns `None` if it is not a valid set of 2^`bits`
-    /// partitions.
-    pub fn from_bytes(bits: u32, bytes: &[u8]) -> Option<Self> {
-        if bytes.is_empty() {
-            return Some(Self::default());
-        }
-        let fits = (3..=20).contains(&bits) && bytes.len() == 1 << (bits - 3);
-        fits.then(|| Self { bits, bytes: bytes.to_vec() })
+    /// Builds a set from partition numbers in ascending order. Returns `None` if they are out of
+    /// order or do not belong to a ring with 2^`bits` partitions.
+    pub fn from_sorted(bits: u32, partitions: impl IntoIterator<Item = u32>) -> Option<Self> {
+        let partitions = RoaringBitmap::from_sorted_iter(partitions).ok()?;
+        let Some(last) = partitions.max() else { return Some(Self::default()) };
+        (RING_BITS.contains(&bits) && last < 1 << bits).then_some(Self { bits, partitions })
     }
 
-    /// Returns the bitmap, with one bit per partition and the lowest partition first.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.bytes
+    /// Returns the partitions in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = u32> {
+        self.partitions.iter()
     }
 
     /// Returns whether the set contains no partitions.
     pub fn is_empty(&self) -> bool {
-        self.bytes.iter().all(|byte| *byte == 0)
+        self.partitions.is_empty()
     }
 
     /// Returns whether the set covers the whole token range of `partition`. The partition number
     /// refers to a ring with 2^`bits` partitions.
     pub fn contains(&self, bits: u32, partition: u32) -> bool {
-        if self.bytes.is_empty() {
-            return false;
+        match bits.checked_sub(self.bits) {
+            Some(shift) => self.partitions.contains(partition >> shift),
+            None => self.partitions.contains_range(split(partition, self.bits - bits)),
         }
-        if bits >= self.bits {
-            return self.bit(partition >> (bits - self.bits));
-        }
-        let parts = 1 << (self.bits - bits);
-        (partition * parts..(partition + 1) * parts).all(|part| self.bit(part))
-    }
-
-    fn bit(&self, partition: u32) -> bool {
-        self.bytes[partition as usize / 8] >> (partition % 8) & 1 == 1
     }
 
     /// Adds `partition` to the set and returns whether the set changed. The partition number refers
@@ -57,10 +55,7 @@ impl PartitionSet {
             return false;
         }
         self.refine(bits);
-        let parts = 1 << (self.bits - bits);
-        for part in partition * parts..(partition + 1) * parts {
-            self.bytes[part as usize / 8] |= 1 << (part % 8);
-        }
+        self.partitions.extend(split(partition, self.bits - bits));
         true
     }
 
@@ -68,7 +63,7 @@ impl PartitionSet {
     /// returned unchanged.
     pub fn refined(&self, bits: u32) -> Self {
         let mut fine = self.clone();
-        if !fine.bytes.is_empty() && bits > 0 {
+        if !fine.is_empty() && bits > 0 {
             fine.refine(bits);
         }
         fine
@@ -76,35 +71,33 @@ impl PartitionSet {
 
     /// Splits the set's partitions until the ring has at least 2^`bits` partitions.
     fn refine(&mut self, bits: u32) {
-        assert!((3..=20).contains(&bits), "a ring must have between 2^3 and 2^20 partitions");
-        if self.bytes.is_empty() {
-            (self.bits, self.bytes) = (bits, vec![0; 1 << (bits - 3)]);
-        }
-        while self.bits < bits {
-            let coarse = std::mem::take(self);
-            (self.bits, self.bytes) = (coarse.bits + 1, vec![0; coarse.bytes.len() * 2]);
-            for partition in (0..1 << coarse.bits).filter(|partition| coarse.bit(*partition)) {
-                for part in [2 * partition, 2 * partition + 1] {
-                    self.bytes[part as usize / 8] |= 1 << (part % 8);
-                }
-            }
+        assert!(RING_BITS.contains(&bits), "a ring must have between 2^3 and 2^20 partitions");
+        if bits > self.bits {
+            let partitions = self.iter().flat_map(|it| split(it, bits - self.bits)).collect();
+            *self = Self { bits, partitions };
         }
     }
 
     fn merge(&mut self, other: &Self) {
-        if other.bytes.is_empty() {
+        if other.is_empty() {
             return;
         }
         self.refine(other.bits);
-        let mut other = other.clone();
-        other.refine(self.bits);
-        self.bytes.iter_mut().zip(&other.bytes).for_each(|(ours, theirs)| *ours |= theirs);
+        match self.bits == other.bits {
+            true => self.partitions |= &other.partitions,
+            false => self.partitions |= other.refined(self.bits).partitions,
+        }
     }
 
     /// Returns the base-2 logarithm of the number of partitions in the set's ring.
     pub fn bits(&self) -> u32 {
         self.bits
     }
+}
+
+/// Returns the partitions that replace `partition` when the ring grows by a factor of 2^`shift`.
+fn split(partition: u32, shift: u32) -> Range<u32> {
+    partition << shift..(partition + 1) << shift
 }
 
 /// One node's layout transition progress for one layout and keyspace. Lists the partitions that the
@@ -124,10 +117,7 @@ impl TransitionMark {
     pub(super) fn marked_partitions(&self, bits: u32) -> impl Iterator<Item = u32> + use<> {
         let mut union = self.synced.refined(bits);
         union.merge(&self.closed.refined(bits));
-        let bytes = (0..).zip(union.bytes).filter(|(_, byte)| *byte != 0);
-        bytes.flat_map(|(index, byte): (u32, u8)| {
-            (0..8).filter(move |bit| byte >> bit & 1 == 1).map(move |bit| index * 8 + bit)
-        })
+        union.partitions.into_iter()
     }
 }
 

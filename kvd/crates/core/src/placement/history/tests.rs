@@ -725,8 +725,9 @@ fn partition_set_works_at_any_granularity() {
         parts.insert(9, 4) && parts.contains(9, 4) && !parts.contains(8, 2) && parts.contains(8, 3)
     );
     assert!(parts.insert(8, 2) && parts.contains(7, 1));
-    assert_eq!(PartitionSet::from_bytes(9, parts.as_bytes()), Some(parts));
-    assert_eq!(PartitionSet::from_bytes(9, &[1, 2, 3]), None);
+    assert_eq!(PartitionSet::from_sorted(9, 4..8), Some(parts));
+    assert_eq!(PartitionSet::from_sorted(9, [512]), None);
+    assert_eq!(PartitionSet::from_sorted(9, [2, 2]), None);
 }
 
 #[derive(Clone, Copy, Debug)]
