@@ -1,5 +1,7 @@
 //! The Prometheus metrics endpoint. `docs/reference/metrics.md` describes each metric.
 
+mod peers;
+
 use crate::api::daemon::Daemon;
 use crate::health;
 use kvd_core::id::Uid;
@@ -15,7 +17,7 @@ use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 use proto::error::code_name;
 use proto::histogram::{BUCKETS, lower_bound};
-use proto::v1::{GcCall, Level, NodeState, NodeStats, NodeView};
+use proto::v1::{GcCall, Level, NodeView};
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
@@ -209,26 +211,13 @@ impl MetricsCollector {
         )?;
         let (me, others): (Vec<&NodeView>, Vec<_>) =
             view.nodes.iter().partition(|it| Uid::from_slice(&it.uid) == Some(node.uid));
-        let up = |it: &&NodeView| f64::from(u8::from(it.state() == NodeState::Up));
-        let peers = others.iter().map(|it| ([("peer", it.name.as_str())], up(it)));
-        writer.write_gauges(
-            "kvd_peer_up",
-            "Whether this node considers the peer to be up",
-            peers,
-        )?;
-        let trips = others.iter().filter(|it| it.latency_us > 0);
-        let trips = trips.map(|it| ([("peer", it.name.as_str())], it.latency_us as f64 / 1e6));
-        writer.write_gauges(
-            "kvd_peer_round_trip_seconds",
-            "Recent round-trip time of requests to the peer",
-            trips,
-        )?;
+        peers::encode_links(writer, &others)?;
 
         let Some(me) = me.first() else { return Ok(()) };
         let stats = me.stats.clone().unwrap_or_default();
         let name =
             |uid: &[u8]| Uid::from_slice(uid).map_or_else(String::new, |uid| cluster.name_of(uid));
-        encode_hints_and_repair(writer, &stats, name)?;
+        peers::encode_hints_and_repair(writer, &stats, others.len(), name)?;
         let is_stuck = f64::from(u8::from(stats.stuck.is_some()));
         writer.write_gauge(
             "kvd_moves_stuck",
@@ -266,34 +255,6 @@ impl MetricsCollector {
         }
         Ok(())
     }
-}
-
-fn encode_hints_and_repair(
-    writer: &mut MetricWriter<'_>,
-    stats: &NodeStats,
-    name: impl Fn(&[u8]) -> String,
-) -> EncodeResult {
-    let hints: Vec<(String, u64, u64)> =
-        stats.hints.iter().map(|it| (name(&it.target_uid), it.keys, it.bytes)).collect();
-    let keys = hints.iter().map(|(peer, keys, _)| ([("peer", peer.as_str())], *keys as f64));
-    writer.write_gauges("kvd_hint_keys", "Keys with pending hints for the peer", keys)?;
-    let bytes = hints.iter().map(|(peer, _, bytes)| ([("peer", peer.as_str())], *bytes as f64));
-    writer.write_gauges("kvd_hint_bytes", "Size of the pending hints for the peer", bytes)?;
-    let checks: Vec<(String, u64, u64)> = stats
-        .checks
-        .iter()
-        .filter(|it| it.ever)
-        .map(|it| (name(&it.peer_uid), it.ago_ms, it.differing))
-        .collect();
-    let ages = checks.iter().map(|(peer, ago, _)| ([("peer", peer.as_str())], *ago as f64 / 1e3));
-    let help = "Time since anti-entropy last verified that this node and the peer are in sync";
-    writer.write_gauges("kvd_compared_age_seconds", help, ages)?;
-    let differing = checks.iter().map(|(peer, _, keys)| ([("peer", peer.as_str())], *keys as f64));
-    writer.write_gauges(
-        "kvd_differing_keys",
-        "Keys that the last anti-entropy round with the peer could not reconcile",
-        differing,
-    )
 }
 
 fn encode_process(writer: &mut MetricWriter<'_>) -> EncodeResult {
