@@ -61,8 +61,10 @@ pub fn safety(plan: &Plan) -> String {
     let loses = !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS);
     let live = match () {
         () if loses => "data would be LOST, see below".to_owned(),
-        () if least < now => format!("minimum live copies drop from {now} to {least}"),
-        () => "live copies never drop".to_owned(),
+        () if least < now => {
+            format!("the minimum number of live replicas drops from {now} to {least}")
+        }
+        () => "no partition loses a live replica".to_owned(),
     };
     // Copies span at most `spread` zones, even if the cluster has more.
     let zones = |zone: fn(&PlanNode) -> &String| {
@@ -71,9 +73,9 @@ pub fn safety(plan: &Plan) -> String {
     };
     let (before, after) = (zones(|node| &node.zone), zones(|node| &node.zone_after));
     let zones = match (plan.zones_distinct, plan.spread) {
-        (false, _) => "; copies span FEWER ZONES than they should".to_owned(),
+        (false, _) => "; replicas span FEWER ZONES than required".to_owned(),
         (true, _) if after < before => {
-            format!("; copies in {} instead of {before}", counted(after as u64, "zone"))
+            format!("; replicas span {} instead of {before}", counted(after as u64, "zone"))
         }
         (true, 0 | 1) => String::new(),
         (true, _) => "; zones stay distinct".to_owned(),
@@ -93,13 +95,13 @@ pub fn losses(plan: &Plan) -> Vec<String> {
         let mut parts = Vec::new();
         if loss.partitions > 0 {
             let count = counted(u64::from(loss.partitions), "partition");
-            parts.push(format!("{count} with no live copy left"));
+            parts.push(format!("{count} with no live replica"));
         }
         if loss.thin > 0 {
             let count = counted(u64::from(loss.thin), "partition");
             parts.push(format!("{count} whose latest writes may exist only on that node"));
         }
-        format!("data lost with {node} in {keyspace}: {}", parts.join(", "))
+        format!("removing {node} loses data in {keyspace}: {}", parts.join(", "))
     };
     plan.losses.iter().map(line).collect()
 }

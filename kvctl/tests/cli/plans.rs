@@ -139,7 +139,7 @@ fn dry_run_prints_the_plan_and_empty_plan_is_not_applied() {
 plan 01010101 for fake on ring 1 (nothing changed yet)
   ~ a change
   moves    2 of 4 copies, 2.0 GiB
-  safety   live copies never drop
+  safety   no partition loses a live replica
   time     about 40s at 60.0 MiB/s
 NODE  SHARE           COPIES  DATA AFTER  DISK AFTER
 n1    100.0% → 50.0%  4 → 3   1.0 GiB     ?
@@ -621,8 +621,8 @@ fn quorum_show_and_what_if_report_guarantees() {
     let show = run_kvctl(&node.address, &["quorum", "show", "-k", "billing"]);
     assert_exit(&show, 0);
     let expected = "\
-KEYSPACE  N  R  W  MODE    GETS FAIL  PUTS FAIL  GETS SURVIVE  PUTS SURVIVE  READS
-billing   3  2  3  strict  0/4        1/4        0             0             see the last write
+KEYSPACE  N  R  W  MODE    GETS FAIL  PUTS FAIL  GETS TOLERATE  PUTS TOLERATE  READS
+billing   3  2  3  strict  0/4        1/4        0              0              see the last write
 ";
     assert_eq!(as_utf8(&show.stdout), expected);
     let tried = run_kvctl(&node.address, &["quorum", "what-if", "-k", "billing", "--w", "2"]);

@@ -68,6 +68,7 @@ impl Lag {
     /// Returns the lag of one replica of a partition.
     pub fn from_replica(replica: &proto::v1::ReplicaView) -> Self {
         match (replica.since_ms, replica.known) {
+            (0, false) if replica.lacks_only_reports => Self::NoneReported,
             (0, false) => Self::Unknown,
             (0, true) => Self::InSync,
             (at_ms, known) => Self::Since { at_ms, more: !known },

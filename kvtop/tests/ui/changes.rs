@@ -83,7 +83,7 @@ fn change_is_applied_only_after_its_plan_is_confirmed() {
     for label in [
         "kvctl nodes remove n7",
         "moves   32 of 384 copies, 40.0 GiB",
-        "safety  live copies never drop; zones stay distinct; peak disk 63%",
+        "safety  no partition loses a live replica; zones stay distinct; peak disk 63%",
         "time    about 11m23s at 60.0 MiB/s",
         "▲ n2 stays 12% above its share",
         "n7    8.3% → 0     32 → 0   0 B",
@@ -133,7 +133,7 @@ fn data_loss_and_protected_profiles_require_typing_the_name() {
         deliver_plan(&mut app, request_id, request, 118);
         let screen_text = render_frame(&app);
         assert!(
-            screen_text.contains("✖ data lost with n7 in logs: 2 partitions with no live copy")
+            screen_text.contains("✖ removing n7 loses data in logs: 2 partitions with no live")
         );
         assert!(screen_text.contains(&format!("type {name} to apply: _")), "{screen_text}");
         assert_eq!(

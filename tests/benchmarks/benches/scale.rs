@@ -27,7 +27,7 @@ const IDLE_PERIOD: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum wait for the cluster to become quiet, or for a node to join.
-const TIMEOUT: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn main() {
     let sizes = std::env::var("KVD_BENCH_NODES").unwrap_or_else(|_| "6,12,24,48,100".into());

@@ -144,7 +144,7 @@ fn add_node_from_kvtop(cluster: &mut Cluster, terminal: &Terminal) {
     terminal.wait_for_text(&[
         ">Cancel",
         &format!("kvctl nodes add {member}"),
-        "live copies never drop",
+        "no partition loses a live replica",
     ]);
     let dry = run(cluster.kvctl(&["nodes", "add", &member, "--dry-run"]));
     let plan_output = to_string_lossy(&dry.stdout);

@@ -187,6 +187,9 @@ fn mixed_version_cluster_can_be_initialized_through_any_node() {
 
 const NEWEST_LEVEL: u64 = proto::build::PROTOCOL_LEVEL as u64;
 
+/// The format of a data directory in which the newest protocol level is active.
+const NEWEST_FORMAT: u32 = proto::build::PROTOCOL_LEVEL + 2;
+
 /// The kvd build that a node runs.
 #[derive(Clone, Copy)]
 enum Build<'a> {
@@ -329,7 +332,7 @@ fn check_upgrade_with_rollbacks(older: Build<'_>) {
     assert!(!cluster.nodes[2].try_start());
     let log = cluster.nodes[2].log();
     let has_reason = match older {
-        Build::Released(_) => log_reports_unsupported_format(&log, 6),
+        Build::Released(_) => log_reports_unsupported_format(&log, NEWEST_FORMAT),
         Build::Current | Build::Capped(_) => log.contains("an active level cannot be lowered"),
     };
     assert!(has_reason, "{log}");

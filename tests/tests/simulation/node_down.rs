@@ -2,7 +2,10 @@
 
 use super::faults::start_loads;
 use super::{Simulation, make_keyspace};
-use proto::v1::{GetManyRequest, Mode, OpsRequest, PutManyRequest, PutRequest};
+use proto::v1::{
+    Change, GetManyRequest, GetPartitionsRequest, MakePlanRequest, Mode, OpState, OpsRequest,
+    PutManyRequest, PutRequest,
+};
 use tests::check::assert_consistent;
 use tests::eventually;
 use tests::rng::choose_test_seed;
@@ -50,9 +53,60 @@ fn pending_operation_and_exhausted_limit_name_the_awaited_node() {
     let change =
         |number: u32| simulation.apply(vec![make_quorum_change("new", 3, 2 + number % 2, 2)], &[]);
     (1..24).for_each(|number| _ = change(number).unwrap());
+    let warnings = plan_warnings(&simulation, make_quorum_change("new", 3, 2, 2));
+    assert!(warnings[0].starts_with("this plan cannot be applied yet"), "{warnings:?}");
     let rejected = proto::error::detail(&change(24).unwrap_err()).unwrap();
     assert!(rejected.why.contains("waiting for n5"), "{rejected:?}");
     assert!(rejected.advice.contains("kvctl nodes remove n5 --dead"), "{rejected:?}");
+}
+
+fn plan_warnings(simulation: &Simulation, change: Change) -> Vec<String> {
+    let request = MakePlanRequest { changes: vec![change] };
+    let plan = simulation.block_on(simulation.client(0).admin().make_plan(request));
+    plan.unwrap().into_inner().warnings
+}
+
+#[test]
+fn plan_names_the_down_node_and_predicts_failing_requests() {
+    let simulation = start_with_a_node_down();
+    simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
+    let lower = eventually("the plan to name the node", || {
+        Some(plan_warnings(&simulation, make_quorum_change("new", 3, 1, 2)))
+            .filter(|it| !it.is_empty())
+    });
+    assert!(lower.len() == 1 && lower[0].starts_with("n5 is down"), "{lower:?}");
+    for (r, w, requests) in [(3, 2, "reads"), (2, 3, "writes")] {
+        let warnings = plan_warnings(&simulation, make_quorum_change("new", 3, r, w));
+        assert!(warnings[1].starts_with(&format!("{requests} would fail in")), "{warnings:?}");
+    }
+}
+
+#[test]
+fn stalls_belong_to_the_operations_that_wait_and_count_each_partition_once() {
+    let simulation = start_with_a_node_down();
+    simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
+    for r in [1, 3, 2] {
+        simulation.apply(vec![make_quorum_change("new", 3, r, 2)], &[]).unwrap();
+    }
+    let mut admin = simulation.client(0).admin();
+    let ops = eventually("the stall to be reported", || {
+        let ops = simulation.block_on(admin.ops(OpsRequest::default())).unwrap().into_inner().ops;
+        (!ops[0].stuck.is_empty()).then_some(ops)
+    });
+    let partitions = simulation.running_nodes()[0].cluster().unwrap().layout.partitions();
+    assert!(ops[0].stuck.iter().all(|stall| stall.more < partitions), "{:?}", ops[0].stuck);
+    let creation = ops.last().unwrap();
+    assert_eq!((creation.state(), &creation.stuck[..]), (OpState::Done, &[][..]));
+}
+
+#[test]
+fn partition_lag_is_a_lower_bound() {
+    let simulation = start_with_a_node_down();
+    let request = GetPartitionsRequest::default();
+    let reply = simulation.block_on(simulation.client(0).admin().get_partitions(request));
+    let replicas = reply.unwrap().into_inner().partitions.into_iter().flat_map(|it| it.replicas);
+    let live: Vec<_> = replicas.filter(|replica| replica.node != "n5").collect();
+    assert!(!live.is_empty() && live.iter().all(|it| !it.known && it.lacks_only_reports));
 }
 
 #[test]

@@ -325,10 +325,15 @@ fn format_replica_names(settings: &Settings, view: &PartitionView) -> String {
 /// with unknown lag ranks as further behind than a replica with no lag.
 fn format_worst_lag_cell(view: &PartitionView, now_ms: u64) -> Cell {
     let age = |replica: &&ReplicaView| match replica.since_ms {
-        0 => u64::from(!replica.known),
-        since => now_ms.saturating_sub(since).saturating_add(2),
+        0 if replica.known => 0,
+        0 if replica.lacks_only_reports => 1,
+        0 => 2,
+        since => now_ms.saturating_sub(since).saturating_add(3),
     };
     let Some(worst) = view.replicas.iter().max_by_key(age) else { return "?".into() };
+    if age(&worst) == 1 {
+        return Cell::from("0 or more").with_tsv_text(&format!("{} ?", worst.node));
+    }
     let cell = lag::format_lag_cell(worst.since_ms, worst.known, now_ms);
     if age(&worst) == 0 { cell } else { cell.prefixed_with(&worst.node) }
 }

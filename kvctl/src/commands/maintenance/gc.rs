@@ -73,10 +73,11 @@ impl JobStatus for GcView {
             "TOMBSTONES",
             "WAITING",
             "COLLECTED",
-            "WHY OTHERS ARE KEPT",
+            "BLOCKED BY",
         ])
         .with_tsv_name("LAST SCAN", "last_walk")
         .with_tsv_name("COLLECTED", "reaped")
+        .with_tsv_name("BLOCKED BY", "why_others_are_kept")
         .with_optional_columns(&["COLLECTED", "LAST SCAN"]);
         for view in nodes {
             let why = match view.error.as_str() {

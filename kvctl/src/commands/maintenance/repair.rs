@@ -132,7 +132,7 @@ mod tests {
         };
         assert_eq!(of(true, 5, ""), "running");
         assert_eq!(of(false, 5, ""), "matched");
-        assert_eq!(of(false, 5, "not up: connection refused"), "failed");
+        assert_eq!(of(false, 5, "unreachable: connection refused"), "failed");
         assert_eq!(of(false, 0, ""), "never");
     }
 

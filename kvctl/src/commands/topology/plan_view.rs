@@ -98,7 +98,7 @@ pub(crate) fn describe_differences(previous: &Plan, current: &Plan) -> Vec<Strin
     differ("changes", words(&previous.lines), words(&current.lines));
     differ("lost", words(&losses(&old)), words(&losses(&new)));
     differ(
-        "minimum live copies",
+        "minimum live replicas",
         previous.min_live_copies.to_string(),
         current.min_live_copies.to_string(),
     );
@@ -186,7 +186,7 @@ plan 9f9f9f9f for prod on ring 118 (nothing changed yet)
   safety   data would be LOST, see below; zones stay distinct; peak disk 63%
   time     about 26m03s at 60.0 MiB/s
   ▲ n10 stays 12% above its share
-  ✖ data lost with n7 in logs: 2 partitions with no live copy left, 5 partitions whose latest writes may exist only on that node
+  ✖ removing n7 loses data in logs: 2 partitions with no live replica, 5 partitions whose latest writes may exist only on that node
 NODE  SHARE        COPIES   DATA AFTER  DISK AFTER
 n7    8.3% → 0     32 → 0   0 B         ?
 n13   0 → 6.5%     0 → 25   25.0 GiB    25%
@@ -207,7 +207,7 @@ n1    8.3%         32       32.0 GiB    32%
         let safe = Plan { losses: Vec::new(), forces: Vec::new(), ..sample_plan() };
         assert_eq!(
             format_safety_line(&safe),
-            "live copies never drop; zones stay distinct; peak disk 63%"
+            "no partition loses a live replica; zones stay distinct; peak disk 63%"
         );
         // Dropping a keyspace loses data even though no node is lost.
         let dropped = Plan { losses: Vec::new(), ..sample_plan() };
@@ -220,10 +220,13 @@ n1    8.3%         32       32.0 GiB    32%
             let nodes = zones.iter().map(node).collect();
             let description =
                 format_safety_line(&Plan { nodes, disk_peak_ratio: 0.0, ..safe.clone() });
-            description.trim_start_matches("live copies never drop").to_owned()
+            description.trim_start_matches("no partition loses a live replica").to_owned()
         };
-        assert_eq!(zones(&[("a", "a"), ("b", "b"), ("c", "")]), "; copies in 2 zones instead of 3");
-        assert_eq!(zones(&[("a", "a"), ("b", "a")]), "; copies in 1 zone instead of 2");
+        assert_eq!(
+            zones(&[("a", "a"), ("b", "b"), ("c", "")]),
+            "; replicas span 2 zones instead of 3"
+        );
+        assert_eq!(zones(&[("a", "a"), ("b", "a")]), "; replicas span 1 zone instead of 2");
         // Three zones remain, so the replicas still span three zones.
         let four = [("a", "a"), ("b", "b"), ("c", "c"), ("d", "")];
         assert_eq!(zones(&four), "; zones stay distinct");

@@ -135,8 +135,8 @@ fn format_comparison(
         format!("{} {arrow} {}", format_quorum(now, then), format_quorum(then, now)),
         format!("gets failing now {} {arrow} {}", share(now.gets_fail), share(then.gets_fail)),
         format!("puts failing now {} {arrow} {}", share(now.puts_fail), share(then.puts_fail)),
-        format!("gets survive {} {arrow} {}", now.gets_survive, nodes(then.gets_survive)),
-        format!("puts survive {} {arrow} {}", now.puts_survive, nodes(then.puts_survive)),
+        format!("gets tolerate {} {arrow} {}", now.gets_survive, nodes(then.gets_survive)),
+        format!("puts tolerate {} {arrow} {}", now.puts_survive, nodes(then.puts_survive)),
         reads,
     ];
     parts.join(PART_SEPARATOR)
@@ -172,10 +172,12 @@ fn new_quorum_table() -> Table {
         "MODE",
         "GETS FAIL",
         "PUTS FAIL",
-        "GETS SURVIVE",
-        "PUTS SURVIVE",
+        "GETS TOLERATE",
+        "PUTS TOLERATE",
         "READS",
     ])
+    .with_tsv_name("GETS TOLERATE", "gets_survive")
+    .with_tsv_name("PUTS TOLERATE", "puts_survive")
     .with_optional_columns(&["READS", "MODE"])
 }
 
@@ -215,7 +217,7 @@ mod tests {
         assert_eq!(
             format_comparison(&settings, &now, &then, 128),
             "W3 strict -> W2 strict   gets failing now 0/128 -> 0/128   puts failing now 32/128 -> 0/128   \
-             gets survive 0 -> 0 nodes down   puts survive 0 -> 1 node down   reads see the last write"
+             gets tolerate 0 -> 0 nodes down   puts tolerate 0 -> 1 node down   reads see the last write"
         );
         let sloppy = QuorumMeaning { mode: Mode::Sloppy as i32, overlaps: false, ..then };
         assert!(

@@ -716,6 +716,15 @@ pub fn operation_not_found(name: &str) -> Failure {
     unknown
 }
 
+/// Returns the error for an operation that has ended, but whose details are no longer stored.
+pub fn operation_pruned(name: &str) -> Failure {
+    let mut pruned = operation_not_found(name);
+    pruned.why =
+        "the operation has ended, and newer operations have replaced it in the history".into();
+    pruned.advice = "kvctl status".into();
+    pruned
+}
+
 /// Returns the error for a get that finds fewer than R readable replicas during a layout
 /// transition. The condition is transient.
 pub fn too_few_readable_replicas(key: &[u8], there: u8, needed: u8) -> Failure {

@@ -365,12 +365,10 @@ fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: 
         let worst = lags[part].iter().max_by_key(|lag| lag.rank(now)).copied();
         select_lag_glyph(worst.unwrap_or(Lag::Unknown), now, theme)
     });
-    let (behind, unknown) = lags.iter().fold((0, 0), |(behind, unknown), lag| match lag {
-        Lag::Since { .. } => (behind + 1, unknown),
-        Lag::Unknown | Lag::NoneReported => (behind, unknown + 1),
-        Lag::InSync => (behind, unknown),
-    });
-    let mut text = format!("{behind}/{} partitions lagging", lags.len());
+    let behind = lags.iter().filter(|lag| matches!(lag, Lag::Since { .. })).count();
+    let unknown = lags.iter().filter(|lag| **lag == Lag::Unknown).count();
+    let bound = if lags.contains(&Lag::NoneReported) { "at least " } else { "" };
+    let mut text = format!("{bound}{behind}/{} partitions lagging", lags.len());
     if unknown > 0 {
         text += &format!(", {unknown} unknown");
     }
@@ -390,7 +388,7 @@ fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: 
 fn select_lag_glyph(lag: Lag, now: Millis, theme: &Theme) -> (&'static str, Style) {
     let level = lag.severity(now);
     let sign = match (lag, level) {
-        (Lag::InSync, _) => "·",
+        (Lag::InSync | Lag::NoneReported, _) => "·",
         (Lag::Unknown, _) => UNKNOWN,
         (_, Severity::Critical) => "X",
         (_, Severity::Warn) => "!",

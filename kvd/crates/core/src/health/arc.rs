@@ -41,6 +41,8 @@ pub struct ReplicaLag {
     /// Whether the hint counts account for all missing writes. If `false`, the counts are a lower
     /// bound.
     pub is_complete: bool,
+    /// Whether the counts are incomplete only because some members did not respond.
+    pub lacks_only_reports: bool,
     /// The time at which this replica was last verified to be in sync with the partition's other
     /// replicas, in Unix milliseconds. Anti-entropy verifies each pair separately, so the oldest of
     /// the pairwise times is used. `None` if any pair has not been verified.
@@ -81,11 +83,12 @@ impl<'a> PartitionLags<'a> {
     /// attributed to each of them.
     pub fn lag(&self, target: Uid, partition: u32, bits: u32, replicas: &[Uid]) -> ReplicaLag {
         let mut lag = ReplicaLag { is_complete: true, ..ReplicaLag::default() };
+        let mut lacks_reports = false;
         for member_reports in
             self.reports.iter().filter(|member_reports| member_reports.node != target)
         {
             let Some((report, arcs)) = &member_reports.report else {
-                lag.is_complete = false;
+                lacks_reports = true;
                 continue;
             };
             let Some(total) = report.hints.get(&target) else { continue };
@@ -107,6 +110,8 @@ impl<'a> PartitionLags<'a> {
         let checks: Vec<SyncStatus> = checks.map(Option::unwrap_or_default).collect();
         lag.differing = checks.iter().map(|check| check.differing).sum();
         lag.is_complete &= lag.differing == 0;
+        lag.lacks_only_reports = lag.is_complete && lacks_reports;
+        lag.is_complete &= !lacks_reports;
         lag.checked_at_ms = checks.iter().map(|check| check.matched_at_ms).min().flatten();
         lag
     }

@@ -149,7 +149,7 @@ fn format_headline(members: &MemberHealth) -> String {
 
 /// Formats a list of names, followed by the `singular` or `plural` suffix. A list of more than two
 /// names is abbreviated, as in "a, b and 3 more". Returns `None` for an empty list.
-fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String> {
+pub fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String> {
     match names {
         [] => None,
         [a] => Some(format!("{a}{singular}")),
@@ -167,33 +167,36 @@ fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)]) -> String {
         let all = keyspaces.iter().all(|(_, m)| failing(m) == m.partitions);
         match keyspaces.iter().any(|(_, m)| failing(m) > 0) {
             true if all => "FAIL",
-            true => "FAIL in part",
+            true => "FAIL for some keys",
             false => "ok",
         }
     };
     let (gets, puts) = (word(|m| m.gets_fail), word(|m| m.puts_fail));
     let mut parts = vec![format!("reads {gets}, writes {puts}")];
     type Count = fn(&QuorumMargins) -> u32;
-    let clauses: [(Count, [&str; 2], &str); 4] = [
-        (|m| m.gets_fail, ["fails gets in", "fail gets in"], ""),
-        (|m| m.puts_fail, ["fails puts in", "fail puts in"], ""),
+    let conditions: [(Count, &str, &str); 4] = [
+        (|m| m.gets_fail, "reads fail in", ""),
+        (|m| m.puts_fail, "writes fail in", ""),
         (
             |m| m.by_fallbacks,
-            ["needs fallbacks in", "need fallbacks in"],
-            ", where gets may miss the latest write and scans may miss keys",
+            "fallbacks are in use in",
+            ", so reads may be stale and scans may miss keys",
         ),
-        (|m| m.no_margin, ["has", "have"], " with margin 0"),
+        (|m| m.no_margin, "no spare replica in", ""),
     ];
-    for (count, [singular, plural], suffix) in clauses {
+    for (count, condition, consequence) in conditions {
         let affected: Vec<_> = keyspaces.iter().filter(|(_, margins)| count(margins) > 0).collect();
-        let fraction =
-            |m: &QuorumMargins| format!("{}/{} partitions{suffix}", count(m), m.partitions);
+        let fraction = |m: &QuorumMargins| format!("{}/{} partitions", count(m), m.partitions);
         if affected.len() <= NAMED_KEYSPACES_MAX {
             parts.extend(affected.iter().map(|(keyspace, margins)| {
-                format!("{} {singular} {}", format_quorum(keyspace), fraction(margins))
+                let (fraction, keyspace) = (fraction(margins), format_quorum(keyspace));
+                format!("{condition} {fraction} of {keyspace}{consequence}")
             }));
         } else if let Some((_, worst)) = affected.iter().max_by_key(|(_, margins)| count(margins)) {
-            parts.push(format!("{} keyspaces {plural} up to {}", affected.len(), fraction(worst)));
+            let (fraction, keyspaces) = (fraction(worst), affected.len());
+            parts.push(format!(
+                "{condition} up to {fraction} of {keyspaces} keyspaces{consequence}"
+            ));
         }
     }
     parts.join("; ")
@@ -296,8 +299,8 @@ mod tests {
         let with_margins = |it| (it, make_margins(it, &[3, 2, 2, 3], &[3, 2, 2, 3]));
         let margins: Vec<_> = keyspaces.iter().chain([&strict]).map(with_margins).collect();
         let summary = summarize_health(&make_health_with_missing_members(&[("n2", 1)]), &margins);
-        let impact = "reads ok, writes FAIL in part; billing (N3 R2 W3 strict) fails puts in 2/4 \
-                      partitions; 16 keyspaces have up to 2/4 partitions with margin 0";
+        let impact = "reads ok, writes FAIL for some keys; writes fail in 2/4 partitions of billing \
+                      (N3 R2 W3 strict); no spare replica in up to 2/4 partitions of 16 keyspaces";
         assert_eq!(summary.impact, impact);
     }
 
@@ -313,7 +316,7 @@ mod tests {
         assert_eq!(summary.severity, Severity::Degraded);
         assert_eq!(summary.headline, "n2 down 3m12s");
         let impact =
-            "reads ok, writes ok; default (N3 R2 W2 strict) has 2/4 partitions with margin 0";
+            "reads ok, writes ok; no spare replica in 2/4 partitions of default (N3 R2 W2 strict)";
         assert_eq!(summary.impact, impact);
     }
 
@@ -325,8 +328,14 @@ mod tests {
         let summary = summarize_health(&both, &[(&billing, margins)]);
         assert_eq!(summary.severity, Severity::Critical);
         assert_eq!(summary.headline, "n2 down 500ms and n3 down 1m01s");
-        assert!(summary.impact.starts_with("reads ok, writes FAIL in part"), "{}", summary.impact);
-        assert!(summary.impact.contains("billing (N3 R2 W3 strict) fails puts in 1/2 partitions"));
+        assert!(
+            summary.impact.starts_with("reads ok, writes FAIL for some keys"),
+            "{}",
+            summary.impact
+        );
+        assert!(
+            summary.impact.contains("writes fail in 1/2 partitions of billing (N3 R2 W3 strict)")
+        );
         assert_eq!(summary.next, "kvctl nodes list");
     }
 
@@ -343,9 +352,9 @@ mod tests {
             &[(&sloppy, margins)],
         );
         assert_eq!(summary.severity, Severity::Degraded);
-        let impact = "reads ok, writes ok; default (N3 R2 W2) needs fallbacks in 1/3 partitions, where \
-             gets may miss the latest write and scans may miss keys; default (N3 R2 W2) has 1/3 \
-             partitions with margin 0";
+        let impact = "reads ok, writes ok; fallbacks are in use in 1/3 partitions of default (N3 R2 \
+                      W2), so reads may be stale and scans may miss keys; no spare replica in 1/3 \
+                      partitions of default (N3 R2 W2)";
         assert_eq!(summary.impact, impact);
     }
 

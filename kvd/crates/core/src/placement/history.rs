@@ -100,8 +100,7 @@ pub enum HistoryError {
     /// The number of active layouts exceeds [`ACTIVE_LAYOUTS_MAX`] or the number that a node can
     /// track.
     #[error(
-        "too many active layouts: {found} exceeds the limit of {allowed}; run `kvctl ops list` \
-         to see the operations in progress"
+        "too many layout changes are pending: {found} layouts would be active, and the limit is {allowed}"
     )]
     TooMany {
         /// The number of layouts that would be active.
@@ -358,14 +357,13 @@ impl History {
 
     // === Extending the history ===
 
-    /// Returns a copy of the history extended with `child`, which must be a child of the newest
-    /// layout.
+    /// Checks that adding `child`, a child of the newest layout, keeps the number of active layouts
+    /// within its limit. The limit does not apply if `child` removes a node.
     ///
     /// # Errors
     ///
-    /// Fails if too many layouts would be active. The limit does not apply if `child` removes a
-    /// node.
-    pub fn with_child(&self, child: Layout) -> Result<Self, HistoryError> {
+    /// Fails if too many layouts would be active.
+    pub fn check_layout_limit(&self, child: &Layout) -> Result<(), HistoryError> {
         let (placement_layouts, head) = (self.placement_layout_count(), self.head());
         let (found, allowed) = if child.differs_only_by_addresses(head) {
             (placement_layouts + 1, ACTIVE_LAYOUTS_FOR_ADDRESS_MAX)
@@ -381,6 +379,17 @@ impl History {
         if found > allowed && !removes {
             return Err(HistoryError::TooMany { found, allowed });
         }
+        Ok(())
+    }
+
+    /// Returns a copy of the history extended with `child`, which must be a child of the newest
+    /// layout.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Self::check_layout_limit`] rejects `child`.
+    pub fn with_child(&self, child: Layout) -> Result<Self, HistoryError> {
+        self.check_layout_limit(&child)?;
         let mut layouts = self.layouts_by_id();
         layouts.insert(child.id(), Arc::new(child));
         let (settled, marks, left) =

@@ -3,6 +3,7 @@
 //! operator.
 
 use super::Planner;
+use super::availability::build_availability_warnings;
 use super::intent::ResolvedChanges;
 use super::sizes::{DataMovement, SizeEstimates, check_disk_space};
 use kvd_cluster::node::wire::layout_to_ref;
@@ -86,6 +87,9 @@ pub(super) fn build_plan(
         forces.push(FORCE_SECOND_MAJORITY.to_owned());
         warnings.extend(undecided);
     }
+    if !lines.is_empty() {
+        warnings.extend(build_availability_warnings(&planner.node, cluster, intent, child));
+    }
     let peak = nodes.iter().map(|it| it.disk_ratio_after).fold(0.0, f64::max);
     check_disk_space(cluster, child, &moved, &sizes)?;
     let gets_full = |it: &&PlanNode| it.copies_in > 0 && it.disk_ratio_after > DISK_HIGH_RATIO;
@@ -116,7 +120,7 @@ pub(super) fn build_plan(
     if zones.len() < zones_now.len().min(spread.into()) {
         let left = zones.len();
         let noun = if left == 1 { "zone is" } else { "zones are" };
-        warnings.push(format!("copies should span {spread} zones, but only {left} {noun} left"));
+        warnings.push(format!("replicas should span {spread} zones, but only {left} {noun} left"));
     }
     if child.spread() != layout.spread() && fullest(child.spread()) > 1.1 {
         warnings.push(format!(
@@ -271,7 +275,7 @@ fn estimate_plan_data_loss(
         if gone + thin + ahead > 0 {
             if gone > 0 {
                 warnings.push(format!(
-                    "{gone} partitions of keyspace {} have no live copy outside {names}; all of \
+                    "{gone} partitions of keyspace {} have no live replica outside {names}; all of \
                      their data will be lost",
                     keyspace.name
                 ));

@@ -9,6 +9,7 @@
 //! | `sizes` | Estimating data volumes and checking disk space |
 //! | `ops` | Tracking the progress of applied plans |
 
+mod availability;
 mod effects;
 mod intent;
 pub mod ops;

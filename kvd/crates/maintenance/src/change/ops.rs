@@ -68,7 +68,13 @@ pub async fn handle_ops_request(
 ) -> Result<OpsReply, Failure> {
     let node = &moves.node;
     if !request.op.is_empty() && find_operation_note(node, &request.op)?.is_none() {
-        return Err(errors::operation_not_found(&request.op));
+        let history = &node.cluster()?.history;
+        let mut past = history.settled().values().flat_map(|settled| &settled.past);
+        let has_ended = past.any(|past| format_operation_id(past.id) == request.op);
+        return Err(match has_ended {
+            true => errors::operation_pruned(&request.op),
+            false => errors::operation_not_found(&request.op),
+        });
     }
     let (paused, rate) = match request.action() {
         OpsAction::Unspecified | OpsAction::List => (None, None),
@@ -299,12 +305,15 @@ fn fill_progress(
         (bytes + it.bytes_done as f64, copies + it.progress_ratio)
     });
     let bytes_per_copy = if copies > 0.0 { whole / copies } else { 0.0 };
-    let total = |copies: u64, done: u64| done.max((bytes_per_copy * copies as f64) as u64);
-    op.bytes_total = total(counts.copies, op.bytes_done);
+    let total = |copies: u64, copies_done: u64, bytes_done: u64| match copies_done < copies {
+        true => bytes_done.max((bytes_per_copy * copies as f64) as u64),
+        false => bytes_done,
+    };
+    op.bytes_total = total(counts.copies, counts.copies_done, op.bytes_done);
     op.eta_ms = estimate_remaining_ms(op.bytes_total - op.bytes_done, op.bytes_per_second);
     op.pairs = group_transfers_by_node_pair(cluster, responses());
     for pair in &mut op.pairs {
-        pair.bytes_total = total(pair.copies_total, pair.bytes_done);
+        pair.bytes_total = total(pair.copies_total, pair.copies_done, pair.bytes_done);
         pair.eta_ms =
             estimate_remaining_ms(pair.bytes_total - pair.bytes_done, pair.bytes_per_second);
     }

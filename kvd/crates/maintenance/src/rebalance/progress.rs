@@ -113,9 +113,10 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
             if newest.members.contains(&uid) && !newest.synced.contains(&uid) {
                 note("sync");
             }
-            let open = before.iter().filter(|config| !config.is_retired && newest.is_readable);
-            open.filter(|config| config.readable_members().any(|it| it == uid))
-                .for_each(|_| note("close"));
+            let mut open = before.iter().filter(|config| !config.is_retired && newest.is_readable);
+            if open.any(|config| config.readable_members().any(|it| it == uid)) {
+                note("close");
+            }
         }
     }
     let leaving = cluster.history.members().into_iter().filter(|member| {

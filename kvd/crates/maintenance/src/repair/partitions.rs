@@ -209,7 +209,15 @@ fn parse_report(answer: NodePartitions) -> (LagReport, HintsByArc) {
 }
 
 fn build_replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> ReplicaView {
-    let ReplicaLag { since_ms, keys, bytes, is_complete: known, checked_at_ms, differing } = lag;
+    let ReplicaLag {
+        since_ms,
+        keys,
+        bytes,
+        is_complete: known,
+        lacks_only_reports,
+        checked_at_ms,
+        differing,
+    } = lag;
     ReplicaView {
         node: member.name.clone(),
         state: state.into(),
@@ -217,6 +225,7 @@ fn build_replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> Rep
         keys,
         bytes,
         known,
+        lacks_only_reports,
         checked_at_ms: checked_at_ms.unwrap_or(0),
         differing,
     }

@@ -287,7 +287,7 @@ impl RepairScheduler {
             });
             view.peer = cluster.name_of(peer.uid);
             if !peer.is_usable() {
-                view.error = format!("not up: {}", peer.unavailable_reason());
+                view.error = format!("unreachable: {}", peer.unavailable_reason());
             }
             view
         };
