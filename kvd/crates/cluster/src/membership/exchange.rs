@@ -385,7 +385,7 @@ fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
         Some(name) => errors::plan_rejected(
             format!("{error}; the earlier changes are waiting for {name}, which is unreachable"),
             &format!(
-                "restart {name}, or remove it if it is lost\nkvctl nodes remove {name} --dead"
+                "restart {name}, or remove it if it is lost\nkvctl ops list\nkvctl nodes remove {name} --dead"
             ),
         ),
         None => errors::plan_rejected(
