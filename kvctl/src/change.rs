@@ -3,6 +3,9 @@
 
 use crate::error::Failure;
 use crate::keyspace::{mode_from_name, mode_name};
+use crate::region::{
+    RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
+};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, Keyspace, NewMember, Rebalance, RemoveNode, SetKeyspace, SetNode};
 use schemars::JsonSchema;
@@ -45,6 +48,12 @@ pub(crate) enum Change {
         ttl_max_ms: u64,
         #[serde(default)]
         group_by: String,
+        /// Number of replicas in each region.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        regions: Vec<RegionReplicas>,
+        /// `regional` or `global`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        scope: Option<String>,
     },
     SetKeyspace {
         name: String,
@@ -52,11 +61,24 @@ pub(crate) enum Change {
         r: Option<u32>,
         w: Option<u32>,
         mode: Option<String>,
+        /// Number of replicas in each region.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        regions: Vec<RegionReplicas>,
+        /// `regional` or `global`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        scope: Option<String>,
     },
     DropKeyspace {
         name: String,
     },
     Rebalance {},
+    /// Renames a region.
+    RenameRegion {
+        /// Current name of the region.
+        region: String,
+        /// New name of the region.
+        name: String,
+    },
     Spread {
         zones: u32,
     },
@@ -75,6 +97,9 @@ pub(crate) struct Member {
     name: String,
     address: String,
     zone: String,
+    /// Region of the node.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    region: String,
     weight: u32,
 }
 
@@ -87,7 +112,11 @@ impl Change {
     pub(crate) fn can_be_undone(&self) -> bool {
         matches!(
             self,
-            Self::Add(_) | Self::Set { .. } | Self::SetKeyspace { .. } | Self::Spread { .. }
+            Self::Add(_)
+                | Self::Set { .. }
+                | Self::SetKeyspace { .. }
+                | Self::Spread { .. }
+                | Self::RenameRegion { .. }
         )
     }
 
@@ -115,6 +144,8 @@ impl Change {
                 ttl_ms,
                 ttl_max_ms,
                 group_by,
+                regions,
+                scope,
             } => {
                 let mode = mode_from_name(&mode)? as i32;
                 ChangeKind::CreateKeyspace(Keyspace {
@@ -129,14 +160,23 @@ impl Change {
                     ttl_ms,
                     ttl_max_ms,
                     group_by,
+                    regions: regions_to_wire(&regions),
+                    scope: scope_to_wire(scope.as_deref()).map_err(Failure::usage)?,
                 })
             }
-            Self::SetKeyspace { name, n, r, w, mode } => {
+            Self::SetKeyspace { name, n, r, w, mode, regions, scope } => {
+                let (regions, scope) = (
+                    regions_to_wire(&regions),
+                    scope_to_wire(scope.as_deref()).map_err(Failure::usage)?,
+                );
                 let mode = mode.map(|mode| mode_from_name(&mode)).transpose()?;
                 let mode = mode.map(|mode| mode as i32);
-                ChangeKind::SetKeyspace(SetKeyspace { name, n, r, w, mode })
+                ChangeKind::SetKeyspace(SetKeyspace { name, n, r, w, mode, regions, scope })
             }
             Self::DropKeyspace { name } => ChangeKind::DropKeyspace(name),
+            Self::RenameRegion { region, name } => {
+                ChangeKind::RenameRegion(v1::RenameRegion { region, name })
+            }
             Self::Rebalance {} => ChangeKind::Rebalance(Rebalance {}),
             Self::Spread { zones } => ChangeKind::Spread(zones),
             Self::Undo { op } => ChangeKind::Undo(op),
@@ -161,6 +201,8 @@ impl Change {
             }
             ChangeKind::CreateKeyspace(keyspace) => Self::CreateKeyspace {
                 mode: mode_name(keyspace.mode()).to_owned(),
+                regions: regions_from_wire(&keyspace.regions),
+                scope: scope_from_wire(keyspace.scope()),
                 name: keyspace.name,
                 n: keyspace.n,
                 r: keyspace.r,
@@ -174,12 +216,17 @@ impl Change {
             },
             ChangeKind::SetKeyspace(set) => Self::SetKeyspace {
                 mode: set.mode.map(|_| mode_name(set.mode()).to_owned()),
+                regions: regions_from_wire(&set.regions),
+                scope: scope_from_wire(set.scope()),
                 name: set.name,
                 n: set.n,
                 r: set.r,
                 w: set.w,
             },
             ChangeKind::DropKeyspace(name) => Self::DropKeyspace { name },
+            ChangeKind::RenameRegion(v1::RenameRegion { region, name }) => {
+                Self::RenameRegion { region, name }
+            }
             ChangeKind::Rebalance(Rebalance {}) => Self::Rebalance {},
             ChangeKind::Spread(zones) => Self::Spread { zones },
             ChangeKind::Undo(op) => Self::Undo { op },
@@ -190,15 +237,15 @@ impl Change {
 
 impl From<Member> for NewMember {
     fn from(member: Member) -> Self {
-        let Member { name, address, zone, weight } = member;
-        Self { name, address, zone, weight }
+        let Member { name, address, zone, region, weight } = member;
+        Self { name, address, zone, region, weight }
     }
 }
 
 impl From<NewMember> for Member {
     fn from(member: NewMember) -> Self {
-        let NewMember { name, address, zone, weight } = member;
-        Self { name, address, zone, weight }
+        let NewMember { name, address, zone, region, weight } = member;
+        Self { name, address, zone, region, weight }
     }
 }
 

@@ -7,6 +7,7 @@ use crate::args::format::{Color, Format};
 use crate::args::units::parse_duration;
 use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
+use crate::region::Locality;
 use clap::ValueEnum;
 use proto::env::filled;
 use proto::profile::{Profiles, config_path, read_config, tls_files, with_port};
@@ -44,6 +45,7 @@ pub(crate) struct Settings {
     /// this format. In contrast, an unsupported format from the environment or the config file is
     /// not an error.
     pub format_flag: Option<Format>,
+    pub locality: Locality,
     pub timeout: Duration,
     /// The value of `--timeout`, if given. For commands that wait for a condition, this is the
     /// limit on the total wait time.
@@ -206,6 +208,10 @@ impl Settings {
             has_keyspace_flag: flags.keyspace.is_some(),
             format: flags.output.or(format).unwrap_or_default(),
             format_flag: flags.output,
+            locality: Locality {
+                consistency: flags.consistency.unwrap_or_default(),
+                region: flags.local_region.clone().unwrap_or_default(),
+            },
             timeout: flags.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
             wait_timeout: flags.timeout,
             connect_timeout: flags

@@ -124,6 +124,7 @@ impl Connection {
         policy: RetryPolicy,
         request: impl Fn(Duration) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
+        let request = |budget| self.settings.locality.apply(request(budget));
         let attempt =
             |client: &Client, budget| client.send(Box::new(request(budget)), Some(budget));
         // Boxed, so that the retry loop is not inlined into every caller.
@@ -254,7 +255,7 @@ impl Connection {
 
     fn cache_seeds(&self, view: &ClusterView) {
         self.seen.store(true, Ordering::Relaxed);
-        let Some(seeds) = Seeds::from_view(view) else {
+        let Some(seeds) = Seeds::from_view(view, self.cached_seeds().as_ref()) else {
             return;
         };
         let same = |kept: &Seeds| {
@@ -375,8 +376,11 @@ impl Connection {
     async fn check_cluster(&self, client: &Client) -> Result<(), (String, NodeRejection)> {
         let given = self.settings.endpoints.iter().any(|e| e == client.endpoint());
         let kept = self.cached_seeds().filter(|_| !given);
-        let Some(expected) =
-            self.settings.cluster_id.clone().or_else(|| kept.map(|kept| kept.cluster_id))
+        let Some(expected) = self
+            .settings
+            .cluster_id
+            .clone()
+            .or_else(|| kept.as_ref().map(|kept| kept.cluster_id.clone()))
         else {
             return Ok(());
         };
@@ -393,7 +397,12 @@ impl Connection {
         let found = hex(&view.id);
         match found.as_str() {
             "" => Err((NO_CLUSTER.to_owned(), NodeRejection::Blank)),
-            found if !expected.is_empty() && found.starts_with(expected.as_str()) => Ok(()),
+            found if !expected.is_empty() && found.starts_with(expected.as_str()) => {
+                if let Some(warning) = kept.and_then(|kept| kept.describe_region_change(&view)) {
+                    crate::output::print_note(&self.settings, &warning);
+                }
+                Ok(())
+            }
             found => {
                 Err((format!("belongs to cluster {found}"), NodeRejection::WrongCluster(expected)))
             }

@@ -13,7 +13,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Siblings", &["siblings", "resolve"]),
     ("Bulk data and backups", &["load", "dump", "backup"]),
     ("Monitoring", &["status", "check", "events", "hot", "ring", "locate", "debug"]),
-    ("Cluster topology", &["cluster", "nodes", "keyspaces", "quorum", "rebalance", "plan", "ops"]),
+    (
+        "Cluster topology",
+        &["cluster", "nodes", "regions", "keyspaces", "quorum", "rebalance", "plan", "ops"],
+    ),
     ("Maintenance", &["repair", "hints", "scrub", "gc", "compact", "certs"]),
     ("Other", &["bench", "schema", "completions", "man", "version", "help"]),
 ];

@@ -2,6 +2,7 @@
 
 use crate::args::{CompressionArg, ConflictsArg, KeyspaceOptions, ModeArg};
 use crate::error::Failure;
+use crate::region::{RegionReplicas, regions_from_wire, scope_from_wire};
 use proto::VALUE_BYTES_MAX;
 use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceView, Mode};
 use schemars::JsonSchema;
@@ -14,8 +15,10 @@ pub(crate) fn keyspace_from_options(
     policy: &KeyspaceOptions,
     default_n: u32,
 ) -> Keyspace {
-    let n = policy.n.unwrap_or(default_n);
-    let majority = n / 2 + 1;
+    let regions = policy.placement.regions.clone();
+    // With regions, the cluster chooses the defaults, because they depend on the scope.
+    let n = if regions.is_empty() { policy.n.unwrap_or(default_n) } else { 0 };
+    let majority = if n == 0 && !regions.is_empty() { 0 } else { n / 2 + 1 };
     let mode = match policy.mode {
         Some(ModeArg::Strict) => Mode::Strict,
         Some(ModeArg::Linearizable) => Mode::Linearizable,
@@ -42,6 +45,8 @@ pub(crate) fn keyspace_from_options(
         ttl_ms: policy.ttl.unwrap_or(0),
         ttl_max_ms: policy.ttl_max.unwrap_or(0),
         group_by: policy.group_by.map(String::from).unwrap_or_default(),
+        regions,
+        scope: policy.placement.scope.unwrap_or_default().into(),
     }
 }
 
@@ -102,6 +107,12 @@ pub(crate) struct KeyspaceJson {
     ttl_max_ms: String,
     /// The delimiter that separates a key's group prefix from the rest of the key.
     group_by: Option<String>,
+    /// Number of replicas in each region. Omitted if the cluster has never named a region.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    regions: Vec<RegionReplicas>,
+    /// `regional` or `global`. Omitted unless the keyspace has several regions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scope: Option<String>,
     partitions: Option<u32>,
     gets_fail: Option<u32>,
     puts_fail: Option<u32>,
@@ -139,6 +150,8 @@ impl KeyspaceJson {
             ttl_ms: keyspace.ttl_ms.to_string(),
             ttl_max_ms: keyspace.ttl_max_ms.to_string(),
             group_by: Some(keyspace.group_by.clone()).filter(|mark| !mark.is_empty()),
+            regions: regions_from_wire(&keyspace.regions),
+            scope: scope_from_wire(keyspace.scope()),
             partitions: None,
             gets_fail: None,
             puts_fail: None,

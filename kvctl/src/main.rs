@@ -20,6 +20,7 @@ mod output;
 mod plan_file;
 mod poller;
 mod printable;
+mod region;
 mod replica;
 mod seeds;
 mod text;

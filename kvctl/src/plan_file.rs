@@ -61,6 +61,22 @@ pub(crate) struct Plan {
     #[serde(with = "text")]
     #[schemars(with = "String")]
     pub transitions: u64,
+    /// Data that is copied between regions. Omitted if there is none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub region_transfers: Vec<RegionTransfer>,
+}
+
+/// The data that a plan copies from one region to another.
+#[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+pub(crate) struct RegionTransfer {
+    /// Name of the source region.
+    pub from: String,
+    /// Name of the destination region.
+    pub to: String,
+    /// Estimated number of bytes.
+    #[serde(with = "text")]
+    #[schemars(with = "String")]
+    pub bytes: u64,
 }
 
 /// The cluster layout against which a plan was computed.
@@ -163,6 +179,11 @@ impl Plan {
             losses: plan.losses.iter().map(Loss::from_wire).collect(),
             forces: plan.forces.clone(),
             transitions: plan.transitions,
+            region_transfers: Vec::from_iter(
+                plan.region_transfers.iter().cloned().map(
+                    |v1::RegionTransfer { from, to, bytes }| RegionTransfer { from, to, bytes },
+                ),
+            ),
         })
     }
 
@@ -184,6 +205,11 @@ impl Plan {
             fullest_ratio: self.fullest_ratio,
             fullest_ratio_next: self.fullest_ratio_next,
             transitions: self.transitions,
+            region_transfers: Vec::from_iter(
+                self.region_transfers.iter().cloned().map(|RegionTransfer { from, to, bytes }| {
+                    v1::RegionTransfer { from, to, bytes }
+                }),
+            ),
             forces: self.forces.clone(),
             seconds: self.duration_s,
             nodes: self.nodes.iter().map(Node::to_wire).collect(),

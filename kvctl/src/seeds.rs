@@ -15,19 +15,38 @@ const FRESH_MS: u64 = 60_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seeds {
     pub cluster_id: String,
+    /// The addresses, starting with those in `region`.
     pub addresses: Vec<String>,
+    /// The region of the configured endpoints. Empty if the cluster has no named regions.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub region: String,
     pub at_ms: u64,
 }
 
 impl Seeds {
     /// Extracts the member addresses from a cluster view. Returns `None` if the view came from a
-    /// node that does not belong to a cluster yet.
-    pub(crate) fn from_view(view: &ClusterView) -> Option<Self> {
-        let addresses: Vec<String> = view.nodes.iter().map(|node| node.address.clone()).collect();
+    /// node that does not belong to a cluster yet. The region of `cached` is kept while it exists,
+    /// because the view may have come from another region after a failover.
+    pub(crate) fn from_view(view: &ClusterView, cached: Option<&Self>) -> Option<Self> {
+        let exists = |region: &&str| view.nodes.iter().any(|node| node.region == *region);
+        let region =
+            cached.map(|it| &it.region[..]).filter(exists).unwrap_or(connected_region(view));
+        let mut nodes = Vec::from_iter(&view.nodes);
+        nodes.sort_by_key(|node| node.region != region);
+        let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
         (!view.id.is_empty() && !addresses.is_empty()).then(|| Self {
             cluster_id: hex(&view.id),
             addresses,
+            region: region.to_owned(),
             at_ms: now_ms(),
+        })
+    }
+
+    /// Returns a warning if `view` came from a node outside the region of the configured endpoints.
+    pub(crate) fn describe_region_change(&self, view: &ClusterView) -> Option<String> {
+        let (before, now) = (&self.region, connected_region(view));
+        (!before.is_empty() && before != now).then(|| {
+            format!("warning: failed over from region {before} to region {now}; local reads may miss recent writes")
         })
     }
 
@@ -53,6 +72,10 @@ impl Seeds {
     }
 }
 
+fn connected_region(view: &ClusterView) -> &str {
+    view.nodes.iter().find(|node| node.name == view.viewpoint).map_or("", |node| &node.region)
+}
+
 /// Returns the path of the cache file for a set of endpoints. The order of the endpoints does not
 /// affect the path.
 pub(crate) fn cache_file_path(folder: &Path, endpoints: &[String]) -> PathBuf {
@@ -67,9 +90,40 @@ mod tests {
     use super::*;
 
     #[test]
+    fn failover_prefers_the_original_region_and_warns_when_it_leaves_it() {
+        let node = |name: &str| proto::v1::NodeView {
+            name: name.into(),
+            address: name.into(),
+            region: name[..2].into(),
+            ..Default::default()
+        };
+        let view = |viewpoint: &str| ClusterView {
+            id: vec![1].into(),
+            viewpoint: viewpoint.into(),
+            nodes: ["eu1", "us1", "us2"].map(node).into(),
+            ..Default::default()
+        };
+        let first = Seeds::from_view(&view("us1"), None).unwrap();
+        let after_failover = Seeds::from_view(&view("eu1"), Some(&first)).unwrap();
+        assert_eq!(after_failover.addresses, ["us1", "us2", "eu1"]);
+        assert_eq!(after_failover.describe_region_change(&view("us2")), None);
+        assert!(
+            after_failover
+                .describe_region_change(&view("eu1"))
+                .unwrap()
+                .contains("from region us to region eu")
+        );
+    }
+
+    #[test]
     fn seeds_are_cached_per_set_of_endpoints() {
         let folder = tempfile::tempdir().unwrap();
-        let seeds = Seeds { cluster_id: "5d".into(), addresses: vec!["a:1".into()], at_ms: 1_000 };
+        let seeds = Seeds {
+            cluster_id: "5d".into(),
+            addresses: vec!["a:1".into()],
+            region: String::new(),
+            at_ms: 1_000,
+        };
         let endpoints = ["x:1".to_owned(), "y:1".to_owned()];
         seeds.write(folder.path(), &endpoints);
         let swapped = [endpoints[1].clone(), endpoints[0].clone()];

@@ -1,10 +1,12 @@
 //! Parses a declarative topology file (TOML) and compares it with the cluster.
 
+use crate::args::RegionOptions;
 use crate::args::{KeyspaceOptions, ModeArg};
 use crate::error::Failure;
 use crate::keyspace::{keyspace_from_options, mode_from_name, mode_name};
 use proto::natural;
 use proto::profile::with_port;
+use proto::region::{format_counts, parse_count, parse_scope, quorum_n};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     Change, Keyspace, LayoutView, Member, Mode, NewMember, RemoveNode, SetKeyspace, SetNode,
@@ -37,6 +39,7 @@ pub(crate) struct Topology {
 struct DeclaredNode {
     name: String,
     address: String,
+    region: Option<String>,
     zone: Option<String>,
     weight: Option<u32>,
 }
@@ -51,6 +54,10 @@ struct DeclaredKeyspace {
     r: Option<u32>,
     w: Option<u32>,
     mode: Option<String>,
+    /// Replica counts in the form `eu=3`.
+    #[serde(default)]
+    regions: Vec<String>,
+    scope: Option<String>,
 }
 
 /// One difference between the cluster and the topology file. Holds a description of the difference
@@ -83,6 +90,7 @@ impl Topology {
         check_unique("node", nodes)?;
         let keyspaces = topology.keyspaces.iter().flatten();
         check_unique("keyspace", keyspaces.clone().map(|keyspace| &keyspace.name))?;
+        keyspaces.clone().try_for_each(|keyspace| keyspace.placement().map(drop))?;
         for mode in keyspaces.filter_map(|keyspace| keyspace.mode.as_deref()) {
             mode_from_name(mode).map_err(|failure| failure.to_string())?;
         }
@@ -123,6 +131,26 @@ impl Topology {
     }
 }
 
+impl Topology {
+    /// Checks that the file does not put an existing node in another region.
+    pub(crate) fn check_regions(&self, layout: &LayoutView) -> Result<(), Failure> {
+        for node in self.nodes.iter().flatten() {
+            let Some(member) = layout.members.iter().find(|it| it.name == node.name) else {
+                continue;
+            };
+            let current = if member.region.is_empty() { DEFAULT } else { &member.region };
+            if let Some(region) = node.region.as_ref().filter(|region| *region != current) {
+                let message =
+                    format!("cannot move node {} from region {current} to {region}", node.name);
+                return Err(Failure::usage(message)
+                    .why("a node's region never changes")
+                    .advice(format!("add a new node in {region}, or rename the region\nkvctl regions rename {current} {region}")));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl DeclaredNode {
     fn diff(&self, members: &[Member]) -> Option<Difference> {
         let name = self.name.clone();
@@ -131,10 +159,12 @@ impl DeclaredNode {
             let zone = self.zone.clone().unwrap_or_default();
             let weight = self.weight.unwrap_or_default();
             let shown = if zone.is_empty() { DEFAULT } else { &zone };
+            let region = self.region.clone().unwrap_or_default();
+            let place = if region.is_empty() { String::new() } else { format!(" region {region}") };
             let description =
-                format!("+ node {name} {address} zone {shown} weight {}", weight.max(1));
+                format!("+ node {name} {address}{place} zone {shown} weight {}", weight.max(1));
             return Some(Difference::new(
-                ChangeKind::Add(NewMember { name, address, zone, weight }),
+                ChangeKind::Add(NewMember { name, address, region, zone, weight }),
                 description,
             ));
         };
@@ -154,9 +184,24 @@ impl DeclaredNode {
 }
 
 impl DeclaredKeyspace {
+    /// Parses the declared regions and scope.
+    fn placement(&self) -> Result<RegionOptions, String> {
+        let invalid =
+            |why: String| format!("invalid regions or scope for keyspace {}: {why}", self.name);
+        let regions =
+            self.regions.iter().map(|text| parse_count(text)).collect::<Result<Vec<_>, _>>();
+        let (regions, scope) = (regions.map_err(invalid)?, self.scope.as_deref().map(parse_scope));
+        match (regions.is_empty(), self.n, &scope) {
+            (false, Some(_), _) => Err(invalid("give either n or regions, but not both".into())),
+            (true, _, Some(_)) => Err(invalid("a scope requires regions".into())),
+            _ => Ok(RegionOptions { regions, scope: scope.transpose().map_err(invalid)? }),
+        }
+    }
+
     fn diff(&self, keyspaces: &[Keyspace]) -> Option<Difference> {
         let name = self.name.clone();
         let mode = self.mode.as_deref().and_then(|mode| mode_from_name(mode).ok());
+        let placement = self.placement().unwrap_or_default(); // validated when the file was read
         let Some(current) = keyspaces.iter().find(|keyspace| keyspace.name == name) else {
             let mode = mode.map(|mode| match mode {
                 Mode::Strict => ModeArg::Strict,
@@ -168,22 +213,35 @@ impl DeclaredKeyspace {
                 r: self.r,
                 w: self.w,
                 mode,
+                placement,
                 ..KeyspaceOptions::default()
             };
             let created = keyspace_from_options(&name, &policy, DEFAULT_N);
             let (n, r, w, mode) = (created.n, created.r, created.w, mode_name(created.mode()));
-            let description = format!("+ keyspace {name} N={n} R={r} W={w} {mode}");
+            let description = match format_counts(&created.regions) {
+                regions if regions.is_empty() => {
+                    format!("+ keyspace {name} N={n} R={r} W={w} {mode}")
+                }
+                regions => format!("+ keyspace {name} {regions} {mode}"),
+            };
             return Some(Difference::new(ChangeKind::CreateKeyspace(created), description));
         };
+        let scope = placement.scope.filter(|scope| *scope != current.scope());
+        let is_moved = scope.is_some() || placement.regions != current.regions;
         let set = SetKeyspace {
             name: name.clone(),
-            n: self.n.filter(|n| *n != current.n),
+            regions: if is_moved { placement.regions } else { Vec::new() },
+            scope: scope.unwrap_or_default().into(),
+            n: self.n.filter(|n| *n != quorum_n(current)),
             r: self.r.filter(|r| *r != current.r),
             w: self.w.filter(|w| *w != current.w),
             mode: mode.filter(|mode| *mode != current.mode()).map(|mode| mode as i32),
         };
         let mut description = format!("~ keyspace {name}");
         description += &describe_change("N", &current.n, set.n.as_ref());
+        let regions = Some(format_counts(&set.regions)).filter(|it| !it.is_empty());
+        description +=
+            &describe_change("regions", &format_counts(&current.regions), regions.as_ref());
         description += &describe_change("R", &current.r, set.r.as_ref());
         description += &describe_change("W", &current.w, set.w.as_ref());
         let mode = set.mode.map(|_| mode_name(set.mode()));

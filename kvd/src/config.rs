@@ -136,9 +136,24 @@ pub struct DevFlags {
     /// Number of zones to spread the nodes across.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub zones: u16,
+    /// Names of the regions to divide the nodes among. To cut a region off, write its name to the
+    /// file DIR/cut. Requires the loopback addresses 127.0.0.0/8, as on Linux.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub regions: Vec<String>,
+    /// Round-trip time between regions, such as 150ms.
+    #[arg(long, value_name = "TIME", requires = "regions", value_parser = parse_region_delay)]
+    pub region_delay: Option<Duration>,
+    /// Maximum random time that is added to each round trip between regions.
+    #[arg(long, value_name = "TIME", requires = "regions", value_parser = parse_region_delay)]
+    pub region_jitter: Option<Duration>,
     /// Enable TLS, with certificates generated in DIR/certs.
     #[arg(long)]
     pub tls: bool,
+}
+
+fn parse_region_delay(text: &str) -> Result<Duration, String> {
+    let delay = proto::duration::parse_ms(text).filter(|ms| *ms <= 1000).map(Duration::from_millis);
+    delay.ok_or_else(|| "expected a duration of at most 1s, such as 150ms".into())
 }
 
 /// Flags for running a node. Each flag also has an environment variable.

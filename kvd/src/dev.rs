@@ -1,9 +1,12 @@
 //! `kvd dev`: runs a local cluster for experiments. Each node is a separate process. The nodes are
 //! stopped together and are never restarted automatically.
 
+mod wan;
+
 use crate::certs;
 use crate::config::DevFlags;
 use anyhow::{Context, anyhow, bail};
+use kvd_core::placement::layout::{REGIONS_MAX, is_valid_name};
 use kvd_runtime::stderr::print_line;
 use proto::client::Client;
 use proto::dial::Dial;
@@ -14,6 +17,7 @@ use proto::v1::{
 };
 use serde::{Deserialize, Serialize};
 use std::io::IsTerminal;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -45,7 +49,40 @@ struct DevSettings {
     zones: u16,
     #[serde(default)]
     tls: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    regions: Vec<String>,
 }
+
+impl DevSettings {
+    /// Returns the index of a node's region. Each region has a consecutive range of nodes.
+    fn region_index(&self, node: u16) -> usize {
+        usize::from(node) * self.regions.len() / usize::from(self.nodes)
+    }
+
+    /// Returns the address that a node listens on. A node's connections to its peers come from the
+    /// same IP address, which tells the simulated WAN their region.
+    fn listen_address(&self, node: u16) -> SocketAddr {
+        (Ipv4Addr::new(127, 0, self.region_index(node) as u8, 1), self.base_port + node).into()
+    }
+
+    /// Returns the address at which the simulated WAN accepts a node's peer connections.
+    fn advertised_address(&self, node: u16) -> SocketAddr {
+        let mut address = self.listen_address(node);
+        address.set_port(address.port() + if self.regions.is_empty() { 0 } else { self.nodes });
+        address
+    }
+
+    fn build_address_args(&self, node: u16) -> Vec<String> {
+        let mut args = vec!["--listen".to_owned(), self.listen_address(node).to_string()];
+        if !self.regions.is_empty() {
+            args.extend(["--advertise".to_owned(), self.advertised_address(node).to_string()]);
+        }
+        args
+    }
+}
+
+/// Name of the file that lists the regions to cut off.
+const CUT_FILE: &str = "cut";
 
 /// Name of the admin client certificate in a TLS-enabled cluster.
 const ADMIN: &str = "admin";
@@ -56,6 +93,13 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create directory {}", flags.dir.display()))?;
     let settings = load_or_create_settings(&flags)?;
     let cert_dir = settings.tls.then(|| ensure_certificates(&flags.dir, &settings)).transpose()?;
+    if !settings.regions.is_empty() {
+        let routes = (0..settings.nodes)
+            .map(|it| (settings.advertised_address(it), settings.listen_address(it)));
+        let delays =
+            (flags.region_delay.unwrap_or_default(), flags.region_jitter.unwrap_or_default());
+        wan::start(&settings.regions, routes.collect(), delays, flags.dir.join(CUT_FILE)).await?;
+    }
     let (exit_sender, mut exits) = mpsc::channel(usize::from(settings.nodes));
     let mut stops = Vec::new();
     for index in 0..settings.nodes {
@@ -115,18 +159,33 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
 /// Fails if the flags differ from the saved settings, because they would describe a different
 /// cluster.
 fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
-    let file = flags.dir.join("dev.toml");
+    let (file, regions) = (flags.dir.join("dev.toml"), flags.regions.clone());
+    if regions.len() > REGIONS_MAX.min(flags.nodes.into()) {
+        bail!(
+            "too many regions: each needs a node, and the limit is {REGIONS_MAX}; raise --nodes or name fewer regions"
+        );
+    }
+    for (at, name) in regions.iter().enumerate() {
+        if !is_valid_name(name) || regions[..at].contains(name) {
+            bail!("invalid --regions: {name:?} is not a valid name or is listed twice");
+        }
+    }
     let Ok(text) = std::fs::read_to_string(&file) else {
         let base_port = flags.base_port.unwrap_or(proto::DEFAULT_PORT);
-        if base_port.checked_add(flags.nodes).is_none() {
+        if base_port.checked_add(flags.nodes * if regions.is_empty() { 1 } else { 2 }).is_none() {
             bail!(
                 "{} nodes starting at port {base_port} would exceed port 65535; choose a lower \
                  --base-port",
                 flags.nodes
             );
         }
-        let settings =
-            DevSettings { nodes: flags.nodes, base_port, zones: flags.zones, tls: flags.tls };
+        let settings = DevSettings {
+            nodes: flags.nodes,
+            base_port,
+            zones: flags.zones,
+            tls: flags.tls,
+            regions,
+        };
         std::fs::write(&file, toml::to_string(&settings)?)?;
         return Ok(settings);
     };
@@ -137,15 +196,20 @@ fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
         base_port: flags.base_port.unwrap_or(settings.base_port),
         zones: flags.zones,
         tls: flags.tls,
+        regions,
     };
     if requested != settings {
         bail!(
-            "{} contains a cluster created with --nodes {} --base-port {} --zones {}{}; use the \
+            "{} contains a cluster created with --nodes {} --base-port {} --zones {}{}{}; use the \
              same flags or choose another --dir",
             flags.dir.display(),
             settings.nodes,
             settings.base_port,
             settings.zones,
+            match &settings.regions[..] {
+                [] => String::new(),
+                regions => format!(" --regions {}", regions.join(",")),
+            },
             if settings.tls { " --tls" } else { ", without --tls" },
         );
     }
@@ -190,7 +254,7 @@ fn format_node_name(index: u16) -> String {
 }
 
 fn format_node_address(settings: &DevSettings, index: u16) -> String {
-    format!("127.0.0.1:{}", settings.base_port + index)
+    settings.listen_address(index).to_string()
 }
 
 fn format_zone_name(settings: &DevSettings, index: u16) -> String {
@@ -210,7 +274,7 @@ fn start_node(
 ) -> anyhow::Result<tokio::process::ChildStdin> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("--stop-with-stdin")
-        .args(["--listen", &format_node_address(settings, index)])
+        .args(settings.build_address_args(index))
         .arg("--data-dir")
         .arg(dir.join(format_node_name(index)))
         .args(cert_dir.map(|it| it.build_tls_args(&format_node_name(index))).unwrap_or_default())
@@ -263,7 +327,8 @@ async fn bootstrap_cluster(
     if fetch_cluster_view(&clients[0]).await?.id.is_empty() {
         let members = (0..settings.nodes).map(|index| NewMember {
             name: format_node_name(index),
-            address: format_node_address(settings, index),
+            address: settings.advertised_address(index).to_string(),
+            region: settings.regions.get(settings.region_index(index)).cloned().unwrap_or_default(),
             zone: format_zone_name(settings, index),
             weight: 1,
         });
@@ -347,6 +412,20 @@ fn print_instructions(dir: &Path, settings: &DevSettings, cert_dir: Option<&Cert
         .collect();
     print_line(&format!("cluster {CLUSTER_NAME} is up: {}", nodes.join(", ")));
     print_line(&format!("data is stored in {} and persists across restarts", dir.display()));
+    for (at, region) in settings.regions.iter().enumerate() {
+        let first =
+            (0..settings.nodes).find(|node| settings.region_index(*node) == at).unwrap_or(0);
+        print_line(&format!(
+            "region {region}:  kvctl --endpoint {} status",
+            settings.listen_address(first)
+        ));
+    }
+    if let Some(region) = settings.regions.last() {
+        let file = quoted(&dir.join(CUT_FILE).display().to_string());
+        print_line(&format!(
+            "to cut off a region:  echo {region} > {file}    to restore it:  rm {file}"
+        ));
+    }
     let mut exports = Vec::new();
     if settings.base_port != proto::DEFAULT_PORT {
         exports.push(format!("KVCTL_ENDPOINTS={}", format_node_address(settings, 0)));
@@ -379,7 +458,7 @@ fn format_restart_command(
     let index = (0..settings.nodes).find(|index| format_node_name(*index) == node).unwrap_or(0);
     let data_dir = quoted(&dir.join(node).display().to_string());
     let mut line =
-        format!("kvd --data-dir {data_dir} --listen {}", format_node_address(settings, index));
+        format!("kvd --data-dir {data_dir}") + " " + &settings.build_address_args(index).join(" ");
     for arg in cert_dir.map(|it| it.build_tls_args(node)).unwrap_or_default() {
         line += &format!(" {}", quoted(&arg));
     }

@@ -37,7 +37,7 @@ use kvd_storage::disk::{Disk, RealDisk};
 use kvd_storage::identity::{DataDirectory, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
 use kvd_storage::{Store, StoreOptions, shards};
-use proto::MESSAGE_BYTES_MAX;
+use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::v1::Level;
 use proto::v1::admin_server::AdminServer;
 use proto::v1::kv_server::KvServer;
@@ -452,7 +452,7 @@ fn build_grpc_routes(
     services
         .add_service(kv.max_decoding_message_size(CLIENT_REQUEST_BYTES_MAX))
         .add_service(AdminServer::new(AdminService::new(daemon())))
-        .add_service(replica.max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(replica.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
         .add_service(health)
         .add_service(reflection().build_v1()?)
         // Many tools support only the v1alpha reflection API.

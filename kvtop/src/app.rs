@@ -84,6 +84,7 @@ pub enum Screen {
     Requests,
     Moves,
     Log,
+    Regions,
     /// The detail view of the selected node.
     Node,
 }
@@ -95,7 +96,7 @@ impl Screen {
         let none = DetailQuery::default();
         match self {
             Self::Overview | Self::Nodes => DetailQuery { safety: true, ..none },
-            Self::Keyspaces | Self::Requests => none,
+            Self::Keyspaces | Self::Requests | Self::Regions => none,
             Self::Log => DetailQuery { events: true, ..none },
             Self::Ring => DetailQuery { layout: true, ops: true, safety: true, ..none },
             Self::Lag => DetailQuery { partitions: true, repair: true, ..none },
@@ -146,6 +147,8 @@ pub struct App {
     pub moves_scroll: usize,
     /// Scroll offset of the log view.
     pub log_scroll: usize,
+    /// The index of the first visible row in the table of links between regions.
+    pub links_scroll: usize,
     /// The name of the selected keyspace. If it is `None` or the keyspace no longer exists, the
     /// first keyspace is selected.
     keyspace: Option<String>,
@@ -207,6 +210,7 @@ impl App {
             help: None,
             moves_scroll: 0,
             log_scroll: 0,
+            links_scroll: 0,
             keyspace: None,
             samples: 0,
             filter: Filter::default(),
@@ -416,6 +420,7 @@ impl App {
             Action::Requests => self.show_screen(Screen::Requests),
             Action::Moves => self.show_screen(Screen::Moves),
             Action::Log => self.show_screen(Screen::Log),
+            Action::Regions => self.show_screen(Screen::Regions),
             Action::Enter => self.open_node_details(),
             Action::Pause => self.toggle_pause(),
             Action::Back => self.step_back(),

@@ -110,6 +110,7 @@ pub enum View {
     Requests,
     Moves,
     Log,
+    Regions,
 }
 
 impl View {
@@ -124,6 +125,7 @@ impl View {
             Self::Requests => Screen::Requests,
             Self::Moves => Screen::Moves,
             Self::Log => Screen::Log,
+            Self::Regions => Screen::Regions,
         }
     }
 }

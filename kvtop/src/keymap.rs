@@ -20,6 +20,7 @@ pub enum Action {
     Requests,
     Moves,
     Log,
+    Regions,
     PageDown,
     PageUp,
     NextProblem,
@@ -94,7 +95,7 @@ pub struct Binding {
 }
 
 /// The table of key bindings. Ctrl-C is handled separately and also maps to [`Action::Quit`].
-pub const BINDINGS: [Binding; 34] = [
+pub const BINDINGS: [Binding; 35] = [
     Binding {
         action: Action::Down,
         keys: "↓ j",
@@ -234,6 +235,13 @@ pub const BINDINGS: [Binding; 34] = [
         description: "log: cluster events",
         hint: "8 log",
         codes: &[KeyCode::Char('8')],
+    },
+    Binding {
+        action: Action::Regions,
+        keys: "9",
+        description: "regions: round trips, lag, backlog and throughput between regions",
+        hint: "9 regions",
+        codes: &[KeyCode::Char('9')],
     },
     Binding {
         action: Action::Pause,

@@ -137,6 +137,7 @@ pub fn render_json(app: &App) -> Value {
             lags.iter().filter(|lag| matches!(lag, Lag::Since { .. })).count()
         }),
         "keyspaces": view.keyspaces.iter().map(keyspace_to_json).collect::<Vec<_>>(),
+        "regions": view.regions.iter().map(region_to_json).collect::<Vec<_>>(),
         "ops": view.ops.iter().map(op_summary_to_json).collect::<Vec<_>>(),
         "moves": cluster.operations(app.now).map(|moves| {
             moves.make_ops_reply.ops.iter().map(op_to_json).collect::<Vec<_>>()
@@ -343,4 +344,24 @@ fn node_to_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
 
 fn reported_lag(node: &Node) -> Option<&proto::v1::Lag> {
     node.view.lag.as_ref()
+}
+
+fn region_to_json(region: &proto::v1::RegionView) -> Value {
+    let link = |it: &proto::v1::RegionLink| {
+        json!({
+            "to": it.to,
+            "complete": it.complete,
+            "round_trip_us": (it.round_trip_us > 0).then_some(it.round_trip_us),
+            "hint_keys": it.hint_keys,
+            "hint_bytes": it.hint_bytes,
+        })
+    };
+    json!({
+        "name": region.name,
+        "nodes": region.nodes,
+        "nodes_up": region.nodes_up,
+        "failing_keyspaces": region.failing_keyspaces,
+        "needed_by": region.needed_by,
+        "links": region.links.iter().map(link).collect::<Vec<_>>(),
+    })
 }

@@ -9,6 +9,7 @@ mod details;
 mod filter;
 mod history;
 mod lag;
+mod links;
 mod log;
 mod moves;
 mod node_series;
@@ -26,6 +27,7 @@ pub use details::{
 pub use filter::Filter;
 pub use history::{Gauges, History, Point};
 pub use lag::{CHECKED_WARN_AGE, LAG_SPAN, LAG_THRESHOLDS, Lag, LagHistory};
+pub use links::LinkRates;
 pub use log::{Log, LogCoverage, LogEntry};
 pub use moves::{Operations, is_affected_by_operation, is_moving, is_transfer_complete};
 pub use node_series::{NodeMetric, NodeSeries};
@@ -110,6 +112,8 @@ pub struct Cluster {
     lags: BTreeMap<Uid, LagHistory>,
     node_series: BTreeMap<Uid, NodeSeries>,
     details: Details,
+    /// The throughput between regions.
+    pub link_rates: LinkRates,
 }
 
 /// A cluster member and its request rates.
@@ -140,6 +144,7 @@ impl Cluster {
             lags: BTreeMap::new(),
             node_series: BTreeMap::new(),
             details: Details::default(),
+            link_rates: LinkRates::default(),
         };
         cluster.view.id.clone_from(&view.id);
         cluster.apply_sample(view, now, 0);
@@ -153,6 +158,7 @@ impl Cluster {
             return;
         }
         let gap_max = STATS_AGE_MAX + 3 * interval;
+        self.link_rates.record(&view);
         self.log.add_sample(&view, &self.view.viewpoint);
         let before = self.received_at;
         let mut point = Point::new(before, now);

@@ -31,13 +31,15 @@ pub mod natural;
 pub mod op;
 pub mod plan;
 pub mod profile;
+pub mod region;
 pub mod rpc;
 pub mod shell;
 pub mod sort;
 pub mod tls;
 
 pub use proto_base::{
-    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, duration, token, ttl,
+    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, duration,
+    token, ttl,
 };
 
 /// Messages, clients and servers of package `kvd.v1`.

@@ -24,7 +24,14 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
     }
     if plan.transitions > 0 {
         let count = counted(plan.transitions, "partition");
-        facts.push(("quorum", format!("replicas or quorum change for {count}, one at a time")));
+        facts.push((
+            "quorum",
+            format!("the replicas or quorums of {count} change, counted over all keyspaces"),
+        ));
+    }
+    for transfer in &plan.region_transfers {
+        let link = format!("{} {} {}", transfer.from, if ascii { "->" } else { "→" }, transfer.to);
+        facts.push(("WAN", format!("{link}: {}", size(transfer.bytes))));
     }
     if plan.seconds > 0 {
         let time = duration::format_seconds(plan.seconds);
@@ -38,8 +45,9 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
         let (spread, next) = (plan.spread, plan.spread + 1);
         let (now, then) = (plan.fullest_ratio, plan.fullest_ratio_next);
         let words = format!(
-            "with {spread} zones, the fullest node holds {now:.2} times its fair share; with \
-             {next} zones, {then:.2}"
+            "with {}, the fullest node holds {now:.2} times its fair share; with \
+             {next} zones, {then:.2}",
+            counted(spread.into(), "zone")
         );
         facts.push(("spread", words));
     }

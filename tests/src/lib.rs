@@ -2,6 +2,7 @@
 //!
 //! - [`runner`] schedules the tests, and [`requirements`] decides which of them a machine can run.
 //! - [`process`] starts clusters, and kills every process when its handle is dropped.
+//! - [`dev`] runs `kvd dev`, which can simulate several regions.
 //! - [`load`] generates load and records a [`history`], which [`check`] verifies.
 //! - [`scenario`] runs a cluster under load and verifies that it converges afterwards.
 //! - [`faults`] injects disk and clock faults, and [`ledger`] tracks the writes that must survive.
@@ -15,6 +16,7 @@
 //! - [`eventually`] polls with a deadline, and [`try_three_times`] retries a timing-sensitive step.
 
 pub mod check;
+pub mod dev;
 pub mod faults;
 pub mod history;
 pub mod http;

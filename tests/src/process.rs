@@ -265,12 +265,22 @@ impl Cluster {
         Self::start_blank_tls_with(count, prepare).init()
     }
 
+    /// Like [`Self::start_with`], but starts one node for each entry of `regions`.
+    pub fn start_in_regions(regions: &[&str], prepare: impl FnMut(&mut Node)) -> Self {
+        Self::start_blank_with(regions.len(), prepare).init_with(&["--region", &regions.join(",")])
+    }
+
     /// Forms a cluster from the running nodes.
     pub fn init(self) -> Self {
+        self.init_with(&[])
+    }
+
+    fn init_with(self, flags: &[&str]) -> Self {
         let cluster = self;
         let members: Vec<String> =
             cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address)).collect();
-        let init = cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]);
+        let init =
+            cluster.kvctl(&[&["cluster", "init", "--name", "test", "--yes"], flags].concat());
         let done = run(init.with_args(&members));
         assert!(done.status.success(), "{}", to_string_lossy(&done.stderr));
         cluster

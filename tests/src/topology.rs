@@ -82,6 +82,7 @@ pub fn make_quorum_change(keyspace: &str, n: u32, r: u32, w: u32) -> Change {
         r,
         w,
         mode: None,
+        ..Default::default()
     }))
 }
 
@@ -96,7 +97,7 @@ fn wrap_change(change: change::Change) -> Change {
 
 fn make_new_member(node: &Node, zone: &str, weight: u32) -> NewMember {
     let (name, address) = (node.name.clone(), node.address.clone());
-    NewMember { name, address, zone: zone.into(), weight }
+    NewMember { name, address, zone: zone.into(), weight, ..Default::default() }
 }
 
 /// Requests a plan for these changes from the node that `client` is connected to.

@@ -36,6 +36,10 @@ pub(crate) struct InitArgs {
     /// Names and addresses of the initial members
     #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,
+    /// Comma-separated regions, one per member in the order listed. A single region applies to all
+    /// members
+    #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
+    pub region: Vec<String>,
     /// Comma-separated zones, one per member in the order listed. A single zone applies to all
     /// members
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]

@@ -43,11 +43,13 @@ pub(crate) enum KeyspacesCommand {
 }
 
 /// Settings for a new keyspace.
-#[derive(Clone, Copy, Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct KeyspaceOptions {
     /// Number of replicas of each key
     #[arg(long, value_name = "N")]
     pub n: Option<u32>,
+    #[command(flatten)]
+    pub placement: super::RegionOptions,
     /// Number of replicas that must respond to a get [default: a majority of N]
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,

@@ -10,6 +10,7 @@ mod hot;
 mod keyspaces;
 mod maintenance;
 mod nodes;
+mod regions;
 mod ring;
 pub(crate) mod rule;
 mod sets;
@@ -27,6 +28,7 @@ pub(crate) use hot::*;
 pub(crate) use keyspaces::*;
 pub(crate) use maintenance::*;
 pub(crate) use nodes::*;
+pub(crate) use regions::*;
 pub(crate) use ring::*;
 pub(crate) use sets::*;
 pub(crate) use siblings::*;
@@ -72,6 +74,12 @@ pub(crate) struct GlobalArgs {
     /// Keyspace to operate on [env: KVCTL_KEYSPACE]
     #[arg(short, long, global = true, value_name = "NAME")]
     pub keyspace: Option<String>,
+    /// Wait for a quorum in the local region (local) or in every region (each)
+    #[arg(long, global = true, value_name = "LEVEL", value_parser = proto::region::parse_consistency)]
+    pub consistency: Option<proto::v1::Consistency>,
+    /// Region to treat as local [default: the connected node's region]
+    #[arg(long, global = true, value_name = "REGION")]
+    pub local_region: Option<String>,
     /// Output format [env: KVCTL_OUTPUT]
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub output: Option<Format>,
@@ -177,6 +185,9 @@ pub(crate) enum Command {
     /// Inspect, add, remove and reconfigure nodes
     #[command(subcommand)]
     Nodes(NodesCommand),
+    /// List, rename and remove regions
+    #[command(subcommand)]
+    Regions(RegionsCommand),
     /// Inspect the ring and partition placement
     #[command(subcommand)]
     Ring(RingCommand),

@@ -6,8 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 /// The list of valid rules, shown in the error for an unknown rule.
-const RULES: &str =
-    "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE";
+const RULES: &str = "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE, safe-to-lose:REGION";
 
 /// A cluster health condition that `kvctl check` evaluates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +18,7 @@ pub(crate) enum Rule {
     Checked(Duration),
     NoOps,
     SafeToStop(String),
+    SafeToLose(String),
 }
 
 impl fmt::Display for Rule {
@@ -30,6 +30,7 @@ impl fmt::Display for Rule {
             Self::Lag(limit) => write!(f, "lag<{}", duration::format(*limit)),
             Self::Checked(limit) => write!(f, "checked<{}", duration::format(*limit)),
             Self::NoOps => f.write_str("no-ops"),
+            Self::SafeToLose(region) => write!(f, "safe-to-lose:{region}"),
             Self::SafeToStop(node) => write!(f, "safe-to-stop:{node}"),
         }
     }
@@ -53,6 +54,9 @@ pub(crate) fn parse_rule(text: &str) -> Result<Rule, String> {
     }
     if let Some(limit) = text.strip_prefix("checked<") {
         return parse_duration(limit).map(Rule::Checked);
+    }
+    if let Some(region) = text.strip_prefix("safe-to-lose:").filter(|it| !it.is_empty()) {
+        return Ok(Rule::SafeToLose(region.to_owned()));
     }
     match text.strip_prefix("safe-to-stop:") {
         Some(node) if !node.is_empty() => Ok(Rule::SafeToStop(node.to_owned())),

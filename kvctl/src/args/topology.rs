@@ -57,6 +57,10 @@ pub(crate) struct AddNodesArgs {
     /// Names and addresses of the new nodes
     #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,
+    /// Comma-separated regions, one per new node in the order listed. A single region applies to
+    /// all new nodes
+    #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
+    pub region: Vec<String>,
     /// Comma-separated zones, one per new node in the order listed. A single zone applies to all
     /// new nodes
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
@@ -223,13 +227,16 @@ pub(crate) enum QuorumCommand {
         #[command(flatten)]
         what: QuorumOverrides,
     },
-    /// Change a keyspace's N, R, W or consistency mode
+    /// Change a keyspace's N, R, W, consistency mode or regions
     #[command(
+        group = clap::ArgGroup::new("settings").required(true).multiple(true).args(["n", "r", "w", "mode", "regions"]),
         after_help = "Examples:\n  kvctl quorum set -k billing --w 2\n  kvctl quorum set -k billing --n 5 --r 3 --w 3 --dry-run"
     )]
     Set {
         #[command(flatten)]
-        what: QuorumFlags,
+        what: QuorumOverrides,
+        #[command(flatten)]
+        placement: super::RegionOptions,
         #[command(flatten)]
         propose: ProposeOptions,
     },
@@ -422,6 +429,7 @@ Exits 0 if every rule holds, and 11 otherwise. Rules:
   lag<TIME             no node is missing a write older than TIME
   checked<TIME         every node was verified in sync with its peers within TIME
   no-ops               no operation is moving data
+  safe-to-lose:REGION  the other regions keep their quorums without REGION
   safe-to-stop:NODE    stopping NODE would not cause requests to fail
 
 Examples:

@@ -14,17 +14,18 @@ mod version;
 use crate::args::format::Format;
 use crate::args::{
     BackupCommand, CertsCommand, ClusterCommand, Command, CompactCommand, Debug, GcCommand,
-    HintsCommand, KeyspacesCommand, NodesCommand, PlanCommand, QuorumCommand, RepairCommand,
-    RingCommand, ScrubCommand, SiblingsCommand,
+    HintsCommand, KeyspacesCommand, NodesCommand, PlanCommand, QuorumCommand, RegionsCommand,
+    RepairCommand, RingCommand, ScrubCommand, SiblingsCommand,
 };
 use crate::config::{DEFAULT_TIMEOUT, Settings};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::region::Locality;
 use bulk::{backup, bench, dump, load};
 use clap::ValueEnum;
 use cluster::{
-    check, debug, events, export, history, hot, locate, nodes, ring, status, views, watch,
+    check, debug, events, export, history, hot, locate, nodes, regions, ring, status, views, watch,
 };
 use data::{delete, edit, exists, get, incr, ls, put, resolve, sets, siblings, touch};
 use futures_util::FutureExt;
@@ -42,6 +43,12 @@ pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Fa
     if let Some(requested) = settings.format_flag {
         check_format_supported(requested, supported)?;
     }
+    if settings.locality != Locality::default() && !sends_key_requests(&command) {
+        let message = "this command does not support --consistency or --local-region";
+        return Err(
+            Failure::usage(message).why("they apply only to commands that read or write keys")
+        );
+    }
     let settings =
         cap_request_timeout(fall_back_to_supported_format(supported, settings), &command);
     let connection = Connection::new(&settings);
@@ -49,6 +56,30 @@ pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Fa
     // An error response such as "key not found" also shows that the cluster is reachable.
     connection.refresh_seed_cache().await;
     done
+}
+
+fn sends_key_requests(command: &Command) -> bool {
+    use Command::*;
+    matches!(
+        command,
+        Get(_)
+            | Put(_)
+            | Delete(_)
+            | Exists(_)
+            | Incr(_)
+            | Touch(_)
+            | Ls(_)
+            | Sadd(_)
+            | Srem(_)
+            | Smembers(_)
+            | Siblings(_)
+            | Resolve(_)
+            | Edit(_)
+            | Load(_)
+            | Dump(_)
+            | Bench(_)
+            | Backup(BackupCommand::Create { .. } | BackupCommand::Restore { .. })
+    )
 }
 
 /// Returns the output formats that a command supports. Commands with non-tabular output, such as a
@@ -118,6 +149,10 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
         Command::Check(_) | Command::Rebalance(_) | Command::Plan(_) | Command::Ops(_)
     ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List { .. } | NodesCommand::Show { .. }))
         || matches!(command, Command::Keyspaces(KeyspacesCommand::Delete { .. }))
+        || matches!(
+            command,
+            Command::Regions(RegionsCommand::Rename { .. } | RegionsCommand::Remove { .. })
+        )
         || matches!(command, Command::Quorum(QuorumCommand::Set { .. }));
     match waits {
         true => Settings { timeout: settings.timeout.min(DEFAULT_TIMEOUT), ..settings },
@@ -161,6 +196,16 @@ fn dispatch<'a>(
         Command::Hot(args) => hot::run(settings, connection, args).boxed(),
         Command::Check(args) => check::run(settings, connection, args).boxed(),
         Command::Nodes(command) => dispatch_nodes_command(settings, connection, command),
+        Command::Regions(RegionsCommand::List) => regions::list(settings, connection).boxed(),
+        Command::Regions(RegionsCommand::Links) => {
+            regions::list_links(settings, connection).boxed()
+        }
+        Command::Regions(RegionsCommand::Rename { region, name, propose }) => {
+            topology::regions::rename(settings, connection, (region, name), propose).boxed()
+        }
+        Command::Regions(RegionsCommand::Remove { region, dead, propose }) => {
+            topology::regions::remove(settings, connection, (region, dead), propose).boxed()
+        }
         Command::Ring(RingCommand::Views) => views::run(settings, connection).boxed(),
         Command::Ring(RingCommand::History) => history::run(settings, connection).boxed(),
         Command::Ring(RingCommand::Export) => export::run(settings, connection).boxed(),

@@ -2,7 +2,8 @@
 
 use super::bulk::{backup, bench, dump, load};
 use super::cluster::{
-    check, debug, events, export, history, hot, locate, nodes, op_view, ring, status, views,
+    check, debug, events, export, history, hot, locate, nodes, op_view, regions, ring, status,
+    views,
 };
 use super::data::{delete, exists, get, incr, ls, put, sets, siblings};
 use super::maintenance::{certs, compact, gc, hints, repair, scrub};
@@ -22,9 +23,11 @@ use serde_json::json;
 
 /// Commands that change the cluster. Their JSON output is either a change plan or the admin
 /// operation that applies the plan.
-const CHANGE_COMMANDS: [&str; 9] = [
+const CHANGE_COMMANDS: [&str; 11] = [
     "nodes add",
     "nodes remove",
+    "regions rename",
+    "regions remove",
     "nodes replace",
     "nodes set",
     "rebalance",
@@ -175,6 +178,14 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_enveloped_document::<bench::BenchReport>("kvctl.bench/v1", &["bench"]),
         describe_enveloped_document::<status::Status>("kvctl.status/v1", &["status"]),
         describe_enveloped_document::<Vec<events::ObservedEvent>>("kvctl.events/v1", &["events"]),
+        describe_enveloped_document::<Vec<regions::Region>>(
+            "kvctl.regions.list/v1",
+            &["regions list"],
+        ),
+        describe_enveloped_document::<Vec<regions::Link>>(
+            "kvctl.regions.links/v1",
+            &["regions links"],
+        ),
         describe_enveloped_document::<Vec<hot::HotEntry>>("kvctl.hot/v1", &["hot"]),
         describe_enveloped_document::<check::Report>("kvctl.check/v1", &["check"]),
         describe_enveloped_document::<Vec<nodes::Node>>("kvctl.nodes.list/v1", &["nodes list"]),

@@ -135,6 +135,14 @@ impl Table {
         self.rows.push(cells);
     }
 
+    /// Appends a column with one text per row, unless all texts are empty. The column comes last,
+    /// so that scripts find the other columns in the same positions.
+    pub(crate) fn append_column_unless_empty(&mut self, title: &str, texts: Vec<String>) {
+        if texts.iter().any(|text| !text.is_empty()) {
+            self.insert_column("", title.into(), texts.into_iter().map(Cell::from).collect());
+        }
+    }
+
     /// Inserts a column, with one cell per row, before the column titled `before`.
     pub(crate) fn insert_column(&mut self, before: &str, title: String, cells: Vec<Cell>) {
         assert_eq!(cells.len(), self.rows.len(), "a column must have one cell per row");

@@ -98,6 +98,7 @@ fn each_command_requests_the_expected_change() {
         address: "h:7400".into(),
         zone: zone.into(),
         weight,
+        ..Default::default()
     };
     assert_eq!(
         asked(&["nodes", "add", "n2=h", "n3=h", "--zone", "a,b", "--weight", "2"]),
@@ -124,7 +125,14 @@ fn each_command_requests_the_expected_change() {
     let mode = Some(Mode::Strict as i32);
     assert_eq!(
         asked(&["quorum", "set", "-k", "logs", "--r", "1", "--w", "3", "--mode", "strict"]),
-        [ChangeKind::SetKeyspace(SetKeyspace { name: "logs".into(), n, r, w, mode })]
+        [ChangeKind::SetKeyspace(SetKeyspace {
+            name: "logs".into(),
+            n,
+            r,
+            w,
+            mode,
+            ..Default::default()
+        })]
     );
     assert_eq!(asked(&["ops", "cancel", "op-1"]), [ChangeKind::Cancel("op-1".into())]);
 }

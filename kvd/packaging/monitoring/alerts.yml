@@ -56,6 +56,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a replication lag of {{ $value | humanizeDuration }}"
           description: "Run kvctl status and kvctl hints list to find the cause."
+      - alert: KvdRegionUnreachable
+        expr: min by (region) (kvd_region_nodes_up) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Some nodes cannot reach region {{ $labels.region }}"
+          description: "kvctl regions list"
+      - alert: KvdRegionBehind
+        expr: max by (region) (kvd_region_lag_seconds) > 300
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Region {{ $labels.region }} has a replication lag of {{ $value | humanizeDuration }}"
+          description: "kvctl regions links"
       - alert: KvdLostData
         expr: kvd_has_vote == 0
         for: 30m

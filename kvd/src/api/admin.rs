@@ -11,7 +11,7 @@ use futures_util::Stream;
 use kvd_cluster::membership::forming;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::presence::get_member_state;
-use kvd_cluster::node::wire::{keyspace_to_wire, layout_to_ref};
+use kvd_cluster::node::wire::{keyspace_to_wire, layout_to_ref, region_to_wire};
 use kvd_cluster::node::{Node, compute_deadline};
 use kvd_cluster::replica::read_copy;
 use kvd_coordinator::{dot_to_wire, value};
@@ -217,7 +217,7 @@ impl Admin for AdminService {
         let handler = |daemon: Arc<Daemon>, params: CreateKeyspaceRequest| async move {
             let params = params.keyspace.unwrap_or_default();
             let created = plans::create_keyspace(&daemon.node, params).await;
-            created.map(|keyspace| keyspace_to_wire(&keyspace))
+            Ok(keyspace_to_wire(&created?, &daemon.node.cluster()?.layout))
         };
         self.run_audited(request, "create keyspace", name, handler, |_| String::new()).await
     }
@@ -424,13 +424,14 @@ fn locate_key(node: &Node, request: LocateRequest) -> Result<LocateReply, Failur
     let layout = &cluster.layout;
     let partition = layout.partition_of(key.token());
     let (first, last) = Token::range(partition, layout.partition_bits());
-    let order = build_preference_list(layout, keyspace.n, key.token());
+    let order = build_preference_list(layout, &keyspace.table(), key.token());
     let primaries = order.primaries.iter().map(|uid| (uid, false));
     let fallbacks = order.fallbacks.iter().map(|uid| (uid, true));
     let located = primaries.chain(fallbacks).filter_map(|(uid, fallback)| {
         let member = layout.member(*uid)?;
         Some(LocatedNode {
             node: member.name.clone(),
+            region: region_to_wire(&member.region, layout),
             zone: member.zone.clone(),
             address: member.address.clone(),
             state: get_member_state(node, &cluster, *uid).into(),

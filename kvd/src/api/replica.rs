@@ -361,6 +361,13 @@ impl Daemon {
                 let work = async move { many::merge(&node, request).await };
                 link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
             }
+            Some(call::Body::Relay(request)) => {
+                let from = link.from;
+                let work = async move {
+                    kvd_cluster::replica::relay::handle_call(&node, from, request).await
+                };
+                link.spawn_call(id, timeout, catch_panic(work)).await;
+            }
             Some(call::Body::ReadMany(request)) => {
                 let work = async move { many::read(&node, request).await };
                 link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;

@@ -353,6 +353,8 @@ fn make_keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> K
         stamp,
         generation,
         original_name: None,
+        is_global: Default::default(),
+        regions: Default::default(),
     }
 }
 
@@ -363,6 +365,7 @@ fn sample_layout() -> Layout {
         address: format!("10.0.0.{i}:7400"),
         zone: format!("z{i}"),
         weight: u32::from(i),
+        region: Default::default(),
     };
     let default = make_keyspace("default", 2, Mode::Sloppy, None);
     let first = Layout::genesis("test", vec![member(1), member(2), member(3)], default).unwrap();
@@ -407,6 +410,25 @@ fn layout_v3_matches_golden_file() {
     let layout = first.with_changes(&changes, b"a note".to_vec(), None).unwrap();
     assert_eq!(
         Layout::decode(&assert_matches_golden_file("layout-v3.bin", &layout.encode())),
+        Ok(layout)
+    );
+}
+
+#[test]
+fn layout_v7_matches_golden_file() {
+    let (first, us) = (sample_layout(), kvd_core::placement::region::RegionId::new("us"));
+    let (uid, name, address) = (Uid(4), "n4".into(), "10.0.0.4:7400".into());
+    let member = Member { uid, name, address, region: us.clone(), ..first.members()[0].clone() };
+    let mut both = make_keyspace("both", 2, Mode::Strict, None);
+    both.set_regions(vec![(Default::default(), 2), (us, 1)], true);
+    let changes = [
+        Change::RenameDefaultRegion("eu".into()),
+        Change::Add(member),
+        Change::CreateKeyspace(both),
+    ];
+    let layout = first.with_changes(&changes, Vec::new(), None).unwrap();
+    assert_eq!(
+        Layout::decode(&assert_matches_golden_file("layout-v7.bin", &layout.encode())),
         Ok(layout)
     );
 }

@@ -18,6 +18,11 @@ impl App {
             Screen::Moves => {
                 self.moves_scroll = scrolled(self.moves_scroll, self.transfer_pair_count())
             }
+            Screen::Regions => {
+                let regions = self.cluster().into_iter().flat_map(|it| &it.view.regions);
+                self.links_scroll =
+                    scrolled(self.links_scroll, regions.map(|it| it.links.len()).sum())
+            }
             Screen::Log => {
                 self.log_scroll = scrolled(self.log_scroll, self.visible_log_entries().len())
             }
@@ -70,7 +75,8 @@ impl App {
 
     /// Opens the node detail view and saves the current screen so that the user can return to it.
     pub(super) fn open_node_details(&mut self) {
-        let elsewhere = [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log];
+        let elsewhere =
+            [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log, Screen::Regions];
         if self.help.is_some() || elsewhere.contains(&self.screen) {
             return;
         }

@@ -41,7 +41,10 @@ impl Ring {
     /// keyspace "default" yet.
     pub fn from_layout(view: &LayoutView) -> Option<Self> {
         let keyspace = view.keyspaces.iter().find(|keyspace| keyspace.name == "default")?;
-        let table = view.tables.iter().find(|table| table.n == keyspace.n)?;
+        let table = view
+            .tables
+            .iter()
+            .find(|table| table.n == keyspace.n && table.regions == keyspace.regions)?;
         let (n, bits) = (table.n as usize, view.partition_bits);
         let is_valid = bits <= BITS_MAX
             && n > 0
@@ -162,7 +165,7 @@ mod tests {
             partition_bits: 2,
             members: zones.into_iter().enumerate().map(member).collect(),
             keyspaces: vec![Keyspace { name: "default".into(), n: 2, ..Default::default() }],
-            tables: vec![Table { n: 2, slots: slots.to_vec() }],
+            tables: vec![Table { n: 2, slots: slots.to_vec(), ..Default::default() }],
             spread,
             ..Default::default()
         }

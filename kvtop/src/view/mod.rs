@@ -38,6 +38,7 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMa
             Screen::Keyspaces => keyspaces::render(app, theme, area, on),
             Screen::Requests => requests::render(app, theme, area, on),
             Screen::Log => log::render(app, theme, area, on),
+            Screen::Regions => screens::regions::render(app, theme, area, on),
             Screen::Moves => moves::render(app, theme, area, on),
             Screen::Node => node::render(app, theme, area, on),
         },

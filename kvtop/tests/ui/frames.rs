@@ -7,6 +7,7 @@ use kvtop::app::App;
 use kvtop::event::Event;
 use kvtop::keymap::{Action, BINDINGS};
 use kvtop::view::theme::{Palette, Theme};
+use proto::v1::{RegionLink, RegionTraffic, RegionView};
 use ratatui_core::style::{Color, Modifier};
 use std::sync::LazyLock;
 
@@ -53,7 +54,60 @@ fn make_view_apps() -> Vec<(String, App)> {
     press_keys(&mut app, &[Action::Lag]);
     views.push(("lag-connecting".into(), app));
     views.extend(make_ring_and_moves_apps());
+    for (scene, mut app) in [("cut-9", make_cut_region_app()), ("none-12", troubled)] {
+        press_keys(&mut app, &[Action::Regions]);
+        views.push((format!("regions-{scene}"), app));
+    }
     views
+}
+
+/// Builds a dashboard for three regions, of which `ap` has been cut off for 90 seconds.
+fn make_cut_region_app() -> App {
+    const NAMES: [&str; 3] = ["ap", "eu", "us"];
+    let (scene, mut app) = (Scene::new(9, &[7, 8, 9]), connecting());
+    for second in 0..10 {
+        let mut view = scene.view(second);
+        let now = view.observed_at_ms;
+        let link = |from: &str, to: &str| match (from, to) {
+            ("ap", _) => RegionLink { to: to.into(), ..Default::default() },
+            (_, "ap") => RegionLink {
+                to: to.into(),
+                complete: true,
+                since_ms: now - 90_000,
+                hint_keys: 5400,
+                hint_bytes: 3 << 20,
+                ..Default::default()
+            },
+            _ => RegionLink {
+                to: to.into(),
+                complete: true,
+                round_trip_us: 150_400,
+                sent_bytes: second << 20,
+                checked_at_ms: now - 20_000,
+                ..Default::default()
+            },
+        };
+        let region = |name: &str| RegionView {
+            name: name.into(),
+            nodes: 3,
+            nodes_up: if name == "ap" { 0 } else { 3 },
+            keyspaces: vec!["default".into()],
+            links: NAMES.iter().filter(|to| **to != name).map(|to| link(name, to)).collect(),
+            ..Default::default()
+        };
+        view.regions = NAMES.map(region).into();
+        for (node, (from, to)) in view.nodes.iter_mut().zip([("eu", "us"), ("us", "eu")]) {
+            let traffic = RegionTraffic {
+                region: to.into(),
+                sent_bytes: second << 20,
+                round_trip_us: 150_400,
+            };
+            (node.region, node.stats.get_or_insert_default().region_traffic) =
+                (from.into(), vec![traffic]);
+        }
+        sample(&mut app, view, now);
+    }
+    app
 }
 
 /// Builds named dashboard fixtures for the Ring and Moves views. The fixtures cover a rebalancing

@@ -10,7 +10,7 @@ pub mod token;
 pub mod ttl;
 
 /// The highest protocol level that this build supports. See `docs/operations/upgrades.md`.
-pub const PROTOCOL_LEVEL: u32 = 5;
+pub const PROTOCOL_LEVEL: u32 = 6;
 
 /// The maximum size of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
@@ -18,9 +18,12 @@ pub const KEY_BYTES_MAX: usize = 4 * 1024;
 /// The maximum size of a value, in bytes. A keyspace can set a lower limit.
 pub const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
 
-/// The maximum size of a message between nodes, in bytes.
+/// The maximum size of a message that a client accepts, in bytes.
 ///
-/// The limit is large enough for any valid object. Client writes cannot grow one replica's version
-/// of an object beyond 32 MiB (uncompressed). The replication factor is at most 7, so merging the
-/// versions from all replicas yields at most 7 * 32 MiB = 224 MiB.
+/// Client writes cannot grow one replica's version of an object beyond 32 MiB (uncompressed), so
+/// the limit is large enough for the merged versions of seven replicas.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
+
+/// The maximum size of a message between nodes, in bytes. The limit is large enough for the merged
+/// versions of all replicas in all regions, which total at most 12 * 32 MiB = 384 MiB.
+pub const PEER_MESSAGE_BYTES_MAX: usize = 416 * 1024 * 1024;

@@ -33,6 +33,7 @@ fn make_layout(nodes: u128) -> Layout {
         address: format!("10.0.{}.{}:7400", i / 250, i % 250),
         zone: format!("z{}", i % 3),
         weight: 1 + i as u32 % 4,
+        region: Default::default(),
     };
     let keyspace = Keyspace {
         name: "default".into(),
@@ -49,6 +50,8 @@ fn make_layout(nodes: u128) -> Layout {
         stamp: 1,
         generation: 0,
         original_name: None,
+        is_global: Default::default(),
+        regions: Default::default(),
     };
     Layout::genesis("bench", (1..=nodes).map(member).collect(), keyspace).unwrap()
 }
@@ -99,7 +102,11 @@ fn locate(bencher: Bencher<'_, '_>, nodes: u128) {
     let mut token = Token::of(b"k");
     bencher.bench_local(|| {
         token.0 = token.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        build_preference_list(black_box(&layout), 3, token)
+        build_preference_list(
+            black_box(&layout),
+            &kvd_core::placement::layout::TableKey::with_n(3),
+            token,
+        )
     });
 }
 

@@ -224,6 +224,7 @@ fn make_member(i: usize, zones: usize, max_weight: u32) -> Member {
         zone: format!("z{}", i % zones),
         // Derive a pseudo-random weight from the index.
         weight: 1 + ((i as u64 + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as u32 % max_weight,
+        region: Default::default(),
     }
 }
 

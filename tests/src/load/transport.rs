@@ -124,7 +124,7 @@ async fn send_as_batch(client: &Client, request: &Request) -> Result<Reply, Stat
         Request::Get(get) => {
             let GetRequest { keyspace, key, r, timeout_ms, .. } = get;
             let keys = vec![key];
-            let batch = GetManyRequest { keyspace, keys, r, timeout_ms };
+            let batch = GetManyRequest { keyspace, keys, r, timeout_ms, ..Default::default() };
             let outcomes = client.kv().get_many(batch).await?.into_inner().outcomes;
             match outcomes.into_iter().next().and_then(|one| one.outcome) {
                 Some(get_outcome::Outcome::Found(reply)) => Ok(Reply::Get(reply)),

@@ -287,7 +287,13 @@ fn linearizable_batch_get_reports_that_a_majority_holds_the_value() {
     run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
     run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
     let (keyspace, keys) = ("locks".into(), vec!["k".into()]);
-    let request = GetManyRequest { keyspace, keys, r: None, timeout_ms: REQUEST_TIMEOUT_MS };
+    let request = GetManyRequest {
+        keyspace,
+        keys,
+        r: None,
+        timeout_ms: REQUEST_TIMEOUT_MS,
+        ..Default::default()
+    };
     let client = cluster.client(0);
     let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
     assert_eq!(reply.into_inner().outcomes[0].held_by, 2);
@@ -376,8 +382,13 @@ fn batch_put_accepted_by_a_fallback_is_handed_off_to_the_replica() {
     (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
     wait_until_no_hints(&cluster);
     let keys = keys.into_iter().map(Bytes::from).collect();
-    let request =
-        GetManyRequest { keyspace: "single".into(), keys, r: None, timeout_ms: REQUEST_TIMEOUT_MS };
+    let request = GetManyRequest {
+        keyspace: "single".into(),
+        keys,
+        r: None,
+        timeout_ms: REQUEST_TIMEOUT_MS,
+        ..Default::default()
+    };
     let client = cluster.client(1);
     let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
     let read: Vec<_> = unpack_get_results(reply.into_inner())

@@ -9,8 +9,8 @@ use tests::process::{Cluster, Node, binary_path, run, run_ok, to_string_lossy};
 use tests::topology::parse_json_output;
 
 /// The `kvctl` commands to run, one per line. They are ordered so that every command produces
-/// output. A line may start with the expected exit code, which otherwise defaults to 0. `$n4` and
-/// `$n5` are placeholders for the addresses of two uninitialized nodes.
+/// output. A line may start with the expected exit code, which otherwise defaults to 0. `$n4`,
+/// `$n5` and `$n6` are placeholders for the addresses of uninitialized nodes.
 const COMMANDS: &str = "
     version
     schema
@@ -99,6 +99,14 @@ const COMMANDS: &str = "
     rebalance
     nodes remove n5 --yes
     keyspaces delete logs --dry-run
+    regions rename default eu --yes
+    nodes add n6=$n6 --region us --yes
+    quorum set --regions eu=3,us=1 --yes
+    regions list
+    regions links
+    status
+    keyspaces list
+    regions remove us --yes
     ring history
 ";
 
@@ -163,7 +171,7 @@ fn list_json_commands(cluster: &Cluster) -> BTreeSet<String> {
 #[test(long)]
 fn every_command_output_matches_its_schema() {
     let cluster = Cluster::start_blank(3);
-    let mut blank = ["n4", "n5"].map(|name| Node::new(cluster.dir(), name));
+    let mut blank = ["n4", "n5", "n6"].map(|name| Node::new(cluster.dir(), name));
     blank.iter_mut().for_each(Node::start);
     let file = |name: &str| cluster.dir().join(name).display().to_string();
     fs::write(file("bad.jsonl"), "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\"}\n").unwrap();
@@ -186,7 +194,9 @@ fn every_command_output_matches_its_schema() {
             |word: &str| word.ends_with(".toml") || word.contains(".json") || word == "backups";
         let typed = |word: &str| match path(word) {
             true => file(word),
-            false => word.replace("$n4", &blank[0].address).replace("$n5", &blank[1].address),
+            false => blank.iter().fold(word.to_owned(), |word, node| {
+                word.replace(&format!("${}", node.name), &node.address)
+            }),
         };
         let typed: Vec<String> = command.split(' ').map(typed).collect();
         let name = all.iter().filter(|name| format!("{command} ").starts_with(&format!("{name} ")));

@@ -87,7 +87,7 @@ fn metrics_count_requests_and_label_peers_by_name() {
 
 #[test]
 fn docs_alerts_and_dashboard_match_the_exported_metrics() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_regions(&["eu"], |_| {});
     run_ok(cluster.kvctl(&["put", "k", "v"]));
     // Metric families are declared even before they have samples.
     let page = to_string_lossy(

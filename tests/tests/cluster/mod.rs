@@ -9,6 +9,7 @@ mod large_cluster;
 mod operations;
 mod partition_transfer;
 mod rebalancing;
+mod regions;
 mod replication;
 mod tombstone_gc;
 mod topology;

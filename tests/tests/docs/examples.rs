@@ -3,59 +3,11 @@
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use tests::dev::DevCluster;
 use tests::process::{binary_path, reserve_ports};
 use tests::requirements::{CURL, Requirement, python_interpreter, require_optional_tool};
 use tests::{eventually, readme};
-
-/// A running `kvd dev` process. Dropping this value sends SIGINT to the process, which then stops
-/// its nodes.
-struct DevCluster {
-    child: Child,
-    log: PathBuf,
-}
-
-impl DevCluster {
-    fn start(dir: &Path, args: &[&str]) -> Self {
-        let log = dir.join("dev.log");
-        let child = Command::new(binary_path("kvd"))
-            .current_dir(dir)
-            .arg("dev")
-            .args(args)
-            .env("KVD_DISK_FULL_PERCENT", "101") // the machine may be nearly full
-            .stdin(Stdio::null())
-            .stderr(fs::File::create(&log).unwrap())
-            .spawn()
-            .unwrap();
-        let mut dev = Self { child, log };
-        eventually("kvd dev to report that the cluster is up", || {
-            assert!(dev.child.try_wait().unwrap().is_none(), "kvd dev exited: {}", dev.log());
-            dev.log().contains("Ctrl-C stops all nodes").then_some(())
-        });
-        dev
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
-    }
-
-    /// Sends SIGINT, like Ctrl-C, and returns the exit code.
-    fn interrupt(&mut self) -> Option<i32> {
-        kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
-        eventually("kvd dev to exit", || self.child.try_wait().unwrap()).code()
-    }
-}
-
-impl Drop for DevCluster {
-    fn drop(&mut self) {
-        if self.child.try_wait().is_ok_and(|ended| ended.is_none()) {
-            self.interrupt();
-        }
-        if std::thread::panicking() {
-            eprintln!("--- log of kvd dev:\n{}", self.log());
-        }
-    }
-}
 
 /// A guard that cleans up nodes started directly by documentation examples. Dropping the guard
 /// stops every such node that was started in the given directory.
@@ -72,8 +24,11 @@ impl Drop for ManualNodesGuard {
     }
 }
 
+/// The number of ports that a page can use. Nine nodes in regions need two each.
+const PORTS: u16 = 18;
+
 fn reserve_base_port() -> String {
-    reserve_ports(4).to_string()
+    reserve_ports(PORTS).to_string()
 }
 
 /// Runs a shell command in `dir` and returns its output. The command uses the binaries from the
@@ -120,8 +75,8 @@ fn commands_outside_the_guides_print_the_documented_output() {
 
 const GUIDES: &str = "docs/guides/";
 
-/// Runs the commands on each selected documentation page. Each page gets its own `kvd dev --nodes
-/// 3` cluster.
+/// Runs the commands on each selected documentation page. Each page gets its own `kvd dev`
+/// cluster, which has three nodes unless the page starts one with regions.
 fn check_pages(is_selected: impl Fn(&str) -> bool) {
     let mut pages = tests::sources::list_workspace_files("docs", "md");
     pages.retain(|path| is_selected(path) && !readme::parse_steps(&read_page(path)).is_empty());
@@ -220,19 +175,26 @@ fn check_page_commands(path: &str) {
     // Disable curl's progress meter, which a terminal would not show for such short transfers.
     fs::write(dir.path().join(".curlrc"), "silent\nshow-error\n").unwrap();
     let port = reserve_base_port();
-    let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
+    let page = read_page(path);
+    let flags = page
+        .lines()
+        .find_map(|line| line.strip_prefix("kvd dev ").filter(|it| it.contains("--regions")));
+    let flags =
+        Vec::from_iter(flags.unwrap_or("--nodes 3").split(' ').chain(["--base-port", &port]));
+    let _dev = DevCluster::start(dir.path(), &flags);
     let _by_hand = ManualNodesGuard(dir.path().join(".kvd-dev"));
     // Pages use the default ports, starting at 7400.
     let here: Vec<String> =
-        (0..4).map(|i| (port.parse::<u16>().unwrap() + i).to_string()).collect();
+        (0..9).map(|i| (port.parse::<u16>().unwrap() + i).to_string()).collect();
     for step in &steps {
-        let mut command = step.command.clone();
+        // Mark the ports first, because a replacement can itself contain "740".
+        let mut command = step.command.replace("740", "\0");
         for (at, port) in here.iter().enumerate() {
-            command = command.replace(&format!("740{at}"), port);
+            command = command.replace(&format!("\0{at}"), port);
         }
         // Failure detection takes time, so status commands are retried and the last attempt counts.
         let mut printed = String::new();
-        let seen = (0..20).any(|attempt| {
+        let seen = (0..60).any(|attempt| {
             if attempt > 0 {
                 std::thread::sleep(std::time::Duration::from_millis(250));
             }
@@ -242,7 +204,9 @@ fn check_page_commands(path: &str) {
             }
             let lines: Vec<&str> = printed.lines().collect();
             readme::output_matches(&step.expected, &lines)
-                || !command.starts_with("kvctl status") && !command.starts_with("kvtop")
+                || !["kvctl status", "kvctl regions l", "kvtop"]
+                    .iter()
+                    .any(|it| command.starts_with(it))
         });
         let lines: Vec<&str> = printed.lines().collect();
         assert!(

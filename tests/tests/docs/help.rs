@@ -88,6 +88,7 @@ const FAILURES: &[(&str, u8, &str)] = &[
     ("kvctl nodes remove n4 n5 --dry-run", 3, "node \"n5\" not found"),
     ("kvctl nodes remove n7 --dead --yes --force=data-loss", 3, "node \"n7\" not found"),
     ("kvctl nodes replace n7 --with n16=10.0.1.16:7400 --dead --yes", 3, "node \"n7\" not found"),
+    ("kvctl regions remove ap --dry-run", 3, "region ap does not exist"),
     ("kvctl plan create --undo op-7f3a1b2c --out p.json", 3, "node \"n4\" not found"),
     ("kvctl quorum set -k billing --n 5 --r 3 --w 3 --dry-run", 8, "needs 5 nodes"),
     ("kvctl ops cancel op-7f3a1b2c", 8, "deploy-812 has already completed"),

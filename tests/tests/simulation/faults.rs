@@ -107,7 +107,7 @@ fn inject_fault(simulation: &mut Simulation, rng: &mut Rng) {
     time::sleep(Duration::from_secs(4));
 }
 
-fn check_registers(steps: &[(u64, Step)]) {
+pub(super) fn check_registers(steps: &[(u64, Step)]) {
     let writes = steps.iter().filter(|(_, it)| it.completed_at.is_some() && it.written.is_some());
     assert!(writes.count() >= 100, "too few register writes succeeded");
     for key in 0..=steps.iter().map(|(key, _)| *key).max().unwrap() {
@@ -120,10 +120,10 @@ fn check_registers(steps: &[(u64, Step)]) {
 }
 
 /// A client that sends each request to a random node and never retries.
-struct FaultClient {
-    addresses: Vec<String>,
-    rng: Rng,
-    stop: Arc<AtomicBool>,
+pub(super) struct FaultClient {
+    pub(super) addresses: Vec<String>,
+    pub(super) rng: Rng,
+    pub(super) stop: Arc<AtomicBool>,
 }
 
 impl FaultClient {
@@ -131,7 +131,8 @@ impl FaultClient {
     async fn connect(&mut self) -> Option<Client> {
         while !self.stop.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(100)).await;
-            let address = std::slice::from_ref(&self.addresses[self.rng.below(NODES)]);
+            let address =
+                std::slice::from_ref(&self.addresses[self.rng.below(self.addresses.len())]);
             if let Ok(client) = Client::connect(address, Duration::from_secs(1)).await {
                 return Some(client);
             }
@@ -140,7 +141,7 @@ impl FaultClient {
     }
 
     /// Reads and writes linearizable keys, and returns each operation with its key.
-    async fn run_register_workload(mut self, began: Instant) -> Vec<(u64, Step)> {
+    pub(super) async fn run_register_workload(mut self, began: Instant) -> Vec<(u64, Step)> {
         let (mut steps, now) = (Vec::new(), || began.elapsed().as_millis() as u64);
         while let Some(client) = self.connect().await {
             let (invoked_at, number) = (now(), now() / REGISTER_PERIOD_MS);

@@ -9,6 +9,7 @@ mod faults;
 mod forwarding;
 mod network;
 mod node_down;
+mod regions;
 mod scale;
 
 use disk::MemoryDisk;
@@ -17,7 +18,7 @@ use network::Network;
 use proto::client::Client;
 use proto::v1::{
     ApplyPlanRequest, Change, CreateKeyspaceRequest, InitClusterRequest, Keyspace, LocateRequest,
-    MakePlanRequest, Mode, NewMember,
+    MakePlanRequest, Mode, NewMember, RegionReplicas,
 };
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -44,15 +45,26 @@ pub(crate) struct Simulation {
 impl Simulation {
     /// Starts `count` nodes with the given flags, and waits until they have formed a cluster.
     pub(crate) fn start(count: usize, seed: u64, flags: &[&str]) -> Self {
+        Self::start_in_regions(&vec![""; count], Duration::ZERO, seed, flags)
+    }
+
+    /// Like [`Self::start`], but starts one node for each entry of `regions`. `round_trip` is the
+    /// additional delay between nodes in different regions.
+    pub(crate) fn start_in_regions(
+        regions: &[&str],
+        round_trip: Duration,
+        seed: u64,
+        flags: &[&str],
+    ) -> Self {
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
         let (runtime, nodes) = (Arc::new(runtime.unwrap()), Arc::<Nodes>::default());
         time::simulate(Arc::clone(&runtime), now_ms);
         runtime.spawn(hold_clock_for_storage(Arc::clone(&nodes)));
         let small = ["--cache-mib", "8", "--write-buffer-mib", "1"];
         let flags = small.iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
-        let (network, dir) = (Network::install(seed), TempDir::new().unwrap());
+        let (network, dir) = (Network::install(seed, round_trip), TempDir::new().unwrap());
         let mut simulation = Self { network, runtime, nodes, storage: Vec::new(), flags, dir };
-        let members = (0..count).map(|_| simulation.start_blank_node()).collect();
+        let members = regions.iter().map(|region| simulation.start_blank_node_in(region)).collect();
         let request = InitClusterRequest { name: "test".into(), members, default_keyspace: None };
         simulation.block_on(simulation.client(0).admin().init_cluster(request)).unwrap();
         simulation.wait_until_connected();
@@ -61,13 +73,19 @@ impl Simulation {
 
     /// Starts a node that does not belong to the cluster yet.
     pub(crate) fn start_blank_node(&mut self) -> NewMember {
+        self.start_blank_node_in("")
+    }
+
+    pub(crate) fn start_blank_node_in(&mut self, region: &str) -> NewMember {
         let index = self.storage.len();
+        self.network.set_region(ip_of(index), region);
         self.storage.push((Arc::default(), self.dir.path().join(name_of(index))));
         self.nodes.lock().unwrap().push(None);
         self.restart(index);
         NewMember {
             name: name_of(index),
             address: address_of(index).to_string(),
+            region: region.into(),
             ..Default::default()
         }
     }
@@ -207,6 +225,11 @@ async fn hold_clock_for_storage(nodes: Arc<Nodes>) {
 /// Returns the settings of a keyspace with N=3, R=2 and W=2.
 pub(crate) fn make_keyspace(name: &str, mode: Mode) -> Keyspace {
     Keyspace { name: name.into(), n: 3, r: 2, w: 2, mode: mode.into(), ..Keyspace::default() }
+}
+
+/// Parses a list such as `eu=3,us=3`.
+pub(crate) fn parse_regions(list: &str) -> Vec<RegionReplicas> {
+    list.split_terminator(',').map(|count| proto::region::parse_count(count).unwrap()).collect()
 }
 
 fn name_of(index: usize) -> String {

@@ -14,13 +14,14 @@ use std::time::Duration;
 use tests::rng::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::{broadcast, mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 /// The source address of all clients.
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 const SOCKET_BUFFER_BYTES: usize = 256 * 1024;
+const WAN_CHUNKS_MAX: usize = 1024;
 const DELAY_MS_MAX: usize = 3;
 
 /// The maximum time between the end of a cut and the next retransmission on a connection.
@@ -41,14 +42,28 @@ pub(crate) struct Network {
     closing: broadcast::Sender<(IpAddr, IpAddr)>,
     rng: Mutex<Rng>,
     peer_bytes: AtomicU64,
+    regions: Mutex<BTreeMap<IpAddr, String>>,
+    /// The additional round-trip time between regions.
+    round_trip: Duration,
+    wan_bytes: AtomicU64,
 }
 
 impl Network {
     /// Creates a network, and routes all connections of the calling thread through it.
-    pub(super) fn install(seed: u64) -> Arc<Self> {
-        let (hosts, cuts, delays, peer_bytes) = Default::default();
+    pub(super) fn install(seed: u64, round_trip: Duration) -> Arc<Self> {
+        let (hosts, cuts, delays, peer_bytes, regions, wan_bytes) = Default::default();
         let (closing, rng) = (broadcast::Sender::new(16), Mutex::new(Rng::new(seed)));
-        let network = Arc::new(Self { hosts, cuts, delays, closing, rng, peer_bytes });
+        let network = Arc::new(Self {
+            hosts,
+            cuts,
+            delays,
+            closing,
+            rng,
+            peer_bytes,
+            regions,
+            round_trip,
+            wan_bytes,
+        });
         let shared = Arc::clone(&network);
         proto::dial::simulate_network(Box::new(move |from, to| {
             let to: SocketAddr = to.parse().unwrap();
@@ -60,6 +75,20 @@ impl Network {
     /// Returns the number of bytes that nodes have sent to each other.
     pub(crate) fn peer_bytes(&self) -> u64 {
         self.peer_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of bytes that have crossed region boundaries.
+    pub(crate) fn wan_bytes(&self) -> u64 {
+        self.wan_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_region(&self, address: IpAddr, region: &str) {
+        self.regions.lock().unwrap().insert(address, region.into());
+    }
+
+    fn crosses_regions(&self, from: IpAddr, to: IpAddr) -> bool {
+        let regions = self.regions.lock().unwrap();
+        regions.get(&from).is_some_and(|region| Some(region) != regions.get(&to))
     }
 
     /// Removes all cuts and additional delays.
@@ -106,7 +135,11 @@ impl Network {
         };
         let [(client, near), (server, far)] = [(); 2].map(|()| duplex(SOCKET_BUFFER_BYTES));
         accept.send((server, SocketAddr::new(from, 0))).await.map_err(|_| refused())?;
-        let ((near_in, near_out), (far_in, far_out)) = (split(near), split(far));
+        let ((near_in, mut near_out), (far_in, mut far_out)) = (split(near), split(far));
+        if self.crosses_regions(from, to) {
+            sleep(self.round_trip).await; // the TCP handshake
+            [near_out, far_out] = [near_out, far_out].map(|out| self.add_wan_delay(out));
+        }
         tokio::spawn(async move {
             let both = async {
                 tokio::join!(
@@ -117,6 +150,33 @@ impl Network {
             local_reset.run_until_cancelled(reset.run_until_cancelled(both)).await;
         });
         Ok(Box::new(client))
+    }
+
+    /// Returns a stream whose bytes reach `destination` after half the round trip between regions.
+    fn add_wan_delay(
+        self: &Arc<Self>,
+        mut destination: WriteHalf<DuplexStream>,
+    ) -> WriteHalf<DuplexStream> {
+        let (network, (entrance, mut source)) = (Arc::clone(self), duplex(SOCKET_BUFFER_BYTES));
+        let (sender, mut in_flight) = mpsc::channel(WAN_CHUNKS_MAX);
+        tokio::spawn(async move {
+            let mut buffer = vec![0; SOCKET_BUFFER_BYTES];
+            while let Ok(length @ 1..) = source.read(&mut buffer).await {
+                network.wan_bytes.fetch_add(length as u64, Ordering::Relaxed);
+                let chunk = (Instant::now() + network.round_trip / 2, buffer[..length].to_vec());
+                if sender.send(chunk).await.is_err() {
+                    break;
+                }
+            }
+        });
+        tokio::spawn(async move {
+            while let Some((due, bytes)) = in_flight.recv().await {
+                sleep_until(due).await;
+                destination.write_all(&bytes).await?;
+            }
+            destination.shutdown().await
+        });
+        split(entrance).1
     }
 
     /// Carries the bytes of one direction of a connection.

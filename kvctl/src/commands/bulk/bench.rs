@@ -252,6 +252,7 @@ fn prepare_run(
         w: None,
         timeout: settings.timeout,
         records: RecordGenerator { run: u32::from_be_bytes(id), sizes: args.size },
+        locality: settings.locality.clone(),
     };
     Ok(BenchRun {
         options: RequestOptions { r: args.r, w: args.w, ..usual.clone() },

@@ -164,7 +164,7 @@ impl LoadOptions {
     /// it has modified any keyspace.
     pub(crate) fn validate_quorum(&self, keyspace: &Keyspace) -> Result<(), Failure> {
         let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
-        let w_max = keyspace.n;
+        let w_max = proto::region::quorum_n(keyspace);
         let failure = match self.quorum.w {
             Some(w) if !(1..=w_max).contains(&w) => {
                 let what = format!("--w {w} is invalid for keyspace {name}");
@@ -191,8 +191,15 @@ pub(crate) async fn load_source(
 ) -> Result<Exit, Failure> {
     let target = &TargetKeyspace::fetch(connection, &settings.keyspace).await?;
     options.validate_quorum(&target.keyspace)?;
+    // The cluster may serve the load from any of the keyspace's regions, including the smallest.
+    let regions = target
+        .keyspace
+        .regions
+        .iter()
+        .filter(|_| target.keyspace.scope() == proto::v1::Scope::Regional);
+    let n = regions.map(|it| it.n).min().unwrap_or(target.keyspace.n);
     let w = options.quorum.w.unwrap_or(target.keyspace.w);
-    let r = w.max(target.keyspace.r).min(target.keyspace.n);
+    let r = w.max(target.keyspace.r).min(n);
     let (batcher, asked) = Batcher::new();
     let unbatched_permits = Semaphore::new(UNBATCHED_MAX);
     let loader = Loader {

@@ -181,6 +181,11 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
                 (false, format!("in progress: {}", ids.join(", ")))
             }
         },
+        Rule::SafeToLose(region) => match &super::regions::find_region(view, region)?.needed_by[..]
+        {
+            [] => (true, "the other regions keep their quorums".into()),
+            keyspaces => (false, format!("needed by {}", keyspaces.join(", "))),
+        },
         Rule::SafeToStop(node) => check_safe_to_stop(inputs, node)?,
     })
 }

@@ -36,6 +36,9 @@ struct MemberJson {
     uid: String,
     address: String,
     zone: String,
+    /// Region of the node. Omitted if the cluster has never named a region.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    region: String,
     weight: u32,
 }
 
@@ -43,6 +46,10 @@ struct MemberJson {
 #[derive(Debug, JsonSchema, Serialize)]
 struct AssignmentTableJson {
     n: u32,
+    /// Regions of the keyspaces that use the table. Omitted if the cluster has never named a
+    /// region.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    regions: Vec<crate::region::RegionReplicas>,
     /// The preference list of each partition, with the partitions in ring order.
     partitions: Vec<Vec<String>>,
 }
@@ -52,8 +59,11 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     let layout = ring::fetch_layout(connection).await?;
     if settings.format == Format::Svg {
         let keyspace = ring::find_keyspace(&layout, &settings.keyspace)?;
-        let drawn =
-            ring_svg::render(&layout, keyspace, ring::find_assignment_table(&layout, keyspace.n)?)?;
+        let drawn = ring_svg::render(
+            &layout,
+            keyspace,
+            ring::find_assignment_table(&layout, keyspace.n, &keyspace.regions)?,
+        )?;
         return output::write(drawn.as_bytes()).map(|()| Exit::Ok);
     }
     let mut envelope =
@@ -70,15 +80,20 @@ fn build_layout_json(layout: &LayoutView) -> Result<Layout, Failure> {
         uid: hex(&member.uid),
         address: member.address.clone(),
         zone: member.zone.clone(),
+        region: member.region.clone(),
         weight: member.weight,
     };
     let mut nodes: Vec<MemberJson> = layout.members.iter().map(node).collect();
     natural::sort_by_name(&mut nodes, |node| &node.node);
     let name = |slot: &u32| layout.members[*slot as usize].name.clone();
-    let table = |n: u32| {
-        let slots = &ring::find_assignment_table(layout, n)?.slots;
+    let table = |&proto::v1::Table { n, ref regions, .. }| {
+        let slots = &ring::find_assignment_table(layout, n, regions)?.slots;
         let partitions = slots.chunks(n as usize).map(|row| row.iter().map(name).collect());
-        Ok(AssignmentTableJson { n, partitions: partitions.collect() })
+        Ok(AssignmentTableJson {
+            n,
+            regions: crate::region::regions_from_wire(regions),
+            partitions: partitions.collect(),
+        })
     };
     Ok(Layout {
         layout: layout.layout.as_ref().map(|layout| hex(&layout.id)).unwrap_or_default(),
@@ -87,6 +102,6 @@ fn build_layout_json(layout: &LayoutView) -> Result<Layout, Failure> {
         spread: layout.spread,
         nodes,
         keyspaces: layout.keyspaces.iter().map(KeyspaceJson::from_settings).collect(),
-        tables: layout.tables.iter().map(|it| table(it.n)).collect::<Result<_, Failure>>()?,
+        tables: layout.tables.iter().map(table).collect::<Result<_, Failure>>()?,
     })
 }

@@ -31,6 +31,9 @@ pub(crate) struct KeyLocation {
 struct PreferenceEntry {
     node: String,
     zone: String,
+    /// Region of the node. Omitted if the cluster has never named a region.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    region: String,
     address: String,
     state: &'static str,
     fallback: bool,
@@ -91,6 +94,10 @@ fn build_preference_table(settings: &Settings, reply: &LocateReply) -> Table {
             node.address.clone().into(),
         ]);
     }
+    table.append_column_unless_empty(
+        "REGION",
+        reply.preference.iter().map(|it| it.region.clone()).collect(),
+    );
     table
 }
 
@@ -98,6 +105,7 @@ fn build_key_location(settings: &Settings, key: &[u8], reply: &LocateReply) -> K
     let preference = reply.preference.iter().map(|node| PreferenceEntry {
         node: node.node.clone(),
         zone: node.zone.clone(),
+        region: node.region.clone(),
         address: node.address.clone(),
         state: state_name(node.state()),
         fallback: node.fallback,

@@ -14,6 +14,7 @@ pub(super) mod nodes;
 pub(super) mod op_calls;
 pub(super) mod op_view;
 mod owners;
+pub(super) mod regions;
 pub(super) mod ring;
 mod ring_svg;
 pub(super) mod safety;

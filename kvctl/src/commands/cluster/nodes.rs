@@ -33,6 +33,9 @@ pub(crate) struct Node {
     uid: String,
     address: String,
     zone: String,
+    /// Region of the node. Omitted if the cluster has never named a region.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    region: String,
     weight: u32,
     state: &'static str,
     membership: &'static str,
@@ -246,6 +249,7 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
             dash_if_empty(&node.why).into(),
         ]);
     }
+    table.append_column_unless_empty("REGION", nodes.iter().map(|it| it.region.clone()).collect());
     table
 }
 
@@ -380,6 +384,9 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
     field("name", node.name.clone().into());
     field("uid", hex(&node.uid).into());
     field("address", node.address.clone().into());
+    if !node.region.is_empty() {
+        field("region", node.region.clone().into());
+    }
     field("zone", node.zone.clone().into());
     field("weight", node.weight.to_string().into());
     field("state", format_node_state_cell(settings, node));
@@ -622,6 +629,7 @@ impl Node {
             uid: hex(&node.uid),
             address: node.address.clone(),
             zone: node.zone.clone(),
+            region: node.region.clone(),
             weight: node.weight,
             state: state_name(node.state()),
             membership: membership_name(node.membership()),

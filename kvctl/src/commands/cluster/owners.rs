@@ -45,8 +45,8 @@ pub(crate) fn compute_node_shares(
     keyspace: &Keyspace,
 ) -> Vec<NodeShare> {
     // The cluster reports fair shares only for keyspace "default". They also apply to keyspaces
-    // with the same N.
-    let served = keyspace.n == default_keyspace_n(view) || keyspace.name == "default";
+    // with the same partition table.
+    let served = has_default_table(view, keyspace) || keyspace.name == "default";
     let (mut copies, mut first) = (vec![0; layout.members.len()], vec![0; layout.members.len()]);
     for (position, slot) in table.slots.iter().enumerate() {
         copies[*slot as usize] += 1;
@@ -71,10 +71,10 @@ pub(crate) fn compute_node_shares(
     owners
 }
 
-fn default_keyspace_n(view: &ClusterView) -> u32 {
+fn has_default_table(view: &ClusterView, other: &Keyspace) -> bool {
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let mut default = keyspaces.filter(|keyspace| keyspace.name == "default");
-    default.next().map_or(0, |keyspace| keyspace.n)
+    default.any(|keyspace| (keyspace.n, &keyspace.regions) == (other.n, &other.regions))
 }
 
 /// Aggregates the nodes' shares by zone.

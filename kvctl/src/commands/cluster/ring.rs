@@ -130,8 +130,12 @@ pub(crate) async fn fetch_partitions(
     Ok(reply)
 }
 
-/// Finds and validates the partition assignment table for keyspaces with replication factor `n`.
-pub(crate) fn find_assignment_table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
+/// Finds and validates the partition assignment table for keyspaces with `n` replicas in `regions`.
+pub(crate) fn find_assignment_table<'a>(
+    layout: &'a LayoutView,
+    n: u32,
+    regions: &[v1::RegionReplicas],
+) -> Result<&'a v1::Table, Failure> {
     let bits = layout.partition_bits;
     let rows = 1_usize.checked_shl(bits).filter(|_| (1..=20).contains(&bits));
     let is_valid = |table: &&v1::Table| {
@@ -139,7 +143,11 @@ pub(crate) fn find_assignment_table(layout: &LayoutView, n: u32) -> Result<&v1::
             && rows.is_some_and(|rows| table.slots.len() == rows * n as usize)
             && table.slots.iter().all(|slot| (*slot as usize) < layout.members.len())
     };
-    let found = layout.tables.iter().find(|table| table.n == n).filter(is_valid);
+    let found = layout
+        .tables
+        .iter()
+        .find(|table| table.n == n && table.regions == regions)
+        .filter(is_valid);
     found.ok_or_else(|| Failure::internal("the node returned an inconsistent layout"))
 }
 
@@ -152,7 +160,7 @@ fn build_ring_report(
     let owners = owners::compute_node_shares(
         view,
         layout,
-        find_assignment_table(layout, keyspace.n)?,
+        find_assignment_table(layout, keyspace.n, &keyspace.regions)?,
         keyspace,
     );
     let partition = |seen: &PartitionView| PartitionJson {
@@ -368,7 +376,7 @@ mod tests {
             partition_bits: 1,
             members: vec![member("n1"), member("n2"), member("n3")],
             keyspaces: vec![Keyspace { name: "default".into(), n: 2, ..Default::default() }],
-            tables: vec![v1::Table { n: 2, slots: vec![0, 1, 2, 0] }],
+            tables: vec![v1::Table { n: 2, slots: vec![0, 1, 2, 0], ..Default::default() }],
             ..Default::default()
         }
     }

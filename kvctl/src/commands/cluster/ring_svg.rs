@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn adjacent_partitions_on_one_node_form_one_segment() {
         let keyspace = Keyspace { name: "a<b".into(), n: 2, ..Default::default() };
-        let table = Table { n: 2, slots: vec![0, 1, 0, 2, 1, 2, 2, 2] };
+        let table = Table { n: 2, slots: vec![0, 1, 0, 2, 1, 2, 2, 2], ..Default::default() };
         let drawn = render(&make_layout(&["n1", "n2", "n3"], 2), &keyspace, &table).unwrap();
         for piece in ["#0 to #1: n1, replica 1", "#2: n2, replica 1", "#1 to #3: n3, replica 2"] {
             assert!(drawn.contains(&format!("<title>{piece}</title>")), "{piece}: {drawn}");

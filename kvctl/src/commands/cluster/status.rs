@@ -30,6 +30,9 @@ pub(crate) struct Status {
     nodes: Vec<Node>,
     keyspaces: Vec<KeyspaceJson>,
     ops: Vec<OpJson>,
+    /// State of each region. Omitted if the cluster has never named a region.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    regions: Vec<super::regions::Region>,
 }
 
 /// An admin operation in progress, as seen by the node that kvctl is connected to. Use `ops show`
@@ -79,11 +82,28 @@ pub(crate) async fn render(
         heading: format_cluster_header(view)
             + &format_health_summary(settings, &view.verdict.clone().unwrap_or_default())
             + &format_op_lines(settings, &view.ops, view.observed_at_ms)
-            + &describe_disagreements(settings, view),
+            + &describe_disagreements(settings, view)
+            + &format_region_lines(view),
         table: build_status_table(settings, view, &safety),
         names: vec![view.name.clone()],
     };
     answer.render(settings)
+}
+
+/// Formats one line per region, if there are several.
+fn format_region_lines(view: &ClusterView) -> String {
+    let line = |region: &proto::v1::RegionView| {
+        let requests = match region.failing_keyspaces.len() {
+            _ if region.nodes_up == 0 => "unreachable".to_owned(),
+            0 => "requests ok".to_owned(),
+            count => {
+                format!("requests FAIL in {}", proto::format::counted(count as u64, "keyspace"))
+            }
+        };
+        let name = crate::printable::escape_control_chars(&region.name);
+        format!("region {name}: {}/{} nodes up, {requests}\n", region.nodes_up, region.nodes)
+    };
+    view.regions.iter().filter(|_| view.regions.len() > 1).map(line).collect()
 }
 
 fn build_status_report(view: &ClusterView, safety: &[NodeSafety]) -> Status {
@@ -98,6 +118,7 @@ fn build_status_report(view: &ClusterView, safety: &[NodeSafety]) -> Status {
         version: view.version.clone(),
         nodes: view.nodes.iter().map(node).collect(),
         keyspaces: view.keyspaces.iter().map(KeyspaceJson::from_view).collect(),
+        regions: view.regions.iter().map(super::regions::Region::from_view).collect(),
         ops: view.ops.iter().map(OpJson::from_summary).collect(),
         verdict: VerdictJson {
             level: severity_style(verdict.level()).0,

@@ -51,6 +51,7 @@ pub(crate) async fn run(
             request_id: request_id.clone(),
             retry: was_sent.swap(true, Ordering::Relaxed),
             ttl_ms: args.ttl,
+            ..Default::default()
         })
         .await?;
     if !settings.format.is_json() {

@@ -139,6 +139,7 @@ pub(crate) async fn send_put(
             only_if: write.only_if.into(),
             retry: was_sent.swap(true, Ordering::Relaxed),
             adds: None,
+            ..Default::default()
         })
         .await
 }

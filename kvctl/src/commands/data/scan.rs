@@ -53,6 +53,7 @@ pub(crate) async fn fetch_page(
             from: filter.from.clone(),
             to: filter.to.clone(),
             reverse: filter.reverse,
+            ..Default::default()
         })
         .await?;
     match !page.next.is_empty() && page.next == cursor {

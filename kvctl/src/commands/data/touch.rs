@@ -23,6 +23,7 @@ pub(crate) async fn run(
             key: key.clone(),
             ttl_ms: args.ttl,
             timeout_ms: server_timeout_ms(budget),
+            ..Default::default()
         })
         .await?;
     print_write_result(settings, "kvctl.touch/v1", &key, reply)?;

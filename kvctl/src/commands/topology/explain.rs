@@ -9,7 +9,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope};
-use proto::v1::{Mode, QuorumMeaning};
+use proto::v1::{Mode, QuorumMeaning, Scope};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -36,7 +36,12 @@ pub(crate) async fn run(
     let keyspace = &settings.keyspace;
     let (view, reply) = fetch_with_view(connection, keyspace, flags).await?;
     let meaning = reply.then.or(reply.now).unwrap_or_default();
-    let sentences = build_explanation(&meaning, reply.partitions);
+    let mut sentences = build_explanation(&meaning, reply.partitions);
+    let mut keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
+    if keyspaces.any(|it| it.name == *keyspace && it.scope() == Scope::Regional) {
+        let text = "all of the above applies to each region separately; a get in another region may miss the last put, unless the get or the put uses --consistency each";
+        sentences.push(Sentence { about: "regions", text: text.into() });
+    }
     let mut table = Table::new(&["ABOUT", "MEANING"]);
     for Sentence { about, text } in &sentences {
         table.add_row(vec![(*about).into(), text.as_str().into()]);

@@ -24,6 +24,13 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
     let mut view = Connection::without_seed_cache(&settings)
         .call("cluster init", RetryPolicy::Once, |_| request.clone())
         .await?;
+    if view.regions.is_empty()
+        && request.members.iter().any(|it| !["", "default"].contains(&&it.region[..]))
+    {
+        let message = format!("cluster {} was created, but without regions", view.name);
+        let reason = "the node that created it runs an earlier release that does not support them";
+        return Err(Failure::new(Exit::Partial, "UPGRADE_REQUIRED", message).why(reason));
+    }
     sort_view_by_name(&mut view);
     let nodes: Vec<Node> =
         view.nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
@@ -38,17 +45,28 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
 }
 
 fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {
-    let members = build_new_members(&args.members, &args.zone, &args.weight)?;
-    let KeyspaceOptions { n, r, w, mode, compression, conflicts, ttl, ttl_max, group_by } =
-        args.policy;
-    let counts = n.is_some() || r.is_some() || w.is_some();
+    let members = build_new_members(&args.members, (&args.region, &args.zone), &args.weight)?;
+    let KeyspaceOptions {
+        n,
+        r,
+        w,
+        mode,
+        compression,
+        conflicts,
+        ttl,
+        ttl_max,
+        group_by,
+        ref placement,
+    } = args.policy;
+    let counts = !placement.regions.is_empty() || n.is_some() || r.is_some() || w.is_some();
     let storage_options = compression.is_some() || group_by.is_some();
     let given = counts
         || mode.is_some()
         || storage_options
         || conflicts.is_some()
         || ttl.or(ttl_max).is_some();
-    let default_n = members.len().min(3) as u32;
+    let size = |region: &String| members.iter().filter(|it| it.region == *region).count();
+    let default_n = members.iter().map(|it| size(&it.region)).fold(3, usize::min) as u32;
     Ok(InitClusterRequest {
         name: args.name.clone(),
         default_keyspace: given.then(|| keyspace_from_options("default", &args.policy, default_n)),
@@ -60,18 +78,20 @@ fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {
 /// and weights.
 pub(crate) fn build_new_members(
     named: &[(String, String)],
-    zones: &[String],
+    (regions, zones): (&[String], &[String]),
     weights: &[u32],
 ) -> Result<Vec<NewMember>, Failure> {
     let zones = expand_per_member("--zone", zones, named.len(), &String::new())?;
     let weights = expand_per_member("--weight", weights, named.len(), &0)?;
-    let member = |((name, address), (zone, weight)): (&(String, String), _)| NewMember {
+    let regions = expand_per_member("--region", regions, named.len(), &String::new())?;
+    let member = |((name, address), ((region, zone), weight)): (&(String, String), _)| NewMember {
+        region,
         name: name.clone(),
         address: with_port(address),
         zone,
         weight,
     };
-    Ok(named.iter().zip(zones.into_iter().zip(weights)).map(member).collect())
+    Ok(named.iter().zip(regions.into_iter().zip(zones).zip(weights)).map(member).collect())
 }
 
 /// Expands the values of a command-line flag into one value per member. The user may give one value
@@ -99,7 +119,12 @@ fn build_confirmation_prompt(args: &InitArgs, request: &InitClusterRequest) -> C
     let line = |member: &NewMember| {
         let zone = if member.zone.is_empty() { "default" } else { &member.zone };
         let (name, address, weight) = (&member.name, &member.address, member.weight.max(1));
-        format!("  {name}  {address}  zone {zone}  weight {weight}")
+        let region = if member.region.is_empty() {
+            String::new()
+        } else {
+            format!("  region {}", member.region)
+        };
+        format!("  {name}  {address}{region}  zone {zone}  weight {weight}")
     };
     let head = format!("cluster {} with {} nodes", args.name, request.members.len());
     ConfirmationPrompt {

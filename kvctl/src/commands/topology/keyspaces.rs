@@ -100,6 +100,9 @@ pub(crate) async fn create_keyspace(
 ) -> Result<Keyspace, Failure> {
     let name = &keyspace.name;
     let action = format!("creating keyspace {name}");
+    if !keyspace.regions.is_empty() {
+        super::regions::require_region_support(connection).await?;
+    }
     let created = connection
         .call(&action, RetryPolicy::Once, |_| {
             let keyspace = Some(keyspace.clone());
@@ -188,7 +191,17 @@ fn build_policy_table(keyspace: &Keyspace) -> Table {
             .chain(build_value_setting_cells(keyspace))
             .collect(),
     );
+    add_region_column(&mut table, [keyspace]);
     table
+}
+
+/// Appends the `REGIONS` column, if the cluster has named a region.
+fn add_region_column<'a>(table: &mut Table, keyspaces: impl IntoIterator<Item = &'a Keyspace>) {
+    let format = |keyspace: &Keyspace| match proto::region::format_counts(&keyspace.regions) {
+        counts if keyspace.scope() == proto::v1::Scope::Global => counts + " global",
+        counts => counts,
+    };
+    table.append_column_unless_empty("REGIONS", keyspaces.into_iter().map(format).collect());
 }
 
 fn build_keyspace_table(keyspaces: &[KeyspaceView]) -> Table {
@@ -230,5 +243,6 @@ fn build_keyspace_table(keyspaces: &[KeyspaceView]) -> Table {
         row.extend(build_value_setting_cells(&keyspace));
         table.add_row(row);
     }
+    add_region_column(&mut table, keyspaces.iter().filter_map(|view| view.keyspace.as_ref()));
     table
 }

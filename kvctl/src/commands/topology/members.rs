@@ -54,7 +54,10 @@ pub(crate) async fn add(
     connection: &Connection,
     args: AddNodesArgs,
 ) -> Result<Exit, Failure> {
-    let members = build_new_members(&args.members, &args.zone, &args.weight)?;
+    let members = build_new_members(&args.members, (&args.region, &args.zone), &args.weight)?;
+    if !args.region.is_empty() {
+        super::regions::require_region_support(connection).await?;
+    }
     let changes = members.into_iter().map(ChangeKind::Add).collect();
     propose::propose(settings, connection, changes, args.propose).await
 }
@@ -78,6 +81,7 @@ pub(crate) async fn replace(
     let with = NewMember {
         name,
         address: with_port(&address),
+        region: String::new(), // a replacement inherits the region
         zone: args.zone.unwrap_or_default(),
         weight: args.weight.unwrap_or_default(),
     };

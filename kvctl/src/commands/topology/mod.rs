@@ -10,4 +10,5 @@ pub(super) mod plan;
 mod plan_view;
 mod propose;
 pub(super) mod quorum;
+pub(super) mod regions;
 mod wait;

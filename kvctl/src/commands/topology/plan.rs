@@ -63,7 +63,9 @@ async fn run_create(
         .into_iter()
         .collect();
     if let Some(declared) = &declared {
-        let found = declared.diff(&ring::fetch_layout(connection).await?);
+        let layout = ring::fetch_layout(connection).await?;
+        declared.check_regions(&layout)?;
+        let found = declared.diff(&layout);
         changes.extend(found.into_iter().map(|difference| difference.change));
     }
     let plan = build_plan(connection, &view, changes).await?;
@@ -119,7 +121,9 @@ async fn run_diff(
 ) -> Result<Exit, Failure> {
     let declared = Topology::read(file)?;
     let view = connection.fetch_view().await?;
-    let found = declared.diff(&ring::fetch_layout(connection).await?);
+    let layout = ring::fetch_layout(connection).await?;
+    declared.check_regions(&layout)?;
+    let found = declared.diff(&layout);
     let json = |difference: &Difference| DifferenceJson {
         words: difference.description.clone(),
         change: Change::from_wire(&difference.change),

@@ -3,7 +3,7 @@
 
 use super::{explain, propose};
 use crate::args::format::Format;
-use crate::args::{ProposeOptions, QuorumCommand, QuorumFlags, QuorumOverrides};
+use crate::args::{ProposeOptions, QuorumCommand, QuorumFlags, QuorumOverrides, RegionOptions};
 use crate::commands::cluster::safety;
 use crate::commands::cluster::safety::{QuorumGuarantees, fetch_with_view};
 use crate::config::Settings;
@@ -44,7 +44,9 @@ pub(crate) async fn run(
         QuorumCommand::Explain { what: QuorumOverrides { n, r, w, mode } } => {
             explain::run(settings, connection, QuorumFlags { n, r, w, mode }).await
         }
-        QuorumCommand::Set { what, propose } => run_set(settings, connection, what, propose).await,
+        QuorumCommand::Set { what, placement, propose } => {
+            run_set(settings, connection, (what, placement), propose).await
+        }
         QuorumCommand::WhatIf { what } => run_what_if(settings, connection, what).await,
     }
 }
@@ -105,11 +107,18 @@ async fn run_what_if(
 async fn run_set(
     settings: &Settings,
     connection: &Connection,
-    QuorumFlags { n, r, w, mode }: QuorumFlags,
+    (QuorumOverrides { n, r, w, mode }, RegionOptions { regions, scope }): (
+        QuorumOverrides,
+        RegionOptions,
+    ),
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
     let mode = mode.map(|mode| safety::mode_to_proto(mode).into());
-    let set = SetKeyspace { name: settings.keyspace.clone(), n, r, w, mode };
+    if !regions.is_empty() {
+        super::regions::require_region_support(connection).await?;
+    }
+    let scope = scope.unwrap_or_default().into();
+    let set = SetKeyspace { name: settings.keyspace.clone(), n, r, w, mode, regions, scope };
     propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await
 }
 

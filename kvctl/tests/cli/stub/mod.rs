@@ -412,7 +412,7 @@ impl Admin for StubService {
                 ..Default::default()
             }],
             keyspaces: vec![make_default_keyspace()],
-            tables: vec![Table { n: 1, slots: vec![0; 4] }],
+            tables: vec![Table { n: 1, slots: vec![0; 4], ..Default::default() }],
             ..Default::default()
         }))
     }
@@ -435,6 +435,7 @@ impl Admin for StubService {
                 address: "here:1".into(),
                 state: NodeState::Up as i32,
                 fallback: false,
+                ..Default::default()
             }],
             layout: Some(LayoutRef::default()),
             viewpoint: "n1".into(),

@@ -141,9 +141,12 @@ pub async fn decide(
             }
             _ => {}
         }
+        // Proposers that back off for less than a round keep preempting each other.
+        let round_trip = cluster.longest_round_trip(&replica_sets.primaries);
+        backoff = backoff.max(round_trip).min(until.saturating_duration_since(clock::now()));
         let jitter = clock::random_u64() % (backoff.as_micros() as u64).max(1);
         tokio::time::sleep(backoff / 2 + Duration::from_micros(jitter)).await;
-        backoff = (2 * backoff).min(BACKOFF_MAX);
+        backoff = (2 * backoff).min(BACKOFF_MAX.max(4 * round_trip));
     }
 }
 

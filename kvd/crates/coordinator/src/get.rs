@@ -20,7 +20,7 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::layout::Mode;
-use kvd_core::placement::preference;
+use kvd_core::placement::preference::{self, WriteSet};
 use kvd_core::quorum::read::{IneligibleReason, Read, ReadStep};
 use kvd_core::quorum::route;
 use kvd_core::quorum::sizes::Quorum;
@@ -74,10 +74,13 @@ pub(super) async fn get_with_purpose(
 async fn execute_get(
     purpose: ReadPurpose,
     node: &Arc<Node>,
-    request: GetRequest,
+    mut request: GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
-    if node.cluster()?.keyspace(&request.keyspace)?.is_linearizable() {
+    let (cluster, locality) = (node.cluster()?, (request.consistency, &request.region[..]));
+    request.timeout_ms =
+        cluster.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
+    if cluster.keyspace(&request.keyspace)?.is_linearizable() {
         return Box::pin(register::get(node, request, started)).await;
     }
     let (get, is_met) = read_replicas(node, &request, started).await?;
@@ -141,9 +144,7 @@ pub(super) async fn read_before_write(
     if !is_met && is_required {
         return Err(get.quorum_error());
     }
-    let coverage =
-        ReadCoverage::from_responses(get.read.eligible_responses(), get.primaries.len(), get.w);
-    let read = ReplicaRead { merged: get.read.merged().clone(), coverage };
+    let read = ReplicaRead { merged: get.read.merged().clone(), coverage: get.coverage() };
     get.finish_in_background();
     Ok(read)
 }
@@ -256,6 +257,10 @@ struct GetAttempt {
     quorum: Quorum,
     /// The write quorum of the replica set that is being read.
     w: u8,
+    /// The replicas and the write quorum of each region, if the get reads several regions.
+    regions: Vec<WriteSet>,
+    /// Whether the key has replicas in regions that the get does not read.
+    has_remote_replicas: bool,
     /// The number of replicas that must store the merged object before a strict get returns.
     repair_first: Option<u8>,
     read: Read,
@@ -284,16 +289,26 @@ impl GetAttempt {
         let keyspace = cluster.keyspace(&request.keyspace)?;
         let key = Key::new(keyspace.id(), request.key.clone());
         let key = key.map_err(|error| errors::invalid_key(&error))?;
-        let quorum = Quorum::new(keyspace.n, "R", request.r, keyspace.r);
+        let consistency =
+            cluster.resolve_consistency(keyspace, (request.consistency, &request.region))?;
+        let n = keyspace.quorum_n_at(&consistency);
+        let quorum = Quorum::new(n, "R", request.r, keyspace.r.min(n));
         let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
+        let place = (keyspace.id(), key.token());
         let replica_sets =
-            preference::compute_replica_sets(&cluster.history, keyspace.id(), key.token(), None);
+            preference::compute_replica_sets_at(&cluster.history, place, None, &consistency);
         let mut replica_sets = replica_sets.ok_or_else(errors::layout_stale)?;
-        replica_sets.w = replica_sets.w.max(durable_on.unwrap_or(0));
+        let regions = replica_sets.write[..replica_sets.read_by_region.len()].to_vec();
+        if let Some(durable_on) = durable_on {
+            replica_sets.w = replica_sets.w.max(durable_on);
+            for set in &mut replica_sets.write[..regions.len()] {
+                set.needed = set.needed.max(durable_on.min(set.members.len() as u8));
+            }
+        }
         let mode = if durable_on.is_some() { Mode::Strict } else { keyspace.mode };
         let spec = route::build_read_spec(
             (&cluster.layout, keyspace.id(), key.token()),
-            (keyspace.n, request.r.map(|_| quorum.needed)),
+            (n, request.r.map(|_| quorum.needed)),
             (&replica_sets, mode),
             |uid| rank_node(node, &cluster, uid, Peer::read_latency_us),
             |uid| cluster.is_usable(uid),
@@ -313,6 +328,8 @@ impl GetAttempt {
             primaries: replica_sets.primaries,
             quorum,
             w: replica_sets.w,
+            regions,
+            has_remote_replicas: !replica_sets.remote.is_empty(),
             repair_first,
             read,
             initial_steps: first,
@@ -365,6 +382,36 @@ impl GetAttempt {
                 }
             };
             end = self.execute_steps(steps);
+        }
+    }
+
+    /// Returns how much of the key's replicas the responses so far cover.
+    fn coverage(&self) -> ReadCoverage {
+        if self.has_remote_replicas {
+            return ReadCoverage::Partial;
+        }
+        let all = ReadCoverage::from_responses(
+            self.read.eligible_responses(),
+            self.primaries.len(),
+            self.w,
+        );
+        let of_region = |WriteSet { members, needed }: &WriteSet| {
+            ReadCoverage::from_responses(
+                self.read.eligible_responses_among(members),
+                members.len(),
+                *needed,
+            )
+        };
+        let is_quorum = |region| of_region(region) != ReadCoverage::Partial;
+        // During a transition, the primaries include replicas that are not read.
+        let read: usize = self.regions.iter().map(|region| region.members.len()).sum();
+        match all {
+            ReadCoverage::Partial
+                if read == self.primaries.len() && self.regions.iter().all(is_quorum) =>
+            {
+                ReadCoverage::Quorum
+            }
+            all => all,
         }
     }
 
@@ -629,7 +676,7 @@ impl GetAttempt {
     fn quorum_error(&self) -> Failure {
         let mut replicas = self.replica_statuses();
         mark_timed_out(&mut replicas, self.started, self.deadline);
-        let met = self.read.copies().len() >= usize::from(self.quorum.needed);
+        let met = self.read.has_enough_responses();
         if let Some(w) = self.repair_first.filter(|_| met) {
             let held: Vec<Uid> = self.read.up_to_date_replicas().collect();
             return errors::repair_quorum_unmet(
@@ -642,7 +689,10 @@ impl GetAttempt {
         errors::quorum_unmet(UnmetQuorum {
             verb: "get",
             key: self.key.bytes(),
-            quorum: ("R", self.quorum.needed),
+            quorum: (
+                if self.regions.is_empty() { "R" } else { errors::EACH_REGION },
+                self.quorum.needed,
+            ),
             acks: self.cluster.names_of(self.read.copies().keys()),
             replicas,
             waited_ms: self.started.elapsed().as_millis(),

@@ -5,12 +5,14 @@ use super::get;
 use super::write::ValidatedWrite;
 use bytes::Bytes;
 use kvd_cluster::node::Node;
+use kvd_core::id::Uid;
 use kvd_core::placement::layout::Mode;
-use kvd_core::placement::preference::ReplicaSets;
-use kvd_core::version::object::{Object, ReadCoverage, ReplicaRead, WriteAction};
+use kvd_core::placement::preference::{ReplicaSets, compute_replica_sets};
+use kvd_core::placement::region::Consistency;
+use kvd_core::version::object::{EXPIRED_KEPT, Object, ReadCoverage, ReplicaRead, WriteAction};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use proto::v1::GetRequest;
+use proto::v1::{self, GetRequest};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,10 +27,15 @@ impl ValidatedWrite {
         node: &Arc<Node>,
     ) -> Result<Option<Bytes>, Failure> {
         let time = self.deadline.saturating_duration_since(clock::now()) / 2;
+        let is_each_delete = !self.is_put() && self.needs_each_region();
         let get = GetRequest {
             keyspace: self.keyspace.clone(),
             key: self.key.bytes().clone(),
             timeout_ms: time.as_millis().max(1) as u32,
+            // A local read sees every earlier write at `each`, and saves a put a round trip. A
+            // delete must not succeed at `each` while another region still has a value.
+            consistency: if is_each_delete { v1::Consistency::Each.into() } else { 0 },
+            region: self.region.clone(),
             ..Default::default()
         };
         let context = get::read_context(node, &get, self.mode, clock::now()).await;
@@ -45,8 +52,11 @@ impl ValidatedWrite {
         };
         let keyspace = self.cluster.keyspace(&self.keyspace)?;
         let majority = self.w.filter(|_| self.intent.action == WriteAction::Touch);
-        let r = majority.map(|majority| majority.max(keyspace.r));
-        self.read_into_intent(node, (r, majority), is_required).await
+        let r = majority.map(|majority| majority.max(keyspace.r).min(self.quorum.n));
+        // An increment needs no other region, because it sees every earlier increment at `each`.
+        let is_each =
+            self.consistency == Consistency::Each && self.intent.action == WriteAction::Touch;
+        self.read_into_intent(node, (r, majority, is_each), is_required).await
     }
 
     /// Reads the key from every reachable replica. Used when a value has expired locally, to check
@@ -56,30 +66,57 @@ impl ValidatedWrite {
         node: &Arc<Node>,
         replica_sets: &ReplicaSets,
     ) -> Result<(), Failure> {
-        let reachable =
-            replica_sets.read.iter().filter(|uid| **uid == node.uid || self.is_reachable(**uid));
-        let r = (reachable.count() as u8).clamp(1, self.quorum.n);
-        self.read_into_intent(node, (Some(r), None), false).await
+        let reachable = |replicas: &[Uid]| {
+            replicas.iter().filter(|uid| **uid == node.uid || self.is_reachable(**uid)).count()
+                as u8
+        };
+        let (history, keyspace) = (&self.cluster.history, self.cluster.keyspace(&self.keyspace)?);
+        let everywhere = compute_replica_sets(history, keyspace.id(), self.key.token(), None);
+        let regions = everywhere.map(|it| it.read_by_region).unwrap_or_default();
+        // A region with fewer replicas than R reads all of them, so only incomplete regions lower
+        // R.
+        let incomplete =
+            regions.iter().filter(|it| usize::from(reachable(&it.members)) < it.members.len());
+        let each_r =
+            incomplete.map(|it| reachable(&it.members)).min().unwrap_or(keyspace.quorum_n());
+        let can_read_each = keyspace.is_regional() && each_r > 0;
+        let r = reachable(&replica_sets.read).clamp(1, self.quorum.n);
+        self.read_into_intent(node, (Some(r), None, false), false).await?;
+        // Only a read of all regions allows expired values to be removed. It is slow, so it waits
+        // until several have accumulated.
+        let expired = self
+            .intent
+            .read
+            .as_ref()
+            .map_or(0, |it| it.merged.expired_siblings(clock::now_ms()).len());
+        if can_read_each && expired > EXPIRED_KEPT {
+            self.read_into_intent(node, (Some(each_r), None, true), false).await?;
+        }
+        Ok(())
     }
 
     /// Reads the key and attaches the result to the pending write. If `durable_on` is `Some(n)`,
     /// fallback nodes do not count toward the quorum, and the result is persisted on `n` replicas
-    /// before it is used.
+    /// before it is used. `is_each` extends the read to every region.
     async fn read_into_intent(
         &mut self,
         node: &Arc<Node>,
-        (r, durable_on): (Option<u8>, Option<u8>),
+        (r, durable_on, is_each): (Option<u8>, Option<u8>, bool),
         is_required: bool,
     ) -> Result<(), Failure> {
         // Leave the other half of the time for the write.
         let mut timeout = self.deadline.saturating_duration_since(clock::now()) / 2;
         if self.intent.action == WriteAction::Write {
-            timeout = timeout.min(OPTIONAL_READ_TIMEOUT);
+            let round_trip = self.cluster.longest_round_trip(self.cluster.peers.keys());
+            timeout = timeout.min(OPTIONAL_READ_TIMEOUT + round_trip);
         }
+        let is_each = is_each && self.cluster.keyspace(&self.keyspace)?.is_regional();
         let request = GetRequest {
             keyspace: self.keyspace.clone(),
             key: self.key.bytes().clone(),
             r: r.map(u32::from),
+            consistency: if is_each { v1::Consistency::Each.into() } else { 0 },
+            region: self.region.clone(),
             timeout_ms: timeout.as_millis().max(1) as u32,
             ..GetRequest::default()
         };

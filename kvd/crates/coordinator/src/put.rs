@@ -63,8 +63,19 @@ pub async fn add(
     let request = match node.cluster()?.keyspace(&request.keyspace)?.is_linearizable() {
         true => ClientWrite::Add(request),
         false => {
-            let AddRequest { keyspace, key, by, timeout_ms, request_id, retry, ttl_ms } = request;
-            let (adds, rest) = (Some(by), PutRequest::default());
+            let AddRequest {
+                keyspace,
+                key,
+                by,
+                timeout_ms,
+                request_id,
+                retry,
+                ttl_ms,
+                consistency,
+                region,
+            } = request;
+            let (adds, rest) =
+                (Some(by), PutRequest { consistency, region, ..PutRequest::default() });
             let put =
                 PutRequest { keyspace, key, adds, timeout_ms, request_id, retry, ttl_ms, ..rest };
             ClientWrite::Put(put)
@@ -98,8 +109,9 @@ async fn touch_by_rewriting(
     request: TouchRequest,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    let TouchRequest { keyspace, key, ttl_ms, timeout_ms } = request;
-    let get = GetRequest { keyspace, key, timeout_ms, ..GetRequest::default() };
+    let TouchRequest { keyspace, key, ttl_ms, timeout_ms, consistency, region } = request;
+    let get =
+        GetRequest { keyspace, key, timeout_ms, consistency, region, ..GetRequest::default() };
     let (records, context) = get::read_live_records(node, &get, started)
         .await
         .map_err(errors::read_before_write_failed)?;
@@ -157,6 +169,7 @@ pub(crate) async fn write(
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     request.ensure_request_id();
+    request.pin_region_and_timeout(&*node.cluster()?);
     if node.cluster()?.keyspace(request.fields().keyspace)?.is_linearizable() {
         return Box::pin(register::write(node, &request, may_forward, started)).await;
     }
@@ -281,12 +294,12 @@ async fn coordinate_locally(
     let may_coordinate =
         write.intent.action != WriteAction::Touch || replica_sets.primaries.contains(&node.uid);
     let Some((state, steps)) = started.filter(|_| may_coordinate) else {
-        let ValidatedWrite { cluster, verb, key, quorum, started, .. } = &write;
+        let ValidatedWrite { cluster, verb, key, started, .. } = &write;
         return Err(too_few_replicas_error(
             cluster,
             (verb, key),
             &replica_sets,
-            quorum.needed,
+            write.named_quorum(),
             *started,
         ));
     };

@@ -12,26 +12,31 @@ use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up_layouts;
 use kvd_cluster::node::lane::{CallError, Lane};
-use kvd_cluster::node::{KnownLayouts, Node};
+use kvd_cluster::node::{Cluster, KnownLayouts, Node};
+use kvd_cluster::replica::relay::{WriteResponse, send_to_region};
 use kvd_cluster::replica::{
-    is_layout_error, merge_many_remote, store_hint_local, store_hint_remote, write_remote,
+    build_merge_call, build_merge_many_call, is_layout_error, store_hint_local, store_hint_remote,
+    write_remote,
 };
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::preference::ReplicaSets;
+use kvd_core::placement::region::RegionId;
 use kvd_core::quorum::write::{Write, WriteStep};
 use kvd_core::small_map::SmallMap;
 use kvd_core::version::object::{Object, Rank};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
 use kvd_storage::{Completion, PrepareResult, PreparedWrite};
-use proto::v1::{self, Outcome, ReplicaAnswer, WriteReply, replica_answer};
+use proto::v1::relay_call;
+use proto::v1::{self, MergeCall, Outcome, ReplicaAnswer, WriteReply, replica_answer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The polling interval while waiting for a new member to connect.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,6 +46,10 @@ const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum number of hints that are stored concurrently for one group of puts.
 const CONCURRENT_HINTS_MAX: usize = 64;
+
+/// The minimum time allowed for replication to another region. With only the client's timeout, an
+/// impatient client would turn every write to a distant replica into a hint.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A future that completes when the write has been synced to the coordinator's local disk.
 pub(crate) type LocalSync = Shared<BoxFuture<'static, Result<(), CallError>>>;
@@ -133,37 +142,41 @@ pub(crate) async fn replicate_batch(
 ) -> Vec<BatchedPutResult> {
     let Some((WritePlan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
     let (cluster, deadline) = (Arc::clone(&first.cluster), first.deadline);
-    let mut by_quorum = BTreeMap::<(Vec<Uid>, u8), Vec<usize>>::new();
+    let mut by_quorum = BTreeMap::<(Vec<Uid>, Vec<Uid>, Vec<u8>), Vec<usize>>::new();
     for (index, (WritePlan { replica_sets: parties, .. }, _)) in puts.iter().enumerate() {
-        let mut replicas = parties.primaries.clone();
+        let (mut replicas, mut remote) = (parties.primaries.clone(), parties.remote.clone());
         replicas.sort_unstable();
-        by_quorum.entry((replicas, parties.write[0].needed)).or_default().push(index);
+        remote.sort_unstable();
+        let needed = parties.write.iter().map(|set| set.needed).collect();
+        by_quorum.entry((replicas, remote, needed)).or_default().push(index);
     }
     let entry = |index: &usize| {
         let (plan, prepared) = &puts[*index];
         (plan.write.key.clone(), prepared.encoded.clone())
     };
-    let mut by_replica = BTreeMap::<Uid, Vec<usize>>::new();
+    // The puts for each destination, which is one nearby replica or the replicas in another region.
+    let mut by_destination = BTreeMap::<Vec<Uid>, (Vec<usize>, u8)>::new();
     let mut groups = Vec::with_capacity(by_quorum.len());
     for members in by_quorum.values() {
         let mut group = Replication::new(node, puts[members[0]].0.clone());
         group.batch = members.iter().map(entry).collect();
         group.deferred_hints = Some(Vec::new());
-        for step in &group.steps {
-            if let WriteStep::Send(replica) = step {
-                by_replica.entry(*replica).or_default().extend(members);
-            }
+        for replicas in find_destinations(&cluster, &group.steps) {
+            let needed = group.state.needed_from(&replicas);
+            let (indexes, most_needed) = by_destination.entry(replicas).or_default();
+            indexes.extend(members);
+            *most_needed = needed.max(*most_needed);
         }
         groups.push(group);
     }
-    let mut calls = BTreeMap::<Uid, BatchCall>::new();
-    for (&replica, members) in &by_replica {
+    let mut calls = BTreeMap::<Vec<Uid>, Vec<BatchCall>>::new();
+    for (replicas, (members, needed)) in &by_destination {
         let (keys, objects): (Vec<Key>, Vec<Bytes>) = members.iter().map(entry).unzip();
-        let cluster = Arc::clone(&cluster);
-        let call = async move {
-            merge_many_remote(&cluster, replica, &keys, objects, deadline).await.map(Arc::from)
-        };
-        calls.insert(replica, call.boxed().shared());
+        let write = relay_call::Write::MergeMany(build_merge_many_call(&cluster, &keys, objects));
+        let until = replication_deadline(&cluster, replicas[0], deadline);
+        let responses = send_to_region((node, &cluster), (replicas, *needed), write, until);
+        let share = |response: WriteResponse| response.map(|it| it.map(Arc::from)).boxed().shared();
+        calls.insert(replicas.clone(), responses.into_iter().map(share).collect());
     }
     let ends = join_all(groups.iter_mut().map(|group| group.run_group(&calls, &local))).await;
 
@@ -182,9 +195,9 @@ pub(crate) async fn replicate_batch(
         }
     }
     let mut newer_ranks = vec![0; puts.len()];
-    for (members, call) in by_replica.values().zip(calls.values()) {
-        let Some(Ok(ranks)) = call.peek() else { continue };
-        for (index, rank) in members.iter().zip(ranks.iter()) {
+    for ((members, _), calls) in by_destination.values().zip(calls.values()) {
+        let responses = calls.iter().filter_map(|call| call.peek()?.as_ref().ok());
+        for (index, rank) in responses.flat_map(|ranks| members.iter().zip(ranks.iter())) {
             newer_ranks[*index] = newer_ranks[*index].max(*rank);
         }
     }
@@ -197,6 +210,35 @@ pub(crate) async fn replicate_batch(
             false => BatchedPutResult::Unfinished(Box::new((plan, prepared, local.clone()))),
         });
     results.collect()
+}
+
+/// Returns the replicas that `steps` send the object to. The replicas in each other region form one
+/// sorted list, and each replica in this node's region forms its own.
+fn find_destinations(cluster: &Cluster, steps: &[WriteStep]) -> Vec<Vec<Uid>> {
+    let (mut nearby, mut by_region) = (Vec::new(), BTreeMap::<&RegionId, BTreeSet<Uid>>::new());
+    for step in steps {
+        let &WriteStep::Send(to) = step else { continue };
+        match remote_region(cluster, to) {
+            Some(region) => _ = by_region.entry(region).or_default().insert(to),
+            None => nearby.push(vec![to]),
+        }
+    }
+    nearby.extend(by_region.into_values().map(Vec::from_iter));
+    nearby
+}
+
+/// Returns the region of `replica`, unless it is this node's region.
+fn remote_region(cluster: &Cluster, replica: Uid) -> Option<&RegionId> {
+    cluster.peers.get(&replica)?.remote_region.as_ref()
+}
+
+/// Returns the time until which `replica` may respond to a write whose client waits until
+/// `deadline`.
+fn replication_deadline(cluster: &Cluster, replica: Uid, deadline: Instant) -> Instant {
+    match remote_region(cluster, replica) {
+        Some(_) => deadline.max(clock::now() + REMOTE_TIMEOUT),
+        None => deadline,
+    }
 }
 
 /// Abandons writes that the local store did not apply before their deadline, and returns an error
@@ -276,6 +318,8 @@ struct Replication {
     outranked_by: Option<Rank>,
     /// A replica that reported a newer layout than this node's, if any.
     stale: Option<Uid>,
+    /// The time until which replicas may respond, which can be after the client's deadline.
+    until: Instant,
 }
 
 impl Replication {
@@ -287,6 +331,7 @@ impl Replication {
         Box::new(Self {
             node: Arc::clone(node),
             known: write.known_layouts(&parties),
+            until: write.deadline,
             write,
             replicas: parties.primaries,
             state,
@@ -329,17 +374,20 @@ impl Replication {
     /// that carry the group's objects.
     fn run_group(
         &mut self,
-        calls: &BTreeMap<Uid, BatchCall>,
+        calls: &BTreeMap<Vec<Uid>, Vec<BatchCall>>,
         local: &LocalSync,
     ) -> impl Future<Output = AttemptOutcome> + use<'_> {
         debug_assert!(!self.state.may_use_fallbacks());
         self.track_local_sync(local.clone());
-        self.steps.retain(|step| {
-            let &WriteStep::Send(to) = step else { return true };
-            let ack = calls[&to].clone().map(move |ranks| (to, ranks.map(|_| None)));
-            self.in_flight.push(Box::pin(ack));
-            false
-        });
+        let cluster = &self.write.cluster;
+        for replicas in find_destinations(cluster, &self.steps) {
+            self.until = replication_deadline(cluster, replicas[0], self.until);
+            for (&to, call) in replicas.iter().zip(&calls[&replicas]) {
+                self.in_flight
+                    .push(Box::pin(call.clone().map(move |ranks| (to, ranks.map(|_| None)))));
+            }
+        }
+        self.steps.retain(|step| !matches!(step, WriteStep::Send(_)));
         self.run()
     }
 
@@ -444,7 +492,7 @@ impl Replication {
         let node = Arc::clone(&self.node);
         node.spawn_on_current(async move {
             kvd_runtime::panics::inject_test_panic("background", self.write.key.bytes());
-            let deadline = self.write.deadline;
+            let deadline = self.until;
             while let Ok(Some(ack)) = tokio::time::timeout_at(deadline, self.in_flight.next()).await
             {
                 let steps = self.handle_ack(ack);
@@ -463,7 +511,8 @@ impl Replication {
                 self.outranked_by = self.outranked_by.max(newer);
                 self.state.record_ack(from)
             }
-            Err(error) if is_layout_error(&error) => {
+            // A region that the write does not wait for must not delay it. Its replica gets a hint.
+            Err(error) if is_layout_error(&error) && !self.state.is_remote(from) => {
                 self.stale = Some(from);
                 Vec::new()
             }
@@ -473,7 +522,11 @@ impl Replication {
 
     /// Executes the state machine's steps, and returns the terminal step (respond or fail), if
     /// there is one.
-    fn execute_steps(&mut self, steps: Vec<WriteStep>) -> Option<WriteStep> {
+    fn execute_steps(&mut self, mut steps: Vec<WriteStep>) -> Option<WriteStep> {
+        // An outline is too small to be worth relaying.
+        if self.write.cluster.regions.len() > 1 && self.outline.is_none() {
+            self.send_to_other_regions(&mut steps);
+        }
         let mut end = None;
         for step in steps {
             match step {
@@ -486,10 +539,32 @@ impl Replication {
         end
     }
 
+    /// Executes and removes the steps that send the object to another region.
+    fn send_to_other_regions(&mut self, steps: &mut Vec<WriteStep>) {
+        let cluster = Arc::clone(&self.write.cluster);
+        let is_remote = |replica: Uid| remote_region(&cluster, replica).is_some();
+        for replicas in find_destinations(&cluster, steps).into_iter().filter(|it| is_remote(it[0]))
+        {
+            self.until = replication_deadline(&cluster, replicas[0], self.until);
+            let call = build_merge_call(&self.write.key, Some(self.known.clone()));
+            let write = relay_call::Write::Merge(MergeCall { object: self.object.clone(), ..call });
+            let targets = (&replicas[..], self.state.needed_from(&replicas));
+            let responses = send_to_region((&self.node, &cluster), targets, write, self.until);
+            for (to, response) in replicas.into_iter().zip(responses) {
+                let newer = |ranks: Vec<u64>| ranks.into_iter().find(|it| *it > 0).map(Rank);
+                self.sent.insert(to);
+                self.in_flight.push(Box::pin(response.map(move |it| (to, it.map(newer)))));
+            }
+        }
+        steps.retain(|step| !matches!(step, WriteStep::Send(to) if is_remote(*to)));
+    }
+
     fn send(&mut self, to: Uid) {
         let (cluster, key) = (Arc::clone(&self.write.cluster), self.write.key.clone());
         let object = (self.object.clone(), self.outline.clone());
-        let (deadline, known) = (self.write.deadline, Some(self.known.clone()));
+        let deadline = replication_deadline(&cluster, to, self.write.deadline);
+        let known = Some(self.known.clone());
+        self.until = self.until.max(deadline);
         self.sent.insert(to);
         self.in_flight.push(Box::pin(async move {
             (to, write_remote(&cluster, (Lane::Requests, to), &key, object, known, deadline).await)
@@ -581,7 +656,7 @@ impl Replication {
         errors::quorum_unmet(UnmetQuorum {
             verb: self.write.verb,
             key: self.write.key.bytes(),
-            quorum: ("W", self.write.quorum.needed),
+            quorum: self.write.named_quorum(),
             acks: self.write.cluster.names_of(self.state.acked()),
             replicas,
             waited_ms: self.write.started.elapsed().as_millis(),

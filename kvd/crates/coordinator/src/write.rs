@@ -13,6 +13,7 @@ use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Mode};
 use kvd_core::placement::preference::{self, ReplicaSets};
+use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::forward::attempt_lifetime;
 use kvd_core::quorum::route::{self, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
@@ -111,6 +112,8 @@ pub(crate) struct WriteFields<'a> {
     pub(crate) strict: Option<bool>,
     pub(crate) timeout_ms: u32,
     pub(crate) explain: bool,
+    /// The requested consistency level and region.
+    pub(crate) locality: (i32, &'a str),
 }
 
 impl WriteFields<'_> {
@@ -148,6 +151,9 @@ pub(crate) struct ValidatedWrite {
     pub(crate) keyspace: String,
     pub(crate) key: Key,
     pub(crate) quorum: Quorum,
+    pub(crate) consistency: Consistency,
+    /// The region that the request came from or named. Empty means this node's region.
+    pub(crate) region: String,
     /// The write quorum W, if the request overrides it.
     pub(crate) w: Option<u8>,
     pub(crate) mode: Mode,
@@ -198,6 +204,26 @@ impl ClientWrite {
     pub(crate) fn size(&self) -> usize {
         let fields = self.fields();
         fields.key.len() + fields.value_len()
+    }
+
+    /// Fills in the options that depend on the node that received the request from the client, so
+    /// that they survive forwarding.
+    pub(crate) fn pin_region_and_timeout(&mut self, cluster: &Cluster) {
+        if cluster.regions.len() == 1 {
+            return;
+        }
+        let WriteFields { keyspace, locality, timeout_ms, .. } = self.fields();
+        let resolved_ms = cluster.resolve_timeout_ms(keyspace, locality, timeout_ms);
+        let (region, timeout_ms) = match self {
+            Self::Put(put) => (&mut put.region, &mut put.timeout_ms),
+            Self::Delete(delete) => (&mut delete.region, &mut delete.timeout_ms),
+            Self::Add(add) => (&mut add.region, &mut add.timeout_ms),
+            Self::Touch(touch) => (&mut touch.region, &mut touch.timeout_ms),
+        };
+        *timeout_ms = resolved_ms;
+        if region.is_empty() {
+            region.push_str(cluster.region.as_str());
+        }
     }
 
     /// Generates a request ID if the client did not send one, so that retries can be recognized as
@@ -251,7 +277,8 @@ impl ClientWrite {
 
     pub(crate) fn fields(&self) -> WriteFields<'_> {
         static EMPTY: Bytes = Bytes::new();
-        let base = |verb, keyspace, key, timeout_ms| WriteFields {
+        let base = |verb, keyspace, key, timeout_ms, locality| WriteFields {
+            locality,
             verb,
             action: WriteAction::Write,
             keyspace,
@@ -285,6 +312,7 @@ impl ClientWrite {
                 strict: put.strict,
                 timeout_ms: put.timeout_ms,
                 explain: put.explain,
+                locality: (put.consistency, &put.region),
             },
             Self::Delete(delete) => WriteFields {
                 value: None,
@@ -296,19 +324,37 @@ impl ClientWrite {
                 w: delete.w,
                 strict: delete.strict,
                 explain: delete.explain,
-                ..base("delete", &delete.keyspace, &delete.key, delete.timeout_ms)
+                ..base(
+                    "delete",
+                    &delete.keyspace,
+                    &delete.key,
+                    delete.timeout_ms,
+                    (delete.consistency, &delete.region[..]),
+                )
             },
             Self::Add(add) => WriteFields {
                 action: WriteAction::Add(add.by),
                 request_id: &add.request_id,
                 retry: add.retry,
                 ttl_ms: add.ttl_ms,
-                ..base("add", &add.keyspace, &add.key, add.timeout_ms)
+                ..base(
+                    "add",
+                    &add.keyspace,
+                    &add.key,
+                    add.timeout_ms,
+                    (add.consistency, &add.region[..]),
+                )
             },
             Self::Touch(touch) => WriteFields {
                 action: WriteAction::Touch,
                 ttl_ms: touch.ttl_ms,
-                ..base("touch", &touch.keyspace, &touch.key, touch.timeout_ms)
+                ..base(
+                    "touch",
+                    &touch.keyspace,
+                    &touch.key,
+                    touch.timeout_ms,
+                    (touch.consistency, &touch.region[..]),
+                )
             },
         }
     }
@@ -329,11 +375,22 @@ impl ClientWrite {
             return Err(errors::keyspace_not_linearizable(&keyspace.name));
         }
         let key = fields.validate_key_and_value(&keyspace)?;
+        let mut consistency = cluster.resolve_consistency(&keyspace, fields.locality)?;
         if action == WriteAction::Touch && keyspace.ttl_max_ms > 0 {
             // Otherwise a minority could keep a replaced value alive until its replacement is forgotten.
-            (w, strict) = (Some(keyspace.w.max(keyspace.n / 2 + 1).into()), Some(true));
+            if keyspace.is_regional() && fields.locality.0 == proto::v1::Consistency::Local as i32 {
+                let reason =
+                    "the keyspace has a maximum TTL, so a touch needs a majority in every region";
+                return Err(errors::invalid_argument(
+                    "a touch requires consistency level each in this keyspace",
+                    reason,
+                ));
+            }
+            let majority = keyspace.w.max(keyspace.quorum_n() / 2 + 1);
+            (w, strict, consistency) = (Some(majority.into()), Some(true), Consistency::Each);
         }
-        let quorum = Quorum::new(keyspace.n, "W", w, keyspace.w);
+        let n = keyspace.quorum_n_at(&consistency);
+        let quorum = Quorum::new(n, "W", w, keyspace.w.min(n));
         let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
         let seen = cluster.sealer.open_context(&key, context);
         let seen = seen.map_err(|error| errors::invalid_context(&error))?;
@@ -378,6 +435,8 @@ impl ClientWrite {
             cluster,
             key,
             quorum,
+            consistency,
+            region: fields.locality.1.to_owned(),
             w: w.map(|_| quorum.needed),
             mode: resolve_mode(strict, &keyspace),
             strict,
@@ -406,8 +465,8 @@ impl ValidatedWrite {
     /// client-specified W is capped at the new N.
     pub(crate) fn adopt_layout(&mut self, cluster: Arc<Cluster>) {
         if let Some(keyspace) = cluster.layout.keyspace_by_id(self.key.keyspace()) {
-            let needed = self.w.unwrap_or(keyspace.w).min(keyspace.n);
-            self.quorum = Quorum { n: keyspace.n, needed };
+            let n = keyspace.quorum_n_at(&self.consistency);
+            self.quorum = Quorum { n, needed: self.w.unwrap_or(keyspace.w).min(n) };
             self.mode = resolve_mode(self.strict, keyspace);
         }
         self.cluster = cluster;
@@ -445,8 +504,12 @@ impl ValidatedWrite {
     /// Returns the replica sets of the key under the active layouts.
     pub(crate) fn replica_sets(&self) -> Result<ReplicaSets, Failure> {
         let (keyspace, token) = (self.key.keyspace(), self.key.token());
-        let replica_sets =
-            preference::compute_replica_sets(&self.cluster.history, keyspace, token, self.w);
+        let replica_sets = preference::compute_replica_sets_at(
+            &self.cluster.history,
+            (keyspace, token),
+            self.w,
+            &self.consistency,
+        );
         replica_sets.ok_or_else(errors::layout_stale)
     }
 
@@ -469,7 +532,8 @@ impl ValidatedWrite {
             is_blind: self.is_blind_delete(),
             is_forwarded,
             is_read_eligible: node.read_eligibility.is_eligible(),
-            is_leaving: self.cluster.layout.member(node.uid).is_none(),
+            refuses_hints: self.cluster.layout.member(node.uid).is_none()
+                || !parties.has_primary_in(&self.cluster.region),
         }
     }
 
@@ -512,6 +576,17 @@ impl ValidatedWrite {
         let accepts = |uid| self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it));
         route::build_write_spec(place, (node.uid, replica_sets, self.mode), accepts)
     }
+
+    /// Returns whether the write waits for several regions of a regional keyspace.
+    pub(crate) fn needs_each_region(&self) -> bool {
+        self.consistency == Consistency::Each
+            && self.cluster.keyspace(&self.keyspace).is_ok_and(|it| it.is_regional())
+    }
+
+    /// Returns the name and the size of the write quorum, for an error message.
+    pub(crate) fn named_quorum(&self) -> (&'static str, u8) {
+        (if self.needs_each_region() { errors::EACH_REGION } else { "W" }, self.quorum.needed)
+    }
 }
 
 /// Returns the error for a write that is rejected up front because too few replicas are available
@@ -520,7 +595,7 @@ pub(crate) fn too_few_replicas_error(
     cluster: &Cluster,
     (verb, key): (&str, &Key),
     replica_sets: &ReplicaSets,
-    needed: u8,
+    quorum: (&str, u8),
     started: Instant,
 ) -> Failure {
     let replicas = replica_sets.primaries.iter().map(|uid| {
@@ -535,7 +610,7 @@ pub(crate) fn too_few_replicas_error(
     errors::quorum_unmet(UnmetQuorum {
         verb,
         key: key.bytes(),
-        quorum: ("W", needed),
+        quorum,
         acks: Vec::new(),
         replicas: replicas.collect(),
         waited_ms: started.elapsed().as_millis(),

@@ -16,12 +16,13 @@ pub const MIN_LIMIT: usize = 256;
 pub struct Admission {
     max_limit: usize,
     per_second: u64,
+    network_ms: u64,
 }
 
 impl Admission {
     /// Creates a limiter with no throughput history. The limit never exceeds `max_limit`.
     pub fn new(max_limit: usize) -> Self {
-        Self { max_limit, per_second: 0 }
+        Self { max_limit, per_second: 0, network_ms: 0 }
     }
 
     /// Records that the node completed `requests` requests in the last `ms` milliseconds.
@@ -35,9 +36,15 @@ impl Admission {
         };
     }
 
+    /// Sets the round-trip time to the most distant peer. A request may spend two round trips on
+    /// the network, which is not a sign of overload.
+    pub fn set_round_trip(&mut self, ms: u64) {
+        self.network_ms = 2 * ms;
+    }
+
     /// Returns the maximum number of in-flight requests.
     pub fn limit(&self) -> usize {
-        let by_rate = self.per_second.saturating_mul(TARGET_LATENCY_MS) / 1000;
+        let by_rate = self.per_second.saturating_mul(TARGET_LATENCY_MS + self.network_ms) / 1000;
         usize::try_from(by_rate).unwrap_or(usize::MAX).max(MIN_LIMIT).min(self.max_limit)
     }
 }

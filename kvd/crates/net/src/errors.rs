@@ -379,6 +379,9 @@ pub struct UnmetQuorum<'a> {
     pub outcome: Option<Outcome>,
 }
 
+/// The [quorum name](UnmetQuorum::quorum) of a request that needs several regions.
+pub const EACH_REGION: &str = "a quorum in every region";
+
 /// Returns the error for a request that did not reach its read or write quorum.
 pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
     let UnmetQuorum { verb, key, quorum: (name, needed), acks, replicas, waited_ms, outcome } =
@@ -389,9 +392,13 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
     let plural = if got == 1 { "" } else { "s" };
     // Fallbacks without the key count toward the number of responses, but cannot prove that the key
     // is absent.
-    let proves_nothing = outcome.is_none() && got >= usize::from(needed);
+    let proves_nothing = outcome.is_none() && name != EACH_REGION && got >= usize::from(needed);
     let is_set = matches!(name, "R" | "W");
-    let requested = if is_set { format!("{name}={needed}") } else { format!("{name} ({needed})") };
+    let requested = match name {
+        EACH_REGION => name.to_owned(),
+        _ if is_set => format!("{name}={needed}"),
+        _ => format!("{name} ({needed})"),
+    };
     let mut message =
         format!("{verb} {key} needed {requested}, got {got} {noun}{plural} in {waited_ms} ms");
     if proves_nothing {
@@ -428,6 +435,9 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
     };
     detail.advice = match outcome {
         Some(Outcome::Unknown) => RETRY_ADVICE.into(),
+        _ if name == EACH_REGION => {
+            "retry when every region is available\nkvctl regions list".into()
+        }
         _ if proves_nothing || !is_set || matches!(verb, "add" | "touch") => {
             "retry when the replicas are available\nkvctl nodes list".into()
         }
@@ -714,6 +724,29 @@ pub fn operation_not_found(name: &str) -> Failure {
         new_failure(ErrorCode::OpUnknown, format!("operation {name:?} not found"), reason);
     unknown.advice = "kvctl ops list".into();
     unknown
+}
+
+/// Returns the error for a region that has no nodes.
+pub fn region_not_found(name: &str, layout: &Layout) -> Failure {
+    let regions = layout.regions().into_keys().map(|region| layout.region_name(region));
+    let reason = format!("the cluster's regions are {}", Vec::from_iter(regions).join(", "));
+    let mut unknown = invalid_argument(&format!("region {name:?} does not exist"), reason);
+    unknown.advice = "kvctl regions list".into();
+    unknown
+}
+
+/// Returns the error for a request that chooses a consistency level in a global keyspace.
+pub fn consistency_unsupported(keyspace: &Keyspace) -> Failure {
+    let reason = match keyspace.is_linearizable() {
+        true => {
+            "it is linearizable across regions, so every request needs a majority of all replicas"
+        }
+        false => "it has global scope, so its quorums span all regions",
+    };
+    let what = format!("keyspace {} does not support per-region quorums", keyspace.name);
+    let mut unsupported = invalid_argument(&what, reason);
+    unsupported.advice = "omit the consistency option".into();
+    unsupported
 }
 
 /// Returns the error for an operation that has ended, but whose details are no longer stored.

@@ -83,6 +83,7 @@ async fn execute_batch(
     let options = Options::from_headers(&head.headers, Operation::Batch)?;
     let (r, w) = (params.parse_number("r")?, params.parse_number("w")?);
     let (strict, timeout_ms) = (params.parse_flag("strict")?, params.parse_timeout_ms()?);
+    let (consistency, region) = (params.parse_consistency()?, params.parse_region()?);
     let too_large = |limit: String| {
         errors::invalid_argument(
             TOO_LARGE,
@@ -111,6 +112,8 @@ async fn execute_batch(
                     keyspace: keyspace.clone(),
                     w,
                     strict,
+                    consistency,
+                    region: region.clone(),
                     ttl_ms: put.ttl_ms.or(options.ttl_ms),
                     request_id: derive_request_id(&options.request_id, number),
                     retry: options.is_retry,
@@ -126,7 +129,9 @@ async fn execute_batch(
         check_http_right(&daemon.node, &head.extensions, Permission::Read, &keyspace)?;
         let cluster = daemon.node.cluster()?;
         let settings = cluster.keyspace(&keyspace)?;
-        Quorum::new(settings.n, "R", r, settings.r).map_err(|it| errors::invalid_quorum(&it))?;
+        let n =
+            settings.quorum_n_at(&cluster.resolve_consistency(settings, (consistency, &region))?);
+        Quorum::new(n, "R", r, settings.r.min(n)).map_err(|it| errors::invalid_quorum(&it))?;
     }
     // Run the puts first so that gets in the same batch see them.
     let put_keys: Vec<Bytes> = puts.iter().map(|put| put.key.clone()).collect();
@@ -143,7 +148,8 @@ async fn execute_batch(
     ));
     let mut got = Vec::new();
     if !gets.is_empty() {
-        let request = GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms };
+        let request =
+            GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms, consistency, region };
         match client::handle_get_many(daemon, &head.extensions, request).await {
             Ok(reply) => got = reply.outcomes,
             Err(failure) if has_puts => not_read = failure,

@@ -97,6 +97,8 @@ async fn handle_get(
     let request = GetRequest {
         r: params.parse_number("r")?,
         timeout_ms: params.parse_timeout_ms()?,
+        consistency: params.parse_consistency()?,
+        region: params.parse_region()?,
         keyspace: keyspace.clone(),
         key: key.clone(),
         explain: false,
@@ -185,6 +187,8 @@ async fn handle_put(
         w: params.parse_number("w")?,
         strict: params.parse_flag("strict")?,
         timeout_ms: params.parse_timeout_ms()?,
+        consistency: params.parse_consistency()?,
+        region: params.parse_region()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
         request_id: options.request_id,
@@ -214,6 +218,8 @@ async fn handle_delete(
         w: params.parse_number("w")?,
         strict: params.parse_flag("strict")?,
         timeout_ms: params.parse_timeout_ms()?,
+        consistency: params.parse_consistency()?,
+        region: params.parse_region()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
         request_id: options.request_id,
@@ -246,7 +252,17 @@ async fn handle_add(
     require_no_body(head, body, "specify the increment in the query string, for example ?add=1")
         .await?;
     let timeout_ms = params.parse_timeout_ms()?;
-    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry, ttl_ms };
+    let request = AddRequest {
+        keyspace,
+        key,
+        by,
+        timeout_ms,
+        request_id,
+        retry: is_retry,
+        ttl_ms,
+        consistency: params.parse_consistency()?,
+        region: params.parse_region()?,
+    };
     let reply = traced::handle_add(daemon, take(&mut head.extensions), request).await?;
     let mut response = build_bytes_response(reply.number.to_string().into(), "text/plain", false);
     if reply.revision > 0 {
@@ -271,7 +287,14 @@ async fn handle_touch(
         return Err(errors::invalid_argument("missing Kvd-Ttl header", reason));
     }
     require_no_body(head, body, "PATCH changes only the TTL; use PUT to change the value").await?;
-    let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms: params.parse_timeout_ms()? };
+    let request = TouchRequest {
+        keyspace,
+        key,
+        ttl_ms,
+        timeout_ms: params.parse_timeout_ms()?,
+        consistency: params.parse_consistency()?,
+        region: params.parse_region()?,
+    };
     Ok(build_write_response(
         traced::handle_touch(daemon, take(&mut head.extensions), request).await?,
     ))
@@ -303,6 +326,8 @@ async fn handle_scan(
         prefix: params.get_bytes("prefix"),
         partition: None,
         timeout_ms: params.parse_timeout_ms()?,
+        consistency: params.parse_consistency()?,
+        region: params.parse_region()?,
         require_complete: params.parse_flag("complete")?.unwrap_or(false),
         from: params.get_bytes("from"),
         to: params.get_bytes("to"),

@@ -1,6 +1,7 @@
 //! The Prometheus metrics endpoint. `docs/reference/metrics.md` describes each metric.
 
 mod peers;
+mod regions;
 
 use crate::api::daemon::Daemon;
 use crate::health;
@@ -218,6 +219,7 @@ impl MetricsCollector {
         let name =
             |uid: &[u8]| Uid::from_slice(uid).map_or_else(String::new, |uid| cluster.name_of(uid));
         peers::encode_hints_and_repair(writer, &stats, others.len(), name)?;
+        regions::encode(writer, &view, me)?;
         let is_stuck = f64::from(u8::from(stats.stuck.is_some()));
         writer.write_gauge(
             "kvd_moves_stuck",

@@ -8,6 +8,9 @@ use proto::format::from_hex;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+/// The query parameters that every operation accepts.
+const COMMON: [&str; 2] = ["consistency", "region"];
+
 /// The keyspace and key named by a path under `/v1/kv/`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct PathTarget {
@@ -48,11 +51,14 @@ impl QueryParameters {
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = String::from_utf8_lossy(&percent_decode(name, "a parameter")?).into_owned();
-            if !known.contains(&name.as_str()) {
+            if !known.iter().chain(&COMMON).any(|known| *known == name) {
                 let description = format!("unknown query parameter {name:?}");
                 return Err(errors::invalid_argument(
                     &description,
-                    format!("the supported parameters are {}", known.join(", ")),
+                    format!(
+                        "the supported parameters are {}",
+                        [known, &COMMON].concat().join(", ")
+                    ),
                 ));
             }
             // HTML forms and most HTTP libraries encode a space as `+`.
@@ -98,6 +104,19 @@ impl QueryParameters {
         let expected = || invalid_parameter_error("timeout", "a duration such as 500ms or 2s");
         let ms = u32::try_from(duration::parse_ms(text).ok_or_else(expected)?).unwrap_or(u32::MAX);
         if ms == 0 { Err(expected()) } else { Ok(ms) }
+    }
+
+    /// Parses the `consistency` parameter into the value of a request's field.
+    pub(super) fn parse_consistency(&self) -> Result<i32, Failure> {
+        let parsed =
+            self.get_text("consistency")?.map(proto::region::parse_consistency).transpose();
+        let parsed = parsed.map_err(|_| invalid_parameter_error("consistency", "local or each"))?;
+        Ok(parsed.unwrap_or_default().into())
+    }
+
+    /// Returns the `region` parameter, or an empty string if it is absent.
+    pub(super) fn parse_region(&self) -> Result<String, Failure> {
+        Ok(self.get_text("region")?.unwrap_or_default().to_owned())
     }
 }
 

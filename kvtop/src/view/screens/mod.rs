@@ -13,6 +13,7 @@ pub(super) mod node;
 pub(super) mod nodes;
 pub(super) mod output;
 pub(super) mod overview;
+pub(super) mod regions;
 pub(super) mod requests;
 pub(super) mod ring;
 mod share_table;

@@ -207,18 +207,31 @@ pub(crate) fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'
         ("6Requests", Action::Requests, open(&[Screen::Requests])),
         ("7Moves", Action::Moves, open(&[Screen::Moves])),
         ("8Log", Action::Log, open(&[Screen::Log])),
+        ("9Regions", Action::Regions, open(&[Screen::Regions])),
         ("?", Action::Help, false),
     ];
     let mut x = area.x;
-    for (name, action, open) in views {
+    let is_shown = |(_, action, open): &(_, Action, bool)| {
+        *open || *action != Action::Regions || has_regions(app)
+    };
+    let views = Vec::from_iter(views.into_iter().filter(is_shown));
+    let width = |gap: usize| views.iter().map(|(name, ..)| name.len() + 2 + gap).sum::<usize>();
+    // The regions tab fits in 80 columns only if the tabs have no padding.
+    let is_tight = views.len() > 9 && width(1) > usize::from(area.width);
+    for &(name, action, open) in &views {
         let (text, style) = match open {
             true => (format!("[{name}]"), theme.bold()),
+            false if is_tight => (name.to_owned(), theme.dim()),
             false => (format!(" {name} "), theme.dim()),
         };
         let end = draw_text(buf, area, x, area.y, &text, style);
         buf.add_click_region(Rect::new(x, area.y, end - x, 1), ClickTarget::Key(action));
         x = end + 1;
     }
+}
+
+fn has_regions(app: &App) -> bool {
+    app.cluster().is_some_and(|cluster| cluster.view.regions.len() > 1)
 }
 
 /// Dims the screen area `body` if the cluster data is stale. The header and the health summary are
@@ -242,6 +255,7 @@ pub(crate) fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> 
             (Action::Requests, Screen::Requests),
             (Action::Moves, Screen::Moves),
             (Action::Log, Screen::Log),
+            (Action::Regions, Screen::Regions),
         ];
         views.into_iter().find(|(view, _)| *view == action).map(|(_, it)| it == app.screen)
     };
@@ -249,6 +263,7 @@ pub(crate) fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> 
     for (index, binding) in BINDINGS.iter().enumerate().filter(|(_, it)| !it.hint.is_empty()) {
         let hint = match binding.action {
             Action::Admin if !matches!(app.permissions, Permissions::Admin { .. }) => continue,
+            Action::Regions if !has_regions(app) => continue,
             action if is_open(action).is_some_and(|open| open || with_tabs) => continue,
             Action::Enter if app.screen == Screen::Node => "Esc back".to_owned(),
             Action::Enter if app.screen == Screen::Moves => continue,

@@ -243,6 +243,7 @@ mod tests {
             tables: vec![Table {
                 n: 2,
                 slots: (0..256).flat_map(|it| [first(it), (it + 1) % 3]).collect(),
+                ..Default::default()
             }],
             ..Default::default()
         };

@@ -2,7 +2,9 @@
 //! matrix (operation, transport, keyspace kind and option) and the untested pairs of features.
 
 use super::spec::Spec;
-use super::step::{Keyspace, KeyspaceKind, Op, RequestOption, Step, Transport, TtlPolicy};
+use super::step::{
+    Keyspace, KeyspaceKind, Op, Placement, RequestOption, Step, Transport, TtlPolicy,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,6 +17,7 @@ enum Feature {
     Ttl(TtlPolicy),
     Groups(bool),
     Compression(bool),
+    Placement(Placement),
     Option(RequestOption),
 }
 
@@ -131,6 +134,7 @@ fn list_feature_pairs(
         Feature::Ttl(keyspace.ttl),
         Feature::Groups(keyspace.has_groups),
         Feature::Compression(keyspace.is_compressed),
+        Feature::Placement(keyspace.placement),
     ];
     features.extend(options.iter().copied().map(Feature::Option));
     let with_later = |at: usize| features[at + 1..].iter().map(move |later| (at, *later));

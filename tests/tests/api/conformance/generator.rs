@@ -6,6 +6,7 @@ use super::step::{
     ForeignHeader, HOUR_MS, KEYS, Keyspace, MAX_TTL_MS, Op, RequestIdFormat, RequestOption,
     SHORT_TTL_MS, Setting, Step, Transport,
 };
+use proto::v1;
 use tests::rng::Rng;
 
 const SEQUENCE_STEPS: usize = 40;
@@ -162,6 +163,9 @@ impl Generator<'_> {
             RequestOption::R => R(quorum),
             RequestOption::W => W(quorum),
             RequestOption::Strict => Strict(self.rng.percent_chance(70)),
+            RequestOption::Consistency => {
+                Consistency(self.pick(&[v1::Consistency::Local, v1::Consistency::Each]))
+            }
         }
     }
 

@@ -1,9 +1,9 @@
-//! Conformance tests that check a real five-node cluster against the specification in
+//! Conformance tests that check a cluster against the specification in
 //! docs/reference/semantics.md.
 //!
 //! - `sequential` sends one request at a time and compares each full response with a reference
-//!   model.
-//! - `simulated` does the same on simulated nodes, without kvctl.
+//!   model. The cluster has two regions.
+//! - `simulated` does the same on simulated nodes, with and without regions, but without kvctl.
 //! - `faults` runs concurrent clients while nodes are paused, disconnected and restarted, and then
 //!   checks the recorded client histories.
 

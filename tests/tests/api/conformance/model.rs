@@ -10,10 +10,11 @@ use super::request::{
 };
 use super::spec::Spec;
 use super::step::{
-    ForeignHeader, GC_AFTER_MS, Keyspace, KeyspaceKind, MAX_TTL_MS, Op, SHORT_TTL_MS, Transport,
-    TtlPolicy,
+    ForeignHeader, GC_AFTER_MS, Keyspace, KeyspaceKind, MAX_TTL_MS, Op, Placement, SHORT_TTL_MS,
+    Transport, TtlPolicy,
 };
 use bytes::Bytes;
+use proto::v1::Consistency;
 use std::ops::RangeInclusive;
 
 /// The error codes for an unsupported option or operation.
@@ -220,7 +221,15 @@ impl ExecutedItem<'_> {
         // A gRPC batch carries its options in each item.
         let is_whole = op != Op::Batch || is_http || self.index == 0;
         let accepts = |option: &_| spec.accepts(op, *option, request.transport, keyspace.kind);
+        let rejects_consistency = match (keyspace.placement, request.consistency) {
+            (Placement::Global, consistency) => consistency != Consistency::Unspecified,
+            (Placement::Regional, Consistency::Local) => {
+                op == Op::Touch && keyspace.ttl == TtlPolicy::Max
+            }
+            _ => false,
+        };
         let is_unsupported = !spec.allows(op, keyspace)
+            || rejects_consistency
             || (is_whole && !request.options.iter().all(accepts))
             || (is_write && matches!(self.condition(), Some(Condition::Changed(_))))
             || (request.header == Some(ForeignHeader::ContentRange)

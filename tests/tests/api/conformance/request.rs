@@ -2,6 +2,7 @@
 
 use super::step::{ForeignHeader, KEYS, Op, RequestOption, Transport};
 use bytes::Bytes;
+use proto::v1::Consistency;
 use std::collections::BTreeSet;
 
 /// The identifier of a write in the model.
@@ -74,6 +75,7 @@ pub(crate) struct Request {
     pub(crate) r: Option<u32>,
     pub(crate) w: Option<u32>,
     pub(crate) strict: Option<bool>,
+    pub(crate) consistency: Consistency,
     pub(crate) header: Option<ForeignHeader>,
     pub(crate) page_size: u32,
     /// Whether the results of a listing must be sorted by key.
@@ -86,6 +88,11 @@ impl Request {
     /// Returns the key name of the item at index `item`.
     pub(crate) fn key(&self, item: usize) -> String {
         format_key_name(&self.group, self.items[item].key)
+    }
+
+    /// Returns the consistency level as HTTP and kvctl spell it, if the request sets one.
+    pub(crate) fn consistency_name(&self) -> Option<&'static str> {
+        [None, Some("local"), Some("each")][self.consistency as usize]
     }
 
     /// Converts the entries of a listing into one response per key.

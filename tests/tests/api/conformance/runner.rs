@@ -11,6 +11,7 @@ use super::step::{
     Transport, TtlPolicy,
 };
 use bytes::Bytes;
+use proto::v1::Consistency;
 use std::time::{Duration, Instant};
 use tests::time::now_ms;
 use tests::{eventually, random_bytes};
@@ -40,7 +41,7 @@ impl Runner<'_> {
         let run = |(at, step)| sequence.run_step(step).map_err(|reason| (at, reason));
         let result = steps.iter().enumerate().map(run).collect();
         // A backup or an unordered list reads the whole keyspace, so it has to stay small.
-        sequence.clients.clean_up(&self.keyspace.name, &sequence.group);
+        sequence.clients.clean_up(self.keyspace, &sequence.group);
         result
     }
 
@@ -83,9 +84,8 @@ struct TrackedKey {
     contexts: Vec<Context>,
     /// The write requests that were sent with a request ID and can therefore be resent.
     sent: Vec<Request>,
-    /// The indexes of all nodes, in preference-list order. The first three nodes are the key's
-    /// replicas.
-    nodes: Vec<usize>,
+    /// The indexes of the key's replicas, and of all other nodes.
+    nodes: (Vec<usize>, Vec<usize>),
 }
 
 struct SequenceRun<'a> {
@@ -108,7 +108,7 @@ impl<'a> SequenceRun<'a> {
             states: vec![KeyState::new(now_ms())],
             contexts: Vec::new(),
             sent: Vec::new(),
-            nodes: clients.preference_list(&keyspace.name, &format_key_name(&group, key)),
+            nodes: clients.partition_nodes(keyspace, &format_key_name(&group, key)),
         };
         let keys = (0..KEYS).map(key).collect();
         Self { spec, keyspace, clients, group, keys, serial: 0, dump: None, backup: None }
@@ -125,7 +125,7 @@ impl<'a> SequenceRun<'a> {
                 if !self.keys[step.key].states[0].has_value() {
                     let (name, nodes) =
                         (format_key_name(&self.group, step.key), &self.keys[step.key].nodes);
-                    self.clients.wait_for_tombstone_collection(self.keyspace, &name, &nodes[..3]);
+                    self.clients.wait_for_tombstone_collection(self.keyspace, &name, &nodes.0);
                 }
                 None
             }
@@ -278,7 +278,7 @@ impl<'a> SequenceRun<'a> {
     }
 
     fn choose_node(&self, step: &Step) -> usize {
-        let (replicas, others) = self.keys[step.key].nodes.split_at(3);
+        let (replicas, others) = &self.keys[step.key].nodes;
         let nodes = if step.at_replica { replicas } else { others };
         nodes[step.variant % nodes.len()]
     }
@@ -353,6 +353,7 @@ impl<'a> SequenceRun<'a> {
             r: None,
             w: None,
             strict: None,
+            consistency: Consistency::Unspecified,
             header: step.header,
             page_size: [1, 2, 256][step.variant / 6 % 3],
             is_sorted: self.keyspace.has_groups,
@@ -405,6 +406,7 @@ impl<'a> SequenceRun<'a> {
             Setting::R(r) => request.r = Some(r),
             Setting::W(w) => request.w = Some(w),
             Setting::Strict(strict) => request.strict = Some(strict),
+            Setting::Consistency(consistency) => request.consistency = consistency,
         }
     }
 }

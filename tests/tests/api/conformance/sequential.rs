@@ -6,7 +6,7 @@ use super::coverage::Coverage;
 use super::generator::Generator;
 use super::runner::Runner;
 use super::spec::Spec;
-use super::step::{GC_AFTER_MS, Keyspace};
+use super::step::{GC_AFTER_MS, Keyspace, REGIONS};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use tests::process::{Cluster, run_ok};
@@ -30,9 +30,11 @@ fn every_response_matches_the_reference_model() {
     let operations = super::run_size_from_env("KVD_CONFORMANCE_OPS", 4_000);
     // More workers would starve the tests that run at the same time.
     let workers = tests::select_size(6, 12);
-    let (spec, keyspaces) = (Spec::read(), Keyspace::all());
+    let (spec, keyspaces) = (Spec::read(), Keyspace::all_in_regions());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
-    let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));
+    let cluster = Cluster::start_in_regions(&REGIONS, |node| {
+        node.env.push(("KVD_GC_AFTER", gc_after.clone()))
+    });
     keyspaces.iter().for_each(|keyspace| _ = run_ok(cluster.kvctl(&keyspace.create_args())));
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     tests::topology::wait_until_protocol_level_active(&cluster);

@@ -3,7 +3,7 @@
 //! A step refers to earlier steps only by relative position, so every subsequence of a valid
 //! sequence is also valid. Shrinking relies on this property.
 
-use proto::v1::{self, Compression, Conflicts, Mode};
+use proto::v1::{self, Compression, Conflicts, Consistency, Mode};
 
 /// The number of distinct keys that a test sequence uses. The number is small so that keys are
 /// reused after deletion and expiry.
@@ -41,6 +41,36 @@ pub(crate) enum TtlPolicy {
     Max,
 }
 
+/// The region of each node in a cluster with regions.
+pub(crate) const REGIONS: [&str; 7] = ["eu", "eu", "eu", "eu", "us", "us", "us"];
+
+/// The distribution of a keyspace's replicas over regions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Placement {
+    /// The cluster has no named regions.
+    Unnamed,
+    /// One of the cluster's regions holds all replicas.
+    Single,
+    Regional,
+    Global,
+}
+
+impl Placement {
+    /// Returns the value of `--regions`.
+    fn regions(self) -> &'static str {
+        ["", "eu=3", "eu=3,us=3", "eu=2,us=1"][self as usize]
+    }
+
+    pub(crate) fn replicas(self) -> usize {
+        if self == Self::Regional { 6 } else { 3 }
+    }
+
+    /// Returns the consistency level that reaches all replicas.
+    pub(crate) fn widest_consistency(self) -> Consistency {
+        if self == Self::Regional { Consistency::Each } else { Consistency::Unspecified }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Keyspace {
     pub(crate) name: String,
@@ -49,6 +79,7 @@ pub(crate) struct Keyspace {
     pub(crate) ttl: TtlPolicy,
     pub(crate) has_groups: bool,
     pub(crate) is_compressed: bool,
+    pub(crate) placement: Placement,
 }
 
 impl Keyspace {
@@ -73,8 +104,23 @@ impl Keyspace {
                 ttl,
                 has_groups: index % 2 == 0,
                 is_compressed: index / 2 % 2 == 0,
+                placement: Placement::Unnamed,
             };
         settings.enumerate().map(keyspace).collect()
+    }
+
+    /// Returns the same keyspaces for a cluster with [`REGIONS`]. Each kind gets every placement
+    /// that it supports.
+    pub(crate) fn all_in_regions() -> Vec<Self> {
+        use Placement::{Global, Regional, Single};
+        let place = |(index, keyspace): (usize, Self)| {
+            let placement = match keyspace.kind {
+                KeyspaceKind::Linearizable => [Global, Global, Single, Single, Global, Global],
+                _ => [Regional, Single, Regional, Global, Regional, Regional],
+            };
+            Self { placement: placement[index % 6], ..keyspace }
+        };
+        Self::all().into_iter().enumerate().map(place).collect()
     }
 
     /// Returns the TTL of a write that does not specify one. 0 means no expiry.
@@ -102,6 +148,9 @@ impl Keyspace {
             ttl_ms: if self.ttl == TtlPolicy::Default { HOUR_MS } else { 0 },
             ttl_max_ms: if self.ttl == TtlPolicy::Max { MAX_TTL_MS } else { 0 },
             group_by: if self.has_groups { "/".into() } else { String::new() },
+            n: self.placement.replicas() as u32,
+            regions: crate::simulation::parse_regions(self.placement.regions()),
+            scope: if self.placement == Placement::Global { v1::Scope::Global.into() } else { 0 },
             ..crate::simulation::make_keyspace(&self.name, mode)
         }
     }
@@ -116,6 +165,8 @@ impl Keyspace {
             (self.ttl == TtlPolicy::Max, ["--ttl-max", "2h"]),
             (self.has_groups, ["--group-by", "/"]),
             (self.is_compressed, ["--compression", "lz4"]),
+            (self.placement != Placement::Unnamed, ["--regions", self.placement.regions()]),
+            (self.placement == Placement::Global, ["--scope", "global"]),
         ];
         let flags = flags.into_iter().filter(|(is_set, _)| *is_set).flat_map(|(_, flag)| flag);
         ["keyspaces", "create", &self.name].into_iter().chain(flags).collect()
@@ -178,6 +229,7 @@ impl Transport {
     /// header or flag, but gRPC messages have a fixed set of fields.
     pub(crate) fn can_send(self, op: Op, option: RequestOption) -> bool {
         self != Self::Grpc
+            || option == RequestOption::Consistency
             || match op {
                 Op::Get | Op::Head => option == RequestOption::R,
                 Op::Put => option != RequestOption::R,
@@ -200,10 +252,11 @@ pub(crate) enum RequestOption {
     R,
     W,
     Strict,
+    Consistency,
 }
 
 impl RequestOption {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Context,
         Self::Condition,
         Self::Ttl,
@@ -211,10 +264,12 @@ impl RequestOption {
         Self::R,
         Self::W,
         Self::Strict,
+        Self::Consistency,
     ];
 
     pub(crate) fn name(self) -> &'static str {
-        ["context", "condition", "TTL", "request ID", "r", "w", "strict"][self as usize]
+        ["context", "condition", "TTL", "request ID", "r", "w", "strict", "consistency"]
+            [self as usize]
     }
 }
 
@@ -237,6 +292,7 @@ pub(crate) enum Setting {
     R(u32),
     W(u32),
     Strict(bool),
+    Consistency(Consistency),
 }
 
 impl Setting {
@@ -255,6 +311,7 @@ impl Setting {
             Self::R(_) => RequestOption::R,
             Self::W(_) => RequestOption::W,
             Self::Strict(_) => RequestOption::Strict,
+            Self::Consistency(_) => RequestOption::Consistency,
         }
     }
 }

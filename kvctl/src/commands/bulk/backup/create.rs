@@ -330,6 +330,7 @@ impl KeyspaceCopier<'_> {
                 keys: keys.to_vec(),
                 r: None,
                 timeout_ms: server_timeout_ms(budget),
+                ..Default::default()
             });
         reply.await.map(|reply| reply.outcomes)
     }

@@ -3,6 +3,9 @@
 
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::region::{
+    RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
+};
 use proto::format::hex;
 use proto::v1::{Compression, Conflicts, Keyspace, Mode};
 use schemars::JsonSchema;
@@ -69,6 +72,10 @@ pub(super) struct KeyspaceSettings {
     pub ttl_ms: u64,
     pub ttl_max_ms: u64,
     pub group_by: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub regions: Vec<RegionReplicas>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<String>,
 }
 
 /// The manifest entry for one partition.
@@ -229,6 +236,8 @@ impl KeyspaceSettings {
             ttl_ms: keyspace.ttl_ms,
             ttl_max_ms: keyspace.ttl_max_ms,
             group_by: keyspace.group_by.clone(),
+            regions: regions_from_wire(&keyspace.regions),
+            scope: scope_from_wire(keyspace.scope()),
         }
     }
 
@@ -246,8 +255,8 @@ impl KeyspaceSettings {
         };
         // If there are fewer than N nodes, reduce N and use majority quorums.
         let (n, r, w) = match nodes.clamp(1, self.n) {
-            n if n < self.n => (n, n / 2 + 1, n / 2 + 1),
-            n => (n, self.r, self.w),
+            n if n < self.n && self.regions.is_empty() => (n, n / 2 + 1, n / 2 + 1),
+            _ => (self.n, self.r, self.w),
         };
         let mode = Mode::from_str_name(&self.mode).ok_or_else(|| unknown(&self.mode))?;
         let compression = Compression::from_str_name(&self.compression);
@@ -266,6 +275,8 @@ impl KeyspaceSettings {
             ttl_ms: self.ttl_ms,
             ttl_max_ms: self.ttl_max_ms,
             group_by: self.group_by.clone(),
+            regions: regions_to_wire(&self.regions),
+            scope: scope_to_wire(self.scope.as_deref()).map_err(|why| unknown(&why))?,
         })
     }
 }

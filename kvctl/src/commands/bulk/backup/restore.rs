@@ -16,7 +16,9 @@ use crate::keyspace::mode_name;
 use crate::output::print_note;
 use crate::time::now_ms;
 use proto::duration;
+use proto::format::counted;
 use proto::format::hex;
+use proto::region::format_counts;
 use proto::v1::{ClusterView, Keyspace};
 use std::time::Duration;
 
@@ -68,6 +70,22 @@ pub(super) async fn run(
             .is_none()
             .then(|| keyspace_backup.policy.to_keyspace(&into, nodes))
             .transpose()?;
+        // Data must not move to other regions unless the operator chooses them.
+        let mut regions = to_create.iter().flat_map(|keyspace| &keyspace.regions);
+        let size = |name: &str| view.nodes.iter().filter(|node| node.region == name).count();
+        if let Some(missing) = regions.find(|it| size(&it.region) < it.n as usize) {
+            return Err(Failure::new(
+                Exit::Refused,
+                "PLAN_REFUSED",
+                format!("cannot create keyspace {into}"),
+            )
+            .why(format!(
+                "the backup has {} in region {}, which now has {}",
+ counted(missing.n.into(), "replica"), missing.region, counted(size(&missing.region) as u64, "node")
+            ))
+            .state("nothing was changed")
+            .advice("create the keyspace in other regions, with the same --mode, --conflicts, --group-by and TTL settings as the original, and repeat the restore\nkvctl regions list"));
+        }
         if let Some(keyspace) = existing(&into).or(to_create.as_ref()) {
             options.validate_quorum(keyspace)?;
         }
@@ -128,9 +146,13 @@ fn describe_changes(
         details.push(match made {
             Some(Keyspace { n, r, w, .. }) => {
                 let mode = made.as_ref().map_or("", |keyspace| mode_name(keyspace.mode()));
+                let regions = made.iter().filter(|it| !it.regions.is_empty());
+                let regions = String::from_iter(
+                    regions.map(|it| format!(" in {}", format_counts(&it.regions))),
+                );
                 format!(
                     "  {keys} keys into keyspace {into}, which will be created: N{n} R{r} W{w} \
-                     {mode}"
+                     {mode}{regions}"
                 )
             }
             None => format!("  {keys} keys into keyspace {into}"),

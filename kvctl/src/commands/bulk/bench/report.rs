@@ -180,7 +180,14 @@ impl BenchResults {
         let must_be_new = match keyspace.mode() {
             // A linearizable request waits for a majority even if `r` or `w` is lower.
             Mode::Linearizable => true,
-            Mode::Strict => r + w > keyspace.n,
+            // A local get need not see a put from a client in another region.
+            Mode::Strict
+                if keyspace.scope() == proto::v1::Scope::Regional
+                    && options.locality == Default::default() =>
+            {
+                false
+            }
+            Mode::Strict => r + w > proto::region::quorum_n(keyspace),
             Mode::Sloppy | Mode::Unspecified => false,
         };
         let is_wrong = self.verified.is_some_and(|it| it.lost + it.damaged > 0);
@@ -391,6 +398,7 @@ mod tests {
             w: None,
             timeout: Duration::ZERO,
             records,
+            locality: Default::default(),
         };
         let good = VerificationResult::new(3, &[]);
         assert_eq!(make_results(Some(good)).exit_code(&keyspace, &options(None)), Exit::Ok);

@@ -31,6 +31,7 @@ pub(super) struct StoredValues {
 /// Options applied to every request of a benchmark run.
 #[derive(Clone, Debug)]
 pub(super) struct RequestOptions {
+    pub locality: crate::region::Locality,
     pub keyspace: String,
     pub r: Option<u32>,
     pub w: Option<u32>,
@@ -143,7 +144,10 @@ impl RequestOptions {
         let keyspace: String = self.keyspace.bytes().map(percent_encode).collect();
         let (key, timeout_ms) = (String::from_utf8_lossy(key), server_timeout_ms(self.timeout));
         let count = count.map(|count| format!("&{quorum}={count}")).unwrap_or_default();
-        format!("/v1/kv/{keyspace}/{key}?timeout={timeout_ms}ms{count}")
+        format!(
+            "/v1/kv/{keyspace}/{key}?timeout={timeout_ms}ms{count}{}",
+            self.locality.to_query(percent_encode)
+        )
     }
 }
 
@@ -160,7 +164,7 @@ async fn call_grpc<R: Rpc>(
     client: &Client,
     request: R,
 ) -> Result<R::Reply, Failure> {
-    let call = client.call(request, Some(options.timeout));
+    let call = client.call(options.locality.apply(request), Some(options.timeout));
     let response = tokio::time::timeout(options.timeout, call).await;
     let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
     response.map_err(|status| Failure::from_status(&status, action))

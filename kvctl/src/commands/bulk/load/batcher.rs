@@ -99,6 +99,7 @@ impl BatchQueue {
                     keys: keys.clone(),
                     r: Some(r),
                     timeout_ms: server_timeout_ms(budget),
+                    ..Default::default()
                 })
                 .await;
             reply.map(|reply| reply.outcomes).unwrap_or_default()

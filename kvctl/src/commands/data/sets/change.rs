@@ -156,6 +156,7 @@ impl SetChange<'_> {
                     keys: rest.to_vec(),
                     r: None,
                     timeout_ms: server_timeout_ms(budget),
+                    ..Default::default()
                 })
                 .await?;
             // A reply may cover only some of the keys, but always at least one.

@@ -15,7 +15,7 @@ use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::start::{StartCheck, check_start};
 use kvd_runtime::clock;
-use proto::MESSAGE_BYTES_MAX;
+use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
@@ -34,6 +34,12 @@ use tonic::transport::Endpoint;
 const BATCH_BYTES: usize = 1024 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The connection timeout for a peer in another region. A TLS link takes four round trips to open.
+const REMOTE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The minimum values of [`SILENT_AFTER`], [`SUSPECT_AFTER`] and [`PROBE_AFTER`], in round trips.
+const ROUND_TRIPS_MIN: [u32; 3] = [15, 5, 2];
 
 /// Interval between checks of a link while it has outstanding calls or an unanswered heartbeat.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -95,6 +101,7 @@ struct LinkActivity {
     /// a response.
     heartbeat_pending_since: Option<Instant>,
     last_heartbeat: Option<Instant>,
+    heartbeats_in_flight: u32,
     /// The time at which the send that is currently in progress began.
     sending_since: Option<Instant>,
     /// The time at which the last message was sent.
@@ -113,6 +120,7 @@ impl LinkActivity {
             ever_received: false,
             heartbeat_pending_since: None,
             last_heartbeat: None,
+            heartbeats_in_flight: 0,
             sending_since: None,
             last_sent: now,
             last_timed_out: None,
@@ -203,7 +211,7 @@ impl Link {
             true = reloaded => {}
         }
         loop {
-            match connect(&self.node, &self.peer.address).await {
+            match connect(&self.node, &self.peer).await {
                 Ok(next) => return next,
                 Err(error) => {
                     let reason = error.why;
@@ -268,8 +276,16 @@ impl Link {
                         }
                         (activity.last_received, activity.ever_received) = (clock::now(), true);
                         activity.peer_clock.observe(stamp.uptime_ms, self.node.uptime_ms());
-                        if reply.answers.iter().any(|answer| answer.id == HEARTBEAT_ID) {
+                        for _ in reply.answers.iter().filter(|answer| answer.id == HEARTBEAT_ID) {
                             activity.heartbeat_pending_since = None;
+                            // Responses arrive in order, so the last one is to the last heartbeat.
+                            activity.heartbeats_in_flight =
+                                activity.heartbeats_in_flight.saturating_sub(1);
+                            if let (0, Some(sent)) =
+                                (activity.heartbeats_in_flight, activity.last_heartbeat)
+                            {
+                                self.peer.record_round_trip(sent.elapsed());
+                            }
                         }
                     }
                     if self.lane == Lane::Requests {
@@ -350,6 +366,7 @@ impl Link {
         let beat = self.node.build_heartbeat_for(&self.peer);
         let mut activity = lock_ignoring_poison(&self.activity);
         activity.last_heartbeat = Some(clock::now());
+        activity.heartbeats_in_flight += 1;
         activity.heartbeat_pending_since.get_or_insert_with(clock::now);
         let deadline_ms = SILENT_AFTER.as_millis() as u32;
         Call {
@@ -421,8 +438,10 @@ impl Link {
         let waiting_since = [activity.heartbeat_pending_since, activity.sending_since];
         let waited = waiting_since.iter().flatten().map(Instant::elapsed).max().unwrap_or_default();
         let timeout = SILENT_AFTER + self.node.heartbeat_interval() - SMALL_CLUSTER_HEARTBEAT;
-        let [timeout, suspect_after, probe_after] =
-            [timeout, SUSPECT_AFTER, PROBE_AFTER].map(|it| self.node.scale_timeout(it));
+        let (limits, round_trip) = ([timeout, SUSPECT_AFTER, PROBE_AFTER], self.peer.round_trip());
+        let [timeout, suspect_after, probe_after] = std::array::from_fn(|at| {
+            self.node.scale_timeout(limits[at]).max(round_trip * ROUND_TRIPS_MIN[at])
+        });
         if silent > timeout {
             return Err(format!("did not respond for {} s", timeout.as_secs()));
         }
@@ -525,9 +544,13 @@ impl From<String> for ConnectError {
 }
 
 /// Connects to a peer.
-pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, ConnectError> {
-    let (dial, timeout) =
-        (node.security.dial_options(address), node.scale_timeout(CONNECT_TIMEOUT));
+pub(super) async fn connect(node: &Node, peer: &Peer) -> Result<Connection, ConnectError> {
+    let timeout = match peer.remote_region {
+        Some(_) => REMOTE_CONNECT_TIMEOUT,
+        None => CONNECT_TIMEOUT.max(peer.round_trip() * 8),
+    };
+    let address = &peer.address;
+    let (dial, timeout) = (node.security.dial_options(address), node.scale_timeout(timeout));
     let connecting = async {
         match connect_native(&dial, address, timeout).await? {
             Some(connection) => Ok(connection),
@@ -591,8 +614,8 @@ async fn connect_grpc(
     let channel = channel.map_err(|error| normalize_error(&error.why))?;
     let (requests, outgoing) = mpsc::channel(4);
     let mut client = ReplicaClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
     match client.link(ReceiverStream::new(outgoing).map_while(Result::ok)).await {
         Ok(replies) => {
             let replies = LinkReceiver::Grpc(replies.into_inner());

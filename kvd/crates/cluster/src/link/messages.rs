@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::LINK_GREETING;
 use prost::Message;
-use proto::MESSAGE_BYTES_MAX;
+use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::dial::Stream;
 use proto::v1::ErrorDetail;
 use std::io;
@@ -154,7 +154,7 @@ impl FrameReader {
             let mut needed = HEADER_BYTES;
             if let Some(mut header) = self.buffer.get(..HEADER_BYTES) {
                 let (kind, length) = (header.get_u8(), header.get_u32() as usize);
-                if !matches!(kind, MESSAGE | REFUSAL) || length > MESSAGE_BYTES_MAX {
+                if !matches!(kind, MESSAGE | REFUSAL) || length > PEER_MESSAGE_BYTES_MAX {
                     let reason = "invalid frame on peer link";
                     return Err(io::Error::new(io::ErrorKind::InvalidData, reason).into());
                 }
@@ -211,7 +211,7 @@ impl FrameWriter {
 
     async fn send(&mut self, kind: u8, message: &impl Message) -> io::Result<()> {
         let length = message.encoded_len();
-        if length > MESSAGE_BYTES_MAX {
+        if length > PEER_MESSAGE_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "message exceeds the maximum size for a peer link",

@@ -61,7 +61,7 @@ fn start_links_to_new_peers(node: &Arc<Node>, cluster: &Cluster) {
 async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
     let (mut backoff, mut may_defer) = (BACKOFF_MIN, true);
     loop {
-        match connection::connect(node, &peer.address).await {
+        match connection::connect(node, peer).await {
             Ok(connection) => {
                 let (reason, ever_responded) =
                     run_link(node, peer, Lane::Requests, connection, &mut call_queue).await;
@@ -127,7 +127,7 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: 
             continue;
         }
         let run = async {
-            match connection::connect(node, &peer.address).await {
+            match connection::connect(node, peer).await {
                 Ok(connection) => {
                     run_link(node, peer, Lane::Bulk, connection, &mut call_queue).await.0
                 }

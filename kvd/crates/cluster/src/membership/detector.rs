@@ -218,6 +218,9 @@ impl FailureDetector {
                     self.sync_members(&cluster);
                 }
                 report_status_change(&self.node, &cluster, &mut reported);
+                self.node
+                    .admission
+                    .set_round_trip(cluster.longest_round_trip(cluster.peers.keys()));
                 if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
                     check_all_peers(&self.node, &cluster, swim);
                     next_check = next_check.max(swim.next_check(&cluster));

@@ -92,19 +92,30 @@ fn install_cluster_snapshot(
     (history, digest): (History, u64),
 ) {
     let before = node.cluster().ok();
-    let mut peers = BTreeMap::new();
+    // A node that was removed as dead is in no layout by the time it learns of its removal.
+    let region = history.region_of(node.uid).or(before.as_ref().map(|it| &it.region));
+    let region = region.cloned().unwrap_or_default();
+    let (mut peers, mut regions) = (BTreeMap::new(), BTreeSet::from([region.clone()]));
     for member in history.members().into_iter().filter(|member| member.uid != node.uid) {
+        regions.insert(member.region.clone());
         let kept = before.as_ref().and_then(|cluster| cluster.peers.get(&member.uid));
         let kept = kept.filter(|peer| peer.address == member.address).cloned();
         let peer = kept.unwrap_or_else(|| {
-            Peer::new(member.uid, member.address, witness::load_start(node, member.uid))
+            let remote_region = Some(member.region).filter(|it| *it != region);
+            Peer::new(
+                member.uid,
+                member.address,
+                remote_region,
+                witness::load_start(node, member.uid),
+            )
         });
         peers.insert(member.uid, peer);
     }
     let sealer = ContextSealer::new(id, secret);
     let layout = Arc::clone(history.head());
     let history = Arc::new(history);
-    let cluster = Arc::new(Cluster { id, sealer, secret, layout, history, digest, peers });
+    let cluster =
+        Arc::new(Cluster { id, sealer, secret, layout, history, digest, peers, region, regions });
     node.liveness.sync_members(&cluster.peers);
     node.layouts.install(Arc::clone(&cluster));
     node.admission.changed.notify_one();
@@ -385,7 +396,7 @@ fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
         Some(name) => errors::plan_rejected(
             format!("{error}; the earlier changes are waiting for {name}, which is unreachable"),
             &format!(
-                "restart {name}, or remove it if it is lost\nkvctl ops list\nkvctl nodes remove {name} --dead"
+                "restart {name}; if it is permanently lost, remove it\nkvctl ops list\nkvctl nodes remove {name} --dead --dry-run"
             ),
         ),
         None => errors::plan_rejected(

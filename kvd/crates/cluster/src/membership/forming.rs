@@ -5,6 +5,7 @@ use super::documents::{self, DecodedHistory};
 use super::exchange::{merge_history_locked, persist_and_install};
 use super::levels;
 use super::mark_encoding::MarkEncoding;
+use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
 use crate::node::wire::keyspace_from_wire;
 use crate::node::{Cluster, Node};
@@ -12,6 +13,7 @@ use kvd_core::id::{ClusterId, Uid};
 use kvd_core::membership::feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Keyspace, Layout, Member};
+use kvd_core::placement::layout::{REPLICAS_MAX, RegionId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::replica_client::ReplicaClient;
@@ -42,6 +44,19 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     }
     let members = identify_candidates(node, &request.members).await?;
     let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
+    if request.members.iter().any(|member| !member.region.is_empty()) {
+        if let Some(unplaced) = request.members.iter().find(|member| member.region.is_empty()) {
+            let what = format!("{} has no region", unplaced.name);
+            return Err(errors::invalid_argument(
+                &what,
+                "give either every node a region, or none",
+            ));
+        }
+        let required = feature::Feature::Regions.level();
+        for it in &members {
+            require_compatible_level(|| it.member.name.clone(), it.level, required)?;
+        }
+    }
     let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
     if !members.iter().any(|member| member.uid == node.uid) {
         let reason = format!(
@@ -53,7 +68,7 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
             reason,
         ));
     }
-    let default = build_default_keyspace(request.default_keyspace, members.len())?;
+    let default = build_default_keyspace(request.default_keyspace, &members)?;
     let layout = Layout::genesis(&request.name, members, default)
         .map_err(|e| errors::layout_rejected(&e))?;
     let id = ClusterId(clock::random_u128());
@@ -120,7 +135,8 @@ pub async fn identify_candidates(
         let (total, free) = (identity.disk_total_bytes, identity.disk_free_bytes);
         let zone = if member.zone.is_empty() { "default".into() } else { member.zone.clone() };
         let (name, address) = (member.name.clone(), member.address.clone());
-        let member = Member { uid, name, address, zone, weight: member.weight.max(1) };
+        let region = RegionId::new(&member.region);
+        let member = Member { uid, name, address, region, zone, weight: member.weight.max(1) };
         let level = feature::Level::from_wire(identity.protocol_level);
         Ok(Candidate { member, disk: (total, total.saturating_sub(free)), level })
     });
@@ -129,18 +145,27 @@ pub async fn identify_candidates(
 
 fn build_default_keyspace(
     requested: Option<proto::v1::Keyspace>,
-    members: usize,
+    members: &[Member],
 ) -> Result<Keyspace, Failure> {
-    let requested = requested.unwrap_or_default();
-    let n = if requested.n == 0 { members.clamp(1, 3) as u32 } else { requested.n };
-    let majority = n / 2 + 1;
-    keyspace_from_wire(proto::v1::Keyspace {
-        name: "default".into(),
-        n,
-        r: if requested.r == 0 { majority } else { requested.r },
-        w: if requested.w == 0 { majority } else { requested.w },
-        ..requested
-    })
+    let mut keyspace =
+        proto::v1::Keyspace { name: "default".into(), ..requested.unwrap_or_default() };
+    if keyspace.regions.is_empty() {
+        let (n, mut total) = (std::mem::take(&mut keyspace.n), 0);
+        let is_linearizable = keyspace.mode() == proto::v1::Mode::Linearizable;
+        for region in members.iter().map(|member| &member.region) {
+            let size = members.iter().filter(|member| member.region == *region).count();
+            let n = if n == 0 { size.min(3) as u32 } else { n };
+            let is_listed = keyspace.regions.iter().any(|it| it.region == region.as_str());
+            let fits = !is_linearizable && n.saturating_add(total) <= REPLICAS_MAX.into();
+            if !is_listed && (total == 0 || fits) {
+                keyspace
+                    .regions
+                    .push(proto::v1::RegionReplicas { region: region.as_str().into(), n });
+                total += n;
+            }
+        }
+    }
+    keyspace_from_wire(keyspace, None)
 }
 
 async fn connect_replica_client(

@@ -8,13 +8,19 @@ use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::overlay::SMALL_CLUSTER_PEERS_MAX;
 use kvd_core::placement::history::{ConfigCoverage, History};
-use kvd_core::placement::layout::{Keyspace, Layout};
+use kvd_core::placement::layout::{Keyspace, Layout, RegionId};
+use kvd_core::placement::region::Consistency;
 use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::metrics::AtomicCounter;
+use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
+
+/// The default timeout of a request that waits for another region, in milliseconds.
+const CROSS_REGION_TIMEOUT_MS: u32 = 5_000;
 
 /// An immutable snapshot of the cluster as one node sees it.
 pub struct Cluster {
@@ -32,6 +38,10 @@ pub struct Cluster {
     pub digest: u64,
     /// All other nodes in any active layout, including those that are joining or leaving.
     pub peers: BTreeMap<Uid, Arc<Peer>>,
+    /// This node's region.
+    pub region: RegionId,
+    /// The regions of all nodes in any active layout.
+    pub regions: BTreeSet<RegionId>,
 }
 
 /// The layouts that a write's coordinator used to choose the replicas.
@@ -55,6 +65,55 @@ impl Cluster {
     pub fn keyspace(&self, name: &str) -> Result<&Keyspace, Failure> {
         let name = if name.is_empty() { "default" } else { name };
         self.layout.keyspace(name).ok_or_else(|| errors::keyspace_not_found(name, &self.layout))
+    }
+
+    /// Validates the `consistency` and `region` options of a client request to `keyspace`.
+    pub fn resolve_consistency(
+        &self,
+        keyspace: &Keyspace,
+        (consistency, region): (i32, &str),
+    ) -> Result<Consistency, Failure> {
+        let home = match region {
+            "" => self.region.clone(),
+            name => self.layout.region_id(name),
+        };
+        if !self.regions.contains(&home) {
+            return Err(errors::region_not_found(region, &self.layout));
+        }
+        match v1::Consistency::try_from(consistency) {
+            Ok(v1::Consistency::Unspecified) => Ok(Consistency::Local(home)),
+            Ok(_) if keyspace.is_global => Err(errors::consistency_unsupported(keyspace)),
+            Ok(v1::Consistency::Local) => Ok(Consistency::Local(home)),
+            Ok(v1::Consistency::Each) => Ok(Consistency::Each),
+            Err(_) => Err(errors::invalid_argument(
+                "unknown consistency level",
+                "this version of kvd supports local and each",
+            )),
+        }
+    }
+
+    /// Returns `timeout_ms`, unless it is 0 and a request with these options waits for another
+    /// region. Such a request gets a longer default timeout.
+    pub fn resolve_timeout_ms(&self, keyspace: &str, options: (i32, &str), timeout_ms: u32) -> u32 {
+        let is_local = |keyspace: &Keyspace| {
+            let is_here = self
+                .resolve_consistency(keyspace, options)
+                .is_ok_and(|it| it == Consistency::Local(self.region.clone()));
+            is_here && !keyspace.is_global && keyspace.is_in_region(&self.region)
+        };
+        match timeout_ms == 0
+            && self.regions.len() > 1
+            && !self.keyspace(keyspace).is_ok_and(is_local)
+        {
+            true => CROSS_REGION_TIMEOUT_MS,
+            false => timeout_ms,
+        }
+    }
+
+    /// Returns the longest network round-trip time to any of the given members.
+    pub fn longest_round_trip<'a>(&self, uids: impl IntoIterator<Item = &'a Uid>) -> Duration {
+        let peers = uids.into_iter().filter_map(|uid| self.peers.get(uid));
+        peers.map(|peer| peer.round_trip()).max().unwrap_or_default()
     }
 
     /// Returns the name of a current or removed member, or the UID of an unknown node.

@@ -5,7 +5,9 @@
 use super::lane::{CallError, CallQueue, CallReceiver, Lane};
 use super::latency::LatencyTracker;
 use kvd_core::id::{LayoutId, Uid};
+use kvd_core::membership::round_trip::RoundTripFilter;
 use kvd_core::membership::start::RecordedStart;
+use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
 use proto::v1::{Beat, LayoutRef, NodeStats, Stamp, answer, call};
 use std::collections::BTreeSet;
@@ -68,6 +70,13 @@ pub struct LaneReceivers {
 pub struct Peer {
     pub uid: Uid,
     pub address: String,
+    /// The peer's region, if it differs from this node's.
+    pub remote_region: Option<RegionId>,
+    round_trips: Mutex<RoundTripFilter>,
+    /// The latest estimate from `round_trips`, which requests read without taking the lock.
+    round_trip_us: AtomicU64,
+    /// The payload bytes of the calls sent to the peer. Counted only between regions.
+    sent_bytes: AtomicU64,
     /// The persisted record of the peer's most recent startup (start count, incarnation and WAL
     /// position). The lock is held while a newer record is being written.
     pub start: tokio::sync::Mutex<Option<RecordedStart>>,
@@ -115,12 +124,21 @@ pub struct Peer {
 impl Peer {
     /// Creates a peer at `address`. `start` is the persisted record of the peer's most recent
     /// startup, if any.
-    pub fn new(uid: Uid, address: String, start: Option<RecordedStart>) -> Arc<Self> {
+    pub fn new(
+        uid: Uid,
+        address: String,
+        remote_region: Option<RegionId>,
+        start: Option<RecordedStart>,
+    ) -> Arc<Self> {
         let (to_requests, requests) = CallQueue::new(Lane::Requests);
         let (to_bulk, bulk) = CallQueue::new(Lane::Bulk);
         Arc::new(Self {
             uid,
             address,
+            remote_region,
+            round_trips: Mutex::default(),
+            round_trip_us: AtomicU64::new(0),
+            sent_bytes: AtomicU64::new(0),
             latest_start: Mutex::new(start),
             start: tokio::sync::Mutex::new(start),
             confirmed: AtomicBool::new(false),
@@ -176,6 +194,23 @@ impl Peer {
     /// request.
     pub fn latency_us(&self) -> u64 {
         self.latency.average_us()
+    }
+
+    /// Returns the network round-trip time, or zero before the first heartbeat response.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
+    }
+
+    /// Records the time that the peer took to respond to a heartbeat.
+    pub fn record_round_trip(&self, sample: Duration) {
+        let estimate = lock_ignoring_poison(&self.round_trips).observe(sample);
+        self.round_trip_us.store(estimate.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// Returns the payload bytes of the calls sent to the peer, or 0 if it is in this node's
+    /// region.
+    pub fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the recent read latency in microseconds, or 0 if it is unknown.
@@ -405,6 +440,9 @@ impl Peer {
             is_request && matches!(body, Coordinate(_) | Hint(_) | Merge(_) | Read(_));
         let is_read = is_request && matches!(body, Read(_));
         let queue = if is_request { &self.requests } else { &self.bulk };
+        if self.remote_region.is_some() {
+            self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
         let started = clock::now();
         let outcome = queue.call(body, bytes, deadline).await;
         if is_latency_sample && matches!(outcome, Ok(_) | Err(CallError::Refused(_))) {

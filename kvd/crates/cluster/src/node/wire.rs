@@ -4,7 +4,10 @@ use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, LayoutId};
 use kvd_core::key::Key;
 use kvd_core::membership::start::StartAnnouncement;
-use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Layout, LayoutError, Mode};
+use kvd_core::placement::layout::{
+    ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Mode, RegionCounts, RegionId,
+    TableKey,
+};
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, Compression, LayoutRef, NodeStart};
@@ -55,7 +58,7 @@ pub fn is_same_start(start: Option<&NodeStart>, other: Option<&NodeStart>) -> bo
 }
 
 /// Converts a keyspace to its wire form.
-pub fn keyspace_to_wire(keyspace: &Keyspace) -> v1::Keyspace {
+pub fn keyspace_to_wire(keyspace: &Keyspace, layout: &Layout) -> v1::Keyspace {
     let compression = match keyspace.compression {
         None => Compression::Off,
         Some(Codec::Lz4) => Compression::Lz4,
@@ -82,11 +85,81 @@ pub fn keyspace_to_wire(keyspace: &Keyspace) -> v1::Keyspace {
         ttl_ms: keyspace.ttl_ms,
         ttl_max_ms: keyspace.ttl_max_ms,
         group_by: keyspace.group_by.map(|byte| char::from(byte).to_string()).unwrap_or_default(),
+        regions: regions_to_wire(&keyspace.table(), layout),
+        scope: match (keyspace.is_global, keyspace.is_regional()) {
+            (true, _) => v1::Scope::Global.into(),
+            (_, true) => v1::Scope::Regional.into(),
+            _ => v1::Scope::Unspecified.into(),
+        },
     }
 }
 
+/// Returns the name of a region, or an empty string if the cluster has never named a region.
+pub fn region_to_wire(region: &RegionId, layout: &Layout) -> String {
+    let is_named = !region.is_default() || layout.uses_regions();
+    if is_named { layout.region_name(region).to_owned() } else { String::new() }
+}
+
+/// Returns the replica count of each region, or nothing if the cluster has never named a region.
+pub fn regions_to_wire(table: &TableKey, layout: &Layout) -> Vec<v1::RegionReplicas> {
+    let regions = table.columns().map(|(region, columns)| v1::RegionReplicas {
+        region: region_to_wire(region, layout),
+        n: columns.len() as u32,
+    });
+    regions.filter(|it| !it.region.is_empty()).collect()
+}
+
+/// Converts a list of regions from a client. `layout` resolves the name of the default region.
+pub fn regions_from_wire(
+    requested: &[v1::RegionReplicas],
+    layout: Option<&Layout>,
+) -> Result<Vec<(RegionId, u8)>, Failure> {
+    let convert = |it: &v1::RegionReplicas| {
+        let id =
+            layout.map_or_else(|| RegionId::new(&it.region), |layout| layout.region_id(&it.region));
+        match it.region.is_empty() {
+            true => Err(errors::invalid_argument("invalid regions", "a region name is empty")),
+            false => Ok((id, replica_count_from_wire(Some(it.n), 0))),
+        }
+    };
+    requested.iter().map(convert).collect()
+}
+
+/// Returns whether `scope` is global, or `None` if it is unspecified.
+pub fn scope_from_wire(scope: i32) -> Result<Option<bool>, Failure> {
+    match v1::Scope::try_from(scope) {
+        Ok(v1::Scope::Unspecified) => Ok(None),
+        Ok(scope) => Ok(Some(scope == v1::Scope::Global)),
+        Err(_) => Err(errors::invalid_argument("unknown scope", "expected regional or global")),
+    }
+}
+
+/// Sets a keyspace's regions and its requested scope. Fails if the scope cannot be honored.
+pub fn apply_regions(
+    keyspace: &mut Keyspace,
+    counts: Vec<(RegionId, u8)>,
+    is_global: Option<bool>,
+) -> Result<(), Failure> {
+    let is_single = counts.len() == 1;
+    keyspace.set_regions(counts, is_global.unwrap_or(false));
+    let reason = match is_global {
+        Some(_) if is_single => "a scope applies only to a keyspace in several regions",
+        Some(false) if keyspace.is_global => {
+            "a linearizable keyspace in several regions must have global scope, because local \
+             majorities in two regions could decide different values"
+        }
+        _ => return Ok(()),
+    };
+    Err(errors::invalid_argument(&format!("invalid scope for keyspace {}", keyspace.name), reason))
+}
+
 /// Validates and converts a keyspace definition from a client. Zero values select the defaults.
-pub fn keyspace_from_wire(requested: v1::Keyspace) -> Result<Keyspace, Failure> {
+/// `layout` is the layout that the keyspace is added to, or `None` for the first keyspace of a
+/// cluster.
+pub fn keyspace_from_wire(
+    requested: v1::Keyspace,
+    layout: Option<&Layout>,
+) -> Result<Keyspace, Failure> {
     let compression = match requested.compression() {
         Compression::Unspecified | Compression::Off => None,
         Compression::Lz4 => Some(Codec::Lz4),
@@ -116,12 +189,25 @@ pub fn keyspace_from_wire(requested: v1::Keyspace) -> Result<Keyspace, Failure> 
         let requested = if requested == 0 { or_default } else { requested };
         u8::try_from(requested).unwrap_or(u8::MAX) // rejected below, like any other out-of-range value
     };
-    let n = or_default(requested.n, 3);
-    let majority = u32::from(n) / 2 + 1;
-    let keyspace = Keyspace {
-        n,
-        r: or_default(requested.r, majority),
-        w: or_default(requested.w, majority),
+    let mut counts = regions_from_wire(&requested.regions, layout)?;
+    if counts.is_empty() {
+        let inherited =
+            layout.and_then(|layout| layout.keyspace(DEFAULT_KEYSPACE)).map(Keyspace::table);
+        let (inherited, n) = (inherited.unwrap_or(TableKey::with_n(1)), or_default(requested.n, 3));
+        let regions = inherited.columns().take(if is_linearizable { 1 } else { usize::MAX });
+        counts = regions.map(|(region, _)| (region.clone(), n)).collect();
+    } else if requested.n != 0
+        && requested.n != counts.iter().map(|(_, n)| u32::from(*n)).sum::<u32>()
+    {
+        let reason = "N must be omitted, or be the sum of the regions' replica counts";
+        return Err(errors::invalid_argument("cannot create the keyspace", reason));
+    }
+    let mut keyspace = Keyspace {
+        n: 0,
+        regions: RegionCounts::default(),
+        is_global: false,
+        r: 0,
+        w: 0,
         mode: match is_linearizable {
             true => Mode::Strict,
             false => mode_from_wire(Some(requested.mode), Mode::Sloppy),
@@ -148,6 +234,10 @@ pub fn keyspace_from_wire(requested: v1::Keyspace) -> Result<Keyspace, Failure> 
         generation: 0,
         original_name: None,
     };
+    apply_regions(&mut keyspace, counts, scope_from_wire(requested.scope)?)?;
+    let majority = u32::from(keyspace.quorum_n()) / 2 + 1;
+    (keyspace.r, keyspace.w) =
+        (or_default(requested.r, majority), or_default(requested.w, majority));
     keyspace.validate().map_err(|error| errors::layout_rejected(&error))?;
     Ok(keyspace)
 }

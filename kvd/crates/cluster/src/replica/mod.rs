@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `handlers` | Handlers for single-key peer RPCs |
 //! | `many` | Handlers for batched peer RPCs |
+//! | `relay` | Delivery of a write to the replicas in another region |
 //! | `acceptor` | The Paxos acceptor |
 //! | `corrupt` | Repair of corrupt records from other replicas |
 //! | `selection` | Replica ordering and hedging |
@@ -12,6 +13,7 @@ pub mod acceptor;
 pub mod corrupt;
 pub mod handlers;
 pub mod many;
+pub mod relay;
 pub mod selection;
 
 use crate::node::lane::{CallError, Lane};
@@ -212,11 +214,7 @@ pub async fn write_remote(
     known: Option<KnownLayouts>,
     deadline: Instant,
 ) -> Result<Option<Rank>, CallError> {
-    let (keyspace, key) = (key.keyspace().0, key.bytes().clone());
-    let sets = known.iter().flat_map(|known| known.sets.iter());
-    let sets = sets.map(|id| layout_id_to_wire(Some(*id))).collect();
-    let layout_id = layout_id_to_wire(known.map(|known| known.newest));
-    let merge = MergeCall { keyspace, key, layout_id, sets, ..MergeCall::default() };
+    let merge = build_merge_call(key, known);
     if let Some(outline) = outline {
         let bytes = outline.len();
         let body = call::Body::Merge(MergeCall { outline, ..merge.clone() });
@@ -230,34 +228,31 @@ pub async fn write_remote(
     Ok(extract_newer_rank(&send_write(cluster, (lane, target), body, bytes, deadline).await?))
 }
 
+/// Builds a merge RPC without its object.
+pub fn build_merge_call(key: &Key, known: Option<KnownLayouts>) -> MergeCall {
+    let (keyspace, key) = (key.keyspace().0, key.bytes().clone());
+    let sets = known.iter().flat_map(|known| known.sets.iter());
+    let sets = sets.map(|id| layout_id_to_wire(Some(*id))).collect();
+    let layout_id = layout_id_to_wire(known.map(|known| known.newest));
+    MergeCall { keyspace, key, layout_id, sets, ..MergeCall::default() }
+}
+
 fn extract_newer_rank(stored: &MergeAnswer) -> Option<Rank> {
     (stored.newest > 0).then_some(Rank(stored.newest))
 }
 
-/// Writes several keys to a remote replica in one RPC. Their partitions must not be in transition.
-/// For each key, returns the last-write-wins rank of the peer's value if it is newer than the value
-/// sent, and 0 otherwise.
-pub async fn merge_many_remote(
+/// Builds the RPC that writes several keys to a replica. Their partitions must not be in
+/// transition.
+pub fn build_merge_many_call(
     cluster: &Cluster,
-    target: Uid,
     keys: &[Key],
     objects: Vec<Bytes>,
-    deadline: Instant,
-) -> Result<Vec<u64>, CallError> {
-    let bytes = objects.iter().map(Bytes::len).sum();
-    let body = call::Body::MergeMany(MergeManyCall {
+) -> MergeManyCall {
+    MergeManyCall {
         keyspace: keys.first().map_or(0, |key| key.keyspace().0),
         keys: keys.iter().map(|key| key.bytes().clone()).collect(),
         objects,
         layout_id: layout_id_to_wire(Some(cluster.layout.id())),
-    });
-    let peer = cluster
-        .peers
-        .get(&target)
-        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
-    match peer.call(body, bytes, deadline).await? {
-        answer::Body::MergeMany(merged) => Ok(merged.newest),
-        _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 

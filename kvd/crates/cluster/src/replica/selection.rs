@@ -25,12 +25,16 @@ pub fn rank_node(
         Some(peer) if peer.has_lost_data() || peer.is_draining() || peer.is_late() => {
             NodeRank::Deprioritized
         }
-        Some(peer) => NodeRank::from_latency(latency_us(peer)),
+        // A distant peer has no latency samples while it is unused, which must not make it look
+        // fast.
+        Some(peer) => {
+            NodeRank::from_latency(latency_us(peer).max(peer.round_trip().as_micros() as u64))
+        }
     }
 }
 
 /// Returns the delay before a hedged request is sent. The delay is four times the average latency
-/// of the slowest usable node in `primaries`.
+/// of the slowest usable node in `primaries`, and at least two network round trips to that node.
 pub fn compute_hedge_delay(
     cluster: &Cluster,
     primaries: &[Uid],
@@ -38,7 +42,9 @@ pub fn compute_hedge_delay(
 ) -> Duration {
     let peers = primaries.iter().filter_map(|uid| cluster.peers.get(uid));
     let usual_us = peers.filter(|peer| peer.is_usable()).map(|peer| latency_us(peer)).max();
-    Duration::from_micros(usual_us.unwrap_or(0) * 4).clamp(HEDGE_MIN, HEDGE_MAX)
+    Duration::from_micros(usual_us.unwrap_or(0) * 4)
+        .clamp(HEDGE_MIN, HEDGE_MAX)
+        .max(2 * cluster.longest_round_trip(primaries))
 }
 
 /// Marks nodes as slow to respond. Until they respond again, other replicas are preferred for reads

@@ -14,6 +14,7 @@ use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::layout::{Keyspace, Mode};
 use kvd_core::placement::preference;
+use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::read_many::{KeyRequests, KeyResult, ReadMany};
 use kvd_core::quorum::route::{self, BatchReaders};
 use kvd_core::quorum::sizes::Quorum;
@@ -23,8 +24,10 @@ use kvd_runtime::clock;
 use prost::Message;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{
-    ErrorDetail, GetManyReply, GetManyRequest, GetOutcome, GetReply, GetRequest, get_outcome,
+    ErrorDetail, GetManyReply, GetManyRequest, GetOutcome, GetReply, GetRequest, ReplicaAnswer,
+    get_outcome,
 };
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -54,6 +57,7 @@ struct BatchReader {
     cluster: Arc<Cluster>,
     keyspace: Keyspace,
     request: GetManyRequest,
+    consistency: Consistency,
     quorum: Quorum,
     started: Instant,
     until: Instant,
@@ -67,12 +71,27 @@ pub(super) async fn get_all(
 ) -> Result<GetManyReply, Failure> {
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
-    let quorum = Quorum::new(keyspace.n, "R", request.r, keyspace.r);
+    let locality = (request.consistency, &request.region[..]);
+    let consistency = cluster.resolve_consistency(&keyspace, locality)?;
+    request.timeout_ms =
+        cluster.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
+    let n = keyspace.quorum_n_at(&consistency);
+    let quorum = Quorum::new(n, "R", request.r, keyspace.r.min(n));
     let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
     let keys = std::mem::take(&mut request.keys);
     let until = compute_deadline(started, request.timeout_ms);
     let node = Arc::clone(node);
-    let reader = BatchReader { purpose, node, cluster, keyspace, request, quorum, started, until };
+    let reader = BatchReader {
+        purpose,
+        node,
+        cluster,
+        keyspace,
+        request,
+        consistency,
+        quorum,
+        started,
+        until,
+    };
     Ok(reader.run(keys).await)
 }
 
@@ -100,8 +119,10 @@ impl BatchReader {
         individual.extend(unresolved);
         let individual =
             stream::iter(individual).map(|requested| self.read_individually(requested));
+        let is_each = self.consistency == Consistency::Each && self.keyspace.is_regional();
+        let concurrency = if is_each { CALL_KEYS_MAX } else { CONCURRENCY_MAX };
         outcomes_by_index.extend(
-            individual.buffer_unordered(CONCURRENCY_MAX).collect::<Vec<IndexedOutcome>>().await,
+            individual.buffer_unordered(concurrency).collect::<Vec<IndexedOutcome>>().await,
         );
         outcomes_by_index.sort_by_key(|(at, _)| *at);
         let mut bytes = 0;
@@ -117,8 +138,12 @@ impl BatchReader {
     /// batch.
     fn select_readers(&self, key: &Key) -> Option<BatchReaders> {
         let Self { node, cluster, .. } = self;
-        let replica_sets =
-            preference::compute_replica_sets(&cluster.history, key.keyspace(), key.token(), None)?;
+        let replica_sets = preference::compute_replica_sets_at(
+            &cluster.history,
+            (key.keyspace(), key.token()),
+            None,
+            &self.consistency,
+        )?;
         // While a replica is down, fallbacks may hold hints for it.
         let may_be_elsewhere = self.keyspace.mode == Mode::Sloppy
             && cluster.layout.members().len() > replica_sets.primaries.len()
@@ -139,6 +164,9 @@ impl BatchReader {
         requested: Vec<IndexedKey>,
         reader_sets: Vec<BatchReaders>,
     ) -> (Vec<IndexedOutcome>, Vec<IndexedKey>) {
+        let readers =
+            BTreeSet::from_iter(reader_sets.iter().flat_map(|it| it.order.iter().copied()));
+        let late_after = self.hedge_delay_for(requested.len(), &Vec::from_iter(readers));
         let (mut read, first) = ReadMany::start(reader_sets);
         let key = |index: &usize| requested[*index].1.clone();
         let ask = |asks: KeyRequests| {
@@ -150,7 +178,6 @@ impl BatchReader {
             };
             asks.iter().flat_map(parts).collect::<Vec<_>>()
         };
-        let late_after = self.hedge_delay_for(requested.len());
         let mut calls = FuturesUnordered::from_iter(ask(first));
         let late = tokio::time::sleep(late_after);
         tokio::pin!(late);
@@ -201,13 +228,12 @@ impl BatchReader {
     /// Returns the hedging delay for a batch, which is the delay for a single get scaled by the
     /// number of keys. A peer with no recent read samples is assumed to be slow, so that it does
     /// not trigger a premature hedge.
-    fn hedge_delay_for(&self, keys: usize) -> Duration {
+    fn hedge_delay_for(&self, keys: usize, readers: &[Uid]) -> Duration {
         let usual_us = |peer: &Peer| match peer.read_latency_us() {
             0 => UNKNOWN_LATENCY_US,
             one_us => one_us * keys.min(CALL_KEYS_MAX) as u64,
         };
-        let peers: Vec<Uid> = self.cluster.peers.keys().copied().collect();
-        compute_hedge_delay(&self.cluster, &peers, usual_us)
+        compute_hedge_delay(&self.cluster, readers, usual_us)
     }
 
     /// Requests the objects for `keys` from one replica. `indexes` holds the position of each key
@@ -249,31 +275,49 @@ impl BatchReader {
         Ok(GetReply { siblings, context, ..GetReply::default() })
     }
 
+    /// Returns the number of replicas that hold the result of a get. If the get read several
+    /// regions, returns the number in the region that is furthest from holding it everywhere.
+    fn count_holders(&self, replicas: &[ReplicaAnswer]) -> usize {
+        let holders = replicas.iter().filter(|it| it.verdict() == Verdict::Match);
+        if self.consistency != Consistency::Each || !self.keyspace.is_regional() {
+            return holders.count();
+        }
+        let holders =
+            Vec::from_iter(holders.filter_map(|it| self.cluster.layout.member_named(&it.node)));
+        let counts = self.keyspace.region_counts().map(|(region, n)| {
+            (holders.iter().filter(|member| member.region == *region).count(), usize::from(n))
+        });
+        let incomplete = counts.filter(|(held, n)| held < n).map(|(held, _)| held);
+        incomplete.min().unwrap_or(self.keyspace.quorum_n().into())
+    }
+
     async fn read_individually(&self, (at, key): IndexedKey) -> IndexedOutcome {
         let request = GetRequest {
             keyspace: self.keyspace.name.clone(),
             key: key.bytes().clone(),
             r: self.request.r,
+            consistency: self.request.consistency,
+            region: self.request.region.clone(),
             timeout_ms: self.request.timeout_ms,
             explain: true,
             ..GetRequest::default()
         };
-        let outcome = match get::get_with_purpose(self.purpose, &self.node, request, self.started)
-            .await
-        {
-            Ok(GetReply { siblings, context, replicas, .. }) => {
-                let held_by = match self.keyspace.is_linearizable() {
-                    // A linearizable read lists no replicas, but only returns what a majority holds.
-                    true => usize::from(self.keyspace.w),
-                    // A fallback's response does not prove that it stores the value.
-                    false => replicas.iter().filter(|it| it.verdict() == Verdict::Match).count(),
-                };
-                let found = GetReply { siblings, context, ..GetReply::default() };
-                let found = Some(get_outcome::Outcome::Found(found));
-                GetOutcome { outcome: found, held_by: held_by as u32 }
-            }
-            Err(failure) => failure_to_outcome(*failure),
-        };
+        let outcome =
+            match get::get_with_purpose(self.purpose, &self.node, request, self.started).await {
+                Ok(GetReply { siblings, context, replicas, .. }) => {
+                    let held_by = match self.keyspace.is_linearizable() {
+                        // A linearizable read lists no replicas, but only returns what a majority
+                        // holds.
+                        true => usize::from(self.keyspace.w),
+                        // A fallback's response does not prove that it stores the value.
+                        false => self.count_holders(&replicas),
+                    };
+                    let found = GetReply { siblings, context, ..GetReply::default() };
+                    let found = Some(get_outcome::Outcome::Found(found));
+                    GetOutcome { outcome: found, held_by: held_by as u32 }
+                }
+                Err(failure) => failure_to_outcome(*failure),
+            };
         (at, outcome)
     }
 }

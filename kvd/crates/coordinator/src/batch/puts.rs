@@ -5,7 +5,7 @@ use super::{CALL_KEYS_MAX, CONCURRENCY_MAX, gets};
 use crate::forward::Forwarder;
 use crate::replication::{self, BatchedPutResult, WritePlan};
 use crate::response::ReadPurpose;
-use crate::write::{ClientWrite, Precedence, ValidatedWrite};
+use crate::write::{ClientWrite, Precedence, ValidatedWrite, WriteFields};
 use crate::{put, value};
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use futures_util::stream::{self, StreamExt};
@@ -92,6 +92,9 @@ pub(super) async fn put_all(
 }
 
 async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<BatchPut>) -> Vec<Vec<IndexedResult>> {
+    if let Ok(cluster) = node.cluster() {
+        items.iter_mut().for_each(|item| item.request.pin_region_and_timeout(&cluster));
+    }
     read_contexts(node, &mut items).await;
     let mut local = BTreeMap::<KeyspaceId, Vec<(BatchPut, WritePlan)>>::new();
     let mut forwarded = BTreeMap::<Uid, Vec<(BatchPut, ValidatedWrite)>>::new();
@@ -127,17 +130,17 @@ async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<BatchPut>) -> Vec<Ve
 /// are skipped because they already carry a context.
 async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
     let Ok(cluster) = node.cluster() else { return };
-    let mut keyspaces = BTreeMap::<String, Vec<&mut BatchPut>>::new();
+    let mut keyspaces = BTreeMap::<(String, String), Vec<&mut BatchPut>>::new();
     for item in items {
-        let name = item.request.fields().keyspace;
+        let WriteFields { keyspace: name, locality: (_, region), .. } = item.request.fields();
         if item.forwarded.is_none()
             && item.request.replaces_current_values()
             && cluster.keyspace(name).is_ok_and(|it| it.conflicts == ConflictPolicy::Siblings)
         {
-            keyspaces.entry(name.to_owned()).or_default().push(item);
+            keyspaces.entry((name.to_owned(), region.to_owned())).or_default().push(item);
         }
     }
-    for (keyspace, mut items) in keyspaces {
+    for ((keyspace, region), mut items) in keyspaces {
         // A reply may cover only the first keys.
         while let Some(first) = items.first() {
             let keys = items.iter().map(|item| item.request.fields().key.clone()).collect();
@@ -145,7 +148,13 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
             // Leave the other half of the time for the puts.
             let timeout = until.saturating_duration_since(clock::now()) / 2;
             let timeout_ms = timeout.as_millis().max(1) as u32;
-            let request = GetManyRequest { keyspace: keyspace.clone(), keys, r: None, timeout_ms };
+            let request = GetManyRequest {
+                keyspace: keyspace.clone(),
+                keys,
+                timeout_ms,
+                region: region.clone(),
+                ..Default::default()
+            };
             let reply = gets::get_all(ReadPurpose::Replace, node, request, clock::now()).await;
             let outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default();
             if outcomes.is_empty() {
@@ -165,7 +174,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
 }
 
 /// Chooses the execution route for a put. A put can be batched only if it needs no
-/// read-before-write, needs no fallback node, and has only one replica set.
+/// read-before-write, needs no fallback node, and has only one replica config.
 fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
     let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
@@ -183,7 +192,7 @@ fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
         return Ok(PutRoute::Individual);
     }
     let replica_sets = write.replica_sets()?;
-    if replica_sets.write.len() > 1 {
+    if replica_sets.configs > 1 {
         return Ok(PutRoute::Individual);
     }
     match write

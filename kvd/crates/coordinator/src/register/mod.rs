@@ -72,6 +72,7 @@ async fn forward_or_propose(
     if !keyspace.is_linearizable() {
         return Err(errors::keyspace_not_linearizable(&keyspace.name));
     }
+    cluster.resolve_consistency(keyspace, fields.locality)?;
     let key = fields.validate_key_and_value(keyspace)?;
     if fields.strict == Some(false) {
         return Err(errors::sloppy_quorum_unsupported(&keyspace.name));
@@ -92,7 +93,7 @@ async fn forward_or_propose(
                 &cluster,
                 (fields.verb, &key),
                 &replica_sets,
-                needed,
+                ("W", needed),
                 started,
             ));
         }
@@ -268,6 +269,7 @@ pub async fn get(
     let until = compute_deadline(started, request.timeout_ms);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
+    cluster.resolve_consistency(keyspace, (request.consistency, &request.region))?;
     let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
     let required = change::resolve_quorum_requirement(keyspace, "R", request.r)?;
     let (register, holders) =

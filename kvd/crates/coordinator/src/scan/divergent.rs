@@ -18,10 +18,10 @@ use tokio::time::Instant;
 /// Maximum number of concurrent gets used to resolve the divergent keys of one scan page.
 const CONCURRENT_GETS_MAX: usize = 16;
 
-/// Returns the page with every divergent key replaced by the result of a get.
+/// Returns the page with every divergent key replaced by the result of a get like `template`.
 pub(super) async fn resolve_divergent_keys(
     node: &Arc<Node>,
-    keyspace: &str,
+    template: &GetRequest,
     merged: MergedPage,
     deadline: Instant,
 ) -> Result<Page, Failure> {
@@ -29,10 +29,9 @@ pub(super) async fn resolve_divergent_keys(
     let read = |key: Bytes| async move {
         let left = deadline.saturating_duration_since(clock::now());
         let request = GetRequest {
-            keyspace: keyspace.to_owned(),
             key: key.clone(),
             timeout_ms: (left.as_millis() as u32).max(1),
-            ..GetRequest::default()
+            ..template.clone()
         };
         let object = get::read_merged(node, &request, clock::now()).await?;
         Ok::<_, Failure>((key, object))

@@ -18,7 +18,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use page::{PageBuilder, ResponseSummary};
 use proto::token::Token;
-use proto::v1::{ScanReply, ScanRequest};
+use proto::v1::{GetRequest, ScanReply, ScanRequest};
 use replica::KeySelection;
 use scanner::Scanner;
 use std::collections::BTreeMap;
@@ -77,13 +77,23 @@ async fn scan_page(
     request: ScanRequest,
     started: Instant,
 ) -> Result<ScanReply, Failure> {
-    let deadline = compute_deadline(started, request.timeout_ms);
+    let locality = (request.consistency, &request.region[..]);
+    let timeout_ms =
+        scans.node.cluster()?.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
+    let deadline = compute_deadline(started, timeout_ms);
     let half = started + deadline.saturating_duration_since(started) / 2;
     let permit = tokio::time::timeout_at(half, scans.build_permits.acquire()).await;
     let _permit = permit.map_err(|_| errors::node_overloaded("too many scans are queued"))?;
     let node = Arc::clone(&scans.node);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
+    let consistency = cluster.resolve_consistency(&keyspace, locality)?;
+    let get = GetRequest {
+        keyspace: keyspace.name.clone(),
+        consistency: request.consistency,
+        region: request.region.clone(),
+        ..GetRequest::default()
+    };
     let page = PageBuilder {
         keyspace: keyspace.id(),
         limit: match request.limit {
@@ -109,6 +119,8 @@ async fn scan_page(
         scans: Arc::clone(scans),
         cluster,
         keyspace,
+        consistency,
+        get,
         selection,
         from,
         end,

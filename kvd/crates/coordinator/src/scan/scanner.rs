@@ -26,13 +26,15 @@ use kvd_cluster::replica::selection::rank_node;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::layout::{Keyspace, Mode};
-use kvd_core::placement::preference::{self, ReplicaSets};
+use kvd_core::placement::preference::{self, ReplicaSets, WriteSet};
+use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::pages::PageCollector;
 use kvd_core::quorum::route;
 use kvd_core::quorum::scan::{EmptyRange, Order, Page, ScanPosition, merge_pages};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::token::Token;
+use proto::v1::GetRequest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +48,9 @@ pub(super) struct Scanner {
     pub(super) scans: Arc<ScanExecutor>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) keyspace: Keyspace,
+    pub(super) consistency: Consistency,
+    /// A get with the scan's keyspace and consistency options, but without a key.
+    pub(super) get: GetRequest,
     /// The filter that selects the keys to return. In a key group scan, the key range shrinks as
     /// the scan advances.
     pub(super) selection: KeySelection,
@@ -147,14 +152,18 @@ impl Scanner {
 
     async fn run_round(&mut self) -> Result<(RoundResult, ResponseSummary), Failure> {
         let (keyspace, (token, _)) = (self.keyspace.id(), self.round_token_range());
-        let replica_sets =
-            match preference::compute_replica_sets(&self.cluster.history, keyspace, token, None) {
-                Some(replica_sets) => replica_sets,
-                None if self.is_group_scan() => return Err(errors::layout_stale()),
-                None => {
-                    return Ok((RoundResult::Page(Page::default()), ResponseSummary::default()));
-                }
-            };
+        let replica_sets = match preference::compute_replica_sets_at(
+            &self.cluster.history,
+            (keyspace, token),
+            None,
+            &self.consistency,
+        ) {
+            Some(replica_sets) => replica_sets,
+            None if self.is_group_scan() => return Err(errors::layout_stale()),
+            None => {
+                return Ok((RoundResult::Page(Page::default()), ResponseSummary::default()));
+            }
+        };
         let (pages, missing) = match self.read_replicas(&replica_sets).await {
             Ok(read) => read,
             Err(replica) => return Ok((RoundResult::Stale(replica), ResponseSummary::default())),
@@ -180,8 +189,7 @@ impl Scanner {
         merged.truncate(keyspace, self.page.remaining_capacity(), self.page.now_ms);
         let node = &self.scans.node;
         let page =
-            divergent::resolve_divergent_keys(node, &self.keyspace.name, merged, self.deadline)
-                .await?;
+            divergent::resolve_divergent_keys(node, &self.get, merged, self.deadline).await?;
         let known = (self.cluster.layout.id(), &replica_sets.origins[..]);
         if is_strict
             && node.cluster()?.history.check_write(known, keyspace, token) != ConfigCoverage::Known
@@ -199,14 +207,19 @@ impl Scanner {
         replica_sets: &ReplicaSets,
     ) -> Result<(Vec<Page>, BTreeMap<Uid, String>), Uid> {
         let rank = |uid| rank_node(&self.scans.node, &self.cluster, uid, Peer::read_latency_us);
-        let mut replicas =
-            route::select_readers(replica_sets, self.keyspace.mode, replica_sets.r, rank)
-                .into_iter();
+        let mode = self.keyspace.mode;
+        let mut regions = route::select_regional_readers(replica_sets, (mode, None), rank);
+        if regions.is_empty() {
+            let members = route::select_readers(replica_sets, mode, replica_sets.r, rank);
+            regions.push(WriteSet { members, needed: replica_sets.r });
+        }
+        let first = regions.iter().flat_map(|it| it.members.iter().take(it.needed.into()));
+        let mut asked: Vec<Uid> = first.copied().collect();
         let (layout, (_, last)) = (replica_sets.read_layout, self.round_token_range());
         let (mut pages, mut missing) =
             (PageCollector::new(self.keyspace.id(), self.order()), BTreeMap::new());
         // Only the first replica sends values, because most copies are equal.
-        let first = replicas.by_ref().take(replica_sets.r.into()).enumerate();
+        let first = asked.iter().copied().enumerate();
         let mut requests: FuturesUnordered<_> =
             first.map(|(index, uid)| self.request_page(uid, layout, index > 0)).collect();
         while let Some((uid, response)) = requests.next().await {
@@ -227,7 +240,12 @@ impl Scanner {
             };
             if let Some(error) = error {
                 missing.insert(uid, error);
-                requests.extend(replicas.next().map(|uid| self.request_page(uid, layout, false)));
+                // Only a replica in the same region can complete that region's quorum.
+                let same_region = regions.iter().filter(|it| it.members.contains(&uid));
+                let next =
+                    same_region.flat_map(|it| &it.members).copied().find(|it| !asked.contains(it));
+                asked.extend(next);
+                requests.extend(next.map(|uid| self.request_page(uid, layout, false)));
             }
             if requests.is_empty() {
                 // These replicas have values that no other replica sent.

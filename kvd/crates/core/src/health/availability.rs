@@ -13,6 +13,7 @@ use crate::placement::history::History;
 use crate::placement::layout::{Keyspace, Mode};
 use crate::placement::preference::WriteSet;
 use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets};
+use crate::placement::region::{Consistency, RegionId};
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
@@ -122,9 +123,73 @@ impl PartitionAvailability {
     }
 }
 
-/// A partition of a keyspace and the replica sets that serve its requests.
+/// A partition of a keyspace, as seen by the local requests of each of the keyspace's regions.
 #[derive(Debug)]
 pub struct Partition<'a> {
+    /// One view for each region that has its own quorums, or a single view.
+    views: Vec<PartitionView<'a>>,
+}
+
+impl<'a> Partition<'a> {
+    /// Returns the views of the partition.
+    pub fn views(&self) -> &[PartitionView<'a>] {
+        &self.views
+    }
+
+    /// Returns the number of nodes in `up` that hold a complete replica of the partition.
+    pub fn count_live_copies(&self, up: &BTreeSet<Uid>) -> u8 {
+        let replicas = self.views.iter().flat_map(|view| &view.replica_sets.read);
+        match &self.views[..] {
+            [_] => replicas.filter(|uid| up.contains(uid)).count() as u8,
+            _ => BTreeSet::from_iter(replicas.copied()).intersection(up).count() as u8,
+        }
+    }
+
+    /// Returns the worst availability of gets and puts in any region that can receive requests.
+    pub fn availability(&self, nodes: &NodeStatesView<'_>) -> PartitionAvailability {
+        let worse = |a: RequestAvailability, b: RequestAvailability| RequestAvailability {
+            fail: a.fail || b.fail,
+            spare: a.spare.min(b.spare),
+        };
+        let all = self.reachable_views(nodes).map(|view| view.availability(nodes));
+        all.reduce(|a, b| PartitionAvailability {
+            gets: worse(a.gets, b.gets),
+            puts: worse(a.puts, b.puts),
+        })
+        .expect("a partition should have at least one view")
+    }
+
+    /// Returns the number of additional node failures that gets and puts can tolerate in every
+    /// region that can receive requests, as `(gets, puts)`.
+    pub fn fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> (u8, u8) {
+        let all = self.reachable_views(nodes).map(|view| view.fault_tolerance(nodes));
+        all.fold((u8::MAX, u8::MAX), |a, b| (a.0.min(b.0), a.1.min(b.1)))
+    }
+
+    /// Returns the views that serve the requests of some node that is up. A region without replicas
+    /// is served by the first view.
+    fn reachable_views(
+        &self,
+        nodes: &NodeStatesView<'_>,
+    ) -> impl Iterator<Item = &PartitionView<'a>> {
+        let mut is_used = vec![false; self.views.len()];
+        if self.views.len() > 1 {
+            let members = self.views[0].history.head().members().iter();
+            for member in members.filter(|member| nodes.is_up(member.uid)) {
+                let own = self.views.iter().position(|view| view.region == Some(&member.region));
+                is_used[own.unwrap_or(0)] = true;
+            }
+        }
+        is_used[0] |= !is_used.contains(&true);
+        self.views.iter().zip(is_used).filter_map(|(view, is_used)| is_used.then_some(view))
+    }
+}
+
+/// A partition of a keyspace and the replica sets that serve one region's local requests.
+#[derive(Debug)]
+pub struct PartitionView<'a> {
+    /// The region of the replicas, or `None` if the keyspace is global.
+    pub region: Option<&'a RegionId>,
     history: &'a History,
     keyspace: KeyspaceId,
     token: Token,
@@ -140,14 +205,27 @@ pub fn iter_partitions<'a>(
     history: &'a History,
     keyspace: &'a Keyspace,
 ) -> impl Iterator<Item = Partition<'a>> + 'a {
-    (0..1_u32 << history.partition_bits())
-        .map(move |partition| Partition::new(history, keyspace, partition))
+    let regions: Vec<Option<&RegionId>> = match keyspace.is_global {
+        true => vec![None],
+        false => keyspace.region_counts().map(|(region, _)| Some(region)).collect(),
+    };
+    (0..1_u32 << history.partition_bits()).map(move |partition| {
+        let view = |region: &Option<&'a RegionId>| {
+            PartitionView::new(history, keyspace, partition, *region)
+        };
+        Partition { views: regions.iter().map(view).collect() }
+    })
 }
 
-impl<'a> Partition<'a> {
+impl<'a> PartitionView<'a> {
     /// Creates the availability model for `partition`. The ring has 2^[`History::partition_bits`]
     /// partitions.
-    fn new(history: &'a History, keyspace: &Keyspace, partition: u32) -> Self {
+    fn new(
+        history: &'a History,
+        keyspace: &Keyspace,
+        partition: u32,
+        region: Option<&'a RegionId>,
+    ) -> Self {
         let (id, head) = (keyspace.id(), history.head());
         let token = Token::range(partition, history.partition_bits()).0;
         let asked = |it: &Keyspace| (it.r, it.w);
@@ -156,30 +234,25 @@ impl<'a> Partition<'a> {
         // Fast path: most partitions have a single replica set.
         let is_open = history.partitions_in_transition().binary_search(&(id, partition)).is_ok();
         let replica_sets = match is_open {
-            false => build_stable_replica_sets(history, keyspace, token),
+            false => build_stable_replica_sets(history, keyspace, token, region),
             true => {
-                let replica_sets = preference::compute_replica_sets(
+                let replica_sets = preference::compute_replica_sets_at(
                     history,
-                    id,
-                    token,
+                    (id, token),
                     (!is_default_quorum).then_some(keyspace.w),
+                    &region.cloned().map_or(Consistency::Each, Consistency::Local),
                 );
                 replica_sets.expect("keyspace should exist in the newest layout")
             }
         };
         let replica_count = replica_sets.write[0].members.len() as u8;
         let r = if is_default_quorum { replica_sets.r } else { keyspace.r.min(replica_count) };
-        Self { history, keyspace: id, token, mode: keyspace.mode, r, replica_sets }
+        Self { region, history, keyspace: id, token, mode: keyspace.mode, r, replica_sets }
     }
 
     /// Returns the primary replicas of all active replica sets.
     pub fn primaries(&self) -> &[Uid] {
         &self.replica_sets.primaries
-    }
-
-    /// Returns the number of nodes in `up` that hold a complete replica of the partition.
-    pub fn count_live_copies(&self, up: &BTreeSet<Uid>) -> u8 {
-        self.replica_sets.read.iter().filter(|uid| up.contains(uid)).count() as u8
     }
 
     /// Returns the availability of gets and puts in this partition.
@@ -264,9 +337,11 @@ impl<'a> Partition<'a> {
         })
     }
 
-    /// Returns the members that are not replicas of this partition.
+    /// Returns the members in the replicas' regions that are not replicas of this partition.
     fn non_replicas(&self) -> impl Iterator<Item = Uid> {
-        let members = self.history.head().members().iter().map(|member| member.uid);
+        let members = self.history.head().members().iter();
+        let members =
+            members.filter(|it| self.replica_sets.has_primary_in(&it.region)).map(|it| it.uid);
         members.filter(|uid| !self.replica_sets.primaries.contains(uid))
     }
 
@@ -323,19 +398,28 @@ impl<'a> Partition<'a> {
 }
 
 /// Returns the replica sets of a partition that is not in a layout transition.
-fn build_stable_replica_sets(history: &History, keyspace: &Keyspace, token: Token) -> ReplicaSets {
+fn build_stable_replica_sets(
+    history: &History,
+    keyspace: &Keyspace,
+    token: Token,
+    region: Option<&RegionId>,
+) -> ReplicaSets {
     let head = history.head();
-    let row = head.replicas(keyspace.n, head.partition_of(token));
-    let row: Vec<Uid> = row.map(|member| member.uid).collect();
+    let members = head.replicas(&keyspace.table(), head.partition_of(token));
+    let members: Vec<_> =
+        members.filter(|it| region.is_none_or(|region| it.region == *region)).collect();
+    let named = members.iter().filter(|member| !member.region.is_default());
+    let row: Vec<Uid> = members.iter().map(|member| member.uid).collect();
+    let [r, w] = [keyspace.r, keyspace.w].map(|needed| needed.min(row.len() as u8));
     ReplicaSets {
-        read_layout: head.id(),
-        r: keyspace.r,
-        w: keyspace.w,
-        write: vec![WriteSet { members: row.clone(), needed: keyspace.w }],
-        origins: Vec::new(),
+        r,
+        w,
+        write: vec![WriteSet { members: row.clone(), needed: w }],
         primaries: row.clone(),
-        unsynced: Vec::new(),
         read: row,
+        configs: 1,
+        regions: named.map(|member| (member.uid, member.region.clone())).collect(),
+        ..ReplicaSets::empty(head.id())
     }
 }
 
@@ -410,7 +494,7 @@ mod tests {
                 is_blind: false,
                 is_forwarded,
                 is_read_eligible: self.states.read_eligible.contains(&at),
-                is_leaving: self.history.head().member(at).is_none(),
+                refuses_hints: self.history.head().member(at).is_none(),
             };
             let is_up = |uid| self.is_up(uid);
             match writer.choose_coordinator(is_up) {
@@ -546,8 +630,8 @@ mod tests {
             &HISTORIES[self.history]
         }
 
-        fn partition(&self) -> Partition<'_> {
-            Partition::new(self.history(), &self.keyspace, self.partition)
+        fn partition(&self) -> PartitionView<'_> {
+            PartitionView::new(self.history(), &self.keyspace, self.partition, None)
         }
 
         /// Sends requests to every node, for every rotation of the preference list. Returns whether

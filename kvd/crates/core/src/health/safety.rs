@@ -6,7 +6,7 @@ use crate::health::availability::{NodeStates, NodeStatesView, iter_partitions};
 use crate::health::lag::{DataGap, Evidence};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::{History, ReplicaConfig};
-use crate::placement::layout::{Keyspace, Layout, Mode};
+use crate::placement::layout::{Keyspace, Layout, Mode, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The effect on availability of stopping one node.
@@ -45,31 +45,57 @@ pub fn compute_stop_impact_by_node(
     node_states: &NodeStates,
 ) -> BTreeMap<Uid, StopImpact> {
     let nodes = NodeStatesView::new(node_states);
-    let (mut already_below, mut by_node) =
-        (PartitionsBelowQuorum::default(), BTreeMap::<Uid, PartitionsBelowQuorum>::new());
+    // Partitions that are already below quorum, by region. `None` stands for global keyspaces.
+    let mut already_below = BTreeMap::<Option<&RegionId>, PartitionsBelowQuorum>::new();
+    let mut by_node = BTreeMap::<Uid, PartitionsBelowQuorum>::new();
     for keyspace in history.head().keyspaces().values() {
         for (at, partition) in (0..).zip(iter_partitions(history, keyspace)) {
-            if partition.availability(&nodes).is_below_quorum() {
-                record_below_quorum(&mut already_below, at, keyspace);
-                continue;
-            }
-            // Stopping a non-replica does not affect this partition.
-            for uid in partition.primaries().iter().filter(|uid| node_states.up.contains(uid)) {
-                if partition.availability(&nodes.without(*uid)).is_below_quorum() {
-                    record_below_quorum(by_node.entry(*uid).or_default(), at, keyspace);
+            for view in partition.views() {
+                if view.availability(&nodes).is_below_quorum() {
+                    record_below_quorum(
+                        already_below.entry(view.region).or_default(),
+                        at,
+                        keyspace,
+                    );
+                    continue;
+                }
+                // Stopping a non-replica does not affect this partition.
+                for uid in view.primaries().iter().filter(|uid| node_states.up.contains(uid)) {
+                    if view.availability(&nodes.without(*uid)).is_below_quorum() {
+                        record_below_quorum(by_node.entry(*uid).or_default(), at, keyspace);
+                    }
                 }
             }
         }
     }
     let safety = |uid: &Uid| {
-        let (partitions, keyspaces) = by_node.remove(uid).unwrap_or_default();
-        let safety = StopImpact {
-            partitions: partitions.union(&already_below.0).count() as u32,
-            keyspaces: &keyspaces | &already_below.1,
-        };
-        (*uid, safety)
+        let (mut partitions, mut keyspaces) = by_node.remove(uid).unwrap_or_default();
+        let scopes = [None, history.region_of(*uid)];
+        for below in scopes.iter().filter_map(|region| already_below.get(region)) {
+            partitions.extend(&below.0);
+            keyspaces.extend(below.1.iter().cloned());
+        }
+        (*uid, StopImpact { partitions: partitions.len() as u32, keyspaces })
     };
     node_states.up.iter().map(safety).collect()
+}
+
+/// Returns the keyspaces that would be below quorum for the remaining nodes if `region` were lost.
+pub fn find_keyspaces_needing_region(
+    history: &History,
+    node_states: &NodeStates,
+    region: &RegionId,
+) -> Vec<String> {
+    let mut left = node_states.clone();
+    left.up.retain(|uid| history.region_of(*uid) != Some(region));
+    let nodes = NodeStatesView::new(&left);
+    let is_below_quorum = |keyspace: &&Keyspace| {
+        keyspace.is_in_region(region)
+            && iter_partitions(history, keyspace)
+                .any(|it| it.availability(&nodes).is_below_quorum())
+    };
+    let keyspaces = history.head().keyspaces().values().filter(is_below_quorum);
+    BTreeSet::from_iter(keyspaces.map(|keyspace| keyspace.name.clone())).into_iter().collect()
 }
 
 /// The availability of a keyspace with given R and W values, under the current node states.
@@ -136,9 +162,10 @@ pub fn min_live_copies_after_transition(
         let comes = history.head().member(uid).is_none();
         (up.contains(&uid) || comes) && !dead.contains(&uid)
     };
-    let copies = |n: u8, p: u32| child.replicas(n, p).filter(|it| is_there(it.uid)).count() as u32;
+    let copies =
+        |table, p: u32| child.replicas(table, p).filter(|it| is_there(it.uid)).count() as u32;
     let all = child.tables().keys();
-    all.flat_map(|n| (0..child.partitions()).map(move |p| copies(*n, p))).min().unwrap_or(0)
+    all.flat_map(|table| (0..child.partitions()).map(move |p| copies(table, p))).min().unwrap_or(0)
 }
 
 /// The data that is lost or at risk if dead nodes are removed.
@@ -190,9 +217,11 @@ pub fn estimate_data_loss(
             let copies = left.clone().filter(is_copy);
             is_gone &= !copies.clone().any(|uid| node_states.up.contains(uid));
             others.extend(copies);
-            if config.members.iter().any(|uid| dead.contains(uid)) {
+            for group in
+                config.groups().filter(|it| it.members.iter().any(|uid| dead.contains(uid)))
+            {
                 is_hit = true;
-                is_thin |= left.count() < config.members.len() + 1 - usize::from(config.w);
+                is_thin |= group.members.iter().filter(is_left).count() < group.full_sync_quorum();
             }
         }
         // A fallback may hold writes that no replica has.
@@ -217,6 +246,7 @@ mod tests {
     use super::*;
     use crate::placement::layout::samples::{sample_keyspace, sample_layout, sample_members};
     use crate::placement::layout::{Change, Member, Mode};
+    use crate::placement::region::TableKey;
 
     fn get_default_keyspace(history: &History) -> Keyspace {
         history.head().keyspace("default").unwrap().clone()
@@ -312,7 +342,8 @@ mod tests {
     fn fallbacks_serve_requests_but_do_not_make_a_stop_safe() {
         let history = History::new(sample_layout(&[1; 8], 1));
         let (all, sloppy) = (make_all_nodes_up(&history), get_default_keyspace(&history));
-        let row: Vec<Uid> = history.head().replicas(3, 0).map(|member| member.uid).collect();
+        let row: Vec<Uid> =
+            history.head().replicas(&TableKey::with_n(3), 0).map(|member| member.uid).collect();
         let one_left = with_node_down(&with_node_down(&all, row[0]), row[1]);
         let now = compute_quorum_availability(&history, &sloppy, &one_left);
         assert_eq!((now.gets_fail, now.puts_fail), (0, 0));
@@ -407,7 +438,9 @@ mod tests {
         let other = moved.head().members().iter().find(|it| it.uid != fourth.uid).unwrap().uid;
         let both = loss_of(&moved, &[fourth.uid, other]);
         let rows = 0..256_u32;
-        let has = |uid: Uid, p: u32| moved.head().replicas(3, p).any(|it| it.uid == uid);
+        let has = |uid: Uid, p: u32| {
+            moved.head().replicas(&TableKey::with_n(3), p).any(|it| it.uid == uid)
+        };
         let shared = rows.filter(|p| has(fourth.uid, *p) && has(other, *p)).count() as u32;
         assert_eq!((both.without_copy, both.below_quorum), (0, shared));
         // Losing the new node before it has received data loses nothing.
@@ -429,7 +462,7 @@ mod tests {
         };
         let shared = |with: Uid| {
             let row = |p: &u32| -> Vec<Uid> {
-                history.head().replicas(2, *p).map(|member| member.uid).collect()
+                history.head().replicas(&TableKey::with_n(2), *p).map(|member| member.uid).collect()
             };
             (0..256).filter(|p| row(p).contains(&dead) && row(p).contains(&with)).count() as u32
         };

@@ -82,8 +82,8 @@ pub fn compute_margins(
 ) -> QuorumMargins {
     let mut margins = QuorumMargins { worst_partition: (0, i32::MAX), ..QuorumMargins::default() };
     for (at, service) in (0..).zip(availabilities) {
-        let is_last = (service.gets.spare == 0 && keyspace.r < keyspace.n)
-            || (service.puts.spare == 0 && keyspace.w < keyspace.n);
+        let is_last = (service.gets.spare == 0 && keyspace.r < keyspace.quorum_n())
+            || (service.puts.spare == 0 && keyspace.w < keyspace.quorum_n());
         let is_short = service.is_below_quorum();
         margins.partitions += 1;
         margins.gets_fail += u32::from(service.gets.fail);
@@ -208,7 +208,8 @@ fn format_quorum(keyspace: &Keyspace) -> String {
         (_, Mode::Strict) => " strict",
         (_, Mode::Sloppy) => "",
     };
-    format!("{} (N{} R{} W{}{mode})", keyspace.name, keyspace.n, keyspace.r, keyspace.w)
+    let (n, scope) = (keyspace.quorum_n(), if keyspace.is_regional() { " per region" } else { "" });
+    format!("{} (N{n} R{} W{}{scope}{mode})", keyspace.name, keyspace.r, keyspace.w)
 }
 
 fn suggest_next_command(members: &MemberHealth) -> String {
@@ -250,6 +251,8 @@ mod tests {
             stamp: 1,
             generation: 0,
             original_name: None,
+            is_global: Default::default(),
+            regions: Default::default(),
         }
     }
 

@@ -89,6 +89,8 @@ pub enum Feature {
     LongHistory,
     /// Transition progress encoded as lists of partitions instead of bitmaps.
     SparseMarks,
+    /// Named regions, and relayed writes between them.
+    Regions,
 }
 
 impl Feature {
@@ -99,6 +101,7 @@ impl Feature {
             Self::RequestHistory => Level(3),
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
+            Self::Regions => Level(6),
         }
     }
 
@@ -115,6 +118,7 @@ impl Feature {
             Self::CounterTtl => "an increment with a TTL",
             Self::RetryRecords => "the deduplication of abandoned attempts",
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
+            Self::Regions => "a named region",
             Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }
@@ -236,7 +240,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::RetryRecords.level(), Level::NEWEST);
+        assert_eq!(Feature::Regions.level(), Level::NEWEST);
     }
 
     #[test]

@@ -17,5 +17,6 @@ pub mod liveness;
 pub mod overlay;
 pub mod peer_clock;
 pub mod read_eligibility;
+pub mod round_trip;
 pub mod start;
 pub mod starvation;

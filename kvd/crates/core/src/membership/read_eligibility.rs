@@ -17,17 +17,35 @@ use std::collections::BTreeSet;
 /// smaller W than the keyspace's default, and another replica may have lost data too. A lost write
 /// may therefore survive on only one replica.
 ///
+/// In a regional keyspace, only the node's own region is needed, provided that fewer than W of its
+/// replicas have lost data or are dead. `also_lost` contains the other nodes that have lost data.
+///
 /// During rebalancing, the check covers every active replica set that contains `node`, because the
 /// replicas in the newest layout may not have received the lost data yet. The check does not wait
 /// for their transfers to finish, because those transfers may in turn be waiting to synchronize
 /// with `node`.
-pub fn is_caught_up(history: &History, node: Uid, matched: &BTreeSet<Uid>) -> bool {
+pub fn is_caught_up(
+    history: &History,
+    node: Uid,
+    matched: &BTreeSet<Uid>,
+    also_lost: &BTreeSet<Uid>,
+) -> bool {
     history.head().keyspaces().keys().all(|keyspace| {
         (0..1 << history.partition_bits()).all(|partition| {
             let configs = history.partition_configs(*keyspace, partition);
             let ours = configs.iter().filter(|it| !it.is_retired && it.members.contains(&node));
-            ours.flat_map(|config| config.members.iter().filter(|it| !config.lost.contains(it)))
-                .all(|other| *other == node || matched.contains(other))
+            ours.into_iter().all(|config| {
+                let own = config.group_of(node).filter(|group| {
+                    let complete = group
+                        .surviving_members()
+                        .filter(|it| *it != node && !also_lost.contains(it));
+                    complete.count() >= group.full_sync_quorum()
+                });
+                let groups =
+                    config.groups().filter(|it| own.is_none_or(|own| own.region == it.region));
+                let mut others = groups.flat_map(|group| group.surviving_members());
+                others.all(|other| other == node || matched.contains(&other))
+            })
         })
     })
 }
@@ -44,6 +62,7 @@ mod tests {
             address: format!("127.0.0.1:{i}"),
             zone: "z".into(),
             weight: 1,
+            region: Default::default(),
         }
     }
 
@@ -63,13 +82,34 @@ mod tests {
             stamp: 1,
             generation: 0,
             original_name: None,
+            is_global: Default::default(),
+            regions: Default::default(),
         };
         let members = (1..=members).map(make_member).collect();
         History::new(Layout::genesis("test", members, keyspace).unwrap())
     }
 
     fn is_node_1_caught_up(layout: &History, matched: &[u128]) -> bool {
-        is_caught_up(layout, Uid(1), &matched.iter().map(|uid| Uid(*uid)).collect())
+        is_caught_up(
+            layout,
+            Uid(1),
+            &matched.iter().map(|uid| Uid(*uid)).collect(),
+            &BTreeSet::new(),
+        )
+    }
+
+    #[test]
+    fn other_regions_are_needed_if_a_write_quorum_of_the_own_region_lost_data() {
+        let (single, us) = (make_history(3, 3, 2), crate::placement::region::RegionId::new("us"));
+        let mut keyspace = single.head().keyspace("default").unwrap().clone();
+        keyspace.set_regions(vec![(Default::default(), 3), (us.clone(), 1)], false);
+        let members = (1..=3).map(make_member).chain([Member { region: us, ..make_member(4) }]);
+        let history = History::new(Layout::genesis("test", members.collect(), keyspace).unwrap());
+        let set = |uids: &[u128]| BTreeSet::from_iter(uids.iter().copied().map(Uid));
+        assert!(is_caught_up(&history, Uid(1), &set(&[2, 3]), &set(&[4])));
+        assert!(!is_caught_up(&history, Uid(1), &set(&[2, 3]), &set(&[2])));
+        assert!(is_caught_up(&history, Uid(1), &set(&[2, 3, 4]), &set(&[2])));
+        assert!(!is_caught_up(&history, Uid(4), &set(&[]), &set(&[])));
     }
 
     #[test]

@@ -17,6 +17,9 @@
 //!    config. Once W replicas have closed it, too few remain to read or sync from. The config is
 //!    then *retired*, and writers drop it.
 //!
+//! In a regional keyspace, R and W apply to each region's replicas separately. A config flips and
+//! retires only when the condition holds in every region. See [`QuorumGroup`].
+//!
 //! A replica persists its progress (synced, closed) before it announces it. Progress is never
 //! revoked, so each node's knowledge only grows and updates may arrive in any order.
 //!
@@ -33,17 +36,19 @@
 
 mod bitset;
 mod config;
+mod group;
 mod index;
 mod marks;
 mod order;
 mod progress;
 
 pub use config::{ConfigCoverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
+pub use group::QuorumGroup;
 pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
 pub use progress::TransitionProgress;
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
-use crate::placement::layout::{Layout, LayoutError, Member};
+use crate::placement::layout::{Layout, LayoutError, Member, RegionId};
 use bitset::BitSet;
 use index::LayoutIndex;
 use order::{find_heads, find_merge_parents, sort_topologically};
@@ -329,6 +334,11 @@ impl History {
         }
         let there = all.into_values().filter(|member| !self.is_lost(member.uid));
         there.cloned().collect()
+    }
+
+    /// Returns the region of a node in any active layout.
+    pub fn region_of(&self, uid: Uid) -> Option<&RegionId> {
+        self.layouts.iter().rev().find_map(|layout| Some(&layout.member(uid)?.region))
     }
 
     /// Returns whether node `me` should accept that it has been removed from the cluster.

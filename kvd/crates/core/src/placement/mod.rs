@@ -16,4 +16,5 @@ pub mod member;
 pub mod partners;
 pub mod planner;
 pub mod preference;
+pub mod region;
 pub mod table;

@@ -1,8 +1,9 @@
 //! The preference list of a key: its primary replicas, followed by its fallbacks.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
-use crate::placement::history::{History, ReplicaConfig};
+use crate::placement::history::{History, QuorumGroup, ReplicaConfig};
 use crate::placement::layout::Layout;
+use crate::placement::region::{Consistency, RegionId, TableKey};
 use proto_base::token::Token;
 
 /// A replica set, and the number of its members that must acknowledge a write.
@@ -31,16 +32,15 @@ pub struct PreferenceList {
     pub fallbacks: Vec<Uid>,
 }
 
-/// Builds the preference list of `token` for replication factor `n`. Some keyspace in `layout` must
-/// use that replication factor.
+/// Builds the preference list of `token` in `table`, which some keyspace in `layout` must use.
 ///
-/// Fallbacks are the non-primary members, ordered by their first appearance in the subsequent
-/// partitions, as in Dynamo's ring walk (SOSP '07, section 4.6). Adjacent partitions get different
-/// orders, so the hints for a failed node are spread over many nodes. Members that store no
-/// partitions come last, ordered by UID.
-pub fn build_preference_list(layout: &Layout, n: u8, token: Token) -> PreferenceList {
-    let primaries = find_primary_slots(layout, n, token);
-    let fallbacks = find_fallback_slots(layout, n, layout.partition_of(token), &primaries);
+/// Fallbacks are the other members in the primaries' regions, ordered by their first appearance in
+/// the subsequent partitions, as in Dynamo's ring walk (SOSP '07, section 4.6). Adjacent partitions
+/// get different orders, so the hints for a failed node are spread over many nodes. Members that
+/// store no partitions come last, ordered by UID.
+pub fn build_preference_list(layout: &Layout, table: &TableKey, token: Token) -> PreferenceList {
+    let primaries = find_primary_slots(layout, table, token);
+    let fallbacks = find_fallback_slots(layout, table, layout.partition_of(token), &primaries);
     PreferenceList {
         primaries: slots_to_uids(layout, &primaries),
         fallbacks: slots_to_uids(layout, &fallbacks),
@@ -53,8 +53,8 @@ pub fn build_preference_list(layout: &Layout, n: u8, token: Token) -> Preference
 /// The preference order is the partition's row in the partition table, rotated by the low bits of
 /// the token. Each replica therefore coordinates an equal share of the partition's keys, and the
 /// planner does not need to assign or balance a coordinator role.
-pub fn find_primaries(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
-    slots_to_uids(layout, &find_primary_slots(layout, n, token))
+pub fn find_primaries(layout: &Layout, table: &TableKey, token: Token) -> Vec<Uid> {
+    slots_to_uids(layout, &find_primary_slots(layout, table, token))
 }
 
 /// The replica sets that serve requests for a key. A key normally has one replica set, but may have
@@ -81,68 +81,175 @@ pub struct ReplicaSets {
     /// The members of all of the key's replica sets. The members of the set used for reads come
     /// first.
     pub primaries: Vec<Uid>,
+    /// The number of active replica configurations.
+    pub configs: usize,
+    /// The read quorum of each region, if a read needs several. `r` is then their sum.
+    pub read_by_region: Vec<WriteSet>,
+    /// The replicas in regions that the request does not wait for. They are not in `primaries`.
+    pub remote: Vec<Uid>,
+    /// The region of each replica. Empty if all replicas are in the default region.
+    pub regions: Vec<(Uid, RegionId)>,
 }
 
 impl ReplicaSets {
+    /// Returns sets without any replicas.
+    pub fn empty(read_layout: LayoutId) -> Self {
+        let (read, unsynced, write, origins, primaries, read_by_region, remote, regions) =
+            Default::default();
+        Self {
+            read_layout,
+            read,
+            unsynced,
+            r: 0,
+            w: 0,
+            write,
+            origins,
+            primaries,
+            configs: 0,
+            read_by_region,
+            remote,
+            regions,
+        }
+    }
+
+    /// Returns the region of a replica.
+    pub fn region_of(&self, uid: Uid) -> &RegionId {
+        static DEFAULT: RegionId = RegionId::DEFAULT;
+        self.regions.iter().find(|(it, _)| *it == uid).map_or(&DEFAULT, |(_, region)| region)
+    }
+
+    /// Returns whether any primary replica is in `region`.
+    pub fn has_primary_in(&self, region: &RegionId) -> bool {
+        self.primaries.iter().any(|uid| self.region_of(*uid) == region)
+    }
+
+    /// Returns the read quorum of each region, with `r` overriding the default. The result is empty
+    /// unless a read needs several regions.
+    pub fn regional_read_quorums(&self, r: Option<u8>) -> Vec<WriteSet> {
+        let sets = self.read_by_region.iter().zip(&self.write);
+        let with_r = |(read, write): (&WriteSet, &WriteSet)| WriteSet {
+            members: read.members.clone(),
+            needed: r.unwrap_or(read.needed).min(write.members.len() as u8),
+        };
+        sets.map(with_r).collect()
+    }
+
     /// Returns the replicas that a strict read with quorum `needed` may query.
     ///
     /// Unsynced replicas are included in two cases: if `needed` exceeds the number of unsynced
     /// replicas, so that every quorum also contains a synced replica, or if there are too few
     /// synced replicas to form a quorum. Otherwise, only synced replicas are returned.
     pub fn strict_read_candidates(&self, needed: u8) -> Vec<Uid> {
-        let (needed, unsynced) = (usize::from(needed), self.unsynced.len());
-        let all_may = needed > unsynced || needed + unsynced > self.read.len();
+        let replicas = &self.read;
+        let unsynced = replicas.iter().filter(|uid| self.unsynced.contains(uid)).count();
+        let needed = usize::from(needed);
+        let all_may = needed > unsynced || needed + unsynced > replicas.len();
         let may = |uid: &Uid| all_may || !self.unsynced.contains(uid);
-        self.read.iter().copied().filter(may).collect()
+        replicas.iter().copied().filter(may).collect()
     }
 }
 
-/// Computes the replica sets for a key, or returns `None` if no active layout contains the
-/// keyspace. `w` overrides the keyspace's write quorum.
-///
-/// Reads use the newest readable replica set that can still form a read quorum, because older sets
-/// are about to stop serving reads.
+/// Computes the replica sets for a key in all regions. See [`compute_replica_sets_at`].
 pub fn compute_replica_sets(
     history: &History,
     keyspace: KeyspaceId,
     token: Token,
     w: Option<u8>,
 ) -> Option<ReplicaSets> {
+    compute_replica_sets_at(history, (keyspace, token), w, &Consistency::Each)
+}
+
+/// Computes the replica sets for a request, or returns `None` if no active layout contains the
+/// keyspace. `w` overrides the keyspace's write quorum.
+///
+/// Reads use the newest readable replica set that can still form a read quorum, because older sets
+/// are about to stop serving reads.
+///
+/// A local request uses only its own region's replicas in each config. If a config has none there,
+/// because the region is being added or removed, the request uses all of that config's regions. A
+/// read then sees the region's earlier writes, whichever config serves it. A request from a region
+/// without replicas uses the keyspace's first region, or all regions while the first one changes.
+pub fn compute_replica_sets_at(
+    history: &History,
+    (keyspace, token): (KeyspaceId, Token),
+    w: Option<u8>,
+    consistency: &Consistency,
+) -> Option<ReplicaSets> {
     let configs = history.configs(keyspace, token);
-    let readable =
-        || configs.iter().rev().filter(|config| config.is_readable && !config.is_retired);
-    let has_enough = |config: &&ReplicaConfig| config.readable_members().count() >= config.r.into();
+    let active = || configs.iter().filter(|config| !config.is_retired);
+    let home = match consistency {
+        Consistency::Each => None,
+        Consistency::Local(home) if active().any(|config| config.has_group(home)) => Some(home),
+        Consistency::Local(_) => {
+            let mut firsts = active().map(ReplicaConfig::first_region);
+            let first = firsts.next().flatten();
+            first.filter(|_| firsts.all(|other| other == first))
+        }
+    };
+    let readable = || active().rev().filter(|config| config.is_readable);
+    let has_enough = |config: &&ReplicaConfig| {
+        select_groups(config, home).all(|it| it.readable_members().count() >= it.r().into())
+    };
     let read = readable().find(has_enough).or_else(|| readable().next()).or(configs.last())?;
-    let mut order = read.members.clone();
-    let rotation = (token.0 as u64 % order.len() as u64) as usize;
-    order.rotate_left(rotation);
-    let open = configs.iter().filter(|config| !config.is_retired && config.origin != read.origin);
-    let mut primaries = order.clone();
-    let (mut write, mut sets) = (Vec::with_capacity(1), Vec::new());
-    for config in std::iter::once(read).chain(open) {
-        let members = config.members.iter().copied().filter(|uid| !config.lost.contains(uid));
-        let members: Vec<Uid> = members.collect();
-        primaries.extend(members.iter().filter(|uid| !primaries.contains(uid)).collect::<Vec<_>>());
-        write.push(WriteSet { members, needed: config.write_quorum(w.unwrap_or(config.w)) });
-        if !history.is_settled() {
-            sets.push(config.origin);
+    let mut sets = ReplicaSets::empty(read.origin);
+    let is_multi_region = select_groups(read, home).nth(1).is_some();
+    for group in select_groups(read, home) {
+        let (first, rotation) = (sets.read.len(), token.0 as u64 % group.members.len() as u64);
+        let (before, after) = group.members.split_at(rotation as usize);
+        for &uid in after.iter().chain(before).filter(|uid| !read.lost.contains(uid)) {
+            sets.primaries.push(uid);
+            sets.read.extend((!read.closed.contains(&uid)).then_some(uid));
+        }
+        let needed = group.cap_quorum(read.r);
+        sets.r += needed;
+        if is_multi_region {
+            sets.read_by_region.push(WriteSet { members: sets.read[first..].to_vec(), needed });
         }
     }
-    primaries.retain(|uid| !read.lost.contains(uid));
-    order.retain(|uid| !read.closed.contains(uid) && !read.lost.contains(uid));
-    let live_count = (read.members.len() - read.lost.len()) as u8;
-    let (r, w) = (read.r.min(live_count), write[0].needed);
-    let unsynced = order.iter().copied().filter(|uid| !read.has_complete_copy(*uid)).collect();
-    Some(ReplicaSets {
-        read_layout: read.origin,
-        read: order,
-        unsynced,
-        r,
-        w,
-        write,
-        origins: sets,
-        primaries,
-    })
+    sets.unsynced = sets.read.iter().copied().filter(|uid| !read.has_complete_copy(*uid)).collect();
+    for config in std::iter::once(read).chain(active().filter(|it| it.origin != read.origin)) {
+        sets.add_config(config, w, home);
+        sets.origins.extend((!history.is_settled()).then_some(config.origin));
+    }
+    sets.w = sets.write[0].needed;
+    sets.remote.retain(|uid| !sets.primaries.contains(uid));
+    Some(sets)
+}
+
+/// Returns the group of region `home`, or all groups if `config` has no intact group there.
+fn select_groups<'a>(
+    config: &'a ReplicaConfig,
+    home: Option<&'a RegionId>,
+) -> impl Iterator<Item = QuorumGroup<'a>> {
+    let home = home.filter(|_| config.groups().any(|it| it.region == home && it.is_intact()));
+    config.groups().filter(move |group| home.is_none() || group.region == home)
+}
+
+impl ReplicaSets {
+    /// Adds the write quorums and the replicas of one active config.
+    fn add_config(&mut self, config: &ReplicaConfig, w: Option<u8>, home: Option<&RegionId>) {
+        self.configs += 1;
+        for group in select_groups(config, home) {
+            let members: Vec<Uid> = group.surviving_members().collect();
+            members.iter().for_each(|uid| push_new(&mut self.primaries, *uid));
+            self.write.push(WriteSet { members, needed: group.cap_quorum(w.unwrap_or(config.w)) });
+        }
+        if config.regions.is_empty() {
+            return;
+        }
+        for (region, columns) in config.regions.columns(config.n()) {
+            for &uid in config.members[columns].iter().filter(|uid| !config.lost.contains(uid)) {
+                push_new(&mut self.remote, uid);
+                push_new(&mut self.regions, (uid, region.clone()));
+            }
+        }
+    }
+}
+
+fn push_new<T: PartialEq>(list: &mut Vec<T>, item: T) {
+    if !list.contains(&item) {
+        list.push(item);
+    }
 }
 
 /// Returns up to [`FALLBACKS_MAX`] fallbacks for a key with the given primaries, in preference
@@ -154,16 +261,22 @@ pub fn find_fallbacks(
     token: Token,
     primaries: &[Uid],
 ) -> Vec<Uid> {
-    let Some(n) = layout.keyspace_by_id(keyspace).map(|keyspace| keyspace.n) else {
+    let Some(table) = &layout.keyspace_by_id(keyspace).map(|keyspace| keyspace.table()) else {
         return Vec::new();
     };
     let primaries: Vec<u16> = primaries.iter().filter_map(|uid| layout.slot(*uid)).collect();
-    slots_to_uids(layout, &find_fallback_slots(layout, n, layout.partition_of(token), &primaries))
+    slots_to_uids(
+        layout,
+        &find_fallback_slots(layout, table, layout.partition_of(token), &primaries),
+    )
 }
 
-fn find_primary_slots(layout: &Layout, n: u8, token: Token) -> Vec<u16> {
-    let mut primaries = layout.row(n, layout.partition_of(token)).to_vec();
-    primaries.rotate_left((token.0 as u64 % u64::from(n)) as usize);
+fn find_primary_slots(layout: &Layout, table: &TableKey, token: Token) -> Vec<u16> {
+    let mut primaries = layout.row(table, layout.partition_of(token)).to_vec();
+    for (_, columns) in table.columns() {
+        let rotation = token.0 as u64 % columns.len() as u64;
+        primaries[columns].rotate_left(rotation as usize);
+    }
     primaries
 }
 
@@ -171,19 +284,31 @@ fn slots_to_uids(layout: &Layout, slots: &[u16]) -> Vec<Uid> {
     slots.iter().map(|&slot| layout.members()[usize::from(slot)].uid).collect()
 }
 
-fn find_fallback_slots(layout: &Layout, n: u8, partition: u32, primaries: &[u16]) -> Vec<u16> {
-    let others = layout.members().len().saturating_sub(primaries.len());
-    let limit = others.min(FALLBACKS_MAX);
-    let q = layout.partitions();
-    let walked = (1..q).flat_map(|step| layout.row(n, (partition + step) % q).iter().copied());
+fn find_fallback_slots(
+    layout: &Layout,
+    table: &TableKey,
+    partition: u32,
+    primaries: &[u16],
+) -> Vec<u16> {
+    let region = |slot: u16| &layout.members()[usize::from(slot)].region;
+    let has_primary = |it: &RegionId| primaries.iter().any(|slot| region(*slot) == it);
+    // A hint must stay in the region of its replica.
+    let mut regions: Vec<&RegionId> = table.columns().map(|(region, _)| region).collect();
+    if regions.len() > 1 {
+        regions.retain(|it| has_primary(it));
+    }
+    let is_eligible = |slot: &u16| !primaries.contains(slot) && regions.contains(&region(*slot));
     let rest = 0..layout.members().len() as u16;
+    let (limit, q) =
+        (rest.clone().filter(is_eligible).take(FALLBACKS_MAX).count(), layout.partitions());
+    let walked = (1..q).flat_map(|step| layout.row(table, (partition + step) % q).iter().copied());
     let mut found = Vec::with_capacity(limit);
     for slot in walked.chain(rest) {
         // Check this first, so that no rows are scanned if every member is a primary.
         if found.len() == limit {
             break;
         }
-        if !primaries.contains(&slot) && !found.contains(&slot) {
+        if is_eligible(&slot) && !found.contains(&slot) {
             found.push(slot);
         }
     }
@@ -201,7 +326,7 @@ mod tests {
     #[test]
     fn three_node_cluster_has_three_primaries_and_no_fallbacks() {
         let layout = sample_layout(&[1, 1, 1], 1);
-        let list = build_preference_list(&layout, 3, Token::of(b"user:42"));
+        let list = build_preference_list(&layout, &TableKey::with_n(3), Token::of(b"user:42"));
         let all: Vec<Uid> = layout.members().iter().map(|member| member.uid).collect();
         let primaries: BTreeSet<Uid> = list.primaries.iter().copied().collect();
         assert!(primaries.iter().eq(&all));
@@ -214,11 +339,14 @@ mod tests {
         let keys: u64 = 100_000;
         let mut first: BTreeMap<Uid, u64> = BTreeMap::new();
         for key in 0..keys {
-            let list = build_preference_list(&layout, 3, Token::of(&key.to_be_bytes()));
+            let list =
+                build_preference_list(&layout, &TableKey::with_n(3), Token::of(&key.to_be_bytes()));
             *first.entry(list.primaries[0]).or_default() += 1;
         }
         let replicas = 3 << layout.partition_bits();
-        for (member, copies) in layout.members().iter().zip(layout.copies_by_slot(3)) {
+        for (member, copies) in
+            layout.members().iter().zip(layout.copies_by_slot(&TableKey::with_n(3)))
+        {
             let expected = keys * u64::from(copies) / replicas;
             let off = first[&member.uid].abs_diff(expected);
             // Random variation in the keys alone shifts the lightest node's count by one or two
@@ -231,8 +359,11 @@ mod tests {
     fn member_without_partitions_is_the_last_fallback() {
         let layout = sample_layout(&[1_000_000, 1_000_000, 1_000_000, 1_000_000, 1], 1);
         let idle = layout.member_named("n4").unwrap().uid;
-        assert_eq!(layout.copies_by_slot(3)[usize::from(layout.slot(idle).unwrap())], 0);
-        let list = build_preference_list(&layout, 3, Token::of(b"k"));
+        assert_eq!(
+            layout.copies_by_slot(&TableKey::with_n(3))[usize::from(layout.slot(idle).unwrap())],
+            0
+        );
+        let list = build_preference_list(&layout, &TableKey::with_n(3), Token::of(b"k"));
         assert_eq!((list.fallbacks.len(), list.fallbacks[1]), (2, idle));
     }
 
@@ -245,7 +376,7 @@ mod tests {
         // A write started when N was 3, and its coordinator has since learned that N is 5.
         let change = Change::SetKeyspace(Keyspace { n: 5, r: 3, w: 3, ..default });
         let after = before.with_changes(&[change], Vec::new(), None).unwrap();
-        assert!(!after.tables().contains_key(&3));
+        assert!(!after.tables().contains_key(&TableKey::with_n(3)));
         let history = History::new(before).with_child(after).unwrap();
         let primaries = compute_replica_sets(&history, id, token, None).unwrap().primaries;
         let others = find_fallbacks(history.head(), id, token, &primaries);
@@ -260,7 +391,6 @@ mod tests {
     fn read_with_small_r_queries_only_synced_replicas() {
         let uids = |all: &[u128]| all.iter().copied().map(Uid).collect::<Vec<Uid>>();
         let make_sets = |unsynced: &[u128]| ReplicaSets {
-            read_layout: LayoutId(1),
             read: uids(&[1, 2, 3]),
             unsynced: uids(unsynced),
             r: 2,
@@ -268,6 +398,8 @@ mod tests {
             write: Vec::new(),
             origins: Vec::new(),
             primaries: uids(&[1, 2, 3]),
+            configs: 1,
+            ..ReplicaSets::empty(LayoutId(1))
         };
         assert_eq!(make_sets(&[]).strict_read_candidates(1), uids(&[1, 2, 3]));
         // Two replicas are synced and made the set readable, so any two of the three include one of
@@ -284,9 +416,9 @@ mod tests {
     #[test]
     fn fallbacks_come_from_subsequent_partitions_and_are_capped() {
         let layout = sample_layout(&[1; 40], 5);
-        let list = build_preference_list(&layout, 3, Token(0));
+        let list = build_preference_list(&layout, &TableKey::with_n(3), Token(0));
         assert_eq!(list.fallbacks.len(), FALLBACKS_MAX);
-        let mut met = layout.replicas(3, 1).map(|member| member.uid);
+        let mut met = layout.replicas(&TableKey::with_n(3), 1).map(|member| member.uid);
         let next = met.find(|uid| !list.primaries.contains(uid));
         assert!(next.is_none_or(|next| next == list.fallbacks[0]));
     }
@@ -298,7 +430,7 @@ mod tests {
         let mut first_fallbacks = BTreeSet::new();
         for partition in 0..layout.partitions() {
             let (token, _) = Token::range(partition, layout.partition_bits());
-            let list = build_preference_list(&layout, 3, token);
+            let list = build_preference_list(&layout, &TableKey::with_n(3), token);
             if list.primaries.contains(&down) {
                 first_fallbacks.insert(list.fallbacks[0]);
             }
@@ -314,9 +446,9 @@ mod tests {
             token: u128,
         ) {
             let layout = sample_layout(&weights, zones);
-            let list = build_preference_list(&layout, 3, Token(token));
+            let list = build_preference_list(&layout, &TableKey::with_n(3), Token(token));
             let partition = layout.partition_of(Token(token));
-            let row: BTreeSet<Uid> = layout.replicas(3, partition).map(|m| m.uid).collect();
+            let row: BTreeSet<Uid> = layout.replicas(&TableKey::with_n(3), partition).map(|m| m.uid).collect();
             let primaries: BTreeSet<Uid> = list.primaries.iter().copied().collect();
             prop_assert_eq!(list.primaries.len(), 3);
             prop_assert_eq!(&primaries, &row);
@@ -324,7 +456,7 @@ mod tests {
             prop_assert_eq!(fallbacks.len(), list.fallbacks.len());
             prop_assert_eq!(fallbacks.len(), FALLBACKS_MAX.min(weights.len() - 3));
             prop_assert!(fallbacks.is_disjoint(&primaries));
-            prop_assert_eq!(list, build_preference_list(&layout.clone(), 3, Token(token)));
+            prop_assert_eq!(list, build_preference_list(&layout.clone(), &TableKey::with_n(3), Token(token)));
         }
     }
 }

@@ -3,6 +3,7 @@
 use crate::id::Uid;
 use crate::placement::member::Member;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The sentinel value for a table entry with no node assigned. The sentinel appears only during
 /// planning, including in the planner's starting table (the output of [`Table::relabelled`]).
@@ -45,6 +46,20 @@ impl Table {
     pub fn row(&self, partition: u32) -> &[u16] {
         let n = usize::from(self.n);
         &self.slots[partition as usize * n..][..n]
+    }
+
+    /// Returns the table that consists of the given columns.
+    pub(crate) fn select_columns(&self, columns: Range<usize>) -> Self {
+        let rows = self.slots.chunks_exact(self.n.into());
+        let slots = rows.flat_map(|row| &row[columns.clone()]).copied().collect();
+        Self::new(columns.len() as u8, slots)
+    }
+
+    /// Joins tables with the same number of partitions side by side.
+    pub(crate) fn concatenate(parts: &[&Self]) -> Self {
+        let row = |partition| parts.iter().flat_map(move |part| part.row(partition));
+        let slots = (0..parts[0].partitions() as u32).flat_map(row).copied().collect();
+        Self::new(parts.iter().map(|part| part.n).sum(), slots)
     }
 
     /// Returns a copy of the table with indexes into `from` translated to indexes into `to`, for

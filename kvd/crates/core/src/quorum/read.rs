@@ -46,6 +46,9 @@ pub struct ReadSpec {
     /// The key's other active replica sets. With blocking repair, the result must also be stored on
     /// a write quorum of each of these sets.
     pub other_sets: Vec<WriteSet>,
+    /// The replicas and fallbacks of each region, with the region's read quorum. Empty unless the
+    /// get needs a quorum in several regions. `other_sets` then lists every region's write quorum.
+    pub regions: Vec<WriteSet>,
 }
 
 /// An action for the caller to perform. A read emits `Respond` or `Fail` exactly once.
@@ -206,7 +209,8 @@ impl Read {
         let steps = self.query_next();
         let possible = self.copies.len() + self.waiting.len();
         let over = self.waiting.is_empty() && !self.is_quorum_met();
-        if possible < usize::from(self.spec.quorum.needed) || over {
+        let is_region_short = self.spec.regions.iter().any(|it| self.shortfall(it, true) > 0);
+        if possible < usize::from(self.spec.quorum.needed) || over || is_region_short {
             self.end(ReadStep::Fail)
         } else {
             steps
@@ -303,13 +307,37 @@ impl Read {
     }
 
     fn query_next(&mut self) -> Vec<ReadStep> {
-        let mut nodes = self.spec.order.iter().chain(&self.spec.fallbacks);
-        let Some(&node) = nodes.nth(self.next) else {
-            return Vec::new();
+        let next = match self.spec.regions.is_empty() {
+            true => self.spec.order.iter().chain(&self.spec.fallbacks).nth(self.next).copied(),
+            false => self.find_next_in_regions(),
         };
+        let Some(node) = next else { return Vec::new() };
         self.next += 1;
         self.waiting.insert(node);
         vec![ReadStep::Query(node)]
+    }
+
+    /// Returns an unqueried node, preferably in a region with too few queries in flight, and
+    /// otherwise in a region with too few responses.
+    fn find_next_in_regions(&self) -> Option<Uid> {
+        let is_unqueried = |uid: &Uid| {
+            ![&self.waiting, &self.failed, &self.ineligible].iter().any(|set| set.contains(uid))
+                && !self.copies.contains_key(uid)
+        };
+        let find = |with_waiting| {
+            let short = self.spec.regions.iter().filter(|it| self.shortfall(it, with_waiting) > 0);
+            short.flat_map(|region| &region.members).copied().find(is_unqueried)
+        };
+        find(true).or_else(|| find(false))
+    }
+
+    /// Returns the number of responses that `region` still needs. If `with_waiting` is set, queries
+    /// in flight count as responses.
+    fn shortfall(&self, region: &WriteSet, with_waiting: bool) -> usize {
+        let counts = |uid: &&Uid| {
+            self.copies.contains_key(uid) || (with_waiting && self.waiting.contains(uid))
+        };
+        usize::from(region.needed).saturating_sub(region.members.iter().filter(counts).count())
     }
 
     fn end(&mut self, step: ReadStep) -> Vec<ReadStep> {
@@ -323,7 +351,7 @@ impl Read {
     fn on_quorum_met(&mut self) -> Vec<ReadStep> {
         let all_agree = self.stale_replicas().next().is_none();
         if let Some(needed) = self.spec.blocking_repair {
-            if !all_agree {
+            if !all_agree && self.spec.regions.is_empty() {
                 let members = self.spec.order.clone();
                 self.required_sets.push(WriteSet { members, needed });
             }
@@ -343,13 +371,20 @@ impl Read {
     /// Returns the number of responses from primary replicas whose data is known to be complete.
     /// Responses from fallback nodes are not counted.
     pub fn eligible_responses(&self) -> usize {
-        let is_eligible =
-            |uid: &&Uid| self.spec.order.contains(uid) && !self.ineligible.contains(uid);
-        self.copies.keys().filter(is_eligible).count()
+        self.eligible_responses_among(&self.spec.order)
     }
 
-    fn has_enough_responses(&self) -> bool {
+    /// Returns the number of responses from `replicas` whose data is known to be complete.
+    pub fn eligible_responses_among(&self, replicas: &[Uid]) -> usize {
+        let is_eligible =
+            |uid: &&Uid| self.spec.order.contains(uid) && !self.ineligible.contains(uid);
+        self.copies.keys().filter(is_eligible).filter(|uid| replicas.contains(uid)).count()
+    }
+
+    /// Returns whether R nodes have responded, in every region that the get needs.
+    pub fn has_enough_responses(&self) -> bool {
         self.copies.len() >= usize::from(self.spec.quorum.needed)
+            && self.spec.regions.iter().all(|region| self.shortfall(region, false) == 0)
     }
 
     /// Returns whether the read quorum is met, which requires responses from R nodes. If none of
@@ -438,6 +473,7 @@ mod tests {
             fallbacks: Vec::new(),
             blocking_repair,
             other_sets: Vec::new(),
+            regions: Default::default(),
         })
     }
 
@@ -485,6 +521,7 @@ mod tests {
                 fallbacks,
                 blocking_repair: None,
                 other_sets: Vec::new(),
+                regions: Default::default(),
             });
             assert_eq!(read.record_failure(B), [ReadStep::Query(C)]);
             assert_eq!(read.hedge(), [], "a hedge should not go to a fallback");
@@ -607,6 +644,7 @@ mod tests {
                 fallbacks: Vec::new(),
                 blocking_repair,
                 other_sets,
+                regions: Default::default(),
             })
             .0
         };
@@ -723,7 +761,7 @@ mod tests {
             let (r, w) = (r.min(n), w.map(|w| w.min(n)));
             let order: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
             let quorum = Quorum { n, needed: r };
-            let spec = ReadSpec { quorum, order, fallbacks: Vec::new(), blocking_repair: w, other_sets: Vec::new() };
+            let spec = ReadSpec { quorum, order, fallbacks: Vec::new(), blocking_repair: w, other_sets: Vec::new(), regions: Default::default()  };
             let (mut read, steps) = Read::start(spec);
             let mut asked: BTreeSet<Uid> = BTreeSet::new();
             let mut replied = BTreeSet::new();

@@ -3,10 +3,11 @@
 
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::layout::{Layout, Mode};
-use crate::placement::preference::{self, ReplicaSets};
+use crate::placement::preference::{self, ReplicaSets, WriteSet};
 use crate::quorum::read::ReadSpec;
 use crate::quorum::sizes::Quorum;
 use crate::quorum::write::WriteSpec;
+use crate::small_map::SmallMap;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
@@ -62,8 +63,9 @@ pub struct WriteRouting<'a> {
     pub is_forwarded: bool,
     /// Whether this node counts toward read quorums.
     pub is_read_eligible: bool,
-    /// Whether this node is leaving the cluster and therefore stores no new hints.
-    pub is_leaving: bool,
+    /// Whether this node must not store a hint for the key, because it is leaving the cluster or is
+    /// outside the replicas' regions.
+    pub refuses_hints: bool,
 }
 
 /// The choice of coordinator for a write.
@@ -129,7 +131,7 @@ impl WriteRouting<'_> {
     }
 
     fn can_act_as_fallback(&self, reachable: bool) -> bool {
-        self.mode == Mode::Sloppy && !reachable && !self.is_leaving
+        self.mode == Mode::Sloppy && !reachable && !self.refuses_hints
     }
 }
 
@@ -143,16 +145,28 @@ pub fn build_write_spec(
     let primaries = &replica_sets.primaries;
     let is_primary = primaries.contains(&me);
     let is_down = |uid: &Uid| !is_primary || (*uid != me && !accepts(*uid));
-    let down: BTreeSet<Uid> = primaries.iter().copied().filter(is_down).collect();
-    let fallbacks = match mode {
+    let mut down: BTreeSet<Uid> = primaries.iter().copied().filter(is_down).collect();
+    let fallbacks: Vec<Uid> = match mode {
         Mode::Sloppy if !down.is_empty() || !is_primary => {
             let others = preference::find_fallbacks(layout, keyspace, token, primaries).into_iter();
             others.filter(|uid| *uid != me && accepts(*uid)).collect()
         }
         _ => Vec::new(),
     };
+    let mut regions = SmallMap::new();
+    if !fallbacks.is_empty() && !replica_sets.regions.is_empty() {
+        for &uid in primaries {
+            regions.insert(uid, replica_sets.region_of(uid).clone());
+        }
+        for member in fallbacks.iter().filter_map(|uid| layout.member(*uid)) {
+            regions.insert(member.uid, member.region.clone());
+        }
+    }
+    // A remote replica coordinates only after a layout change has moved the write's region.
+    let remote: Vec<Uid> = replica_sets.remote.iter().copied().filter(|uid| *uid != me).collect();
+    down.extend(remote.iter().copied().filter(|uid| !accepts(*uid)));
     let (sets, primaries) = (replica_sets.write.clone(), primaries.clone());
-    WriteSpec { sets, mode, coordinator: me, primaries, down, fallbacks }
+    WriteSpec { sets, mode, coordinator: me, primaries, down, fallbacks, remote, regions }
 }
 
 /// Selects the replica that acts as the Paxos proposer for a linearizable key. Using a single
@@ -215,6 +229,28 @@ pub fn select_readers(
     }
 }
 
+/// Returns the replicas that a read should query in each region, in order, with the region's read
+/// quorum. `r` overrides that quorum. The result is empty unless the read needs several regions.
+pub fn select_regional_readers(
+    replica_sets: &ReplicaSets,
+    (mode, r): (Mode, Option<u8>),
+    rank: impl Fn(Uid) -> NodeRank,
+) -> Vec<WriteSet> {
+    let mut regions = replica_sets.regional_read_quorums(r);
+    for region in &mut regions {
+        let read = std::mem::take(&mut region.members);
+        let within = ReplicaSets {
+            read,
+            unsynced: replica_sets.unsynced.clone(),
+            ..ReplicaSets::empty(replica_sets.read_layout)
+        };
+        region.members = select_readers(&within, mode, region.needed, &rank);
+    }
+    // The first replica that is queried sends the values, so it should be the nearest.
+    regions.sort_by_cached_key(|region| region.members.first().map(|uid| rank(*uid)));
+    regions
+}
+
 /// The replicas to query for one key of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BatchReaders {
@@ -255,13 +291,19 @@ pub fn build_read_spec(
     is_up: impl Fn(Uid) -> bool,
 ) -> Result<ReadSpec, TooFewReadableReplicas> {
     // Use the R of the config that is read, regardless of the newest layout.
-    let needed = r.unwrap_or(replica_sets.r).min(replica_sets.write[0].members.len() as u8);
-    let readable = replica_sets.read.len() as u8;
-    if needed > readable {
-        return Err(TooFewReadableReplicas { readable, needed });
+    let mut regions = select_regional_readers(replica_sets, (mode, r), &rank);
+    let needed = match regions.is_empty() {
+        true => r.unwrap_or(replica_sets.r).min(replica_sets.write[0].members.len() as u8),
+        false => regions.iter().map(|region| region.needed).sum(),
+    };
+    let quorums = regions.iter().map(|region| (region.members.len(), region.needed));
+    for (readable, needed) in quorums.chain([(replica_sets.read.len(), needed)]) {
+        if usize::from(needed) > readable {
+            return Err(TooFewReadableReplicas { readable: readable as u8, needed });
+        }
     }
     // A fallback can hold a write that no primary has only if a primary is down.
-    let fallbacks = match mode {
+    let fallbacks: Vec<Uid> = match mode {
         Mode::Sloppy if !replica_sets.primaries.iter().copied().all(&is_up) => {
             let others =
                 preference::find_fallbacks(layout, keyspace, token, &replica_sets.primaries);
@@ -270,16 +312,32 @@ pub fn build_read_spec(
         _ => Vec::new(),
     };
     let (repair_first, also) = match mode {
-        Mode::Strict => (Some(replica_sets.w), replica_sets.write[1..].to_vec()),
+        Mode::Strict => {
+            (Some(replica_sets.w), replica_sets.write[regions.is_empty().into()..].to_vec())
+        }
         Mode::Sloppy => (None, Vec::new()),
     };
-    let order = select_readers(replica_sets, mode, needed, rank);
+    let (n, order) = match regions.is_empty() {
+        true => (n, select_readers(replica_sets, mode, needed, rank)),
+        false => (
+            replica_sets.read.len() as u8,
+            regions.iter().flat_map(|it| it.members.clone()).collect(),
+        ),
+    };
+    for region in &mut regions {
+        let Some(id) = region.members.first().map(|uid| replica_sets.region_of(*uid)) else {
+            continue;
+        };
+        let is_inside = |uid: &&Uid| layout.member(**uid).is_some_and(|it| it.region == *id);
+        region.members.extend(fallbacks.iter().filter(is_inside));
+    }
     Ok(ReadSpec {
         quorum: Quorum { n, needed },
         order,
         fallbacks,
         blocking_repair: repair_first,
         other_sets: also,
+        regions,
     })
 }
 
@@ -295,7 +353,6 @@ mod tests {
     fn make_replica_sets() -> ReplicaSets {
         let primaries = NODES[..3].to_vec();
         ReplicaSets {
-            read_layout: LayoutId(1),
             read: primaries.clone(),
             unsynced: vec![NODES[2]],
             r: 1,
@@ -303,6 +360,8 @@ mod tests {
             write: vec![WriteSet { members: primaries.clone(), needed: 2 }],
             origins: Vec::new(),
             primaries,
+            configs: 1,
+            ..ReplicaSets::empty(LayoutId(1))
         }
     }
 
@@ -314,7 +373,7 @@ mod tests {
             is_blind: false,
             is_forwarded: false,
             is_read_eligible: true,
-            is_leaving: false,
+            refuses_hints: false,
         }
     }
 
@@ -344,7 +403,7 @@ mod tests {
         assert_eq!(fallback.choose_coordinator(none_up), Coordinator::Local);
         for other in [
             WriteRouting { mode: Mode::Strict, ..fallback },
-            WriteRouting { is_leaving: true, ..fallback },
+            WriteRouting { refuses_hints: true, ..fallback },
         ] {
             assert_eq!(other.choose_coordinator(none_up), Coordinator::Replica);
             assert!(!other.can_coordinate_as_last_resort(none_up));

@@ -12,11 +12,14 @@
 //! If no fallback replaces a primary, the coordinator stores a hint for it. That hint does not
 //! count toward W, because the coordinator's disk already has the write.
 //!
-//! During rebalancing, a key has several replica sets, and each must reach its own W.
+//! During rebalancing, a key has several replica sets, and each must reach its own W. The same
+//! applies to a write that waits for several regions. Replicas in other regions are sent the object
+//! too, but the write does not wait for them.
 
 use crate::id::Uid;
 use crate::placement::layout::Mode;
 use crate::placement::preference::WriteSet;
+use crate::placement::region::RegionId;
 use crate::small_map::SmallMap;
 use std::collections::BTreeSet;
 
@@ -33,13 +36,22 @@ pub struct WriteSpec {
     /// The primary replicas of all replica sets. The coordinator is a primary unless all primaries
     /// are down.
     pub primaries: Vec<Uid>,
-    /// The primaries that are believed to be down. The write is not sent to them.
+    /// The replicas that are believed to be down. The write is not sent to them.
     pub down: BTreeSet<Uid>,
     /// The available fallbacks, in order of preference. Unused in a strict keyspace.
     pub fallbacks: Vec<Uid>,
+    /// The replicas that the write does not wait for. Fallbacks never replace them.
+    pub remote: Vec<Uid>,
+    /// The region of each primary and fallback, or an empty map if the regions do not matter.
+    pub regions: SmallMap<Uid, RegionId>,
 }
 
 impl WriteSpec {
+    /// Returns whether `fallback` may replace `primary`, which requires that they share a region.
+    fn can_replace(&self, fallback: Uid, primary: Uid) -> bool {
+        !self.remote.contains(&primary) && self.regions.get(&fallback) == self.regions.get(&primary)
+    }
+
     /// Returns the primary replica that the coordinator substitutes for, or `None` if the
     /// coordinator is itself a primary. A coordinator that acts as a fallback always stores a hint
     /// for the first primary.
@@ -95,7 +107,7 @@ pub struct Write {
     acked: BTreeSet<Uid>,
     /// A map from each fallback that has acknowledged the write to the primary that it replaces.
     hinted: SmallMap<Uid, Uid>,
-    fallbacks_used: usize,
+    used_fallbacks: Vec<Uid>,
     ended: bool,
 }
 
@@ -112,9 +124,11 @@ impl Write {
         for set in &spec.sets {
             let primaries_up =
                 set.members.iter().filter(|primary| !spec.down.contains(primary)).count();
+            let is_usable = |it: &&Uid| set.members.iter().any(|of| spec.can_replace(**it, *of));
+            let fallbacks = spec.fallbacks.iter().filter(is_usable).count();
             let up = match spec.mode {
                 Mode::Strict => primaries_up,
-                Mode::Sloppy => primaries_up + spec.fallbacks.len() + usize::from(!is_primary),
+                Mode::Sloppy => primaries_up + fallbacks + usize::from(!is_primary),
             };
             if up < usize::from(set.needed) {
                 return Err(TooFewNodesUp { up, needed: set.needed });
@@ -124,7 +138,7 @@ impl Write {
             waiting: SmallMap::new(),
             acked: BTreeSet::new(),
             hinted: SmallMap::new(),
-            fallbacks_used: 0,
+            used_fallbacks: Vec::new(),
             ended: false,
             spec,
         };
@@ -221,6 +235,18 @@ impl Write {
         steps
     }
 
+    /// Returns whether `replica` is in a region that the write does not wait for.
+    pub fn is_remote(&self, replica: Uid) -> bool {
+        self.spec.remote.contains(&replica)
+    }
+
+    /// Returns the number of acknowledgements that the write may need from `replicas`.
+    pub fn needed_from(&self, replicas: &[Uid]) -> u8 {
+        let overlaps = |set: &&WriteSet| set.members.iter().any(|uid| replicas.contains(uid));
+        let needed = self.spec.sets.iter().filter(overlaps).map(|set| usize::from(set.needed));
+        needed.sum::<usize>().min(replicas.len()) as u8
+    }
+
     /// Returns the primaries that have persisted the write.
     pub fn acked(&self) -> &BTreeSet<Uid> {
         &self.acked
@@ -240,7 +266,7 @@ impl Write {
         let mut steps = Vec::new();
         let fallback_for = self.spec.fallback_for();
         self.waiting.insert(self.spec.coordinator, fallback_for);
-        for primary in self.spec.primaries.clone() {
+        for primary in [&self.spec.primaries[..], &self.spec.remote].concat() {
             if Some(primary) == fallback_for {
                 // the coordinator stores the hint for this primary
             } else if self.spec.down.contains(&primary) {
@@ -254,12 +280,13 @@ impl Write {
     }
 
     fn assign_fallback(&mut self, primary: Uid) -> Vec<WriteStep> {
-        let next = self.spec.fallbacks.get(self.fallbacks_used);
+        let mut unused = self.spec.fallbacks.iter().filter(|it| !self.used_fallbacks.contains(it));
+        let next = unused.find(|fallback| self.spec.can_replace(**fallback, primary));
         let next = next.filter(|_| self.spec.mode == Mode::Sloppy);
         let Some(&to) = next else {
             return vec![WriteStep::StoreHint(primary)];
         };
-        self.fallbacks_used += 1;
+        self.used_fallbacks.push(to);
         self.waiting.insert(to, Some(primary));
         vec![WriteStep::SendHinted { to, primary }]
     }
@@ -287,6 +314,8 @@ mod tests {
             primaries: vec![A, B, C],
             down: down.iter().copied().collect(),
             fallbacks: fallbacks.to_vec(),
+            regions: Default::default(),
+            remote: Default::default(),
         }
     }
 
@@ -448,7 +477,7 @@ mod tests {
             let spec = WriteSpec {
                 sets: vec![WriteSet { members: primaries.clone(), needed: w }],
                 mode, coordinator: primaries[0], primaries: primaries.clone(),
-                down, fallbacks: (10..10 + fallbacks).map(Uid).collect(),
+                down, fallbacks: (10..10 + fallbacks).map(Uid).collect(), regions: Default::default(), remote: Default::default()
             };
             let Ok((mut write, mut steps)) = Write::start(spec.clone()) else {
                 let up = primaries.len() - spec.down.len() + if strict { 0 } else { fallbacks as usize };

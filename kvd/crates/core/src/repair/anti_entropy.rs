@@ -4,7 +4,7 @@
 
 use crate::id::{KeyspaceId, Uid};
 use crate::key::Key;
-use crate::placement::layout::Layout;
+use crate::placement::layout::{Layout, TableKey};
 use crate::repair::merkle::{self, Digest, Span};
 use bytes::Bytes;
 use proto_base::token::Token;
@@ -20,14 +20,14 @@ const SPLIT_MAX: usize = SPANS_MAX / merkle::FAN_OUT as usize;
 /// The maximum number of divergent keys that are tracked individually.
 const DIVERGENT_KEYS_MAX: usize = 1024;
 
-/// Returns the Merkle leaf ranges of the partitions that both nodes store at replication factor
-/// `n`. The ranges are sorted and contain no duplicates.
-pub fn find_shared_spans(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
+/// Returns the Merkle leaf ranges of the partitions that both nodes store in `table`.
+/// The ranges are sorted and contain no duplicates.
+pub fn find_shared_spans(layout: &Layout, table: &TableKey, one: Uid, other: Uid) -> Vec<Span> {
     let (Some(one), Some(other)) = (layout.slot(one), layout.slot(other)) else {
         return Vec::new();
     };
     let both = |partition: &u32| {
-        let row = layout.row(n, *partition);
+        let row = layout.row(table, *partition);
         row.contains(&one) && row.contains(&other)
     };
     let partitions = layout.partitions();
@@ -243,21 +243,22 @@ mod tests {
     fn shared_spans_cover_ring_for_full_replicas_and_are_empty_for_non_members() {
         let layout = sample_layout(&[1, 1, 1], 1);
         let [one, other] = [0, 1].map(|at: usize| layout.members()[at].uid);
-        let spans = find_shared_spans(&layout, 3, one, other);
+        let spans = find_shared_spans(&layout, &TableKey::with_n(3), one, other);
         let leaves: u32 = spans.iter().map(|span| span.leaves).sum();
         assert_eq!(leaves, LEAVES);
         assert!(spans.is_sorted_by(|a, b| a.end() <= b.first));
-        assert_eq!(find_shared_spans(&layout, 3, one, Uid(0)), []);
+        assert_eq!(find_shared_spans(&layout, &TableKey::with_n(3), one, Uid(0)), []);
     }
 
     #[test]
     fn shared_spans_are_the_partitions_that_both_nodes_replicate() {
         let layout = sample_layout(&[1; 8], 4);
         let [one, other] = [0, 5].map(|at: usize| layout.members()[at].uid);
-        let spans = find_shared_spans(&layout, 3, one, other);
+        let spans = find_shared_spans(&layout, &TableKey::with_n(3), one, other);
         assert!(!spans.is_empty() && (spans.len() as u32) < layout.partitions());
         for partition in 0..layout.partitions() {
-            let row: Vec<Uid> = layout.replicas(3, partition).map(|member| member.uid).collect();
+            let row: Vec<Uid> =
+                layout.replicas(&TableKey::with_n(3), partition).map(|member| member.uid).collect();
             let span = Span::for_partition(partition, layout.partitions());
             assert_eq!(row.contains(&one) && row.contains(&other), spans.contains(&span));
         }

@@ -50,11 +50,15 @@ impl RebuildSources {
         let configs = history.configs(keyspace, token);
         let replica_sets = preference::compute_replica_sets(history, keyspace, token, None)?;
         let read = configs.iter().find(|config| config.origin == replica_sets.read_layout)?;
+        // A write that counted the corrupt copy toward its quorum is on W replicas of the same
+        // region.
+        let group = read.group_of(corrupt).or_else(|| read.groups().next())?;
         let needed = match read.is_readable {
-            true => (read.members.len() + 1).saturating_sub(read.w.into()),
+            true => group.full_sync_quorum(),
             false => usize::MAX, // the config may lack writes acknowledged under earlier ones
         };
         let mut counted = replica_sets.read;
+        counted.retain(|uid| group.members.contains(uid));
         counted.retain(|uid| *uid != corrupt);
         let is_gone = |uid: &Uid| {
             history.head().member(*uid).is_none() && history.has_acknowledged_head(*uid)
@@ -310,6 +314,7 @@ mod tests {
                 fallbacks,
                 blocking_repair: repair_first,
                 other_sets: also,
+                regions: Default::default(),
             };
             let (mut read, mut steps) = Read::start(spec);
             while let Some(step) = steps.pop() {

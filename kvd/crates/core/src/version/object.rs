@@ -55,8 +55,8 @@ pub const SIBLINGS_MAX: usize = 128;
 
 /// The maximum size of an object after a client put, in bytes, counting all siblings at their
 /// uncompressed length. A put that would exceed the limit is rejected. Merges and repairs are never
-/// rejected, and [`proto_base::MESSAGE_BYTES_MAX`] is large enough for the merge of a maximum-size
-/// object from every replica.
+/// rejected, and [`proto_base::PEER_MESSAGE_BYTES_MAX`] is large enough for the merge of a
+/// maximum-size object from every replica.
 ///
 /// The limit applies to the uncompressed length because a get returns all values decompressed in
 /// one message. If the values did not fit in a message, the key could not be read and its conflict

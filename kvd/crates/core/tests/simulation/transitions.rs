@@ -13,20 +13,27 @@ use std::sync::Arc;
 use std::time::Instant;
 
 const SETTINGS: [ClusterSpec; 6] = [
-    ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: false },
-    ClusterSpec { n: 3, w: 3, r: 1, members: 5, is_linearizable: false },
-    ClusterSpec { n: 3, w: 1, r: 3, members: 5, is_linearizable: false },
-    ClusterSpec { n: 5, w: 3, r: 3, members: 5, is_linearizable: false },
-    ClusterSpec { n: 2, w: 2, r: 1, members: 5, is_linearizable: false },
+    ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: false, regions: 1 },
+    ClusterSpec { n: 3, w: 3, r: 1, members: 5, is_linearizable: false, regions: 1 },
+    ClusterSpec { n: 3, w: 1, r: 3, members: 5, is_linearizable: false, regions: 1 },
+    ClusterSpec { n: 5, w: 3, r: 3, members: 5, is_linearizable: false, regions: 1 },
+    ClusterSpec { n: 2, w: 2, r: 1, members: 5, is_linearizable: false, regions: 1 },
     // With N=1, a fifth node would cause the partitions to be split.
-    ClusterSpec { n: 1, w: 1, r: 1, members: 4, is_linearizable: false },
+    ClusterSpec { n: 1, w: 1, r: 1, members: 4, is_linearizable: false, regions: 1 },
 ];
 
 /// The cluster configurations that are simulated for linearizable keyspaces.
 const REGISTER_SETTINGS: [ClusterSpec; 3] = [
-    ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: true },
-    ClusterSpec { n: 5, w: 3, r: 3, members: 5, is_linearizable: true },
-    ClusterSpec { n: 2, w: 2, r: 2, members: 4, is_linearizable: true },
+    ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: true, regions: 1 },
+    ClusterSpec { n: 5, w: 3, r: 3, members: 5, is_linearizable: true, regions: 1 },
+    ClusterSpec { n: 2, w: 2, r: 2, members: 4, is_linearizable: true, regions: 1 },
+];
+
+/// The cluster configurations with several regions.
+const REGION_SETTINGS: [ClusterSpec; 3] = [
+    ClusterSpec { n: 3, w: 2, r: 2, members: 7, is_linearizable: false, regions: 2 },
+    ClusterSpec { n: 2, w: 2, r: 2, members: 7, is_linearizable: false, regions: 3 },
+    ClusterSpec { n: 2, w: 3, r: 3, members: 7, is_linearizable: true, regions: 3 },
 ];
 
 /// The total number of simulation runs across all cluster configurations. Optimized builds perform
@@ -85,6 +92,7 @@ fn run_simulations(spec: ClusterSpec) {
     }
     println!("{spec:?}: {runs} runs in {:?}: {counts:?}", begun.elapsed());
     assert!(runs < 100 || counts.read_in_transition > runs && counts.dropped_copies > runs / 10);
+    assert!(runs < 100 || spec.regions == 1 || counts.region_changes > runs / 4, "{counts:?}");
 }
 
 #[test]
@@ -130,6 +138,26 @@ fn registers_stay_linearizable_with_5_replicas() {
 #[test]
 fn registers_stay_linearizable_with_2_replicas() {
     run_simulations(REGISTER_SETTINGS[2]);
+}
+
+#[test]
+fn transitions_are_safe_in_two_regions() {
+    run_simulations(REGION_SETTINGS[0]);
+}
+
+#[test]
+fn transitions_are_safe_in_three_regions() {
+    run_simulations(REGION_SETTINGS[1]);
+}
+
+#[test]
+fn registers_stay_linearizable_in_three_regions() {
+    run_simulations(REGION_SETTINGS[2]);
+}
+
+#[test]
+fn injected_region_bug_is_detected() {
+    assert_bugs_detected(&[(Bug::SyncWithOneRegion, 1, 104)], [(1, REGION_SETTINGS[1])]);
 }
 
 /// Verifies that the simulation detects each injected bug, which shows that the other simulation

@@ -21,6 +21,7 @@ pub mod drain;
 pub mod events;
 pub mod heavy_hitters;
 pub mod hot;
+pub mod regions;
 pub mod rollcall;
 pub mod safety;
 pub mod status;

@@ -1,5 +1,6 @@
 //! Reports which nodes are safe to stop, and how other quorum settings would affect availability.
 
+use crate::change::regions::apply_replica_counts;
 use kvd_cluster::node::wire::{
     layout_to_ref, mode_from_wire, mode_to_wire, replica_count_from_wire,
 };
@@ -7,9 +8,9 @@ use kvd_cluster::node::{Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::{compute_quorum_availability, compute_stop_impact_by_node};
 use kvd_core::placement::history::History;
-use kvd_core::placement::layout::{Change, Keyspace, Mode};
+use kvd_core::placement::layout::{Change, Keyspace, Layout, Mode};
 use kvd_net::errors::{self, Failure};
-use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply};
+use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
 
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
@@ -38,7 +39,7 @@ pub fn build_safety_report(
     let (mut now, mut then) = (None, None);
     if !request.keyspace.is_empty() {
         let keyspace = cluster.keyspace(&request.keyspace)?;
-        let other = apply_proposed_settings(keyspace, request)?;
+        let other = apply_proposed_settings(keyspace, request, &cluster.layout)?;
         now = Some(evaluate_quorum_settings(history, keyspace, &present)?);
         then = Some(evaluate_quorum_settings(history, &other, &present)?);
     }
@@ -55,11 +56,13 @@ pub fn build_safety_report(
 fn apply_proposed_settings(
     keyspace: &Keyspace,
     request: &GetSafetyRequest,
+    layout: &Layout,
 ) -> Result<Keyspace, Failure> {
     let mode = mode_from_wire(request.mode, keyspace.mode);
-    let [n, r, w] = [(request.n, keyspace.n), (request.r, keyspace.r), (request.w, keyspace.w)]
+    let [r, w] = [(request.r, keyspace.r), (request.w, keyspace.w)]
         .map(|(requested, now)| replica_count_from_wire(requested, now));
-    let other = Keyspace { n, r, w, mode, ..keyspace.clone() };
+    let mut other = Keyspace { r, w, mode, ..keyspace.clone() };
+    apply_replica_counts(&mut other, &SetKeyspace { n: request.n, ..Default::default() }, layout)?;
     other
         .validate()
         .map_err(|error| errors::invalid_argument("invalid quorum settings", error.to_string()))?;
@@ -72,7 +75,8 @@ fn evaluate_quorum_settings(
     present: &NodeStates,
 ) -> Result<QuorumMeaning, Failure> {
     let head = history.head();
-    let is_same_n = head.keyspace_by_id(keyspace.id()).is_some_and(|it| it.n == keyspace.n);
+    let is_same_n =
+        head.keyspace_by_id(keyspace.id()).is_some_and(|it| it.table() == keyspace.table());
     let meaning = match is_same_n {
         true => compute_quorum_availability(history, keyspace, present),
         // A different N needs a new placement, so plan the layout that it would produce.
@@ -86,7 +90,7 @@ fn evaluate_quorum_settings(
         }
     };
     Ok(QuorumMeaning {
-        n: keyspace.n.into(),
+        n: keyspace.quorum_n().into(),
         r: keyspace.r.into(),
         w: keyspace.w.into(),
         mode: mode_to_wire(keyspace.mode).into(),
@@ -94,6 +98,6 @@ fn evaluate_quorum_settings(
         puts_fail: meaning.puts_fail,
         gets_survive: meaning.get_fault_tolerance.into(),
         puts_survive: meaning.put_fault_tolerance.into(),
-        overlaps: keyspace.r + keyspace.w > keyspace.n && keyspace.mode == Mode::Strict,
+        overlaps: keyspace.r + keyspace.w > keyspace.quorum_n() && keyspace.mode == Mode::Strict,
     })
 }

@@ -42,6 +42,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         draining: node.admission.is_closed(),
         stopping: node.admission.is_stopping(),
         fetched: rebalancer.fetch_progress(),
+        region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
         stuck: rebalancer.prolonged_stall(),
         hot: cluster.as_ref().map(|cluster| hot::build_hot_key_report(cluster)),
     }

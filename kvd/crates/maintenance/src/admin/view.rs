@@ -1,10 +1,13 @@
 //! Builds this node's view of the cluster, which kvctl and kvtop display.
 
+use super::regions::{add_unreachable_regions, build_region_views};
 use crate::change::ops;
 use crate::repair::partitions::to_lag_report;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref};
+use kvd_cluster::node::wire::{
+    keyspace_to_wire, kvd_version, layout_to_ref, region_to_wire, regions_to_wire,
+};
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::{self, NodeStates, NodeStatesView};
 use kvd_core::health::lag::{self, Lag, LagReport};
@@ -12,7 +15,7 @@ use kvd_core::health::safety::count_live_copies;
 use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
-use kvd_core::placement::layout::{Keyspace, Layout, Member};
+use kvd_core::placement::layout::{Keyspace, Layout, Member, TableKey};
 use kvd_runtime::clock;
 use proto::v1::{
     self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeStats, NodeView,
@@ -49,7 +52,7 @@ fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
     let layout = &cluster.layout;
     let reference =
         layout.keyspace(REFERENCE_KEYSPACE).expect("every layout has the default keyspace");
-    let mut nodes = build_node_views(node, &cluster, reference.n, detail);
+    let mut nodes = build_node_views(node, &cluster, &reference.table(), detail);
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let up = nodes.iter().filter(|n| n.state() == NodeState::Up);
     let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
@@ -62,7 +65,7 @@ fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
     let mut known: Vec<(&Keyspace, QuorumMargins)> = Vec::new();
     let of_keyspace = |keyspace| {
         let settings = |it: &Keyspace| {
-            cluster.history.stable_origin(it.id()).map(|_| (it.n, it.r, it.w, it.mode))
+            cluster.history.stable_origin(it.id()).map(|_| (it.replication(), it.mode))
         };
         let own = settings(keyspace);
         let same = known.iter().find(|(other, _)| own.is_some() && settings(other) == own);
@@ -80,7 +83,9 @@ fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
     let members = collect_member_health(&nodes, &present);
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
     let ops = ops::summarize_operations(node, &cluster, stuck.min_by_key(|stuck| stuck.since_ms));
-    let verdict = summary::summarize_health(&members, &keyspaces);
+    let regions = build_region_views(&cluster, &nodes, &present);
+    let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
+    let verdict = add_unreachable_regions(verdict, &regions);
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),
@@ -88,12 +93,10 @@ fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
         observed_at_ms: clock::now_ms(),
         layout_agreed: agreed.count() as u32,
         layout: Some(ours),
-        verdict: Some(add_hot_key_warning(
-            add_stalled_operation_warning(health_summary_to_wire(verdict), &ops),
-            &nodes,
-        )),
+        verdict: Some(add_hot_key_warning(add_stalled_operation_warning(verdict, &ops), &nodes)),
         live_copies: count_live_copies(&cluster.history, reference, &present.up).into(),
-        keyspaces: build_keyspace_views(&keyspaces),
+        keyspaces: build_keyspace_views(&keyspaces, layout),
+        regions,
         nodes,
         events: node.events.since(events_since),
         version: kvd_version(),
@@ -111,13 +114,15 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
         uid: m.uid.to_bytes().to_vec().into(),
         name: m.name.clone(),
         address: m.address.clone(),
+        region: region_to_wire(&m.region, layout),
         zone: m.zone.clone(),
         weight: m.weight,
     };
-    let table = |n: u8| v1::Table {
-        n: n.into(),
+    let table = |key: &TableKey| v1::Table {
+        n: key.n.into(),
+        regions: regions_to_wire(key, layout),
         slots: (0..layout.partitions())
-            .flat_map(|p| layout.row(n, p))
+            .flat_map(|p| layout.row(key, p))
             .map(|slot| u32::from(*slot))
             .collect(),
     };
@@ -128,8 +133,8 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
         cluster_id: cluster.id.to_bytes().to_vec().into(),
         partition_bits: layout.partition_bits(),
         members: layout.members().iter().map(member).collect(),
-        keyspaces: layout.keyspaces().values().map(keyspace_to_wire).collect(),
-        tables: layout.tables().keys().map(|n| table(*n)).collect(),
+        keyspaces: layout.keyspaces().values().map(|it| keyspace_to_wire(it, layout)).collect(),
+        tables: layout.tables().keys().map(table).collect(),
         spread: layout.spread().into(),
     }
 }
@@ -150,16 +155,22 @@ fn build_blank_node_view(node: &Node, events_since: u64) -> ClusterView {
     }
 }
 
-fn build_node_views(node: &Node, cluster: &Cluster, n: u8, detail: Detail) -> Vec<NodeView> {
+fn build_node_views(
+    node: &Node,
+    cluster: &Cluster,
+    table: &TableKey,
+    detail: Detail,
+) -> Vec<NodeView> {
     let layout = &cluster.layout;
-    let (copies, fair) = (layout.copies_by_slot(n), layout.fair_shares(n));
-    let all = f64::from(layout.partitions()) * f64::from(n);
+    let (copies, fair) = (layout.copies_by_slot(table), layout.fair_shares(table));
+    let all = f64::from(layout.partitions()) * f64::from(table.n);
     let member_stats = collect_member_stats(node, cluster);
     let lag_reports = collect_lag_reports(&member_stats);
     let observers = match detail {
         Detail::AllNodes => index_observations(&member_stats),
         Detail::LocalNode => Vec::new(),
     };
+    let is_named = cluster.history.layouts().iter().any(|layout| layout.uses_regions());
     // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
     let base_view = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
@@ -171,6 +182,11 @@ fn build_node_views(node: &Node, cluster: &Cluster, n: u8, detail: Detail) -> Ve
                 name: member.name.clone(),
                 uid: member.uid.to_bytes().to_vec().into(),
                 address: member.address.clone(),
+                region: if is_named {
+                    layout.region_name(&member.region).into()
+                } else {
+                    String::new()
+                },
                 zone: member.zone.clone(),
                 weight: member.weight,
                 share_ratio: f64::from(copies) / all,
@@ -373,9 +389,12 @@ fn to_missing_member(view: &NodeView) -> MissingMember {
     }
 }
 
-fn build_keyspace_views(keyspaces: &[(&Keyspace, QuorumMargins)]) -> Vec<KeyspaceView> {
+fn build_keyspace_views(
+    keyspaces: &[(&Keyspace, QuorumMargins)],
+    layout: &Layout,
+) -> Vec<KeyspaceView> {
     let view = |(keyspace, margins): &(&Keyspace, QuorumMargins)| KeyspaceView {
-        keyspace: Some(keyspace_to_wire(keyspace)),
+        keyspace: Some(keyspace_to_wire(keyspace, layout)),
         partitions: margins.partitions,
         gets_fail: margins.gets_fail,
         puts_fail: margins.puts_fail,

@@ -50,7 +50,7 @@ fn build_quorum_warnings(history: &History, child: &Layout, states: &NodeStates)
         let partitions = iter_partitions(history, keyspace);
         compute_margins(keyspace, partitions.map(|it| it.availability(&states)))
     };
-    let quorum = |it: &Keyspace| (it.n, it.r, it.w, it.mode);
+    let quorum = |it: &Keyspace| (it.replication(), it.mode);
     let mut warnings = Vec::new();
     for keyspace in child.keyspaces().values() {
         let current = history.head().keyspace_by_id(keyspace.id());

@@ -14,13 +14,14 @@ use kvd_core::health::safety::{
 };
 use kvd_core::health::summary::format_duration;
 use kvd_core::id::Uid;
-use kvd_core::placement::layout::{Change, Keyspace, Layout};
+use kvd_core::placement::layout::{Change, Keyspace, Layout, RegionId, TableKey};
 use kvd_core::placement::planner::max_imbalance_ppm;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{self, Plan, PlanLoss, PlanNode};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// The fraction of disk capacity above which a node's projected disk usage triggers a warning in
 /// the plan.
@@ -97,10 +98,15 @@ pub(super) fn build_plan(
         let percent = node.disk_ratio_after * 100.0;
         warnings.push(format!("{}'s disk would be {percent:.0}% full", node.node));
     }
-    let max_n = child.keyspaces().values().map(|keyspace| keyspace.n).max().unwrap_or(1);
+    let counts = child.keyspaces().values().flat_map(Keyspace::region_counts);
+    let counts: BTreeSet<(&RegionId, u8)> = counts.collect();
+    let max_n = counts.iter().map(|(_, n)| *n).max().unwrap_or(1);
+    let largest_n: BTreeMap<&RegionId, u8> = counts.into_iter().collect();
     let fullest = |spread| {
-        let ppm = max_imbalance_ppm(child.members(), max_n, child.partition_bits(), spread);
-        ppm.map_or(0.0, |ppm| ppm as f64 / 1e6)
+        let ppm = largest_n.iter().filter_map(|(region, n)| {
+            max_imbalance_ppm(&child.members_in(region), *n, child.partition_bits(), spread).ok()
+        });
+        ppm.max().map_or(0.0, |ppm| ppm as f64 / 1e6)
     };
     let zones: BTreeSet<&String> = child.members().iter().map(|member| &member.zone).collect();
     let more_zones = zones.len() > usize::from(child.spread());
@@ -170,6 +176,12 @@ pub(super) fn build_plan(
         losses,
         forces,
         transitions: moved.transitions,
+        region_transfers: Vec::from_iter(moved.between_regions.iter().map(
+            |((from, to), bytes)| {
+                let [from, to] = [from, to].map(|region| child.region_name(region).to_owned());
+                v1::RegionTransfer { from, to, bytes: *bytes }
+            },
+        )),
     })
 }
 
@@ -182,7 +194,7 @@ fn build_plan_nodes(
     let layout = &cluster.layout;
     let copies = |layout: &Layout, uid: Uid| -> u32 {
         let Some(slot) = layout.slot(uid) else { return 0 };
-        layout.tables().keys().map(|n| layout.copies_by_slot(*n)[usize::from(slot)]).sum()
+        layout.tables().keys().map(|table| layout.copies_by_slot(table)[usize::from(slot)]).sum()
     };
     let total = |layout: &Layout| -> f64 {
         layout.tables().values().map(|it| (it.partitions() * usize::from(it.n())) as f64).sum()
@@ -228,24 +240,25 @@ fn build_plan_nodes(
 fn compute_fair_share(layout: &Layout, uid: Uid) -> f64 {
     let Some(slot) = layout.slot(uid) else { return 0.0 };
     let (mut fair, mut total) = (0.0, 0.0);
-    for (n, table) in layout.tables() {
-        let share = layout.fair_shares(*n)[usize::from(slot)];
+    for (key, table) in layout.tables() {
+        let share = layout.fair_shares(key)[usize::from(slot)];
         fair += share.num as f64 / share.den as f64;
-        total += (table.partitions() * usize::from(*n)) as f64;
+        total += (table.partitions() * usize::from(key.n)) as f64;
     }
     fair / total
 }
 
 /// Returns whether the replicas of every partition span the required number of zones.
 fn meets_zone_spread(layout: &Layout) -> bool {
-    let zones: BTreeSet<&String> = layout.members().iter().map(|member| &member.zone).collect();
-    layout.tables().keys().all(|n| {
-        let must = usize::from((*n).min(layout.spread())).min(zones.len());
-        (0..layout.partitions()).all(|p| {
-            let touched: BTreeSet<&String> = layout.replicas(*n, p).map(|it| &it.zone).collect();
-            touched.len() >= must
+    let meets_in_region = |table: &TableKey, (region, columns): (&RegionId, Range<usize>)| {
+        let zones = BTreeSet::from_iter(layout.members_in(region).into_iter().map(|it| it.zone));
+        let required = columns.len().min(layout.spread().into()).min(zones.len());
+        (0..layout.partitions()).all(|partition| {
+            let replicas = layout.replicas(table, partition).filter(|it| it.region == *region);
+            BTreeSet::from_iter(replicas.map(|it| &it.zone)).len() >= required
         })
-    })
+    };
+    layout.tables().keys().all(|table| table.columns().all(|part| meets_in_region(table, part)))
 }
 
 /// Estimates how much data would be lost by removing the dead nodes. Returns the estimate and
@@ -301,7 +314,32 @@ fn estimate_plan_data_loss(
     if is_ahead {
         warnings.extend(build_sync_gap_warnings(cluster, &intent.gaps));
     }
+    warnings.extend(build_lost_region_warnings(cluster, intent));
     (losses, warnings)
+}
+
+/// Returns a warning for each region whose nodes are all removed as dead, with the period from
+/// which its local writes may not have been replicated.
+fn build_lost_region_warnings(cluster: &Cluster, intent: &ResolvedChanges) -> Vec<String> {
+    let layout = &cluster.layout;
+    let to_warning = |region: &RegionId| {
+        let mut keyspaces = layout.keyspaces().values();
+        let is_regional = keyspaces.any(|it| it.is_regional() && it.is_in_region(region));
+        let is_dead = layout.members_in(region).iter().all(|it| intent.dead.contains(&it.uid));
+        // Only anti-entropy bounds the loss, because a write can be lost before it leaves a hint.
+        let period = match intent.regions_in_sync_at_ms.get(region) {
+            Some(Some(at_ms)) => format!(
+                "in the last {}, since the regions were last verified in sync,",
+                format_duration(clock::now_ms().saturating_sub(*at_ms))
+            ),
+            _ => "at any time, because the regions have not been verified in sync,".into(),
+        };
+        let name = layout.region_name(region);
+        (is_regional && is_dead).then(|| {
+            format!("local writes that region {name} acknowledged {period} are lost unless they were replicated")
+        })
+    };
+    layout.regions().into_keys().filter_map(to_warning).collect()
 }
 
 /// Returns a warning for each linearizable keyspace that has partitions without a live majority. A
@@ -321,7 +359,7 @@ fn build_lost_majority_warnings(
     let to_warning = |keyspace: &Keyspace| {
         let is_left = |uid: Uid| up.contains(&uid) && !intent.dead.contains(&uid);
         let has_majority = |partition: &u32| {
-            let replicas = layout.replicas(keyspace.n, *partition);
+            let replicas = layout.replicas(&keyspace.table(), *partition);
             2 * replicas.filter(|it| is_left(it.uid)).count() > usize::from(keyspace.n)
         };
         let lost = (0..layout.partitions()).filter(|it| !has_majority(it)).count();

@@ -1,12 +1,13 @@
 //! Validates the requested changes and resolves them into layout changes, descriptions and undo
 //! steps.
 
-use super::{Planner, ops};
+use super::{Planner, ops, regions};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate, DiskUsage};
 use kvd_cluster::node::features::require_compatible_level;
 use kvd_cluster::node::wire::{
-    keyspace_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire, replica_count_from_wire,
+    keyspace_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire, region_to_wire,
+    regions_to_wire, replica_count_from_wire,
 };
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::lag::DataGap;
@@ -14,7 +15,7 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::feature::{Feature, Level};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{
-    Change, ConflictPolicy, Keyspace, Layout, Member, Mode, RemovedNode, Table,
+    Change, ConflictPolicy, Keyspace, Layout, Member, Mode, RegionId, RemovedNode, Table, TableKey,
 };
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetKeyspace, SetNode, change};
@@ -38,11 +39,14 @@ pub(super) struct ResolvedChanges {
     /// the writes that only these nodes are known to hold.
     pub dead: Vec<Uid>,
     pub gaps: BTreeMap<(Uid, Uid), DataGap>,
+    /// For each region with dead nodes, the oldest time at which one of them was last verified in
+    /// sync with another region. `None` if some pair of replicas has not been verified.
+    pub regions_in_sync_at_ms: BTreeMap<RegionId, Option<u64>>,
     /// The ID of the in-progress operation that this plan cancels, or an empty string if the plan
     /// is not a cancellation. For a cancellation, the `base` field holds the planner's initial
     /// placement tables.
     pub cancels: String,
-    pub base: Option<(Vec<Member>, BTreeMap<u8, Table>)>,
+    pub base: Option<(Vec<Member>, BTreeMap<TableKey, Table>)>,
 }
 
 impl ResolvedChanges {
@@ -102,6 +106,8 @@ pub(super) async fn resolve_changes(
     if !intent.dead.is_empty() {
         intent.gaps =
             partitions::find_data_gaps((node, &planner.repair), cluster, &intent.dead).await;
+        intent.regions_in_sync_at_ms =
+            regions::find_last_sync_times(node, cluster, &intent.dead).await;
     }
     Ok(intent)
 }
@@ -116,7 +122,7 @@ async fn resolve_change(
     match change {
         change::Change::Add(requested) => {
             let member = resolve_joining_node(node, cluster, requested, intent).await?;
-            intent.lines.push(format!("+ {} {}", member.name, describe_member(&member)));
+            intent.lines.push(format!("+ {} {}", member.name, describe_member(&member, layout)));
             intent.undo.push(change_to_wire(change::Change::Remove(build_remove_node(
                 &member.name,
                 false,
@@ -132,7 +138,9 @@ async fn resolve_change(
                 format_dead_suffix(requested.dead)
             ));
             if let Some(member) = member {
-                intent.undo.push(change_to_wire(change::Change::Add(to_new_member(&member))));
+                intent
+                    .undo
+                    .push(change_to_wire(change::Change::Add(to_new_member(&member, layout))));
             }
             if requested.dead {
                 intent.dead.push(uid);
@@ -150,17 +158,25 @@ async fn resolve_change(
             if with.weight == 0 {
                 with.weight = before.weight;
             }
+            if with.region.is_empty() {
+                with.region = before.region.as_str().into();
+            } else if layout.region_id(&with.region) != before.region {
+                let region = layout.region_name(&before.region);
+                let reason =
+                    format!("the replacement for {} must be in region {region}", before.name);
+                return Err(errors::plan_rejected(reason, "omit the region"));
+            }
             let with = resolve_joining_node(node, cluster, &with, intent).await?;
             let dead = format_dead_suffix(requested.dead);
             intent.lines.push(format!(
                 "{}{dead} → {} {}",
                 requested.node,
                 with.name,
-                describe_member(&with)
+                describe_member(&with, layout)
             ));
             intent.undo.push(change_to_wire(change::Change::Replace(ReplaceNode {
                 node: with.name.clone(),
-                with: Some(to_new_member(&before)),
+                with: Some(to_new_member(&before, layout)),
                 dead: false,
             })));
             if requested.dead {
@@ -170,9 +186,9 @@ async fn resolve_change(
         }
         change::Change::Set(requested) => resolve_set_node(layout, requested, intent)?,
         change::Change::CreateKeyspace(requested) => {
-            let keyspace = keyspace_from_wire(requested.clone())?;
+            let keyspace = keyspace_from_wire(requested.clone(), Some(layout))?;
             require_keyspace_features(node, &keyspace)?;
-            intent.lines.push(format!("+ keyspace {}", format_quorum_settings(&keyspace)));
+            intent.lines.push(format!("+ keyspace {}", format_quorum_settings(&keyspace, layout)));
             intent.undo.push(change_to_wire(change::Change::DropKeyspace(keyspace.name.clone())));
             intent.changes.push(Change::CreateKeyspace(keyspace));
         }
@@ -180,10 +196,13 @@ async fn resolve_change(
         change::Change::DropKeyspace(name) => {
             let keyspace = cluster.keyspace(name)?;
             intent.lines.push(format!("- keyspace {name} and all its data"));
-            intent
-                .undo
-                .push(change_to_wire(change::Change::CreateKeyspace(keyspace_to_wire(keyspace))));
+            intent.undo.push(change_to_wire(change::Change::CreateKeyspace(keyspace_to_wire(
+                keyspace, layout,
+            ))));
             intent.changes.push(Change::DropKeyspace(keyspace.id()));
+        }
+        change::Change::RenameRegion(requested) => {
+            regions::resolve_rename(node, layout, requested, intent)?
         }
         change::Change::Rebalance(_) => intent.changes.push(Change::Rebalance),
         change::Change::Spread(zones) => {
@@ -215,6 +234,12 @@ async fn resolve_joining_node(
         member.address == requested.address && cluster.layout.member(member.uid).is_none()
     });
     if let Some(member) = leaving {
+        if !requested.region.is_empty()
+            && cluster.layout.region_id(&requested.region) != member.region
+        {
+            let reason = format!("{} is still leaving, and cannot change its region", member.name);
+            return Err(errors::plan_rejected(reason, "omit the region"));
+        }
         let zone = if requested.zone.is_empty() { member.zone } else { requested.zone.clone() };
         let (name, weight) = (requested.name.clone(), requested.weight.max(1));
         return Ok(Member { name, zone, weight, ..member });
@@ -223,7 +248,8 @@ async fn resolve_joining_node(
     let found = found.pop().ok_or_else(|| {
         errors::internal_error("the new node did not respond to the identify request")
     });
-    let Candidate { member, disk, level } = found?;
+    let Candidate { mut member, disk, level } = found?;
+    member.region = regions::resolve_node_region(node, &cluster.layout, requested)?;
     intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);
     Ok(member)
@@ -307,21 +333,28 @@ fn resolve_set_keyspace(
             reason,
         ));
     }
-    let n = replica_count_from_wire(requested.n, before.n);
-    let majority = before.is_linearizable().then_some(n / 2 + 1);
-    let [r, w] = [(requested.r, before.r), (requested.w, before.w)]
+    let layout = &cluster.layout;
+    let mut after = Keyspace { mode, ..before.clone() };
+    regions::apply_replica_counts(&mut after, requested, layout)?;
+    // The old quorums mean something else once they span a different set of regions.
+    let is_rescoped =
+        before.is_global != after.is_global || (after.is_global && after.n != before.n);
+    let majority = (before.is_linearizable() || is_rescoped).then_some(after.quorum_n() / 2 + 1);
+    [after.r, after.w] = [(requested.r, before.r), (requested.w, before.w)]
         .map(|(requested, now)| replica_count_from_wire(requested, majority.unwrap_or(now)));
-    let after = Keyspace { n, r, w, mode, ..before.clone() };
     after.validate().map_err(|error| errors::layout_rejected(&error))?;
     if after != *before {
         intent.lines.push(format!(
             "keyspace {} → {}",
-            format_quorum_settings(before),
-            format_quorum_settings(&after)
+            format_quorum_settings(before, layout),
+            format_quorum_settings(&after, layout)
         ));
+        let v1::Keyspace { regions, scope, .. } = keyspace_to_wire(before, layout);
         intent.undo.push(change_to_wire(change::Change::SetKeyspace(SetKeyspace {
             name: requested.name.clone(),
-            n: Some(before.n.into()),
+            n: regions.is_empty().then_some(before.n.into()),
+            regions,
+            scope,
             r: Some(before.r.into()),
             w: Some(before.w.into()),
             mode: Some(mode_to_wire(before.mode).into()),
@@ -381,20 +414,21 @@ fn build_current_placement(
     history: &History,
     before: &Layout,
     op: LayoutId,
-) -> (Vec<Member>, BTreeMap<u8, Table>) {
+) -> (Vec<Member>, BTreeMap<TableKey, Table>) {
     let head = history.head();
     let members = history.members();
     let bits = history.partition_bits();
     let mut tables = BTreeMap::new();
     for keyspace in before.keyspaces().values() {
-        if tables.contains_key(&keyspace.n) {
+        let key = keyspace.table();
+        if tables.contains_key(&key) {
             continue;
         }
-        let old = before.tables()[&keyspace.n].split_to(bits);
+        let old = before.tables()[&key].split_to(bits);
         let old = old.relabelled(before.members(), &members);
         let new = head
             .tables()
-            .get(&keyspace.n)
+            .get(&key)
             .map(|table| table.split_to(bits).relabelled(head.members(), &members));
         let slots = (0..1_u32 << bits).flat_map(|partition| {
             let configs = history.partition_configs(keyspace.id(), partition);
@@ -402,7 +436,7 @@ fn build_current_placement(
             let new = new.as_ref().filter(|_| has_moved);
             new.unwrap_or(&old).row(partition).to_vec()
         });
-        tables.insert(keyspace.n, Table::new(keyspace.n, slots.collect()));
+        tables.insert(key, Table::new(keyspace.n, slots.collect()));
     }
     (members, tables)
 }
@@ -418,8 +452,9 @@ fn build_remove_node(name: &str, dead: bool) -> RemoveNode {
     RemoveNode { node: name.to_owned(), dead }
 }
 
-fn to_new_member(member: &Member) -> NewMember {
+fn to_new_member(member: &Member, layout: &Layout) -> NewMember {
     NewMember {
+        region: region_to_wire(&member.region, layout),
         name: member.name.clone(),
         address: member.address.clone(),
         zone: member.zone.clone(),
@@ -427,8 +462,12 @@ fn to_new_member(member: &Member) -> NewMember {
     }
 }
 
-fn describe_member(member: &Member) -> String {
-    format!("zone {} weight {} at {}", member.zone, member.weight, member.address)
+fn describe_member(member: &Member, layout: &Layout) -> String {
+    let place = format!("zone {} weight {} at {}", member.zone, member.weight, member.address);
+    match region_to_wire(&member.region, layout) {
+        region if region.is_empty() => place,
+        region => format!("region {region} {place}"),
+    }
 }
 
 fn format_dead_suffix(dead: bool) -> &'static str {
@@ -436,11 +475,16 @@ fn format_dead_suffix(dead: bool) -> &'static str {
 }
 
 /// Formats a keyspace's name, quorum settings and mode for display.
-pub(super) fn format_quorum_settings(keyspace: &Keyspace) -> String {
+pub(super) fn format_quorum_settings(keyspace: &Keyspace, layout: &Layout) -> String {
     let mode = match keyspace.mode {
         _ if keyspace.is_linearizable() => "linearizable",
         Mode::Sloppy => "sloppy",
         Mode::Strict => "strict",
     };
-    format!("{} N={} R={} W={} {mode}", keyspace.name, keyspace.n, keyspace.r, keyspace.w)
+    let replicas = match proto::region::format_counts(&regions_to_wire(&keyspace.table(), layout)) {
+        regions if regions.is_empty() => format!("N={}", keyspace.n),
+        regions if keyspace.is_global => format!("{regions} global"),
+        regions => regions,
+    };
+    format!("{} {replicas} R={} W={} {mode}", keyspace.name, keyspace.r, keyspace.w)
 }

@@ -14,6 +14,7 @@ mod effects;
 mod intent;
 pub mod ops;
 pub mod plans;
+pub mod regions;
 mod sizes;
 
 pub use sizes::collect_local_sizes as sizes_here;

@@ -383,8 +383,11 @@ fn compute_node_shares(
         parent.and_then(|id| cluster.history.layouts().iter().find(|layout| layout.id() == *id));
     let share = |layout: &Layout, uid: Uid| -> f64 {
         let Some(slot) = layout.slot(uid) else { return 0.0 };
-        let copies: u32 =
-            layout.tables().keys().map(|n| layout.copies_by_slot(*n)[usize::from(slot)]).sum();
+        let copies: u32 = layout
+            .tables()
+            .keys()
+            .map(|table| layout.copies_by_slot(table)[usize::from(slot)])
+            .sum();
         let total: usize =
             layout.tables().values().map(|it| it.partitions() * usize::from(it.n())).sum();
         f64::from(copies) / total as f64

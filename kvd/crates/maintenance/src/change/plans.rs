@@ -198,10 +198,10 @@ fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
 }
 
 /// Encodes the operation metadata for a keyspace that is created without a plan.
-fn encode_keyspace_creation_note(keyspace: &Keyspace) -> Vec<u8> {
+fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8> {
     let note = Note {
         at_ms: clock::now_ms(),
-        lines: vec![format!("+ keyspace {}", format_quorum_settings(keyspace))],
+        lines: vec![format!("+ keyspace {}", format_quorum_settings(keyspace, layout))],
         undo: vec![intent::change_to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
         ..Note::default()
     };
@@ -220,6 +220,9 @@ fn build_child_layout(
             LayoutError::NAboveMembers { keyspace, members, .. } => {
                 format_lower_n_advice(history.head(), keyspace, *members as u8) // fewer than N
             }
+            LayoutError::NAboveRegion { keyspace, region, .. } => format!(
+                "add nodes to region {region}, or give keyspace {keyspace} fewer replicas there with --regions\nkvctl regions list"
+            ),
             _ => "revise the plan".to_owned(),
         };
         errors::plan_rejected(error.to_string(), &advice)
@@ -246,10 +249,10 @@ pub async fn create_keyspace(
     node: &Arc<Node>,
     requested: proto::v1::Keyspace,
 ) -> Result<Keyspace, Failure> {
-    let keyspace = keyspace_from_wire(requested)?;
+    let keyspace = keyspace_from_wire(requested, Some(&node.cluster()?.layout))?;
     intent::require_keyspace_features(node, &keyspace)?;
     require_majority_up(&*node.cluster()?)?;
-    let note = encode_keyspace_creation_note(&keyspace);
+    let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout);
     let committed = exchange::commit_layout(node, |history| {
         let change = [Change::CreateKeyspace(keyspace.clone())];
         let child = history.head().with_changes(&change, note, None);

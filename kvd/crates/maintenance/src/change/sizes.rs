@@ -4,7 +4,7 @@
 use kvd_cluster::membership::forming::DiskUsage;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::placement::layout::Layout;
+use kvd_core::placement::layout::{Keyspace, Layout, RegionId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
 use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
@@ -70,8 +70,8 @@ impl SizeEstimates {
     pub(super) fn estimate_stored_bytes(&self, uid: Uid, layout: &Layout) -> u64 {
         let Some(slot) = layout.slot(uid) else { return 0 };
         let of_keyspace = |(id, bytes): (&KeyspaceId, &u64)| {
-            let n = layout.keyspace_by_id(*id)?.n;
-            let copies = layout.copies_by_slot(n)[usize::from(slot)];
+            let copies =
+                layout.copies_by_slot(&layout.keyspace_by_id(*id)?.table())[usize::from(slot)];
             Some(estimate_partition_bytes(*bytes, copies, layout.partition_bits()))
         };
         self.keyspace_bytes.iter().filter_map(of_keyspace).sum()
@@ -102,7 +102,7 @@ fn estimate_keyspace_bytes(
 ) -> BTreeMap<KeyspaceId, u64> {
     let mut rings = BTreeMap::new();
     for (id, keyspace) in layout.keyspaces() {
-        let copies = layout.copies_by_slot(keyspace.n);
+        let copies = layout.copies_by_slot(&keyspace.table());
         let (mut bytes, mut held) = (0_u128, 0_u128);
         for (uid, sizes) in reports {
             let Some(slot) = layout.slot(*uid) else { continue };
@@ -134,6 +134,8 @@ pub(super) struct DataMovement {
     pub bytes: BTreeMap<Uid, u64>,
     /// The number of (keyspace, partition) pairs whose replicas or quorums change.
     pub transitions: u64,
+    /// The estimated number of bytes that are copied from one region to another.
+    pub between_regions: BTreeMap<(RegionId, RegionId), u64>,
 }
 
 impl DataMovement {
@@ -141,18 +143,18 @@ impl DataMovement {
     pub(super) fn between(before: &Layout, after: &Layout, sizes: &SizeEstimates) -> Self {
         let mut moved = Self::default();
         let bits = before.partition_bits().max(after.partition_bits());
-        let row = |layout: &Layout, n: u8, partition: u32| -> BTreeSet<Uid> {
+        let row = |layout: &Layout, keyspace: &Keyspace, partition: u32| -> BTreeSet<Uid> {
             let there = partition >> (bits - layout.partition_bits());
-            layout.replicas(n, there).map(|member| member.uid).collect()
+            layout.replicas(&keyspace.table(), there).map(|member| member.uid).collect()
         };
         let mut counted = BTreeSet::new();
         for (id, keyspace) in after.keyspaces() {
             let Some(old) = before.keyspace_by_id(*id) else { continue };
             let tuned = (old.r, old.w) != (keyspace.r, keyspace.w);
-            let counts = counted.insert((old.n, keyspace.n));
+            let counts = counted.insert((old.table(), keyspace.table()));
             let mut arriving: BTreeMap<Uid, u32> = BTreeMap::new();
             for partition in 0..1 << bits {
-                let (was, is) = (row(before, old.n, partition), row(after, keyspace.n, partition));
+                let (was, is) = (row(before, old, partition), row(after, keyspace, partition));
                 moved.transitions += u64::from(tuned || was != is);
                 for uid in is.difference(&was) {
                     *arriving.entry(*uid).or_default() += 1;
@@ -160,10 +162,18 @@ impl DataMovement {
             }
             let total_bytes = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
             for (uid, copies) in arriving {
-                *moved.bytes.entry(uid).or_default() +=
-                    estimate_partition_bytes(total_bytes, copies, bits);
-                // Keyspaces with the same N share a placement table, so count each table's copies
-                // only once.
+                let bytes = estimate_partition_bytes(total_bytes, copies, bits);
+                *moved.bytes.entry(uid).or_default() += bytes;
+                // A new replica fetches from its own region if it can, and otherwise from the first
+                // region that has nodes left.
+                let to = after.member(uid).map(|it| &it.region).filter(|it| !old.is_in_region(it));
+                let is_alive =
+                    |it: &&RegionId| before.members_in(it).iter().any(|it| !after.is_lost(it.uid));
+                let from = old.region_counts().map(|(region, _)| region).find(is_alive);
+                if let (Some(from), Some(to)) = (from, to) {
+                    *moved.between_regions.entry((from.clone(), to.clone())).or_default() += bytes;
+                }
+                // Keyspaces can share a partition table, so count each table's copies only once.
                 *moved.arriving.entry(uid).or_default() += if counts { copies } else { 0 };
             }
         }

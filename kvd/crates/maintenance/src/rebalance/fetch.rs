@@ -11,6 +11,7 @@ use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::placement::history::SyncTask;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
@@ -22,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of partitions fetched concurrently.
+/// Maximum number of partitions fetched concurrently from nearby nodes.
 const CONCURRENT_FETCHES_MAX: usize = 2;
 
 /// Timeout for fetching one page. It includes the time that the source node needs to read the page
@@ -43,6 +44,12 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
         return;
     }
     let this = Arc::clone(rebalancer);
+    let round_trip = rebalancer.node.cluster().map(|cluster| {
+        let sources =
+            tasks.iter().filter_map(|(_, task)| choose_source(&this.node, &cluster, task));
+        cluster.longest_round_trip(&Vec::from_iter(sources))
+    });
+    let concurrency = CONCURRENT_FETCHES_MAX * pipeline_depth(round_trip.unwrap_or_default());
     rebalancer.node.spawn(async move {
         let fetches = futures_util::stream::iter(tasks).map(|(id, task)| {
             let rebalancer = Arc::clone(&this);
@@ -65,18 +72,15 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
                 rebalancer.with_transfer(id, |copy| copy.running = false);
             }
         });
-        fetches
-            .buffer_unordered(CONCURRENT_FETCHES_MAX)
-            .for_each(|()| std::future::ready(()))
-            .await;
+        fetches.buffer_unordered(concurrency).for_each(|()| std::future::ready(())).await;
         this.fetching.store(false, Ordering::Release);
         this.wake();
     });
 }
 
-/// Chooses the source node for a partition transfer. The choice varies by partition to spread the
-/// load. A node that has lost data cannot serve transfer pages, so it is chosen only if no other
-/// candidate is up.
+/// Chooses the source node for a partition transfer. A node in the same region is preferred, and
+/// the choice varies by partition to spread the load. A node that has lost data cannot serve
+/// transfer pages, so it is chosen only if no other candidate is up.
 pub(super) fn choose_source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<Uid> {
     let others = task.candidates.iter().copied().filter(|uid| *uid != node.uid);
     let others: Vec<Uid> = others.collect();
@@ -84,7 +88,9 @@ pub(super) fn choose_source(node: &Node, cluster: &Cluster, task: &SyncTask) -> 
     let can_serve = |uid: &Uid| cluster.peers.get(uid).is_some_and(can_serve);
     let turn = task.partition as usize % others.len().max(1);
     let mut in_turn = others.iter().cycle().skip(turn).take(others.len());
-    in_turn.clone().copied().find(can_serve).or_else(|| in_turn.next().copied())
+    let is_nearby = |uid: &Uid| cluster.peers.get(uid).is_some_and(|it| it.remote_region.is_none());
+    let serving = in_turn.clone().copied().filter(can_serve);
+    serving.min_by_key(|uid| !is_nearby(uid)).or_else(|| in_turn.next().copied())
 }
 
 /// Fetches one partition page by page from an existing replica.

@@ -12,6 +12,7 @@ use kvd_cluster::replica::corrupt::read_with_repair;
 use kvd_cluster::replica::{ReplicaCopy, merge_local, merge_remote, read_copy};
 use kvd_core::id::{KeyspaceId, LayoutId};
 use kvd_core::key::Key;
+use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::paxos::Register;
 use kvd_core::repair::anti_entropy::{
     Divergence, KeyRange, MerkleDescent, RecordRun, SPANS_MAX, find_divergent_keys,
@@ -24,6 +25,7 @@ use kvd_runtime::clock;
 use proto::v1::{DigestsCall, KeyDigest, TreeCall, TreeSpan, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -34,6 +36,10 @@ const LEAVES_MAX: usize = 64;
 /// Maximum number of keys that are repaired concurrently. This limit bounds the number of objects
 /// in memory.
 const KEYS_MAX: usize = 16;
+
+/// The expected size of the objects in flight up to which a round with a distant peer exceeds
+/// [`KEYS_MAX`].
+const WINDOW_BYTES: usize = 16 * 1024 * 1024;
 
 /// Maximum number of suspect Merkle leaves that one round rechecks. A leaf is suspect if its hashes
 /// differ between the nodes although its records match. Additional suspect leaves are left for
@@ -88,6 +94,8 @@ pub struct AntiEntropyRound<'a> {
     /// Whether the peer has lost data. If so, this round merges only the keys that the peer still
     /// has. The peer fetches its missing keys in its own rounds.
     is_lossy: bool,
+    /// The size of the largest object that the round has repaired.
+    largest_bytes: AtomicUsize,
 }
 
 impl<'a> AntiEntropyRound<'a> {
@@ -114,6 +122,7 @@ impl<'a> AntiEntropyRound<'a> {
             transition: None,
             on_repaired,
             is_lossy: false,
+            largest_bytes: AtomicUsize::new(0),
         }
     }
 }
@@ -178,11 +187,12 @@ impl AntiEntropyRound<'_> {
     /// Returns an error message if the round was aborted.
     pub async fn compare_and_repair(&mut self) -> Result<(), String> {
         let cluster = self.cluster;
-        let find =
-            |n: &u8| (*n, find_shared_spans(&cluster.layout, *n, self.node.uid, self.peer.uid));
-        let shared: BTreeMap<u8, Vec<Span>> = cluster.layout.tables().keys().map(find).collect();
+        let find = |table| {
+            (table, find_shared_spans(&cluster.layout, table, self.node.uid, self.peer.uid))
+        };
+        let shared: BTreeMap<_, Vec<Span>> = cluster.layout.tables().keys().map(find).collect();
         for keyspace in cluster.layout.keyspaces().values() {
-            let (history, mut spans) = (&cluster.history, shared[&keyspace.n].clone());
+            let (history, mut spans) = (&cluster.history, shared[&keyspace.table()].clone());
             if !self.node.read_eligibility.is_eligible() && !history.is_settled() {
                 // After data loss, sync with the replicas of every active layout. Otherwise the
                 // transition would keep waiting for this node to count toward read quorums.
@@ -196,7 +206,12 @@ impl AntiEntropyRound<'_> {
                 // not rate limited.
                 spans.retain(|span| history.configs(keyspace.id(), span.first_token()).len() == 1);
             }
-            self.compare_keyspace(keyspace.id(), spans).await?;
+            // A node outside the keyspace's regions has no promises to adopt.
+            let is_outside =
+                |uid| history.region_of(uid).is_some_and(|it| !keyspace.is_in_region(it));
+            if !spans.is_empty() || !(is_outside(self.node.uid) || is_outside(self.peer.uid)) {
+                self.compare_keyspace(keyspace.id(), spans).await?;
+            }
         }
         if self.horizon.is_some() && !clock::random_u64().is_multiple_of(RECHECK_EVERY) {
             return Ok(());
@@ -240,7 +255,7 @@ impl AntiEntropyRound<'_> {
             let (ours, theirs) = join(ours, theirs).await;
             let leaves = descent.compare_hashes(&pending, &ours?, &theirs?);
             self.is_fresh = true;
-            for leaves in leaves.chunks(LEAVES_MAX) {
+            for leaves in leaves.chunks(LEAVES_MAX * pipeline_depth(self.peer.round_trip())) {
                 self.repair_leaves(keyspace, leaves).await?;
             }
         }
@@ -441,7 +456,7 @@ impl AntiEntropyRound<'_> {
         keys
     }
 
-    /// Repairs the divergent keys in up to [`LEAVES_MAX`] Merkle leaves, processing each leaf page
+    /// Repairs the divergent keys in one batch of Merkle leaves, processing each leaf page
     /// by page.
     async fn repair_leaves(&mut self, keyspace: KeyspaceId, leaves: &[u32]) -> Result<(), String> {
         let mut open: Vec<(u32, Option<Key>)> =
@@ -472,9 +487,14 @@ impl AntiEntropyRound<'_> {
     }
 
     async fn repair_keys(&mut self, keyspace: KeyspaceId, differing: &[Key]) -> Result<(), String> {
-        for keys in differing.chunks(KEYS_MAX) {
+        let (mut rest, mut window) = (differing, KEYS_MAX);
+        while !rest.is_empty() {
+            let keys = rest.split_off(..window.min(rest.len())).unwrap_or_default();
             self.back_off().await?;
             let outcomes = join_all(keys.iter().map(|key| self.repair_key(key))).await;
+            // A distant peer needs more keys in flight, as long as the objects are small.
+            let fitting = WINDOW_BYTES / self.largest_bytes.load(Ordering::Relaxed).max(1);
+            window = fitting.clamp(KEYS_MAX, KEYS_MAX * pipeline_depth(self.peer.round_trip()));
             let repaired =
                 outcomes.iter().filter(|it| matches!(it, KeyRepairOutcome::Repaired)).count()
                     as u64;
@@ -519,6 +539,7 @@ impl AntiEntropyRound<'_> {
         let theirs = theirs.with_partial(is_missing);
         let mut merged = ours.clone();
         merged.merge(&theirs);
+        self.largest_bytes.fetch_max(merged.encoded_len(), Ordering::Relaxed);
         let (we_lack, they_lack) = (!ours.agrees_with(&merged), !theirs.agrees_with(&merged));
         if they_lack {
             let sent = merge_remote(

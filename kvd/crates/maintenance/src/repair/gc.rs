@@ -372,8 +372,9 @@ impl CollectionPass<'_> {
     fn find_primaries_if_coordinator(&self, key: &Key) -> Option<BTreeSet<Uid>> {
         let layout = &self.cluster.layout;
         let keyspace = layout.keyspace_by_id(key.keyspace())?;
-        let primaries =
-            preference::find_primaries(layout, keyspace.n, key.token()).into_iter().collect();
+        let primaries = preference::find_primaries(layout, &keyspace.table(), key.token())
+            .into_iter()
+            .collect();
         (reap::select_collection_driver(&primaries, key.token()) == Some(self.node.uid))
             .then_some(primaries)
     }

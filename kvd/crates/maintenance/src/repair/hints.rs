@@ -6,6 +6,7 @@ use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_cluster::replica::{is_layout_error, merge_remote, store_hint_remote, write_to_replicas};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
+use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
@@ -24,9 +25,12 @@ use tokio::time::Instant;
 /// Interval at which the node checks whether the targets of pending hints are reachable again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of hints sent concurrently to one node. This value is also the page size for
-/// reading hints from disk.
+/// Maximum number of hints sent concurrently to a nearby node. A distant node gets a multiple of
+/// this number. This value is also the page size for reading hints from disk.
 const WINDOW_MAX: usize = 64;
+
+/// The size of the pending hints, in bytes, above which no further page is read ahead.
+const READ_AHEAD_BYTES: usize = 16 * 1024 * 1024;
 
 /// Initial number of hints sent concurrently.
 const WINDOW_START: usize = 8;
@@ -103,30 +107,38 @@ impl HintedHandoff {
     /// Delivers the hints for `target` until none remain, a delivery fails or handoff is paused.
     async fn deliver_pending_hints(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
-        let (mut after, mut window, mut delivered) = (None::<Key>, WINDOW_START, 0_u64);
+        let round_trip = cluster.longest_round_trip([&target]);
+        let depth = pipeline_depth(round_trip);
+        let (mut after, mut window, mut delivered) = (None::<Key>, WINDOW_START * depth, 0_u64);
+        let (mut pending, mut is_last_page) = (Vec::<(Key, Object)>::new(), false);
         loop {
-            let Some(page) = read_hint_page(node, target, after.take()).await else { break };
-            let Some((last, _)) = page.last() else { break };
-            after = Some(last.clone());
-            let mut rest = &page[..];
-            while !rest.is_empty() {
-                let (round, more) = rest.split_at(window.min(rest.len()));
-                rest = more;
-                let started = clock::now();
-                let sent = round.iter().map(|hint| deliver_hint(node, cluster, target, hint));
-                let accepted = futures_util::future::join_all(sent).await;
-                let took = started.elapsed();
-                delivered += accepted.iter().filter(|accepted| **accepted).count() as u64;
-                if accepted.contains(&false) || self.is_paused() {
-                    return record_delivery_event(node, cluster, target, delivered);
-                }
-                let busy = cluster.peers.get(&target).is_some_and(|peer| peer.is_busy());
-                if busy || took > SLOW_BATCH_THRESHOLD {
-                    window = (window / 2).max(1);
-                    tokio::time::sleep(took.max(SLOW_BATCH_THRESHOLD)).await; // leave at least half of the time to clients
-                } else {
-                    window = (window + WINDOW_START).min(WINDOW_MAX);
-                }
+            let bytes =
+                |hints: &[(Key, Object)]| hints.iter().map(|it| it.1.encoded_len()).sum::<usize>();
+            while !is_last_page && pending.len() < window && bytes(&pending) < READ_AHEAD_BYTES {
+                let page = read_hint_page(node, target, after.take()).await.unwrap_or_default();
+                (after, is_last_page) = (page.last().map(|(key, _)| key.clone()), page.is_empty());
+                pending.extend(page);
+            }
+            if pending.is_empty() {
+                break;
+            }
+            let round: Vec<_> = pending.drain(..window.min(pending.len())).collect();
+            let started = clock::now();
+            let sent = round.iter().map(|hint| deliver_hint(node, cluster, target, hint));
+            let accepted = futures_util::future::join_all(sent).await;
+            // The time on the network says nothing about the target's load.
+            let took = started.elapsed().saturating_sub(round_trip);
+            delivered += accepted.iter().filter(|accepted| **accepted).count() as u64;
+            if accepted.contains(&false) || self.is_paused() {
+                break;
+            }
+            let busy = cluster.peers.get(&target).is_some_and(|peer| peer.is_busy());
+            if busy || took > SLOW_BATCH_THRESHOLD + round_trip {
+                window = (window / 2).max(depth);
+                // Leave at least half of the target's time to clients.
+                tokio::time::sleep(took.max(SLOW_BATCH_THRESHOLD).saturating_sub(round_trip)).await;
+            } else {
+                window = (window + WINDOW_START * depth).min(WINDOW_MAX * depth);
             }
         }
         record_delivery_event(node, cluster, target, delivered);
@@ -297,16 +309,20 @@ async fn deliver_hint(
 ) -> bool {
     let (key, object) = hint;
     let (to, until) = ((Lane::Bulk, target), clock::now() + DELIVERY_TIMEOUT);
-    match merge_remote(cluster, to, key, object.encode().into(), None, until).await {
-        Ok(()) => {}
-        // The target no longer replicates this key, so send the write to the current replicas.
-        Err(error) if is_layout_error(&error) => {
-            let Ok(now) = node.cluster() else { return false };
-            if write_to_replicas(node, &now, key, object, until).await.is_err() {
-                return false;
-            }
+    // A former replica would store the write before rejecting it, and its region may no longer be
+    // allowed to hold the keyspace.
+    let has_moved = (cluster.regions.len() > 1
+        && cluster.history.is_foreign_key(target, key.keyspace(), key.token()))
+        || match merge_remote(cluster, to, key, object.encode().into(), None, until).await {
+            Ok(()) => false,
+            Err(error) if is_layout_error(&error) => true,
+            Err(_) => return false,
+        };
+    if has_moved {
+        let Ok(now) = node.cluster() else { return false };
+        if write_to_replicas(node, &now, key, object, until).await.is_err() {
+            return false;
         }
-        Err(_) => return false,
     }
     let digest = Digest::from_object(&record::build_stored_key(key), object);
     let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
@@ -368,8 +384,13 @@ async fn hand_off_hint(
     let until = clock::now() + DELIVERY_TIMEOUT;
     write_to_replicas(node, cluster, key, object, until).await?;
     if cluster.layout.member(target).is_some() {
-        let members = cluster.layout.members().iter().map(|member| member.uid);
-        let mut keepers = members.filter(|uid| *uid != target && *uid != node.uid);
+        // A hint must stay in the regions of its keyspace.
+        let keyspace = cluster.layout.keyspace_by_id(key.keyspace());
+        let members = cluster.layout.members().iter();
+        let members =
+            members.filter(|it| keyspace.is_none_or(|keyspace| keyspace.is_in_region(&it.region)));
+        let mut keepers =
+            members.map(|member| member.uid).filter(|uid| *uid != target && *uid != node.uid);
         let up = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
         let keeper = keepers.find(up).ok_or("no other node is up to take over the hint")?;
         let encoded = object.encode().into();

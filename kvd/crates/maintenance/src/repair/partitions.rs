@@ -59,8 +59,9 @@ pub async fn handle_partitions_request(
         .map(|it| (it.uid, get_member_state(node, &cluster, it.uid)))
         .collect();
     let (bits, n) = (layout.partition_bits(), keyspace.n);
+    let table = &keyspace.table();
     let view = |partition: u32| {
-        let members: Vec<&Member> = layout.replicas(n, partition).collect();
+        let members: Vec<&Member> = layout.replicas(table, partition).collect();
         let uids: Vec<Uid> = members.iter().map(|member| member.uid).collect();
         let replica = |member: &&Member| {
             let lag = joined.lag(member.uid, partition, bits, &uids);
@@ -78,7 +79,7 @@ pub async fn handle_partitions_request(
         }
     };
     let holds = |p: &u32| {
-        node_filter.is_none_or(|uid| layout.replicas(n, *p).any(|member| member.uid == uid))
+        node_filter.is_none_or(|uid| layout.replicas(table, *p).any(|member| member.uid == uid))
     };
     Ok(PartitionsReply {
         viewpoint: node.name(),

@@ -119,6 +119,8 @@ impl RepairScheduler {
         let node = &self.node;
         let read_revoked_at =
             || (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
+        // A peer stays in this set after it has caught up, because a round with it may be older.
+        let mut also_lost = BTreeSet::new();
         loop {
             tokio::select! {
                 () = self.wakeup.notified() => {}
@@ -128,7 +130,15 @@ impl RepairScheduler {
             let revoked_at = read_revoked_at();
             if let Some(at) = revoked_at {
                 let matched = self.peers_in_sync_since(at, cluster.layout.id());
-                restore_read_eligibility(node, &cluster, at, &matched).await;
+                also_lost.extend(
+                    cluster.peers.values().filter(|it| it.has_lost_data()).map(|it| it.uid),
+                );
+                if read_eligibility::is_caught_up(&cluster.history, node.uid, &matched, &also_lost)
+                {
+                    restore_read_eligibility(node, &cluster, at, &matched).await;
+                }
+            } else {
+                also_lost.clear();
             }
             // A node that has lost data may also need the replicas of older layouts.
             let sharing = self.peers_sharing_partitions(&cluster);
@@ -345,20 +355,15 @@ impl RepairScheduler {
     }
 }
 
-/// Makes this node count toward read quorums again if it has caught up after data loss.
-/// `revoked_at` is the time at which the node was excluded from read quorums. `matched` lists the
-/// peers with which it has completed anti-entropy since then.
+/// Makes this node count toward read quorums again after it has caught up. `revoked_at` is the time
+/// at which the node was excluded from read quorums. `matched` lists the peers that it caught up
+/// with.
 async fn restore_read_eligibility(
     node: &Arc<Node>,
     cluster: &Cluster,
     revoked_at: Instant,
     matched: &BTreeSet<Uid>,
 ) {
-    if node.read_eligibility.is_eligible()
-        || !read_eligibility::is_caught_up(&cluster.history, node.uid, matched)
-    {
-        return;
-    }
     let this = Arc::clone(node);
     let persisted = blocking::spawn(move || {
         let mut directory = this.identity.lock_directory();

@@ -247,8 +247,11 @@ impl PurgeRound<'_> {
         let mut indexes_by_peer: BTreeMap<Uid, Vec<usize>> = BTreeMap::new();
         for (index, it) in candidates.iter_mut().enumerate().filter(|(_, it)| it.rule.needs_reports)
         {
+            let layout = &self.cluster.layout;
+            let table = layout.keyspace_by_id(it.key.keyspace()).map(Keyspace::table);
             let replicas =
-                preference::find_primaries(&self.cluster.layout, it.rule.replicas, it.key.token());
+                table.map(|table| preference::find_primaries(layout, &table, it.key.token()));
+            let replicas = replicas.unwrap_or_default();
             if !replicas.contains(&self.node.uid) {
                 it.reports.clear(); // a stray copy is handed over to the replicas instead
                 continue;

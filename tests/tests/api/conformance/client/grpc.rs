@@ -9,7 +9,7 @@ use proto::v1::{self, OnlyIf, get_outcome, put_outcome};
 use tonic::{Code, Status};
 
 pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
-    let (mut kv, timeout_ms) = (client.kv(), TIMEOUT_MS);
+    let (mut kv, timeout_ms, consistency) = (client.kv(), TIMEOUT_MS, request.consistency.into());
     let (keyspace, key) = (request.keyspace.clone(), Bytes::from(request.key(0)));
     let put = build_put_request(request, 0);
     let response = match (request.op, &request.items[0].action) {
@@ -17,8 +17,16 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
         (Op::List, _) => return list_keys(client, request).await,
         (_, Action::Read) => {
             let (r, without_values) = (request.r, request.op == Op::Head);
-            let get =
-                v1::GetRequest { keyspace, key, r, timeout_ms, without_values, explain: false };
+            let get = v1::GetRequest {
+                keyspace,
+                key,
+                r,
+                timeout_ms,
+                without_values,
+                explain: false,
+                consistency,
+                region: String::new(),
+            };
             let reply = kv.get(get).await.map(tonic::Response::into_inner);
             reply.map(|reply| build_read_response(reply.siblings, reply.context, !without_values))
         }
@@ -40,11 +48,20 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
                 replace,
                 only_if,
                 retry,
+                consistency,
+                region: String::new(),
             };
             kv.delete(delete).await.map(|reply| build_write_response(reply.into_inner()))
         }
         (_, Action::Touch) => {
-            let touch = v1::TouchRequest { keyspace, key, ttl_ms: request.ttl_ms, timeout_ms };
+            let touch = v1::TouchRequest {
+                keyspace,
+                key,
+                ttl_ms: request.ttl_ms,
+                timeout_ms,
+                consistency,
+                region: String::new(),
+            };
             kv.touch(touch).await.map(|reply| build_write_response(reply.into_inner()))
         }
         (_, &Action::Add(by)) => {
@@ -57,6 +74,8 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
                 request_id,
                 retry,
                 ttl_ms: request.ttl_ms,
+                consistency,
+                region: String::new(),
             };
             kv.add(add).await.map(tonic::Response::into_inner).map(|reply| Response {
                 sum: Some(reply.number),
@@ -101,6 +120,7 @@ fn build_put_request(request: &Request, index: usize) -> v1::PutRequest {
         request_id: id.map(|id| id.to_be_bytes().to_vec().into()).unwrap_or_default(),
         retry: request.is_retry,
         timeout_ms: TIMEOUT_MS,
+        consistency: request.consistency.into(),
         ..v1::PutRequest::default()
     }
 }
@@ -118,7 +138,15 @@ async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>,
         });
     }
     let (keyspace, keys) = (request.keyspace.clone(), vec![request.key(2).into()]);
-    let get = v1::GetManyRequest { keyspace, keys, r: request.r, timeout_ms };
+    let consistency = request.consistency.into();
+    let get = v1::GetManyRequest {
+        keyspace,
+        keys,
+        r: request.r,
+        timeout_ms,
+        consistency,
+        region: String::new(),
+    };
     let outcomes = match client.kv().get_many(get).await {
         Ok(reply) => reply.into_inner().outcomes,
         Err(status) => return Ok([responses, vec![response_from_status(status)?]].concat()),
@@ -140,12 +168,15 @@ async fn list_keys(client: &Client, request: &Request) -> Result<Vec<Response>, 
         prefix: format!("{}/", request.group).into(),
         limit: request.page_size,
         timeout_ms: TIMEOUT_MS,
+        consistency: request.consistency.into(),
         ..v1::ScanRequest::default()
     };
     let mut listed = Vec::new();
     loop {
-        let page = client.kv().scan(scan.clone()).await;
-        let page = page.map_err(|status| status.to_string())?.into_inner();
+        let page = match client.kv().scan(scan.clone()).await {
+            Ok(page) => page.into_inner(),
+            Err(status) => return Ok(vec![response_from_status(status)?; request.items.len()]),
+        };
         let is_stalled = page.items.is_empty() && !page.next.is_empty();
         if !page.complete || is_stalled || page.items.len() > request.page_size as usize {
             return Err(format!("scan returned an incomplete, empty or oversized page: {page:?}"));

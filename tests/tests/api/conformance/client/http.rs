@@ -78,6 +78,7 @@ async fn send_request(
     path.extend(request.r.map(|r| format!("&r={r}")));
     path.extend(request.w.map(|w| format!("&w={w}")));
     path.extend(request.strict.map(|strict| format!("&strict={strict}")));
+    path.extend(request.consistency_name().map(|name| format!("&consistency={name}")));
     let headers = build_headers(request);
     let headers: Vec<(&str, &str)> = headers.iter().map(|(name, it)| (*name, &it[..])).collect();
     connection.send((method, &path), &headers, body).await.map_err(|error| error.to_string())

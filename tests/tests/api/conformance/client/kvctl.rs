@@ -87,6 +87,7 @@ fn build_flags(request: &Request) -> Vec<String> {
         request.r.map(|r| format!("--r={r}")),
         request.w.map(|w| format!("--w={w}")),
         request.strict.map(|strict| if strict { "--strict" } else { "--sloppy" }.into()),
+        request.consistency_name().map(|name| format!("--consistency={name}")),
     ];
     flags.into_iter().flatten().collect()
 }

@@ -107,6 +107,7 @@ impl Clients {
             keyspace: keyspace.name.clone(),
             key: key.to_owned().into(),
             r: Some(3),
+            consistency: keyspace.placement.widest_consistency().into(),
             explain: true,
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
@@ -131,12 +132,18 @@ impl Clients {
         }
     }
 
-    /// Returns the indexes of all nodes, with the key's replicas first.
-    pub(crate) fn preference_list(&self, keyspace: &str, key: &str) -> Vec<usize> {
-        let locate = LocateRequest { keyspace: keyspace.into(), key: key.to_owned().into() };
-        let reply = self.runtime.block_on(self.grpc[0].admin().locate(locate)).unwrap();
-        let position = |name: &str| name[1..].parse::<usize>().unwrap() - 1;
-        reply.into_inner().preference.iter().map(|located| position(&located.node)).collect()
+    /// Returns the indexes of the key's replicas, and the indexes of all other nodes.
+    pub(crate) fn partition_nodes(
+        &self,
+        keyspace: &Keyspace,
+        key: &str,
+    ) -> (Vec<usize>, Vec<usize>) {
+        let locate = LocateRequest { keyspace: keyspace.name.clone(), key: key.to_owned().into() };
+        let reply =
+            self.runtime.block_on(self.grpc[0].admin().locate(locate)).unwrap().into_inner();
+        let replicas = &reply.preference[..keyspace.placement.replicas()];
+        (0..self.grpc.len())
+            .partition(|at| replicas.iter().any(|it| it.node == format!("n{}", at + 1)))
     }
 
     pub(crate) fn wait_for_tombstone_collection(
@@ -163,10 +170,11 @@ impl Clients {
     /// Deletes the keys and backups that a test sequence created. Cleanup errors are ignored so
     /// that they cannot mask a failure of the sequence. A persistent error will surface in the next
     /// sequence.
-    pub(crate) fn clean_up(&self, keyspace: &str, group: &str) {
+    pub(crate) fn clean_up(&self, keyspace: &Keyspace, group: &str) {
         for key in 0..KEYS {
             let delete = DeleteRequest {
-                keyspace: keyspace.into(),
+                keyspace: keyspace.name.clone(),
+                consistency: keyspace.placement.widest_consistency().into(),
                 key: format_key_name(group, key).into(),
                 replace: true,
                 w: Some(3),

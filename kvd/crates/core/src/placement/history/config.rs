@@ -1,9 +1,10 @@
 //! The replica configurations (replica set, R and W) of one partition, and the steps that nodes
 //! perform to transition between them.
 
-use super::{BitSet, History, PartitionSet, TransitionMark, TransitionMarks};
+use super::{BitSet, History, PartitionSet, QuorumGroup, TransitionMark, TransitionMarks};
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Keyspace, Layout};
+use crate::placement::region::{RegionCounts, RegionId};
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +18,13 @@ pub struct ReplicaConfig {
     pub origin: LayoutId,
     /// The replicas, in the order in which the layout's partition table lists them.
     pub members: Vec<Uid>,
-    /// The number of responses that a read waits for.
+    /// The distribution of `members` over regions.
+    pub regions: RegionCounts,
+    /// Whether one quorum spans all regions.
+    is_global: bool,
+    /// The number of responses that a read waits for in each quorum group.
     pub r: u8,
-    /// The number of acknowledgements that a write waits for.
+    /// The number of acknowledgements that a write waits for in each quorum group.
     pub w: u8,
     /// The replicas that hold all writes made under earlier replica configurations.
     pub synced: Vec<Uid>,
@@ -48,10 +53,34 @@ impl ReplicaConfig {
         self.members.len() as u8
     }
 
-    /// Returns the effective write quorum for this replica configuration. It is `requested`, capped
-    /// at the number of replicas that have not been removed as dead.
+    /// Returns the groups of replicas that form quorums. A regional keyspace has one group for each
+    /// region, and any other keyspace has one group.
+    pub fn groups(&self) -> impl Iterator<Item = QuorumGroup<'_>> + Clone {
+        let group = |region, members| QuorumGroup { config: self, region, members };
+        let regions = self.regions.columns(self.n()).filter(|_| !self.is_global);
+        let regional = regions.map(move |(region, at)| group(Some(region), &self.members[at]));
+        self.is_global.then(|| group(None, &self.members[..])).into_iter().chain(regional)
+    }
+
+    /// Returns the number of acknowledgements that a write needs in all regions together.
     pub fn write_quorum(&self, requested: u8) -> u8 {
-        requested.min((self.members.len() - self.lost.len()) as u8)
+        self.groups().map(|group| group.cap_quorum(requested)).sum()
+    }
+
+    /// Returns the quorum group that contains `uid`.
+    pub fn group_of(&self, uid: Uid) -> Option<QuorumGroup<'_>> {
+        self.groups().find(|group| group.members.contains(&uid))
+    }
+
+    /// Returns the region that serves the regions without replicas, or `None` if the config is
+    /// global.
+    pub fn first_region(&self) -> Option<&RegionId> {
+        self.groups().next()?.region
+    }
+
+    /// Returns whether `region` has its own quorum group.
+    pub fn has_group(&self, region: &RegionId) -> bool {
+        self.groups().any(|group| group.region == Some(region))
     }
 
     /// Returns whether this config has no predecessor.
@@ -76,27 +105,28 @@ impl ReplicaConfig {
         self.initial || self.settled || self.synced.contains(&uid)
     }
 
-    /// Returns whether enough replicas are synced for this replica configuration to serve reads.
+    /// Returns the groups of this config that a member of `target` must synchronize with. `target`
+    /// belongs to a later config, or to this one. The first group is the best source for a
+    /// transfer.
     ///
-    /// This is true once W replicas are synced, because any read quorum with R + W > N then
-    /// includes a synced replica. It is also true once every replica is either synced or removed as
-    /// dead. A replica that was removed after syncing still counts toward W, so that a readable
-    /// configuration never becomes unreadable.
-    fn has_enough_synced(&self) -> bool {
-        let is_off = |uid: &Uid| self.synced.contains(uid) || self.lost.contains(uid);
-        self.synced.len() >= self.w.into() || self.members.iter().all(is_off)
-    }
-
-    /// Returns N - W + 1, the number of replicas that together are guaranteed to hold every
-    /// acknowledged write.
-    fn full_sync_quorum(&self) -> usize {
-        (self.members.len() + 1).saturating_sub(self.w.into())
-    }
-
-    /// Returns the minimum number of replicas that a new replica must synchronize from. This is N -
-    /// W + 1, capped at the number of replicas that have not been removed as dead.
-    fn sync_quorum(&self) -> usize {
-        self.full_sync_quorum().min(self.members.len() - self.lost.len())
+    /// A region that is in both configs needs only its own writes, because the other regions keep
+    /// theirs. The writes of a region that is being removed must reach every remaining region. A
+    /// new first region takes over the clients of the old one, and needs its writes. A region that
+    /// is new or has lost writes needs the writes of all others.
+    fn source_groups(&self, target: QuorumGroup<'_>) -> Vec<QuorumGroup<'_>> {
+        let is_own =
+            |group: &QuorumGroup<'_>| group.region.is_some() && group.region == target.region;
+        let is_kept =
+            |group: &QuorumGroup<'_>| group.region.is_some_and(|it| target.config.has_group(it));
+        let is_taken_over = |group: &QuorumGroup<'_>| {
+            group.region == self.first_region() && target.region == target.config.first_region()
+        };
+        let mut groups: Vec<QuorumGroup<'_>> = self.groups().collect();
+        if groups.iter().any(|group| is_own(group) && group.is_intact()) {
+            groups.retain(|group| is_own(group) || !is_kept(group) || is_taken_over(group));
+        }
+        groups.sort_by_key(|group| (group.readable_members().next().is_none(), !is_own(group)));
+        groups
     }
 }
 
@@ -137,9 +167,9 @@ pub struct SyncTask {
     /// The minimum number of candidates to synchronize with, including this node. Once the minimum
     /// is reached, the task does not wait for candidates that are down.
     pub needed: usize,
-    /// Additional replica configurations to synchronize from. They are needed if a keyspace was
-    /// created on both sides of a network partition, because each side then has writes that the
-    /// other lacks.
+    /// Additional replicas to synchronize from. They are needed if a region is added or removed, or
+    /// if a keyspace was created on both sides of a network partition. Each group of replicas then
+    /// has writes that the others lack.
     pub extra_sources: Vec<SyncSource>,
     /// Whether the node is a new replica with no data for the partition. In that case a bulk
     /// transfer is faster than anti-entropy.
@@ -158,9 +188,9 @@ pub struct SyncSource {
 }
 
 impl SyncSource {
-    fn from_config(config: &ReplicaConfig) -> Self {
-        let (candidates, needed) = (config.readable_members().collect(), config.sync_quorum());
-        Self { source_layout: config.origin, candidates, needed }
+    fn from_group(group: QuorumGroup<'_>) -> Self {
+        let (candidates, needed) = (group.readable_members().collect(), group.sync_quorum());
+        Self { source_layout: group.config.origin, candidates, needed }
     }
 }
 
@@ -201,7 +231,7 @@ impl History {
     /// `None` otherwise. This is a fast path, because most partitions are not in transition.
     fn single_config(&self, keyspace: KeyspaceId, token: Token) -> Option<ReplicaConfig> {
         let (origin, policy) = self.find_single_config(keyspace, token)?;
-        let slots = origin.row(policy.n, origin.partition_of(token));
+        let slots = origin.row(&policy.table(), origin.partition_of(token));
         let mut config = ReplicaConfig::new(origin, policy, slots, BitSet::default());
         config.lost = config.members.iter().copied().filter(|it| self.is_lost(*it)).collect();
         Some(config)
@@ -217,13 +247,13 @@ impl History {
         let (&first, later) = self.change_points(keyspace).split_first()?;
         let origin = &self.layouts[first];
         let policy = origin.keyspace_by_id(keyspace)?;
-        let slots = origin.row(policy.n, origin.partition_of(token));
+        let slots = origin.row(&policy.table(), origin.partition_of(token));
         let is_kept = |&at: &usize| {
             let layout = &self.layouts[at];
-            let same = |it: &Keyspace| (it.n, it.r, it.w) == (policy.n, policy.r, policy.w);
+            let same = |it: &Keyspace| it.replication() == policy.replication();
             let is_successor = self.predecessors[at].contains(first);
             is_successor && layout.keyspace_by_id(keyspace).is_some_and(same) && {
-                let theirs = layout.row(policy.n, layout.partition_of(token));
+                let theirs = layout.row(&policy.table(), layout.partition_of(token));
                 slots_to_uids(origin, slots)
                     .all(|uid| slots_to_uids(layout, theirs).any(|it| it == uid))
             }
@@ -263,7 +293,7 @@ impl History {
                 _ => {
                     all.insert_all(&covered);
                     of_layout.push(Some(configs.len()));
-                    let slots = layout.row(policy.n, layout.partition_of(token));
+                    let slots = layout.row(&policy.table(), layout.partition_of(token));
                     configs.push(ReplicaConfig::new(layout, policy, slots, all));
                 }
             }
@@ -295,9 +325,10 @@ impl History {
             }
             config.lost = config.members.iter().copied().filter(|uid| self.is_lost(*uid)).collect();
             config.settled = settled.contains(&at);
-            config.is_readable = config.initial || config.settled || config.has_enough_synced();
-            let gone = |uid: &&Uid| config.closed.contains(uid) || config.lost.contains(uid);
-            config.is_retired = config.members.iter().filter(gone).count() >= usize::from(config.w)
+            config.is_readable = config.initial
+                || config.settled
+                || config.groups().all(|it| it.has_enough_synced());
+            config.is_retired = config.groups().all(|it| it.is_closed())
                 && (!config.closed.is_empty() || config.lost.len() == config.members.len());
         }
         // Every config that precedes a settled one is retired, regardless of which marks are known.
@@ -782,18 +813,24 @@ fn build_sync_task(
     let sources = (0..=at).rev().filter(|one| *one == at || config.predecessors.contains(*one));
     let sources: Vec<&ReplicaConfig> =
         sources.map(|one| &configs[one]).filter(|source| source.is_readable).collect();
-    let has = |source: &&&ReplicaConfig, needed: usize| source.readable_members().count() >= needed;
+    let target = config.group_of(me)?;
+    let has = |source: &ReplicaConfig, needed: fn(&QuorumGroup<'_>) -> usize| {
+        let groups = source.source_groups(target);
+        groups.iter().all(|group| group.readable_members().count() >= needed(group))
+    };
     // Prefer a config that still has every acknowledged write over the remains of a newer one.
-    let whole = sources.iter().find(|source| has(source, source.full_sync_quorum()));
-    let source = whole.or_else(|| sources.iter().find(|source| has(source, source.sync_quorum())));
-    let source = source?;
+    let whole = sources.iter().find(|source| has(source, |it| it.full_sync_quorum()));
+    let source =
+        whole.or_else(|| sources.iter().find(|source| has(source, |it| it.sync_quorum())))?;
     let has_its_writes = |other: &ReplicaConfig| {
         let at_other = configs.iter().position(|it| it.origin == other.origin);
         other.origin == source.origin || at_other.is_some_and(|it| source.predecessors.contains(it))
     };
     let also = config.predecessors.iter().map(|one| &configs[one]);
     let also = also.filter(|it| it.initial && !it.is_retired && !has_its_writes(it));
-    let also: Vec<SyncSource> = also.map(SyncSource::from_config).collect();
+    let groups = source.source_groups(target).into_iter().chain(also.flat_map(|it| it.groups()));
+    let mut also: Vec<SyncSource> = groups.map(SyncSource::from_group).collect();
+    let SyncSource { source_layout, candidates, needed } = also.remove(0);
     if also.iter().any(|source| source.candidates.len() < source.needed) {
         return None;
     }
@@ -806,9 +843,9 @@ fn build_sync_task(
         partition,
         bits,
         origin: config.origin,
-        source_layout: source.origin,
-        candidates: source.readable_members().collect(),
-        needed: source.sync_quorum(),
+        source_layout,
+        candidates,
+        needed,
         extra_sources: also,
         is_new,
     })
@@ -819,6 +856,8 @@ impl ReplicaConfig {
         Self {
             origin: layout.id(),
             members: slots_to_uids(layout, slots).collect(),
+            regions: policy.regions.clone(),
+            is_global: policy.is_global,
             r: policy.r,
             w: policy.w,
             synced: Vec::new(),
@@ -834,8 +873,9 @@ impl ReplicaConfig {
 
     /// Returns whether `layout` defines the same replicas, R and W as this replica configuration.
     fn matches_layout(&self, layout: &Layout, policy: &Keyspace, token: Token) -> bool {
-        let slots = layout.row(policy.n, layout.partition_of(token));
-        (self.r, self.w) == (policy.r, policy.w)
+        let slots = layout.row(&policy.table(), layout.partition_of(token));
+        (self.r, self.w, self.is_global) == (policy.r, policy.w, policy.is_global)
+            && self.regions == policy.regions
             && self.members.len() == slots.len()
             && slots_to_uids(layout, slots).all(|uid| self.members.contains(&uid))
     }

@@ -3,7 +3,7 @@
 
 use super::{BitSet, History, KeyspacePartition};
 use crate::id::{KeyspaceId, LayoutId, Uid};
-use crate::placement::layout::Layout;
+use crate::placement::layout::{Keyspace, Layout, TableKey};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
@@ -68,13 +68,13 @@ fn index_keyspaces(
     // The topological order puts all predecessors first, so a full count means no concurrent layout.
     let is_linear =
         |at: usize| predecessors[at].len() == at && predecessors[at - 1].len() == at - 1;
-    let kept_tables: Vec<BTreeSet<u8>> =
+    let kept_tables: Vec<BTreeSet<TableKey>> =
         layouts.windows(2).map(|pair| find_kept_tables(&pair[0], &pair[1])).collect();
     let index = |id: KeyspaceId| {
-        let quorum = |at: usize| layouts[at].keyspace_by_id(id).map(|it| (it.n, it.r, it.w));
+        let quorum = |at: usize| layouts[at].keyspace_by_id(id).map(Keyspace::replication);
         let is_kept = |at: usize| {
             quorum(at) == quorum(at - 1)
-                && quorum(at).is_none_or(|(n, ..)| kept_tables[at - 1].contains(&n))
+                && quorum(at).is_none_or(|(table, ..)| kept_tables[at - 1].contains(&table))
         };
         let first = (0..layouts.len()).find(|at| quorum(*at).is_some())?;
         let mut later = first + 1..layouts.len();
@@ -86,10 +86,10 @@ fn index_keyspaces(
     keyspaces.into_iter().filter_map(index).collect()
 }
 
-/// Returns the replication factors for which both layouts assign the same nodes to every partition.
-fn find_kept_tables(before: &Layout, after: &Layout) -> BTreeSet<u8> {
+/// Returns the tables in which both layouts assign the same nodes to every partition.
+fn find_kept_tables(before: &Layout, after: &Layout) -> BTreeSet<TableKey> {
     let has_same_slots =
         before.members().iter().map(|it| it.uid).eq(after.members().iter().map(|it| it.uid));
-    let kept = after.tables().iter().filter(|(n, table)| before.tables().get(n) == Some(table));
-    kept.map(|(n, _)| *n).filter(|_| has_same_slots).collect()
+    let kept = after.tables().iter().filter(|(key, table)| before.tables().get(key) == Some(table));
+    kept.map(|(key, _)| key.clone()).filter(|_| has_same_slots).collect()
 }

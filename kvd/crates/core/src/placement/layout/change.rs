@@ -4,11 +4,11 @@
 use super::keyspace::DroppedKeyspace;
 use super::{
     ConflictPolicy, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, Keyspace, Layout, LayoutError, N_MAX,
-    NOTE_BYTES_MAX, REMOVED_MAX, RemovedNode, STAMP_FIRST,
+    NOTE_BYTES_MAX, REGIONS_MAX, REMOVED_MAX, RemovedNode, STAMP_FIRST,
 };
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::member::Member;
-use crate::placement::planner;
+use crate::placement::region::{DEFAULT_REGION, RegionId, TableKey};
 use crate::placement::table::Table;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,6 +43,8 @@ pub enum Change {
     DropKeyspace(KeyspaceId),
     /// Sets the number of zones that a partition's replicas must span.
     Spread(u8),
+    /// Renames the default region.
+    RenameDefaultRegion(String),
     /// Recomputes the partition assignments without changing any members or keyspaces.
     Rebalance,
 }
@@ -63,7 +65,7 @@ impl Layout {
         &self,
         changes: &[Change],
         note: Vec<u8>,
-        base: Option<(&[Member], &BTreeMap<u8, Table>)>,
+        base: Option<(&[Member], &BTreeMap<TableKey, Table>)>,
     ) -> Result<Self, LayoutError> {
         if note.len() > NOTE_BYTES_MAX {
             return Err(LayoutError::Note { found: note.len() });
@@ -77,6 +79,11 @@ impl Layout {
         }
         child.members.sort_by_key(|member| member.uid);
         child.trim_removal_records();
+        // A merge may exceed the limit, but a change must not add to the excess.
+        let found = child.regions().len();
+        if found > REGIONS_MAX.max(self.regions().len()) {
+            return Err(LayoutError::TooManyRegions { found });
+        }
         let (from, base) = base.unwrap_or((&self.members, &self.tables));
         child.plan_tables_from(from, base, &replacements, replans)?;
         child.finalize()
@@ -122,6 +129,10 @@ impl Layout {
                 return Ok(false);
             }
             Change::Spread(spread) => self.spread = (*spread, self.depth),
+            Change::RenameDefaultRegion(name) => {
+                self.default_region = Some((name.clone(), self.depth));
+                return Ok(false);
+            }
             Change::Rebalance => {}
         }
         Ok(true)
@@ -185,52 +196,6 @@ impl Layout {
         }
     }
 
-    /// Computes a partition table for every replication factor in use, starting from the tables in
-    /// `base`. Those tables refer to nodes by index into `from`. `replacements` maps each replaced
-    /// node to its successor. If `replans` is `false`, only the tables that are missing from `base`
-    /// are computed.
-    pub(super) fn plan_tables_from(
-        &mut self,
-        from: &[Member],
-        base: &BTreeMap<u8, Table>,
-        replacements: &BTreeMap<Uid, Uid>,
-        replans: bool,
-    ) -> Result<(), LayoutError> {
-        // Validate first, because the planner requires valid input.
-        self.check_metadata()?;
-        let factors = self.replication_factors();
-        let bits = base.values().map(|table| table.partitions().trailing_zeros()).max();
-        let bits = bits.unwrap_or(self.partition_bits).max(self.partition_bits);
-        let largest = factors.last().copied().unwrap_or(1);
-        self.partition_bits = match replans {
-            true => planner::required_partition_bits(self.members.len(), largest, bits),
-            false => bits,
-        };
-        let mut tables = BTreeMap::new();
-        for &n in &factors {
-            let near = |m: &&u8| (m.abs_diff(n), **m > n);
-            let previous = base.keys().min_by_key(near).map(|near| &base[near]);
-            let kept = base.contains_key(&n) && !replans;
-            let previous = previous.map(|table| {
-                let table = table.split_to(self.partition_bits);
-                table.relabelled_with_replacements(from, &self.members, replacements)
-            });
-            let table = match previous {
-                Some(table) if kept => table,
-                previous => planner::plan_table(
-                    previous.as_ref(),
-                    &self.members,
-                    n,
-                    self.partition_bits,
-                    self.spread.0,
-                )?,
-            };
-            tables.insert(n, table);
-        }
-        self.tables = tables;
-        Ok(())
-    }
-
     /// Merges concurrent layouts (heads) of one cluster. The merge is deterministic: the same heads
     /// produce the same bytes on every node.
     ///
@@ -238,8 +203,8 @@ impl Layout {
     /// a removal wins, and any remaining tie is broken by comparing the encodings. The partition
     /// tables are derived from the tables of the deepest head.
     ///
-    /// All changes are preserved unless they conflict. If fewer nodes remain than a keyspace's N,
-    /// its N is reduced to the number of nodes.
+    /// All changes are preserved unless they conflict. If a region has fewer nodes than a keyspace
+    /// has replicas there, the number of replicas is reduced.
     ///
     /// # Errors
     ///
@@ -268,10 +233,22 @@ impl Layout {
             .max()
             .expect("a merge should have at least one head");
         child.merge_members(heads);
+        child.merge_default_region_name(heads);
         child.merge_keyspaces(heads);
         child.trim_removal_records();
         child.plan_tables_from(&base.members, &base.tables, &BTreeMap::new(), true)?;
         child.finalize()
+    }
+
+    /// Keeps the newest name of the default region, unless another region took that name.
+    fn merge_default_region_name(&mut self, heads: &[&Self]) {
+        let names = heads.iter().filter_map(|head| head.default_region.clone());
+        self.default_region = names.max_by_key(|(name, stamp)| (*stamp, name.clone()));
+        if let Some((name, stamp)) = &mut self.default_region
+            && self.members.iter().any(|it| !it.region.is_default() && it.region.as_str() == name)
+        {
+            (*name, *stamp) = (DEFAULT_REGION.into(), self.depth);
+        }
     }
 
     fn merge_members(&mut self, heads: &[&Self]) {
@@ -366,7 +343,9 @@ impl Layout {
             }
         }
         (self.keyspaces, self.dropped) = Default::default();
-        let most = u8::try_from(self.members.len()).unwrap_or(N_MAX).max(1);
+        let sizes = self.regions().into_iter();
+        let sizes: BTreeMap<RegionId, u8> =
+            sizes.map(|(region, size)| (region.clone(), size.min(N_MAX.into()) as u8)).collect();
         for (id, (_, entry)) in newest {
             match entry {
                 Ok(mut keyspace) => {
@@ -374,9 +353,7 @@ impl Layout {
                         keyspace.conflicts = ConflictPolicy::LastWriteWins;
                     }
                     keyspace.ttl_max_ms = longest(&id).unwrap_or(keyspace.ttl_max_ms);
-                    keyspace.n = keyspace.n.min(most);
-                    keyspace.r = keyspace.r.min(keyspace.n);
-                    keyspace.w = keyspace.w.min(keyspace.n);
+                    fit_to_regions(&mut keyspace, &sizes);
                     if keyspace.is_linearizable() {
                         (keyspace.r, keyspace.w) = (keyspace.n / 2 + 1, keyspace.n / 2 + 1);
                     }
@@ -423,4 +400,19 @@ impl Layout {
             }
         }
     }
+}
+
+/// Reduces a keyspace's replicas and quorums to what the regions can hold. `sizes` is the number of
+/// replicas that each region can hold. If none of the keyspace's regions is left, it moves to
+/// another.
+fn fit_to_regions(keyspace: &mut Keyspace, sizes: &BTreeMap<RegionId, u8>) {
+    let fit = |(region, n): (&RegionId, u8)| Some((region.clone(), n.min(*sizes.get(region)?)));
+    let mut counts: Vec<(RegionId, u8)> = keyspace.region_counts().filter_map(fit).collect();
+    if counts.is_empty() {
+        let region = sizes.keys().next();
+        counts.extend(region.and_then(|region| fit((region, keyspace.quorum_n()))));
+    }
+    keyspace.set_regions(counts, keyspace.is_global);
+    let n = keyspace.quorum_n();
+    (keyspace.r, keyspace.w) = (keyspace.r.min(n), keyspace.w.min(n));
 }

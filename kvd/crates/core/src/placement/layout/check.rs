@@ -6,6 +6,7 @@ use super::error::LayoutError;
 use super::limits::*;
 use super::name::{check_name, is_valid_address};
 use crate::placement::member::{Member, WEIGHT_MAX};
+use crate::placement::region::{RegionId, TableKey};
 use crate::placement::table::Table;
 use std::collections::BTreeSet;
 
@@ -29,6 +30,13 @@ impl Layout {
             return Err(LayoutError::PartitionBits { found: self.partition_bits });
         }
         self.check_members()?;
+        if let Some((name, _)) = &self.default_region {
+            check_name("region", name)?;
+            let mut named = self.regions().into_keys().filter(|region| !region.is_default());
+            if named.any(|region| region.as_str() == name) {
+                return Err(LayoutError::Duplicate { what: "region", value: name.clone() });
+            }
+        }
         self.check_keyspaces()
     }
 
@@ -48,13 +56,20 @@ impl Layout {
 
     pub(super) fn check_keyspaces(&self) -> Result<(), LayoutError> {
         check_keyspace_count(self.keyspaces.len())?;
-        let mut names = BTreeSet::new();
+        let (mut names, sizes) = (BTreeSet::new(), self.regions());
         for keyspace in self.keyspaces.values() {
             keyspace.validate()?;
             let (name, n) = (keyspace.name.clone(), keyspace.n);
             let (members, depth, stamp) = (self.members.len(), self.depth, keyspace.stamp);
-            if usize::from(n) > members {
+            if usize::from(n) > members && keyspace.regions.is_empty() && sizes.len() == 1 {
                 return Err(LayoutError::NAboveMembers { keyspace: name, n, members });
+            }
+            for (region, n) in keyspace.region_counts() {
+                let members = sizes.get(region).copied().unwrap_or(0);
+                if usize::from(n) > members {
+                    let region = self.region_name(region).to_owned();
+                    return Err(LayoutError::NAboveRegion { keyspace: name, region, n, members });
+                }
             }
             if !(1..=depth).contains(&stamp) {
                 return Err(LayoutError::Stamp { keyspace: name, stamp, depth });
@@ -70,18 +85,20 @@ impl Layout {
     }
 
     pub(super) fn check_tables(&self) -> Result<(), LayoutError> {
-        let expected = self.replication_factors();
+        let expected = self.table_keys();
         if !self.tables.keys().eq(&expected) {
-            let found = self.tables.keys().copied().collect();
-            return Err(LayoutError::Tables { found, wanted: expected.into_iter().collect() });
+            let found = self.tables.keys().map(|key| key.n).collect();
+            let wanted = expected.iter().map(|key| key.n).collect();
+            return Err(LayoutError::Tables { found, wanted });
         }
-        self.tables.values().try_for_each(|table| check_table(table, self.members.len()))
+        self.tables.iter().try_for_each(|(key, table)| check_table(key, table, &self.members))
     }
 }
 
 impl Member {
     fn check(&self) -> Result<(), LayoutError> {
         check_name("node", &self.name)?;
+        check_name("region", self.region.as_str())?;
         check_name("zone", &self.zone)?;
         if !is_valid_address(&self.address) {
             return Err(LayoutError::Address { address: self.address.clone() });
@@ -93,10 +110,13 @@ impl Member {
     }
 }
 
-fn check_table(table: &Table, members: usize) -> Result<(), LayoutError> {
+fn check_table(key: &TableKey, table: &Table, members: &[Member]) -> Result<(), LayoutError> {
+    let regions = key.columns().flat_map(|(region, columns)| columns.map(move |_| region));
+    let regions: Vec<&RegionId> = regions.collect();
     for (partition, row) in table.slots().chunks_exact(usize::from(table.n())).enumerate() {
         let distinct = (1..row.len()).all(|place| !row[..place].contains(&row[place]));
-        if !distinct || row.iter().any(|&slot| usize::from(slot) >= members) {
+        let found = row.iter().map(|&slot| members.get(usize::from(slot)).map(|it| &it.region));
+        if !distinct || !found.eq(regions.iter().copied().map(Some)) {
             let (partition, row) = (partition as u32, row.to_vec());
             return Err(LayoutError::Row { n: table.n(), partition, row });
         }

@@ -3,12 +3,14 @@
 //! Numbers are big-endian. `text` is a length (u8) followed by that many bytes.
 //!
 //! ```text
-//! "KVDL"  version u8 = 1 to 6
+//! "KVDL"  version u8 = 1 to 7
 //! parents     count u8, each id [16]              ascending
 //! depth u64   cluster name text   partition bits u8
 //! spread u8, stamp u64                            since version 3
+//! default region  name text (empty: not renamed), stamp u64   since version 7
 //! note        length u32, bytes                   since version 3
 //! members     count u16, each uid [16], name text, address text, zone text, weight u32,
+//!             region text (since version 7),
 //!             stamp u64 (since version 3)         ascending by uid
 //! removed     count u16, each uid [16], name text, stamp u64, lost u8
 //!                                                 since version 3; ascending by uid
@@ -19,13 +21,15 @@
 //!                           2 linearizable; since version 6),
 //!             ttl_ms u64 (since version 5),
 //!             ttl_max_ms u64, group_by u8 (0: none), original name text (empty: not renamed;
-//!             these three since version 6)
+//!             these three since version 6),
+//!             is global u8, region count u8, each name text, n u8 (since version 7)
 //!                                                 ascending by id
 //! dropped     count u16, each name text, stamp u64, generation u32 (since version 4),
 //!             group_by u8, was linearizable u8 (both since version 6)
 //!                                                 since version 3; ascending by id
 //! tables      count u8, each n u8, then 2^bits rows of n slots u16
-//!                                                 ascending by n, one for every N in use
+//!                                                 ascending by n and then by regions, one for
+//!                                                 every distribution of replicas in use
 //! ```
 //!
 //! A layout is always encoded in the oldest version that can represent it. Each layout therefore
@@ -35,8 +39,8 @@
 use super::check::{check_ascending, check_keyspace_count, check_member_count};
 use super::keyspace::DroppedKeyspace;
 use super::limits::{
-    N_MAX, PARTITION_BITS, VERSION, VERSION_COMPRESSED, VERSION_GENERATIONS, VERSION_LWW_TTL,
-    VERSION_PLAIN, VERSION_STAMPED,
+    PARTITION_BITS, REPLICAS_MAX, VERSION, VERSION_COMPRESSED, VERSION_GENERATIONS, VERSION_GROUPS,
+    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_STAMPED,
 };
 use super::{
     ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, RemovedNode, STAMP_FIRST,
@@ -44,6 +48,7 @@ use super::{
 };
 use crate::id::{LayoutId, Uid};
 use crate::placement::member::Member;
+use crate::placement::region::{RegionCounts, RegionId, TableKey};
 use crate::placement::table::Table;
 use crate::value::Codec;
 use std::collections::BTreeMap;
@@ -51,28 +56,32 @@ use std::collections::BTreeMap;
 pub(super) const MAGIC: &[u8; 4] = b"KVDL";
 
 impl Member {
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>, version: u8) {
         out.extend(self.uid.to_bytes());
         write_text(out, &self.name);
         write_text(out, &self.address);
         write_text(out, &self.zone);
         out.extend(self.weight.to_be_bytes());
+        if version >= VERSION {
+            write_text(out, self.region.as_str());
+        }
     }
 
-    fn decode(bytes: &mut Reader<'_>) -> Result<Self, LayoutError> {
+    fn decode(bytes: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
         Ok(Self {
             uid: Uid::from_bytes(bytes.read_array()?),
             name: bytes.read_text()?,
             address: bytes.read_text()?,
             zone: bytes.read_text()?,
             weight: bytes.read_u32()?,
+            region: if version >= VERSION { read_region(bytes)? } else { RegionId::DEFAULT },
         })
     }
 
     /// Encodes the member. Layout merges compare the encoded bytes to break ties deterministically.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.encode(&mut bytes);
+        self.encode(&mut bytes, VERSION);
         bytes
     }
 }
@@ -119,10 +128,17 @@ impl Keyspace {
             });
             out.extend(self.ttl_ms.to_be_bytes());
         }
-        if version >= VERSION {
+        if version >= VERSION_GROUPS {
             out.extend(self.ttl_max_ms.to_be_bytes());
             out.push(self.group_by.unwrap_or(0));
             write_text(out, self.original_name.as_deref().unwrap_or_default());
+        }
+        if version >= VERSION {
+            out.extend([self.is_global.into(), self.regions.as_slice().len() as u8]);
+            for (region, n) in self.regions.as_slice() {
+                write_text(out, region.as_str());
+                out.push(*n);
+            }
         }
     }
 
@@ -147,15 +163,19 @@ impl Keyspace {
         let conflicts = match if version >= VERSION_LWW_TTL { bytes.read_u8()? } else { 0 } {
             0 => ConflictPolicy::Siblings,
             1 => ConflictPolicy::LastWriteWins,
-            2 if version >= VERSION => ConflictPolicy::Linearizable,
+            2 if version >= VERSION_GROUPS => ConflictPolicy::Linearizable,
             found => return Err(LayoutError::Conflicts { keyspace: name, found }),
         };
         let ttl_ms = if version >= VERSION_LWW_TTL { bytes.read_u64()? } else { 0 };
         let (ttl_max_ms, group_by, made_as) = match version {
-            VERSION.. => (bytes.read_u64()?, read_separator(bytes)?, bytes.read_text()?),
+            VERSION_GROUPS.. => (bytes.read_u64()?, read_separator(bytes)?, bytes.read_text()?),
             _ => (0, None, String::new()),
         };
+        let [is_global, count] = if version >= VERSION { bytes.read_array()? } else { [0, 0] };
+        let counts = (0..count).map(|_| Ok((read_region(bytes)?, bytes.read_u8()?)));
         Ok(Self {
+            regions: RegionCounts::new(counts.collect::<Result<_, LayoutError>>()?),
+            is_global: is_global == 1,
             name,
             n,
             r,
@@ -189,7 +209,7 @@ impl DroppedKeyspace {
         if version >= VERSION_GENERATIONS {
             out.extend(self.generation.to_be_bytes());
         }
-        if version >= VERSION {
+        if version >= VERSION_GROUPS {
             out.extend([self.group_by.unwrap_or(0), self.was_linearizable.into()]);
         }
     }
@@ -198,7 +218,7 @@ impl DroppedKeyspace {
         let (name, stamp) = (bytes.read_text()?, bytes.read_u64()?);
         let generation = if version >= VERSION_GENERATIONS { bytes.read_u32()? } else { 0 };
         let (group_by, was_linearizable) = match version {
-            VERSION.. => (read_separator(bytes)?, bytes.read_u8()? == 1),
+            VERSION_GROUPS.. => (read_separator(bytes)?, bytes.read_u8()? == 1),
             _ => (None, false),
         };
         Ok(Self { name, generation, group_by, was_linearizable, stamp })
@@ -213,7 +233,7 @@ impl Table {
 
     fn decode(bytes: &mut Reader<'_>, bits: u32) -> Result<Self, LayoutError> {
         let n = bytes.read_u8()?;
-        if !(1..=N_MAX).contains(&n) {
+        if !(1..=REPLICAS_MAX).contains(&n) {
             return Err(LayoutError::N { keyspace: "(table)".into(), n });
         }
         let slots = bytes.take((usize::from(n) << bits) * 2)?.chunks_exact(2);
@@ -252,12 +272,17 @@ impl Layout {
         if has_stamps {
             out.push(self.spread.0);
             out.extend(self.spread.1.to_be_bytes());
+            if version >= VERSION {
+                let (name, stamp) = self.default_region.clone().unwrap_or_default();
+                write_text(&mut out, &name);
+                out.extend(stamp.to_be_bytes());
+            }
             out.extend((self.note.len() as u32).to_be_bytes());
             out.extend(&self.note);
         }
         out.extend((self.members.len() as u16).to_be_bytes());
         for member in &self.members {
-            member.encode(&mut out);
+            member.encode(&mut out, version);
             if has_stamps {
                 out.extend(self.stamp_of(member.uid).to_be_bytes());
             }
@@ -291,17 +316,18 @@ impl Layout {
         let has_lww_or_ttl =
             |it: &Keyspace| it.conflicts == ConflictPolicy::LastWriteWins || it.ttl_ms > 0;
         let has_lww_or_ttl = self.keyspaces.values().any(has_lww_or_ttl);
-        let needs_latest = |it: &Keyspace| {
+        let needs_groups = |it: &Keyspace| {
             it.group_by.is_some()
                 || it.original_name.is_some()
                 || it.ttl_max_ms > 0
                 || it.is_linearizable()
         };
-        let needs_latest = self.keyspaces.values().any(needs_latest)
+        let needs_groups = self.keyspaces.values().any(needs_groups)
             || self.dropped.values().any(|it| it.group_by.is_some() || it.was_linearizable);
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
-            () if needs_latest => VERSION,
+            () if self.uses_regions() => VERSION,
+            () if needs_groups => VERSION_GROUPS,
             () if has_lww_or_ttl => VERSION_LWW_TTL,
             () if has_recreated => VERSION_GENERATIONS,
             () if has_stamps => VERSION_STAMPED,
@@ -323,12 +349,13 @@ impl Layout {
         if layout.min_encoding_version() != version {
             return Err(LayoutError::NonCanonicalVersion { found: version });
         }
+        let mut expected = layout.table_keys().into_iter();
         for _ in 0..reader.read_u8()? {
             let table = Table::decode(&mut reader, layout.partition_bits)?;
-            if layout.tables.last_key_value().is_some_and(|(&last, _)| last >= table.n()) {
-                return Err(LayoutError::Order { what: "tables" });
-            }
-            layout.tables.insert(table.n(), table);
+            // A table's regions are not stored, because they follow from the keyspaces.
+            let key = expected.next().filter(|key| key.n == table.n());
+            let key = key.unwrap_or_else(|| TableKey::with_n(table.n()));
+            insert_ascending(&mut layout.tables, key, table, "tables")?;
         }
         layout.check_tables()?;
         if !reader.rest.is_empty() {
@@ -368,13 +395,17 @@ impl Layout {
         let depth = reader.read_u64()?;
         let cluster_name = reader.read_text()?;
         let partition_bits = u32::from(reader.read_u8()?);
-        let (mut spread, mut note) = (LEGACY_SPREAD, Vec::new());
+        let (mut spread, mut default_region, mut note) = (LEGACY_SPREAD, None, Vec::new());
         if has_stamps {
             spread = (reader.read_u8()?, reader.read_u64()?);
+            if version >= VERSION {
+                let renamed = (reader.read_text()?, reader.read_u64()?);
+                default_region = Some(renamed).filter(|(name, _)| !name.is_empty());
+            }
             let length = reader.read_u32()? as usize;
             note = reader.take(length)?.to_vec();
         }
-        let (members, stamps) = Self::decode_members(reader, has_stamps)?;
+        let (members, stamps) = Self::decode_members(reader, version)?;
         let mut removed = BTreeMap::new();
         for _ in 0..if has_stamps { reader.read_u16()? } else { 0 } {
             let (uid, it) = RemovedNode::decode(reader)?;
@@ -400,6 +431,7 @@ impl Layout {
             cluster_name,
             partition_bits,
             spread,
+            default_region,
             note,
             members,
             stamps,
@@ -412,14 +444,14 @@ impl Layout {
 
     fn decode_members(
         reader: &mut Reader<'_>,
-        has_stamps: bool,
+        version: u8,
     ) -> Result<(Vec<Member>, BTreeMap<Uid, u64>), LayoutError> {
         let count = usize::from(reader.read_u16()?);
         check_member_count(count)?;
         let (mut members, mut stamps) = (Vec::with_capacity(count), BTreeMap::new());
         for _ in 0..count {
-            let member = Member::decode(reader)?;
-            let stamp = if has_stamps { reader.read_u64()? } else { STAMP_FIRST };
+            let member = Member::decode(reader, version)?;
+            let stamp = if version >= VERSION_STAMPED { reader.read_u64()? } else { STAMP_FIRST };
             if stamp != STAMP_FIRST {
                 stamps.insert(member.uid, stamp);
             }
@@ -427,6 +459,10 @@ impl Layout {
         }
         Ok((members, stamps))
     }
+}
+
+fn read_region(bytes: &mut Reader<'_>) -> Result<RegionId, LayoutError> {
+    Ok(RegionId::new(&bytes.read_text()?))
 }
 
 fn read_separator(bytes: &mut Reader<'_>) -> Result<Option<u8>, LayoutError> {

@@ -9,6 +9,32 @@ use proto_base::ttl::WANTED;
 /// The reason a layout is invalid. Each message states the offending value and what is allowed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
+    /// A keyspace's regions or scope are invalid.
+    #[error("invalid regions for keyspace {keyspace}: {reason}")]
+    Regions {
+        /// The keyspace's name.
+        keyspace: String,
+        /// The rule that was violated.
+        reason: String,
+    },
+    /// A region has fewer nodes than a keyspace has replicas there.
+    #[error("keyspace {keyspace} needs {n} nodes in region {region}, which would have {members}")]
+    NAboveRegion {
+        /// The keyspace's name.
+        keyspace: String,
+        /// The region's name.
+        region: String,
+        /// The number of replicas in the region.
+        n: u8,
+        /// The number of nodes in the region.
+        members: usize,
+    },
+    /// A change would exceed the maximum number of regions.
+    #[error("too many regions: {found} exceeds the limit of {}", super::REGIONS_MAX)]
+    TooManyRegions {
+        /// The number of regions.
+        found: usize,
+    },
     /// The bytes decode to a layout but are not its canonical encoding.
     #[error("invalid layout: the encoding is not canonical")]
     Encoding,

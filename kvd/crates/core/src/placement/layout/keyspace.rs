@@ -1,9 +1,10 @@
 //! Keyspace definitions: replication, conflict resolution, compression and limits.
 
 use super::error::LayoutError;
-use super::limits::{N_MAX, VALUE_BYTES_MAX};
+use super::limits::{N_MAX, REPLICAS_MAX, VALUE_BYTES_MAX};
 use super::name::check_name;
 use crate::id::KeyspaceId;
+use crate::placement::region::{Consistency, RegionCounts, RegionId, TableKey};
 use crate::value::Codec;
 use proto_base::ttl::TTL_MS_MAX;
 
@@ -36,11 +37,16 @@ pub enum ConflictPolicy {
 pub struct Keyspace {
     /// The keyspace's name, which is unique in the cluster.
     pub name: String,
-    /// The replication factor, from 1 to [`N_MAX`].
+    /// The total number of replicas. Each region has between 1 and [`N_MAX`] of them.
     pub n: u8,
-    /// The number of responses that a read waits for, from 1 to `n`.
+    /// The distribution of the replicas over regions.
+    pub regions: RegionCounts,
+    /// Whether one quorum spans several regions. Otherwise, each region has its own quorums.
+    pub is_global: bool,
+    /// The number of responses that a read waits for, from 1 to [`Self::quorum_n`]. A region with
+    /// fewer replicas waits for all of them.
     pub r: u8,
-    /// The number of acknowledgements that a write waits for, from 1 to `n`.
+    /// The number of acknowledgements that a write waits for, with the same limits as `r`.
     pub w: u8,
     /// The quorum mode, sloppy or strict.
     pub mode: Mode,
@@ -83,6 +89,87 @@ impl Keyspace {
         self.conflicts == ConflictPolicy::Linearizable
     }
 
+    /// Returns the key of the keyspace's partition table.
+    pub fn table(&self) -> TableKey {
+        TableKey { n: self.n, regions: self.regions.clone() }
+    }
+
+    /// Returns the keyspace's regions and the number of replicas in each.
+    pub fn region_counts(&self) -> impl Iterator<Item = (&RegionId, u8)> + Clone {
+        self.regions.columns(self.n).map(|(region, columns)| (region, columns.len() as u8))
+    }
+
+    /// Sets the keyspace's regions and its total number of replicas. A keyspace in one region is
+    /// never global, and a linearizable keyspace in several regions always is.
+    pub fn set_regions(&mut self, counts: Vec<(RegionId, u8)>, is_global: bool) {
+        self.n = counts.iter().fold(0, |sum, (_, n)| n.saturating_add(sum));
+        self.is_global = counts.len() > 1 && (is_global || self.is_linearizable());
+        self.regions = RegionCounts::new(counts);
+    }
+
+    /// Returns whether the keyspace has replicas in `region`.
+    pub fn is_in_region(&self, region: &RegionId) -> bool {
+        self.region_counts().any(|(it, _)| it == region)
+    }
+
+    /// Returns whether the keyspace has separate quorums in several regions.
+    pub fn is_regional(&self) -> bool {
+        self.regions.as_slice().len() > 1 && !self.is_global
+    }
+
+    /// Returns the number of replicas that R and W refer to. For a regional keyspace, this is the
+    /// largest number of replicas in one region.
+    pub fn quorum_n(&self) -> u8 {
+        self.quorum_n_at(&Consistency::Each)
+    }
+
+    /// Returns the number of replicas that the R or W of a request with this consistency refers to.
+    pub fn quorum_n_at(&self, consistency: &Consistency) -> u8 {
+        let counts = self.regions.as_slice();
+        match consistency {
+            _ if !self.is_regional() => self.n,
+            Consistency::Each => counts.iter().fold(0, |largest, (_, n)| largest.max(*n)),
+            Consistency::Local(home) => {
+                counts.iter().find(|(region, _)| region == home).unwrap_or(&counts[0]).1
+            }
+        }
+    }
+
+    /// Returns the settings that determine a partition's replicas and quorums.
+    pub fn replication(&self) -> (TableKey, u8, u8, bool) {
+        (self.table(), self.r, self.w, self.is_global)
+    }
+
+    fn validate_regions(&self) -> Result<(), LayoutError> {
+        let invalid = |reason| Err(LayoutError::Regions { keyspace: self.name.clone(), reason });
+        let counts = self.regions.as_slice();
+        for (at, (region, _)) in counts.iter().enumerate() {
+            check_name("region", region.as_str())?;
+            if counts[..at].iter().any(|(earlier, _)| earlier == region) {
+                return invalid(format!("region {} is listed twice", region.as_str()));
+            }
+        }
+        if let Some((_, n)) = self.region_counts().find(|(_, n)| !(1..=N_MAX).contains(n)) {
+            return Err(LayoutError::N { keyspace: self.name.clone(), n });
+        }
+        let total: usize = self.region_counts().map(|(_, n)| usize::from(n)).sum();
+        match () {
+            () if total > REPLICAS_MAX.into() => {
+                invalid(format!("{total} replicas exceed the limit of {REPLICAS_MAX}"))
+            }
+            () if total != usize::from(self.n) => {
+                invalid(format!("the regions have {total} replicas, but N is {}", self.n))
+            }
+            () if self.is_global && counts.len() < 2 => {
+                invalid("global scope requires several regions".into())
+            }
+            () if self.is_linearizable() && self.is_regional() => {
+                invalid("a linearizable keyspace in several regions must have global scope".into())
+            }
+            () => Ok(()),
+        }
+    }
+
     fn name_at_creation(&self) -> &str {
         self.original_name.as_ref().unwrap_or(&self.name)
     }
@@ -105,9 +192,9 @@ impl Keyspace {
     /// Returns the first violation found.
     pub fn validate(&self) -> Result<(), LayoutError> {
         check_name("keyspace", &self.name)?;
-        let (keyspace, n, r, w) = (self.name.clone(), self.n, self.r, self.w);
+        self.validate_regions()?;
+        let (keyspace, n, r, w) = (self.name.clone(), self.quorum_n(), self.r, self.w);
         match () {
-            () if !(1..=N_MAX).contains(&n) => Err(LayoutError::N { keyspace, n }),
             () if r == 0 => Err(LayoutError::RZero { keyspace, n }),
             () if r > n => Err(LayoutError::RAboveN { keyspace, r, n }),
             () if w == 0 => Err(LayoutError::WZero { keyspace, n }),

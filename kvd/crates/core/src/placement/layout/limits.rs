@@ -16,8 +16,14 @@ pub const NOTE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of parent layouts in one merge.
 pub const PARENTS_MAX: usize = 16;
 
-/// The maximum replication factor of a keyspace.
+/// The maximum replication factor of a keyspace within one region.
 pub const N_MAX: u8 = 7;
+
+/// The maximum number of replicas of a keyspace in all regions together.
+pub const REPLICAS_MAX: u8 = 12;
+
+/// The maximum number of regions in a cluster. Status reports describe every pair of regions.
+pub const REGIONS_MAX: usize = 32;
 
 /// Maximum number of cluster members. At this limit, the members' names and addresses fit in 2 MiB.
 pub const MEMBERS_MAX: usize = 4096;
@@ -48,8 +54,11 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 /// greater depth indicates corruption.
 pub(super) const DEPTH_MAX: u64 = 1 << 48;
 
-/// The latest encoding version. It adds key groups, linearizable keyspaces and the maximum TTL.
-pub(super) const VERSION: u8 = 6;
+/// The latest encoding version. It adds regions.
+pub(super) const VERSION: u8 = 7;
+
+/// The encoding version that adds key groups, linearizable keyspaces and the maximum TTL.
+pub(super) const VERSION_GROUPS: u8 = 6;
 
 /// The encoding version that adds last-write-wins keyspaces and the default TTL.
 pub(super) const VERSION_LWW_TTL: u8 = 5;

@@ -19,23 +19,26 @@ mod limits;
 mod name;
 #[doc(hidden)]
 pub mod samples;
+mod tables;
 #[cfg(test)]
 mod tests;
 
 pub use crate::placement::member::{Member, WEIGHT_MAX};
+pub use crate::placement::region::{RegionCounts, RegionId, TableKey};
 pub use crate::placement::table::Table;
 pub use change::Change;
 pub use error::LayoutError;
 pub use keyspace::{ConflictPolicy, Keyspace, Mode};
 pub use limits::{
     ADDRESS_BYTES_MAX, DEFAULT_KEYSPACE, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, MEMBERS_MAX, N_MAX,
-    NAME_BYTES_MAX, NOTE_BYTES_MAX, PARENTS_MAX, PARTITION_BITS, PARTITION_BITS_MAX, REMOVED_MAX,
-    VALUE_BYTES_MAX,
+    NAME_BYTES_MAX, NOTE_BYTES_MAX, PARENTS_MAX, PARTITION_BITS, PARTITION_BITS_MAX, REGIONS_MAX,
+    REMOVED_MAX, REPLICAS_MAX, VALUE_BYTES_MAX,
 };
 pub use name::is_valid_name;
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::planner::{self, Share};
+use crate::placement::region::DEFAULT_REGION;
 use keyspace::DroppedKeyspace;
 use proto_base::token::Token;
 use sha2::{Digest, Sha256};
@@ -74,6 +77,9 @@ pub struct Layout {
     /// zones, provided that the cluster has that many. `stamp` is the depth of the layout that last
     /// changed the setting.
     spread: (u8, u64),
+    /// The name given to the default region and the depth of the layout that set it, or `None` if
+    /// the region was never renamed.
+    default_region: Option<(String, u64)>,
     /// Opaque metadata attached when the layout was created. This crate does not interpret it.
     note: Vec<u8>,
     members: Vec<Member>,
@@ -84,7 +90,7 @@ pub struct Layout {
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     /// The keyspaces that have been dropped.
     dropped: BTreeMap<KeyspaceId, DroppedKeyspace>,
-    tables: BTreeMap<u8, Table>,
+    tables: BTreeMap<TableKey, Table>,
 }
 
 impl Layout {
@@ -111,6 +117,7 @@ impl Layout {
             cluster_name: cluster_name.to_owned(),
             partition_bits: PARTITION_BITS,
             spread: (spread, STAMP_FIRST),
+            default_region: None,
             note: Vec::new(),
             members,
             stamps: BTreeMap::new(),
@@ -119,6 +126,10 @@ impl Layout {
             dropped: BTreeMap::new(),
             tables: BTreeMap::new(),
         };
+        let found = layout.regions().len();
+        if found > REGIONS_MAX {
+            return Err(LayoutError::TooManyRegions { found });
+        }
         layout.plan_tables_from(&[], &BTreeMap::new(), &BTreeMap::new(), true)?;
         layout.finalize()
     }
@@ -131,8 +142,8 @@ impl Layout {
         Ok(self)
     }
 
-    fn replication_factors(&self) -> BTreeSet<u8> {
-        self.keyspaces.values().map(|keyspace| keyspace.n).collect()
+    fn table_keys(&self) -> BTreeSet<TableKey> {
+        self.keyspaces.values().map(Keyspace::table).collect()
     }
 
     fn stamp_of(&self, uid: Uid) -> u64 {
@@ -177,6 +188,37 @@ impl Layout {
         self.spread.0
     }
 
+    /// Returns each region that has members, with the number of members.
+    pub fn regions(&self) -> BTreeMap<&RegionId, usize> {
+        let mut regions = BTreeMap::new();
+        self.members.iter().for_each(|member| *regions.entry(&member.region).or_default() += 1);
+        regions
+    }
+
+    /// Returns whether any region has been given a name.
+    pub fn uses_regions(&self) -> bool {
+        self.default_region.is_some() || self.members.iter().any(|it| !it.region.is_default())
+    }
+
+    /// Returns the current name of a region.
+    pub fn region_name<'a>(&'a self, region: &'a RegionId) -> &'a str {
+        match &self.default_region {
+            Some((name, _)) if region.is_default() => name,
+            _ => region.as_str(),
+        }
+    }
+
+    /// Returns the region that `name` refers to. The region need not have any members.
+    pub fn region_id(&self, name: &str) -> RegionId {
+        let is_default = name == self.region_name(&RegionId::DEFAULT);
+        RegionId::new(if is_default { DEFAULT_REGION } else { name })
+    }
+
+    /// Returns the members in `region`, ordered by UID.
+    pub fn members_in(&self, region: &RegionId) -> Vec<Member> {
+        self.members.iter().filter(|member| member.region == *region).cloned().collect()
+    }
+
     /// Returns the opaque metadata that was attached when the layout was created.
     pub fn note(&self) -> &[u8] {
         &self.note
@@ -208,8 +250,8 @@ impl Layout {
         &self.keyspaces
     }
 
-    /// Returns the partition tables, one for each replication factor in use.
-    pub fn tables(&self) -> &BTreeMap<u8, Table> {
+    /// Returns the partition tables, one for each distribution of replicas in use.
+    pub fn tables(&self) -> &BTreeMap<TableKey, Table> {
         &self.tables
     }
 
@@ -287,39 +329,49 @@ impl Layout {
         token.partition(self.partition_bits)
     }
 
-    /// Returns the member indexes of the replicas of `partition` for replication factor `n`. Panics
-    /// if no keyspace in this layout has that replication factor.
-    pub fn row(&self, n: u8, partition: u32) -> &[u16] {
-        self.table(n).row(partition)
+    /// Returns the member indexes of the replicas of `partition`. Panics if no keyspace in this
+    /// layout uses `table`.
+    pub fn row(&self, table: &TableKey, partition: u32) -> &[u16] {
+        self.table(table).row(partition)
     }
 
-    /// Returns the replicas of `partition` for replication factor `n`. Panics if no keyspace has
-    /// that replication factor.
-    pub fn replicas(&self, n: u8, partition: u32) -> impl Iterator<Item = &Member> {
-        self.row(n, partition).iter().map(|&slot| &self.members[usize::from(slot)])
+    /// Returns the replicas of `partition`. Panics if no keyspace uses `table`.
+    pub fn replicas(
+        &self,
+        table: &TableKey,
+        partition: u32,
+    ) -> impl Iterator<Item = &Member> + use<'_> {
+        self.row(table, partition).iter().map(|&slot| &self.members[usize::from(slot)])
     }
 
-    /// Returns the number of partitions assigned to each member for replication factor `n`, in
-    /// member list order. Panics if no keyspace has that replication factor.
-    pub fn copies_by_slot(&self, n: u8) -> Vec<u32> {
+    /// Returns the number of partitions assigned to each member, in member list order. Panics if no
+    /// keyspace uses `table`.
+    pub fn copies_by_slot(&self, table: &TableKey) -> Vec<u32> {
         let mut copies = vec![0; self.members.len()];
-        for &slot in self.table(n).slots() {
+        for &slot in self.table(table).slots() {
             copies[usize::from(slot)] += 1;
         }
         copies
     }
 
     /// Returns the ideal number of partitions for each member, in member list order. The result is
-    /// based on the members' weights and the zone constraints. Panics if no keyspace has
-    /// replication factor `n`.
-    pub fn fair_shares(&self, n: u8) -> Vec<Share> {
-        let (n, bits) = (self.table(n).n(), self.partition_bits);
-        let shares = planner::compute_fair_shares(&self.members, n, bits, self.spread.0);
-        shares.expect("a layout should have enough members for each of its tables")
+    /// based on the members' regions, weights and zones. Panics if no keyspace uses `table`.
+    pub fn fair_shares(&self, table: &TableKey) -> Vec<Share> {
+        let mut shares = BTreeMap::new();
+        for (region, columns) in table.columns() {
+            let (members, n) = (self.members_in(region), columns.len() as u8);
+            let fair =
+                planner::compute_fair_shares(&members, n, self.partition_bits, self.spread.0);
+            let fair = fair.expect("a layout should have enough members for each of its tables");
+            shares.extend(members.iter().map(|member| member.uid).zip(fair));
+        }
+        let share =
+            |member: &Member| shares.remove(&member.uid).unwrap_or(Share { num: 0, den: 1 });
+        self.members.iter().map(share).collect()
     }
 
-    fn table(&self, n: u8) -> &Table {
-        self.tables.get(&n).expect("a layout should have a table for the N of each keyspace")
+    fn table(&self, key: &TableKey) -> &Table {
+        self.tables.get(key).expect("a layout should have a table for each keyspace")
     }
 }
 

@@ -17,6 +17,7 @@ pub fn sample_members(weights: &[u32], zones: usize, seed: u64) -> Vec<Member> {
         address: format!("10.0.0.{i}:7400"),
         zone: format!("z{}", i % zones),
         weight,
+        region: Default::default(),
     };
     let mut members: Vec<Member> = weights.iter().enumerate().map(member).collect();
     members.sort_by_key(|member| member.uid);
@@ -44,6 +45,8 @@ pub fn sample_keyspace(name: &str, n: u8) -> Keyspace {
         stamp,
         generation,
         original_name: None,
+        is_global: Default::default(),
+        regions: Default::default(),
     }
 }
 

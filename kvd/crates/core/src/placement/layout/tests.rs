@@ -45,15 +45,17 @@ fn initial_layout_is_complete() {
     let layout = make_three_node_layout();
     assert_eq!((layout.depth(), layout.parents()), (1, &[][..]));
     assert_eq!(layout.keyspace("default").unwrap().stamp, 1);
-    assert_eq!(layout.copies_by_slot(3), [256; 3]);
-    assert!(layout.fair_shares(3).iter().all(|fair| fair.load_ppm(256) == 1_000_000));
+    assert_eq!(layout.copies_by_slot(&TableKey::with_n(3)), [256; 3]);
+    assert!(
+        layout.fair_shares(&TableKey::with_n(3)).iter().all(|fair| fair.load_ppm(256) == 1_000_000)
+    );
     for (slot, member) in layout.members().iter().enumerate() {
         assert_eq!(layout.member(member.uid), Some(member));
         assert_eq!(layout.member_named(&member.name), Some(member));
         assert_eq!(layout.slot(member.uid), Some(slot as u16));
     }
     let partition = layout.partition_of(Token(u128::MAX));
-    assert_eq!((partition, layout.replicas(3, partition).count()), (255, 3));
+    assert_eq!((partition, layout.replicas(&TableKey::with_n(3), partition).count()), (255, 3));
 }
 
 #[test]
@@ -137,8 +139,11 @@ fn adding_a_keyspace_creates_a_child_layout() {
     let child = first.with_keyspace(sample_keyspace("logs", 2)).unwrap();
     assert_eq!((child.depth(), child.parents()), (2, &[first.id()][..]));
     assert_eq!(child.keyspace("logs").unwrap().stamp, 2);
-    assert_eq!(child.tables().keys().collect::<Vec<_>>(), [&2, &3]);
-    assert_eq!(child.row(3, 7), first.row(3, 7));
+    assert_eq!(
+        child.tables().keys().collect::<Vec<_>>(),
+        [&TableKey::with_n(2), &TableKey::with_n(3)]
+    );
+    assert_eq!(child.row(&TableKey::with_n(3), 7), first.row(&TableKey::with_n(3), 7));
     assert_ne!(child.id(), first.id());
     let again = child.with_keyspace(sample_keyspace("logs", 1)).unwrap_err();
     assert_eq!(again, LayoutError::KeyspaceExists { name: "logs".into() });
@@ -170,7 +175,7 @@ fn corrupt_encoding_is_rejected_with_a_specific_error() {
         Layout::decode(&bytes).unwrap_err()
     };
     assert_eq!(error(&|b| b[0] = b'X'), LayoutError::Magic);
-    assert_eq!(error(&|b| b[4] = 7), LayoutError::Version { found: 7 });
+    assert_eq!(error(&|b| b[4] = 8), LayoutError::Version { found: 8 });
     assert_eq!(error(&|b| b[4] = 0), LayoutError::Version { found: 0 });
     assert_eq!(error(&|b| b.push(0)), LayoutError::Trailing { bytes: 1 });
     assert!(matches!(error(&|b| b.truncate(b.len() - 1)), LayoutError::Truncated { .. }));
@@ -218,10 +223,49 @@ fn layout_uses_the_oldest_sufficient_version() {
     assert_eq!(Layout::decode(&bytes), Err(LayoutError::NonCanonicalVersion { found: 2 }));
 }
 
+/// Returns a layout with three nodes in the default region, which is renamed to `eu`, and two in
+/// `us`. The keyspace `both` has two replicas in each.
+fn make_two_region_layout() -> Layout {
+    let (us, mut both) = (RegionId::new("us"), sample_keyspace("both", 2));
+    both.set_regions(vec![(us.clone(), 2), (RegionId::DEFAULT, 2)], false);
+    let added = sample_members(&[1; 5], 2, 50).into_iter().filter(|it| it.name.as_str() > "n2");
+    let mut changes =
+        Vec::from_iter(added.map(|it| Change::Add(Member { region: us.clone(), ..it })));
+    changes.extend([Change::RenameDefaultRegion("eu".into()), Change::CreateKeyspace(both)]);
+    make_three_node_layout().with_changes(&changes, Vec::new(), None).unwrap()
+}
+
+#[test]
+fn replicas_stay_in_their_regions_and_a_new_region_moves_no_other_data() {
+    let (before, after) = (make_three_node_layout(), make_two_region_layout());
+    let (plain, both) = (TableKey::with_n(3), after.keyspace("both").unwrap().table());
+    assert_eq!(before.partitions(), after.partitions());
+    for partition in 0..after.partitions() {
+        assert!(before.replicas(&plain, partition).eq(after.replicas(&plain, partition)));
+        let regions = after.replicas(&both, partition).map(|it| after.region_name(&it.region));
+        assert_eq!(Vec::from_iter(regions), ["us", "us", "eu", "eu"]);
+    }
+    assert_eq!(Layout::decode(&after.encode()).unwrap(), after);
+}
+
+#[test]
+fn a_region_keeps_enough_nodes_for_its_replicas() {
+    let layout = make_two_region_layout();
+    let remove = Change::Remove { uid: layout.member_named("n4").unwrap().uid, lost: false };
+    let error = layout.with_changes(&[remove], Vec::new(), None).unwrap_err();
+    assert_eq!(error.to_string(), "keyspace both needs 2 nodes in region us, which would have 1");
+}
+
 #[test]
 fn every_bit_flip_is_rejected_or_changes_the_id() {
     let layout = make_three_node_layout().with_keyspace(sample_keyspace("k", 1)).unwrap();
-    let layout = layout.with_keyspace(with_compression(sample_keyspace("z", 1), 2)).unwrap();
+    assert_bit_flips_are_detected(
+        &layout.with_keyspace(with_compression(sample_keyspace("z", 1), 2)).unwrap(),
+    );
+    assert_bit_flips_are_detected(&make_two_region_layout());
+}
+
+fn assert_bit_flips_are_detected(layout: &Layout) {
     let mut bytes = layout.encode();
     for bit in 0..bytes.len() * 8 {
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -352,7 +396,7 @@ fn recreated_keyspace_gets_a_new_id() {
 fn relabelling_preserves_empty_entries() {
     let layout = make_three_node_layout();
     let two = &layout.members()[..2];
-    let without = layout.tables()[&3].relabelled(layout.members(), two);
+    let without = layout.tables()[&TableKey::with_n(3)].relabelled(layout.members(), two);
     assert!(without.row(0).contains(&EMPTY));
     assert_eq!(without.relabelled(two, two), without);
 }

@@ -145,7 +145,7 @@ impl Object {
 
     /// Returns the dots of the siblings that have expired, based on the expiry times known to this
     /// replica.
-    pub(super) fn expired_siblings(&self, now_ms: u64) -> Vec<Dot> {
+    pub fn expired_siblings(&self, now_ms: u64) -> Vec<Dot> {
         let is_counting = self.live_counter_parts(now_ms).is_some();
         let opened_ms = self.metadata.counter().map_or(0, |counter| counter.opened_ms);
         let expired = self.siblings.iter().filter(|(dot, record)| {

@@ -32,12 +32,18 @@ impl Sim {
             3..5 => self.remove_node(at),
             5 => self.kill_and_remove_node(at),
             6..8 => self.replace_node(at),
-            8..10 => self.set_quorum(at),
+            8..10 if self.regions == 1 => self.set_quorum(at),
+            8..11 if self.regions > 1 => self.set_regions(at),
             _ => self.cancel_change(at),
         }
     }
 
-    fn commit(&mut self, at: usize, changes: &[Change], before: Option<&Layout>) -> bool {
+    pub(super) fn commit(
+        &mut self,
+        at: usize,
+        changes: &[Change],
+        before: Option<&Layout>,
+    ) -> bool {
         let history = Arc::clone(&self.nodes[at].history);
         let base = before.map(|before| (before.members(), before.tables()));
         // The note gives otherwise identical changes distinct layout IDs.
@@ -59,7 +65,7 @@ impl Sim {
         let keyspace =
             child.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
         self.keys.iter().any(|token| {
-            let row = child.replicas(keyspace.n, child.partition_of(*token));
+            let row = child.replicas(&keyspace.table(), child.partition_of(*token));
             let dead = row.filter(|member| self.nodes[node_index(member.uid)].is_dead).count();
             dead >= keyspace.w.into()
         })
@@ -86,7 +92,7 @@ impl Sim {
             !self.nodes.iter().any(had)
         };
         let spare: Vec<usize> = (0..NODES).filter(is_new).collect();
-        self.rng.pick(&spare).map(make_member)
+        self.rng.pick(&spare).map(|at| make_member(at, self.regions))
     }
 
     fn random_member(&mut self, at: usize) -> Option<Uid> {

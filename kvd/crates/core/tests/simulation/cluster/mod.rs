@@ -15,6 +15,7 @@ mod changes;
 #[allow(dead_code, unreachable_pub, reason = "it is a module of another crate too")]
 mod linearizability;
 mod moves;
+mod regions;
 mod registers;
 mod replica;
 mod requests;
@@ -25,6 +26,7 @@ use kvd_core::placement::history::{History, KeyspacePartition};
 use kvd_core::placement::layout::{
     ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, Member, Mode, VALUE_BYTES_MAX,
 };
+use kvd_core::placement::region::{Consistency, RegionCounts, RegionId};
 use kvd_core::version::vector::Dot;
 use proto_base::token::Token;
 use requests::InFlightRequest;
@@ -60,6 +62,9 @@ pub(crate) struct ClusterSpec {
     pub(crate) members: usize,
     /// Whether the keyspace is linearizable.
     pub(crate) is_linearizable: bool,
+    /// The number of regions. If there are several, the keyspace starts with `n` replicas in each
+    /// of the first two.
+    pub(crate) regions: usize,
 }
 
 /// A bug that is deliberately injected into the simulated daemon.
@@ -85,6 +90,8 @@ pub(crate) enum Bug {
     SyncWithMinimum,
     /// A node that has lost its data counts toward quorums before it is back in sync.
     VotesAfterDataLoss,
+    /// A new replica synchronizes with only one region when a region is added or removed.
+    SyncWithOneRegion,
 }
 
 /// The statistics of a successful simulation run.
@@ -98,6 +105,8 @@ pub(crate) struct RunStats {
     pub(crate) read_in_transition: u64,
     /// The number of committed layout changes.
     pub(crate) commits: u64,
+    /// The number of committed changes to the keyspace's regions.
+    pub(crate) region_changes: u64,
     /// The number of layouts superseded by the end of the run, including layouts created by merges.
     pub(crate) layouts: u64,
     /// The number of key replicas dropped after being handed off to their new owners.
@@ -111,6 +120,7 @@ impl RunStats {
         self.read += other.read;
         self.read_in_transition += other.read_in_transition;
         self.commits += other.commits;
+        self.region_changes += other.region_changes;
         self.layouts += other.layouts;
         self.dropped_copies += other.dropped_copies;
     }
@@ -303,6 +313,10 @@ pub(crate) struct Sim {
     /// The per-request write quorum of each write, or `None` if the write used the keyspace's
     /// default.
     requested_w: Vec<Option<u8>>,
+    /// The consistency level of each write.
+    consistencies: Vec<Consistency>,
+    /// The number of regions.
+    regions: usize,
     /// For each key, the writes that were lost because only a dead node stored them.
     lost_writes: Vec<WriteMask>,
     /// For each key, the writes that gets have already returned. Every later get must also return
@@ -333,8 +347,8 @@ pub(crate) struct Sim {
 
 /// Builds the initial layout for a cluster. Callers build it once and reuse it for all seeds.
 pub(crate) fn build_initial_layout(spec: ClusterSpec) -> Layout {
-    let ClusterSpec { n, w, r, members, is_linearizable: uses_paxos } = spec;
-    let default = Keyspace {
+    let ClusterSpec { n, w, r, members, is_linearizable: uses_paxos, regions } = spec;
+    let mut default = Keyspace {
         name: DEFAULT_KEYSPACE.into(),
         n,
         r,
@@ -349,18 +363,29 @@ pub(crate) fn build_initial_layout(spec: ClusterSpec) -> Layout {
         stamp: 0,
         generation: 0,
         original_name: None,
+        is_global: false,
+        regions: RegionCounts::default(),
     };
-    Layout::genesis("sim", (0..members).map(make_member).collect(), default).unwrap()
+    if regions > 1 {
+        default.set_regions((0..2).map(|at| (region_of_node(at, regions), n)).collect(), false);
+    }
+    let members = (0..members).map(|at| make_member(at, regions)).collect();
+    Layout::genesis("sim", members, default).unwrap()
 }
 
-fn make_member(at: usize) -> Member {
+fn make_member(at: usize, regions: usize) -> Member {
     Member {
         uid: uid_for_node(at),
         name: format!("n{at}"),
         address: format!("10.0.0.{at}:7400"),
         zone: "z".into(),
         weight: 1,
+        region: region_of_node(at, regions),
     }
+}
+
+fn region_of_node(at: usize, regions: usize) -> RegionId {
+    if regions == 1 { RegionId::DEFAULT } else { RegionId::new(&format!("r{}", at % regions)) }
 }
 
 fn uid_for_node(at: usize) -> Uid {
@@ -379,6 +404,11 @@ pub(crate) fn run_simulation(
     traced: bool,
 ) -> (Result<RunStats, Failure>, Vec<String>) {
     let mut sim = Sim::new(first, seed, bug, traced);
+    // Layout changes come early in a run, and must find writes that only one region holds.
+    for _ in 0..if sim.regions > 1 && !sim.is_linearizable() { 8 } else { 0 } {
+        sim.begin_put();
+        sim.deliver_all_messages();
+    }
     for _ in 0..STEPS {
         sim.step();
         if sim.failure.is_some() {
@@ -389,8 +419,8 @@ pub(crate) fn run_simulation(
         sim.check_linearizability();
     }
     // An injected bug must be detected through client-visible behavior, so skip the check that the
-    // cluster settles.
-    if sim.failure.is_none() && bug.is_none() {
+    // cluster settles. A change of regions rarely completes before the faults are healed.
+    if sim.failure.is_none() && bug.is_none_or(|bug| bug == Bug::SyncWithOneRegion) {
         sim.heal();
     }
     let trace = sim.trace.take().unwrap_or_default();
@@ -446,6 +476,8 @@ impl Sim {
             acked: vec![0; KEYS],
             seen: vec![0; KEYS],
             requested_w: Vec::new(),
+            consistencies: Vec::new(),
+            regions: first.head().regions().len(),
             lost_writes: vec![0; KEYS],
             has_skipped_live_node: false,
             healed: false,
@@ -852,7 +884,9 @@ impl Sim {
                 let copy = |uid: &Uid| self.nodes[node_index(*uid)].copies[key];
                 let is_dead = |uid: &Uid| self.nodes[node_index(*uid)].is_dead;
                 let lacks = |uid: &&Uid| !is_dead(uid) && copy(uid) >> write & 1 == 0;
-                let lacking = config.members.iter().filter(lacks).count();
+                let groups = self.groups_holding(write, &config);
+                let lacking =
+                    groups.map(|it| it.members.iter().filter(lacks).count()).max().unwrap();
                 let r = match self.requested_w[write] {
                     Some(w) => config.n().saturating_sub(w) + 1,
                     None => config.r,

@@ -2,6 +2,7 @@
 
 use super::*;
 use kvd_core::paxos::Ballot;
+use kvd_core::placement::history::SyncSource;
 use kvd_core::placement::history::SyncTask;
 use kvd_core::placement::partners::{PartnerState, select_partners};
 use std::fmt;
@@ -130,21 +131,33 @@ impl Sim {
         for task in tasks {
             let key = self.key_in_partition(&history, task.partition);
             let has_vote = self.nodes[at].registers.counts_toward_quorums();
-            let counts = usize::from(task.candidates.contains(&me) && has_vote);
-            let others = task.candidates.iter().copied().filter(|uid| *uid != me);
-            let others: Vec<Uid> = others.collect();
-            let Some(others) =
-                self.select_sync_partners(at, &others, task.needed.saturating_sub(counts))
-            else {
+            let first = SyncSource {
+                source_layout: task.source_layout,
+                candidates: task.candidates.clone(),
+                needed: task.needed,
+            };
+            let extra =
+                task.extra_sources.iter().filter(|_| self.bug != Some(Bug::SyncWithOneRegion));
+            let sources: Vec<SyncSource> = [first].into_iter().chain(extra.cloned()).collect();
+            let select = |source: &SyncSource| {
+                let counts = usize::from(source.candidates.contains(&me) && has_vote);
+                let others =
+                    Vec::from_iter(source.candidates.iter().copied().filter(|uid| *uid != me));
+                let chosen =
+                    self.select_sync_partners(at, &others, source.needed.saturating_sub(counts))?;
+                Some(Vec::from_iter(chosen.into_iter().map(|uid| (uid, source.source_layout))))
+            };
+            let Some(partners) = sources.iter().map(select).collect::<Option<Vec<_>>>() else {
                 continue;
             };
-            for to in &others {
+            let others = partners.concat();
+            for (to, under) in &others {
                 let request = SyncMessage {
                     sync: id,
                     task: in_progress.tasks.len(),
                     key,
                     origin: task.origin,
-                    under: task.source_layout,
+                    under: *under,
                     copy: self.read_key_copy(at, key),
                     stage: SyncStage::Copies,
                     partner_lost_data: !self.nodes[node_index(*to)]
@@ -153,7 +166,7 @@ impl Sim {
                 };
                 self.send(at, node_index(*to), Message::SyncRequest(request));
             }
-            in_progress.tasks.push((task, others.into_iter().collect()));
+            in_progress.tasks.push((task, others.into_iter().map(|(uid, _)| uid).collect()));
         }
         self.nodes[at].sync = Some(in_progress);
         self.mark_synced(at);

@@ -458,7 +458,7 @@ impl Sim {
         let (all, under) = ((1 << KEYS) - 1, history.head().id());
         let is_in_sync = |it: &(&Uid, &(LayoutId, u32))| *it.1 == (under, all);
         let matched = compared.iter().filter(is_in_sync).map(|(uid, _)| *uid).collect();
-        if read_eligibility::is_caught_up(&history, uid_for_node(at), &matched) {
+        if read_eligibility::is_caught_up(&history, uid_for_node(at), &matched, &BTreeSet::new()) {
             self.trace_event(|_| format!("n{at} counts toward quorums again"));
             self.nodes[at].registers.lost = None;
             return;

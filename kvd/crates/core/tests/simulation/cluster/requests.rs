@@ -21,6 +21,7 @@ pub(super) struct InFlightRequest {
     pub(super) at: usize,
     key: usize,
     attempts: u8,
+    consistency: Consistency,
     /// The coordinator's layout history when the attempt started.
     known: Arc<History>,
     /// The IDs of the layouts that introduced the request's replica sets.
@@ -29,7 +30,7 @@ pub(super) struct InFlightRequest {
 }
 
 enum InFlightState {
-    Put { copy: WriteMask, w: Option<u8>, write: Write },
+    Put { copy: WriteMask, w: Option<u8>, write: Box<Write> },
     Get { required: WriteMask, r: Option<u8>, under: LayoutId, is_monotonic: bool, read: Box<Read> },
 }
 
@@ -44,7 +45,7 @@ enum NextAction {
 }
 
 impl Sim {
-    /// Returns the replica sets for a request, with any injected bug applied. `w` is the
+    /// Returns the replica sets in all regions, with any injected bug applied. `w` is the
     /// per-request write quorum, if the request specified one.
     pub(super) fn replica_sets(
         &self,
@@ -52,8 +53,20 @@ impl Sim {
         key: usize,
         w: Option<u8>,
     ) -> Option<ReplicaSets> {
+        self.replica_sets_at(history, key, w, &Consistency::Each)
+    }
+
+    /// Like [`Self::replica_sets`], but for a request with the given consistency level.
+    fn replica_sets_at(
+        &self,
+        history: &History,
+        key: usize,
+        w: Option<u8>,
+        consistency: &Consistency,
+    ) -> Option<ReplicaSets> {
         let token = self.keys[key];
-        let mut replica_sets = preference::compute_replica_sets(history, self.keyspace, token, w)?;
+        let mut replica_sets =
+            preference::compute_replica_sets_at(history, (self.keyspace, token), w, consistency)?;
         let configs = history.configs(self.keyspace, token);
         match self.bug {
             Some(Bug::ReadBeforeSync) => {
@@ -85,6 +98,9 @@ impl Sim {
 
     /// Returns a random per-request R or W, or `None` to use the keyspace's default.
     fn random_quorum(&mut self, known: &History) -> Option<u8> {
+        if self.regions > 1 {
+            return None;
+        }
         let keyspace = known
             .head()
             .keyspace_by_id(self.keyspace)
@@ -99,6 +115,9 @@ impl Sim {
     /// requires R + W > N, where W is the quorum with which the write was acknowledged.
     fn is_guaranteed_visible(&self, write: usize, r: Option<u8>, config: &ReplicaConfig) -> bool {
         let requested_w = self.requested_w[write];
+        if self.regions > 1 {
+            return true; // every region has majority quorums
+        }
         if requested_w.is_some() && self.has_skipped_live_node {
             return false;
         }
@@ -118,14 +137,14 @@ impl Sim {
         if self.requested_w.len() == WRITES_MAX {
             return;
         }
-        let Some(at) = self.rng.pick(&active).and_then(|at| self.select_coordinator(at, key))
-        else {
-            return;
-        };
+        let Some(entry) = self.rng.pick(&active) else { return };
+        let consistency = self.random_consistency(entry);
+        let Some(at) = self.select_coordinator(entry, key, &consistency) else { return };
         let known = Arc::clone(&self.nodes[at].history);
         let w = self.random_quorum(&known);
-        let Some(replica_sets) =
-            self.replica_sets(&known, key, w).filter(|it| it.primaries.contains(&uid_for_node(at)))
+        let Some(replica_sets) = self
+            .replica_sets_at(&known, key, w, &consistency)
+            .filter(|it| it.primaries.contains(&uid_for_node(at)))
         else {
             return;
         };
@@ -133,25 +152,40 @@ impl Sim {
         let spec = self.build_write_spec(at, key, &known, &replica_sets);
         let Ok((write, steps)) = Write::start(spec) else { return };
         self.requested_w.push(w);
+        self.consistencies.push(consistency.clone());
         let id = self.allocate_id();
         self.trace_event(|_| {
-            format!("n{at} puts k{key} {copy:b} with {w:?}, op {id}: {:?}", replica_sets.write)
+            format!(
+                "n{at} puts k{key} {copy:b} with {w:?} at {consistency:?}, op {id}: {:?}",
+                replica_sets.write
+            )
         });
         self.nodes[at].copies[key] |= copy;
-        let (tries, sets, work) =
-            (1, replica_sets.origins.into(), InFlightState::Put { copy, w, write });
-        self.ops.insert(id, InFlightRequest { at, key, attempts: tries, known, sets, work });
+        let (tries, sets, work) = (
+            1,
+            replica_sets.origins.into(),
+            InFlightState::Put { copy, w, write: Box::new(write) },
+        );
+        self.ops.insert(
+            id,
+            InFlightRequest { at, key, attempts: tries, consistency, known, sets, work },
+        );
         self.send(at, at, Message::StoreResponse { op: id, is_stale: false });
         self.apply_write_steps(id, steps);
     }
 
     /// Selects the coordinator for a put that arrives at node `at`. The coordinator is either that
     /// node or the replica to which it forwards the put.
-    fn select_coordinator(&mut self, at: usize, key: usize) -> Option<usize> {
+    fn select_coordinator(
+        &mut self,
+        at: usize,
+        key: usize,
+        consistency: &Consistency,
+    ) -> Option<usize> {
         let ranks = self.random_ranks();
         let coordinates = |at: usize, replica_sets: &ReplicaSets, is_forwarded| {
             let (me, mode, has_vote) = (uid_for_node(at), Mode::Strict, true);
-            let (is_blind, is_leaving) = (false, false);
+            let (is_blind, refuses_hints) = (false, false);
             let writer = WriteRouting {
                 me,
                 replica_sets,
@@ -159,12 +193,13 @@ impl Sim {
                 is_blind,
                 is_forwarded,
                 is_read_eligible: has_vote,
-                is_leaving,
+                refuses_hints,
             };
             let order = writer.forward_order(|uid| ranks[node_index(uid)]);
             (writer.choose_coordinator(|uid| self.can_reach(at, node_index(uid))), order)
         };
-        let replica_sets = |at: usize| self.replica_sets(&self.nodes[at].history, key, None);
+        let replica_sets =
+            |at: usize| self.replica_sets_at(&self.nodes[at].history, key, None, consistency);
         match coordinates(at, &replica_sets(at)?, false) {
             (Coordinator::Local, _) => Some(at),
             (Coordinator::Reject, _) => None,
@@ -203,11 +238,17 @@ impl Sim {
         let (at, key) = (op.at, op.key);
         let known = (op.known.head().id(), Arc::clone(&op.sets));
         let InFlightState::Put { copy, w, .. } = op.work else { return };
+        let remote = self
+            .replica_sets_at(&op.known, key, w, &op.consistency)
+            .map_or(Vec::new(), |it| it.remote);
         let mut next = NextAction::Wait;
         for step in steps {
             match step {
                 // Often skip replication for W=1, so that the write exists on only one replica.
                 WriteStep::Send(_) if w == Some(1) && !self.healed && self.rng.one_in(2) => {}
+                // Often skip replication to the regions that the write does not wait for.
+                WriteStep::Send(to)
+                    if remote.contains(&to) && !self.healed && !self.rng.one_in(4) => {}
                 WriteStep::Send(to) => {
                     self.send(
                         at,
@@ -255,11 +296,15 @@ impl Sim {
             self.exchange_layouts(at, with);
         }
         op.known = Arc::clone(&self.nodes[at].history);
-        let Some(replica_sets) = self.replica_sets(&op.known, key, w) else { return };
+        let Some(replica_sets) = self.replica_sets_at(&op.known, key, w, &op.consistency) else {
+            return;
+        };
         let spec = self.build_write_spec(at, key, &op.known, &replica_sets);
         let Ok((write, steps)) = Write::start(spec) else { return };
-        (op.sets, op.work) =
-            (replica_sets.origins.clone().into(), InFlightState::Put { copy, w, write });
+        (op.sets, op.work) = (
+            replica_sets.origins.clone().into(),
+            InFlightState::Put { copy, w, write: Box::new(write) },
+        );
         let new_id = self.allocate_id();
         self.trace_event(|_| format!("op {id} restarts as op {new_id}: {:?}", replica_sets.write));
         self.ops.insert(new_id, op);
@@ -298,18 +343,22 @@ impl Sim {
             return self.read_register(at, key);
         }
         let r = self.random_quorum(&Arc::clone(&self.nodes[at].history));
-        self.start_get_attempt(at, key, (self.acked[key] | self.seen[key], r), 1);
+        let consistency = self.random_consistency(at);
+        let required = (self.acked[key] | self.seen[key]) & self.writes_visible_at(&consistency);
+        self.start_get_attempt(at, key, (required, r, consistency), 1);
     }
 
     fn start_get_attempt(
         &mut self,
         at: usize,
         key: usize,
-        (required, r): (WriteMask, Option<u8>),
+        (required, r, consistency): (WriteMask, Option<u8>, Consistency),
         tries: u8,
     ) {
         let known = Arc::clone(&self.nodes[at].history);
-        let Some(replica_sets) = self.replica_sets(&known, key, None) else { return };
+        let Some(replica_sets) = self.replica_sets_at(&known, key, None, &consistency) else {
+            return;
+        };
         let ranks = self.random_ranks();
         let spec = route::build_read_spec(
             (known.head(), self.keyspace, self.keys[key]),
@@ -325,7 +374,7 @@ impl Sim {
         let id = self.allocate_id();
         self.trace_event(|_| {
             format!(
-                "n{at} gets k{key}, op {id}: {needed} of {:?} and {:?}",
+                "n{at} gets k{key} at {consistency:?}, op {id}: {needed} of {:?} and {:?}",
                 replica_sets.read, replica_sets.write
             )
         });
@@ -335,6 +384,7 @@ impl Sim {
                 at,
                 key,
                 attempts: tries,
+                consistency,
                 known,
                 sets: replica_sets.origins.into(),
                 work: InFlightState::Get { required, r, under, is_monotonic, read: Box::new(read) },
@@ -348,7 +398,7 @@ impl Sim {
         let InFlightState::Get { required: must, r, .. } = op.work else { return };
         if op.attempts < TRIES_MAX {
             self.exchange_layouts(op.at, with);
-            self.start_get_attempt(op.at, op.key, (must, r), op.attempts + 1);
+            self.start_get_attempt(op.at, op.key, (must, r, op.consistency), op.attempts + 1);
         }
     }
 

@@ -1,0 +1,81 @@
+//! `regions rename` and `regions remove`.
+
+use super::propose::propose;
+use crate::args::ProposeOptions;
+use crate::commands::cluster::regions::find_region;
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use proto::v1::change::Change as ChangeKind;
+use proto::v1::{Keyspace, Membership, Mode, RemoveNode, RenameRegion, Scope, SetKeyspace};
+
+/// The lowest protocol level that supports regions.
+const REGIONS_LEVEL: u32 = 6;
+
+/// Fails unless the cluster supports regions. An older node would ignore them.
+pub(super) async fn require_region_support(connection: &Connection) -> Result<(), Failure> {
+    let level = connection.fetch_view().await?.protocol_level;
+    if level >= REGIONS_LEVEL {
+        return Ok(());
+    }
+    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", "the cluster does not support regions yet")
+        .why(format!("regions require protocol level {REGIONS_LEVEL} on every node"))
+        .state("nothing was changed")
+        .advice("kvctl nodes list -o wide"))
+}
+
+pub(crate) async fn rename(
+    settings: &Settings,
+    connection: &Connection,
+    (region, name): (String, String),
+    options: ProposeOptions,
+) -> Result<Exit, Failure> {
+    require_region_support(connection).await?;
+    let rename = ChangeKind::RenameRegion(RenameRegion { region, name });
+    propose(settings, connection, vec![rename], options).await
+}
+
+/// Removes a region's replicas and its nodes in one plan.
+pub(crate) async fn remove(
+    settings: &Settings,
+    connection: &Connection,
+    (region, dead): (String, bool),
+    options: ProposeOptions,
+) -> Result<Exit, Failure> {
+    let view = connection.fetch_view().await?;
+    let stored_there = find_region(&view, &region)?.keyspaces;
+    let keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
+    let keyspaces = keyspaces.filter(|keyspace| stored_there.contains(&keyspace.name));
+    let mut changes =
+        keyspaces.map(|it| without_region(it, &region)).collect::<Result<Vec<_>, _>>()?;
+    // A node that is already leaving needs no change, unless it has died since.
+    let nodes = view
+        .nodes
+        .iter()
+        .filter(|it| it.region == region && (dead || it.membership() != Membership::Leaving));
+    changes.extend(nodes.map(|it| ChangeKind::Remove(RemoveNode { node: it.name.clone(), dead })));
+    propose(settings, connection, changes, options).await
+}
+
+fn without_region(keyspace: &Keyspace, region: &str) -> Result<ChangeKind, Failure> {
+    let name = keyspace.name.clone();
+    let regions = Vec::from_iter(keyspace.regions.iter().filter(|it| it.region != region).cloned());
+    let Some(largest_n) = regions.iter().map(|it| it.n).max() else {
+        return Err(Failure::new(
+            Exit::Refused,
+            "PLAN_REFUSED",
+            format!("cannot remove region {region}"),
+        )
+        .why(format!("keyspace {name} has no replicas in any other region"))
+        .state("nothing was changed")
+        .advice(format!(
+            "delete the keyspace, or move it with the --regions option of quorum set\nkvctl keyspaces show {name}"
+        )));
+    };
+    // A global keyspace gets new majority quorums.
+    let is_regional = keyspace.scope() == Scope::Regional && keyspace.mode() != Mode::Linearizable;
+    let [r, w] =
+        [keyspace.r, keyspace.w].map(|needed| is_regional.then_some(needed.min(largest_n)));
+    Ok(ChangeKind::SetKeyspace(SetKeyspace { name, regions, r, w, ..SetKeyspace::default() }))
+}

@@ -1,0 +1,90 @@
+//! The region options of requests and keyspaces, and their representation in files.
+
+use proto::region::{parse_scope, scope_name};
+use proto::v1::{self, Consistency, Scope};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::any::Any;
+
+/// The consistency options that apply to every key-value request of a command.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Locality {
+    pub consistency: Consistency,
+    /// The region that a local quorum refers to. Empty means the connected node's region.
+    pub region: String,
+}
+
+impl Locality {
+    /// Returns `request` with these options, if it is a key-value request.
+    pub(crate) fn apply<R: Any>(&self, mut request: R) -> R {
+        if *self != Self::default() {
+            self.apply_to_any(&mut request);
+        }
+        request
+    }
+
+    fn apply_to_any(&self, request: &mut dyn Any) {
+        macro_rules! apply_to {
+            ($($kind:ident),*) => {$(
+                if let Some(it) = request.downcast_mut::<v1::$kind>() {
+                    (it.consistency, it.region) = (self.consistency.into(), self.region.clone());
+                }
+            )*};
+        }
+        apply_to!(
+            GetRequest,
+            PutRequest,
+            DeleteRequest,
+            AddRequest,
+            TouchRequest,
+            ScanRequest,
+            GetManyRequest
+        );
+        if let Some(batch) = request.downcast_mut::<v1::PutManyRequest>() {
+            batch.puts.iter_mut().for_each(|put| self.apply_to_any(put));
+        }
+    }
+
+    /// Returns the options as HTTP query parameters, each preceded by `&`. `encode` percent-encodes
+    /// one byte.
+    pub(crate) fn to_query(&self, encode: fn(u8) -> String) -> String {
+        let consistency = match self.consistency {
+            Consistency::Unspecified => "",
+            Consistency::Local => "&consistency=local",
+            Consistency::Each => "&consistency=each",
+        };
+        match String::from_iter(self.region.bytes().map(encode)) {
+            region if region.is_empty() => consistency.to_owned(),
+            region => format!("{consistency}&region={region}"),
+        }
+    }
+}
+
+/// The number of replicas of a keyspace in one region.
+#[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RegionReplicas {
+    /// Name of the region.
+    pub region: String,
+    /// Number of replicas in the region.
+    pub n: u32,
+}
+
+pub(crate) fn regions_from_wire(regions: &[v1::RegionReplicas]) -> Vec<RegionReplicas> {
+    regions.iter().map(|it| RegionReplicas { region: it.region.clone(), n: it.n }).collect()
+}
+
+pub(crate) fn regions_to_wire(regions: &[RegionReplicas]) -> Vec<v1::RegionReplicas> {
+    regions.iter().map(|it| v1::RegionReplicas { region: it.region.clone(), n: it.n }).collect()
+}
+
+pub(crate) fn scope_from_wire(scope: Scope) -> Option<String> {
+    scope_name(scope).map(str::to_owned)
+}
+
+/// Converts a scope from a file. Returns a description of the problem if the name is invalid.
+pub(crate) fn scope_to_wire(name: Option<&str>) -> Result<i32, String> {
+    let parsed =
+        name.map(|name| parse_scope(name).map_err(|why| format!("invalid scope {name}: {why}")));
+    Ok(parsed.transpose()?.unwrap_or_default().into())
+}

@@ -1,0 +1,164 @@
+//! The regions screen, which shows the health of each region and the replication between each pair
+//! of regions.
+
+use crate::app::App;
+use crate::state::{Lag, Severity};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, format_millis};
+use crate::view::text::draw_text;
+use crate::view::theme::Theme;
+use crate::view::widgets::cells::{append_severity_symbol, format_lag_cell};
+use crate::view::widgets::chrome::{
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_panes,
+};
+use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::table::{Column, RenderContext, RowTable};
+use proto::format::size;
+use proto::v1::{RegionLink, RegionView};
+use ratatui_core::layout::Rect;
+
+type Cell = (String, Severity);
+
+/// The replication from one region to another.
+struct LinkRow {
+    from: String,
+    /// Whether any node in the sending region is up.
+    is_reported: bool,
+    link: RegionLink,
+    now_ms: u64,
+    bytes_per_second: Option<f64>,
+}
+
+const fn column<T>(
+    title: &'static str,
+    rank: u8,
+    min_width: usize,
+    cell: fn(&T, &RenderContext<'_>) -> Cell,
+) -> Column<T> {
+    Column { title, rank, min_width, align_right: false, cell }
+}
+
+const REGION_COLUMNS: [Column<RegionView>; 4] = [
+    column("region", 0, 8, |it, _| (it.name.clone(), Severity::Ok)),
+    column("nodes up", 0, 8, |it, _| {
+        let severity = if it.nodes_up < it.nodes { Severity::Warn } else { Severity::Ok };
+        (format!("{}/{}", it.nodes_up, it.nodes), severity)
+    }),
+    column("requests", 0, 16, |it, _| format_requests_cell(it)),
+    column("safe to lose", 1, 16, |it, _| match &it.needed_by[..] {
+        [] => ("yes".into(), Severity::Ok),
+        keyspaces => (format!("no: {}", keyspaces.join(" ")), Severity::Ok),
+    }),
+];
+
+const LINK_COLUMNS: [Column<LinkRow>; 7] = [
+    column("from", 0, 6, |it, _| (it.from.clone(), Severity::Ok)),
+    column("to", 0, 6, |it, _| (it.link.to.clone(), Severity::Ok)),
+    column("round trip", 0, 10, |it, _| match it.link.round_trip_us {
+        0 if it.is_reported => append_severity_symbol("no link".into(), Severity::Critical),
+        us => it.format_if_reported(format!("{} ms", us.div_ceil(1000))),
+    }),
+    column("lag", 0, 8, |it, _| format_lag_cell(it.lag(), it.now_ms)),
+    column("backlog", 1, 9, |it, _| it.format_if_reported(size(it.link.hint_bytes))),
+    column("throughput", 2, 11, |it, _| match it.bytes_per_second {
+        Some(rate) => (format!("{}/s", size(rate as u64)), Severity::Ok),
+        None => (UNKNOWN.into(), Severity::Unknown),
+    }),
+    column("checked", 3, 7, |it, _| match it.link.checked_at_ms {
+        0 => (UNKNOWN.into(), Severity::Unknown),
+        at_ms => (format_millis(it.now_ms.saturating_sub(at_ms)), Severity::Ok),
+    }),
+];
+
+impl LinkRow {
+    fn lag(&self) -> Lag {
+        match (self.link.since_ms, self.link.complete) {
+            _ if !self.is_reported => Lag::Unknown,
+            (0, true) => Lag::InSync,
+            (0, false) => Lag::NoneReported,
+            (at_ms, complete) => Lag::Since { at_ms, more: !complete },
+        }
+    }
+
+    fn format_if_reported(&self, text: String) -> Cell {
+        if self.is_reported { (text, Severity::Ok) } else { (UNKNOWN.into(), Severity::Unknown) }
+    }
+}
+
+fn format_requests_cell(region: &RegionView) -> Cell {
+    match &region.failing_keyspaces[..] {
+        _ if region.nodes_up == 0 => {
+            append_severity_symbol("unreachable".into(), Severity::Critical)
+        }
+        [] => ("ok".into(), Severity::Ok),
+        failing => {
+            append_severity_symbol(format!("fail in {}", failing.join(" ")), Severity::Critical)
+        }
+    }
+}
+
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let links = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
+        draw_links(app, context, theme, inside, buf);
+    };
+    match SizeClass::from_area(area) {
+        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
+        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, links),
+        SizeClass::Pane => chrome::draw_single_pane(app, theme, area, "Regions", buf, links),
+        SizeClass::Full => draw_full(app, theme, area, buf),
+    }
+}
+
+fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    else {
+        return;
+    };
+    let (context, rows) = (RenderContext::new(app, cluster), &cluster.view.regions);
+    let free = body.height.saturating_sub(3);
+    let upper = (rows.len() as u16 + 1).min(free / 2);
+    let panes = [
+        PaneRow::single("Regions", upper),
+        PaneRow::single("Replication between regions", free - upper),
+    ];
+    let inside = draw_panes(app, &panes, true, body, theme, buf);
+    RowTable { rows, from: 0, selected: None, noun: "regions", columns: &REGION_COLUMNS }
+        .draw(&context, theme, inside[0], buf);
+    draw_links(app, &context, theme, inside[1], buf);
+    dim_if_stale(app, body, buf);
+}
+
+fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
+    let line = |region: &RegionView| {
+        let (text, severity) = format_requests_cell(region);
+        (format!("{} {text}", region.name), severity)
+    };
+    context.cluster.view.regions.iter().map(line).collect()
+}
+
+fn draw_links(
+    app: &App,
+    context: &RenderContext<'_>,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
+    let cluster = context.cluster;
+    let mut rows = Vec::new();
+    for from in &cluster.view.regions {
+        rows.extend(from.links.iter().map(|link| LinkRow {
+            from: from.name.clone(),
+            is_reported: from.nodes_up > 0,
+            link: link.clone(),
+            now_ms: cluster.connected_node_time(app.displayed_time()),
+            bytes_per_second: cluster.link_rates.bytes_per_second(&from.name, &link.to),
+        }));
+    }
+    if rows.is_empty() {
+        draw_text(buf, area, area.x + 1, area.y, "the cluster has only one region", theme.dim());
+        return;
+    }
+    let from = app.links_scroll.min(rows.len() - 1);
+    RowTable { rows: &rows, from, selected: None, noun: "links", columns: &LINK_COLUMNS }
+        .draw(context, theme, area, buf);
+}
