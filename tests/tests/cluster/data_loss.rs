@@ -159,12 +159,11 @@ fn node_with_a_corrupt_wal_is_excluded_from_reads_until_in_sync() {
             continue;
         }
         let mut bytes = std::fs::read(&path).unwrap();
-        // Corrupt every commit group with a new value except the last, which would look like a torn
-        // tail.
+        // Corrupt every commit group with a new value, so that no intact group may follow them.
         let new: Vec<usize> =
             bytes.windows(3).enumerate().filter(|(_, it)| it == b"new").map(|(at, _)| at).collect();
-        for at in new.iter().rev().skip(1) {
-            bytes[*at] ^= 1;
+        for at in new {
+            bytes[at] ^= 1;
             damaged += 1;
         }
         std::fs::write(&path, bytes).unwrap();

@@ -247,10 +247,24 @@ pub(super) fn parse_segment_header(segment: &[u8], number: u64) -> Option<(u32, 
     Some((if groups == UNKNOWN_GROUP_COUNT { 0 } else { groups }, salt))
 }
 
-/// Returns whether `block` starts with a commit group header that belongs to segment `number`. Does
-/// not verify the checksum.
-pub(super) fn has_group_header(block: &[u8], number: u64) -> bool {
-    block.strip_prefix(GROUP_MAGIC).is_some_and(|rest| rest.starts_with(&number.to_be_bytes()))
+/// The header of a commit group. Its fields are unverified until the checksum has been checked.
+pub(super) struct GroupHeader {
+    pub(super) index: u32,
+    /// The length of the group in bytes, including the header but not the padding.
+    pub(super) length: usize,
+    checksum: u32,
+}
+
+/// Parses the commit group header at the start of `bytes`, or returns `None` if there is no header
+/// that belongs to segment `number`.
+pub(super) fn parse_group_header(bytes: &[u8], number: u64) -> Option<GroupHeader> {
+    let mut header = bytes.get(..GROUP_HEADER_BYTES)?.strip_prefix(GROUP_MAGIC)?;
+    if header.get_u64() != number {
+        return None;
+    }
+    let (index, body_length, checksum) = (header.get_u32(), header.get_u32(), header.get_u32());
+    let length = GROUP_HEADER_BYTES.checked_add(body_length as usize)?;
+    Some(GroupHeader { index, length, checksum })
 }
 
 /// The entries of a commit group, each with the offset of its value within the group.
@@ -259,12 +273,10 @@ type Entries = Vec<(usize, Entry)>;
 /// Parses and verifies the commit group at the start of `bytes`, which must belong to segment
 /// `number`. Returns the group's index, entries and padded length.
 pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32, Entries, usize)> {
-    let mut header = bytes.get(..GROUP_HEADER_BYTES)?;
-    if header.copy_to_bytes(4)[..] != GROUP_MAGIC[..] || header.get_u64() != number {
+    let GroupHeader { index, length: end, checksum } = parse_group_header(bytes, number)?;
+    if end > bytes.len() {
         return None;
     }
-    let (index, length, checksum) = (header.get_u32(), header.get_u32() as usize, header.get_u32());
-    let end = GROUP_HEADER_BYTES.checked_add(length).filter(|end| *end <= bytes.len())?;
     let mut body = bytes.slice(GROUP_HEADER_BYTES..end);
     if compute_group_checksum(salt, number, index, &body) != checksum {
         return None;

@@ -4,12 +4,13 @@
 //! group. An unreadable group at the end of the log is therefore treated as a torn write that was
 //! never acknowledged.
 //!
-//! If a readable group follows an unreadable one, the unreadable group must have been synced, so
-//! acknowledged data is corrupt. The same is true if replay finds fewer groups in a segment than
-//! the next segment's header records for it. Replay reports both cases as corruption.
+//! If any group follows an unreadable one, the unreadable group must have been synced, so
+//! acknowledged data is corrupt. This holds even if only the header of the later group is readable.
+//! Data is also corrupt if replay finds fewer groups in a segment than the next segment's header
+//! records for it. Replay reports all of these cases as corruption.
 
 use super::format::{
-    BLOCK, Entry, GROUP_HEADER_BYTES, has_group_header, parse_group, parse_segment_header,
+    BLOCK, Entry, GROUP_HEADER_BYTES, parse_group, parse_group_header, parse_segment_header,
     segment_file_name,
 };
 use crate::disk::{Disk, DiskFile};
@@ -114,7 +115,19 @@ impl Segment {
     }
 
     fn has_group_headers(&self) -> bool {
-        self.bytes.chunks(BLOCK).any(|block| has_group_header(block, self.number))
+        self.bytes.chunks(BLOCK).any(|block| parse_group_header(block, self.number).is_some())
+    }
+
+    /// Returns whether a later commit group was written after the unreadable group at `offset`,
+    /// whose position in the segment is `index`.
+    fn has_group_after(&self, offset: usize, index: u32) -> bool {
+        let tail = &self.bytes[offset..];
+        // Skip the body of the unreadable group, because a client's value can imitate a header.
+        let length = parse_group_header(tail, self.number)
+            .filter(|header| header.index == index && header.length <= tail.len())
+            .map_or(BLOCK, |header| header.length);
+        let blocks = tail.chunks(BLOCK).skip(length.div_ceil(BLOCK));
+        blocks.filter_map(|block| parse_group_header(block, self.number)).any(|it| it.index > index)
     }
 
     /// Applies the segment's commit groups. Returns the number of groups that the segment is known
@@ -163,6 +176,12 @@ impl Segment {
                     at += BLOCK;
                 }
             }
+        }
+        if let Some(offset) = first_unreadable
+            && self.has_group_after(offset as usize, expected)
+        {
+            let segment = segment_file_name(self.number);
+            replayed.corruptions.push(Corruption { segment, offset: Some(offset) });
         }
         expected
     }

@@ -162,6 +162,39 @@ fn torn_tail_is_ignored_and_earlier_corruption_is_reported() {
 }
 
 #[test]
+fn several_corrupt_groups_at_the_end_of_the_log_are_reported() {
+    // Offsets in the first corrupt group: its magic, its index and its entries.
+    for offset in [0, 15, 30] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _, _) = open_log(dir.path(), 0);
+        for value in [b"1", b"2", b"3"] {
+            append_group(&mut log, &[("k", value)]);
+        }
+        let segment = segment_file_name(log.active_segment());
+        drop(log);
+        flip_bit(&dir.path().join(&segment), 2 * BLOCK as u64 + offset);
+        flip_bit(&dir.path().join(&segment), 3 * BLOCK as u64 + 30);
+        let (_, replayed, entries) = open_log(dir.path(), 0);
+        let corruption = Corruption { segment, offset: Some(2 * BLOCK as u64) };
+        assert_eq!(replayed.corruptions, [corruption], "offset {offset}");
+        assert_eq!(entries, [make_record_entry("k", b"1")]);
+    }
+}
+
+#[test]
+fn torn_group_whose_value_imitates_a_group_is_not_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, _, _) = open_log(dir.path(), 0);
+    let number = log.active_segment();
+    let mut value = vec![0; BLOCK - GROUP_HEADER_BYTES - encoded_entry_size(1, 0) as usize];
+    value.extend(CommitGroup::default().seal(0, number, 1));
+    append_group(&mut log, &[("k", &value)]);
+    drop(log);
+    flip_bit(&dir.path().join(segment_file_name(number)), BLOCK as u64 + 100);
+    assert_eq!(open_log(dir.path(), 0).1, ReplayReport::default());
+}
+
+#[test]
 fn corrupt_segment_header_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open_log(dir.path(), 0);
