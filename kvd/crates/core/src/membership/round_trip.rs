@@ -12,7 +12,7 @@ const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const ROUND_TRIP_PER_UNIT: Duration = Duration::from_millis(20);
 
 /// The upper limit on [`pipeline_depth`].
-const PIPELINE_DEPTH_MAX: usize = 8;
+const PIPELINE_DEPTH_MAX: usize = 16;
 
 /// Tracks the minimum of the recent round-trip times. Unlike an average, the minimum ignores
 /// queueing and pauses, so an overloaded peer does not earn itself longer timeouts.
@@ -53,8 +53,8 @@ mod tests {
     #[test]
     fn pipeline_depth_grows_with_the_round_trip_up_to_a_limit() {
         assert_eq!(
-            [0, 19, 60, 300].map(|ms| pipeline_depth(Duration::from_millis(ms))),
-            [1, 1, 4, 8]
+            [0, 19, 60, 900].map(|ms| pipeline_depth(Duration::from_millis(ms))),
+            [1, 1, 4, 16]
         );
     }
 }
