@@ -275,7 +275,8 @@ impl Cluster {
         self.init_with(&[])
     }
 
-    fn init_with(self, flags: &[&str]) -> Self {
+    /// Like [`Self::init`], but passes additional `flags` to `kvctl cluster init`.
+    pub fn init_with(self, flags: &[&str]) -> Self {
         let cluster = self;
         let members: Vec<String> =
             cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address)).collect();

@@ -55,8 +55,8 @@ fn a_cut_off_region_is_reported_and_catches_up() {
 }
 
 #[test(long)]
-fn topology_files_and_backups_keep_regions() {
-    let cluster = Cluster::start_in_regions(&["eu", "eu", "us", "us"], |_| {});
+fn topology_files_and_backups_keep_regions_over_tls() {
+    let cluster = Cluster::start_blank_tls_with(4, |_| {}).init_with(&["--region", "eu,eu,us,us"]);
     let kvctl = |command: &str| cluster.kvctl(&words(command));
     let regions_of = |name: &str| -> Value {
         let listed = parse_json_output(&run_ok(kvctl("keyspaces list -o json")));
@@ -82,6 +82,8 @@ fn topology_files_and_backups_keep_regions() {
     run_ok(kvctl(&format!("-k carts backup restore {backups} --yes")));
     assert_eq!(regions_of("carts"), both);
     assert_eq!(run_ok(kvctl("-k carts get cart --consistency each")), b"apples");
+    run_ok(kvctl("-k carts put cart pears --consistency each --local-region eu"));
+    assert_eq!(run_ok(kvctl("-k carts get cart --local-region us")), b"pears");
 }
 
 #[test]
