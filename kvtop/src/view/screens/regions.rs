@@ -5,7 +5,7 @@ use crate::app::App;
 use crate::state::{Lag, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, format_millis};
-use crate::view::text::draw_text;
+use crate::view::text::{draw_text, truncate_to_width};
 use crate::view::theme::Theme;
 use crate::view::widgets::cells::{append_severity_symbol, format_lag_cell};
 use crate::view::widgets::chrome::{
@@ -16,8 +16,16 @@ use crate::view::widgets::table::{Column, RenderContext, RowTable};
 use proto::format::size;
 use proto::v1::{RegionLink, RegionView};
 use ratatui_core::layout::Rect;
+use std::ops::Range;
 
 type Cell = (String, Severity);
+
+/// The entries of [`LINK_COLUMNS`] that the matrix shows for each pair of regions.
+const MATRIX_MEASURES: Range<usize> = 2..6;
+
+/// The width of one region's column in the matrix, and of the row labels that precede the columns.
+const MATRIX_CELL_WIDTH: usize = 15;
+const MATRIX_LABEL_WIDTH: usize = 28;
 
 /// The replication from one region to another.
 struct LinkRow {
@@ -158,7 +166,50 @@ fn draw_links(
         draw_text(buf, area, area.x + 1, area.y, "the cluster has only one region", theme.dim());
         return;
     }
+    let regions = cluster.view.regions.len();
+    let fits_matrix = usize::from(area.width) >= MATRIX_LABEL_WIDTH + regions * MATRIX_CELL_WIDTH
+        && usize::from(area.height) > regions * MATRIX_MEASURES.len();
+    if fits_matrix {
+        return draw_matrix(&rows, context, theme, area, buf);
+    }
     let from = app.links_scroll.min(rows.len() - 1);
     RowTable { rows: &rows, from, selected: None, noun: "links", columns: &LINK_COLUMNS }
         .draw(context, theme, area, buf);
+}
+
+/// Draws a block of rows for each sending region and a column for each receiving region.
+fn draw_matrix(
+    links: &[LinkRow],
+    context: &RenderContext<'_>,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Canvas<'_>,
+) {
+    let regions = &context.cluster.view.regions;
+    let column_x = |index: usize| area.x + (MATRIX_LABEL_WIDTH + index * MATRIX_CELL_WIDTH) as u16;
+    let heading = |prefix: &str, region: &RegionView| {
+        truncate_to_width(&format!("{prefix} {}", region.name), MATRIX_CELL_WIDTH - 1)
+    };
+    for (index, region) in regions.iter().enumerate() {
+        draw_text(buf, area, column_x(index), area.y, &heading("to", region), theme.bold());
+    }
+    for (from, top) in regions.iter().zip((area.y + 1..).step_by(MATRIX_MEASURES.len())) {
+        draw_text(buf, area, area.x + 1, top, &heading("from", from), theme.bold());
+        for (measure, y) in LINK_COLUMNS[MATRIX_MEASURES].iter().zip(top..) {
+            draw_text(
+                buf,
+                area,
+                area.x + 1 + MATRIX_CELL_WIDTH as u16,
+                y,
+                measure.title,
+                theme.dim(),
+            );
+            for (index, to) in regions.iter().enumerate() {
+                let link = links.iter().find(|it| it.from == from.name && it.link.to == to.name);
+                let (text, severity) =
+                    link.map_or(("-".into(), Severity::Ok), |it| (measure.cell)(it, context));
+                draw_text(buf, area, column_x(index), y, &text, theme.severity_style(severity));
+            }
+        }
+    }
 }
