@@ -7,7 +7,9 @@ use crate::region::{
     RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
 };
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{self, Keyspace, NewMember, Rebalance, RemoveNode, SetKeyspace, SetNode};
+use proto::v1::{
+    self, ConfigureKeyspace, Keyspace, NewMember, Rebalance, RemoveNode, SetKeyspace, SetNode,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +70,17 @@ pub(crate) enum Change {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         scope: Option<String>,
     },
+    /// Changes the settings that apply to new values. A null setting is unchanged.
+    ConfigureKeyspace {
+        name: String,
+        ttl_ms: Option<u64>,
+        compression: Option<i32>,
+        value_bytes_max: Option<u32>,
+    },
+    /// Deletes all data in a keyspace.
+    TruncateKeyspace {
+        name: String,
+    },
     DropKeyspace {
         name: String,
     },
@@ -107,14 +120,15 @@ impl Change {
     /// Returns whether this change can be reverted by applying another plan.
     ///
     /// A node removal cannot be reverted, because the node must be restarted with an empty data
-    /// directory before it can rejoin. Dropping a keyspace cannot be reverted, because its data is
-    /// deleted.
+    /// directory before it can rejoin. Dropping or truncating a keyspace cannot be reverted, because
+    /// its data is deleted.
     pub(crate) fn can_be_undone(&self) -> bool {
         matches!(
             self,
             Self::Add(_)
                 | Self::Set { .. }
                 | Self::SetKeyspace { .. }
+                | Self::ConfigureKeyspace { .. }
                 | Self::Spread { .. }
                 | Self::RenameRegion { .. }
         )
@@ -173,6 +187,15 @@ impl Change {
                 let mode = mode.map(|mode| mode as i32);
                 ChangeKind::SetKeyspace(SetKeyspace { name, n, r, w, mode, regions, scope })
             }
+            Self::ConfigureKeyspace { name, ttl_ms, compression, value_bytes_max } => {
+                ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+                    name,
+                    ttl_ms,
+                    compression,
+                    value_bytes_max,
+                })
+            }
+            Self::TruncateKeyspace { name } => ChangeKind::TruncateKeyspace(name),
             Self::DropKeyspace { name } => ChangeKind::DropKeyspace(name),
             Self::RenameRegion { region, name } => {
                 ChangeKind::RenameRegion(v1::RenameRegion { region, name })
@@ -223,6 +246,13 @@ impl Change {
                 r: set.r,
                 w: set.w,
             },
+            ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+                name,
+                ttl_ms,
+                compression,
+                value_bytes_max,
+            }) => Self::ConfigureKeyspace { name, ttl_ms, compression, value_bytes_max },
+            ChangeKind::TruncateKeyspace(name) => Self::TruncateKeyspace { name },
             ChangeKind::DropKeyspace(name) => Self::DropKeyspace { name },
             ChangeKind::RenameRegion(v1::RenameRegion { region, name }) => {
                 Self::RenameRegion { region, name }
@@ -283,6 +313,12 @@ mod tests {
                 ..Default::default()
             }),
             ChangeKind::SetKeyspace(SetKeyspace { name: name(), w: Some(1), ..Default::default() }),
+            ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+                name: name(),
+                ttl_ms: Some(0),
+                ..Default::default()
+            }),
+            ChangeKind::TruncateKeyspace(name()),
             ChangeKind::DropKeyspace(name()),
             ChangeKind::Rebalance(Rebalance {}),
             ChangeKind::Spread(3),

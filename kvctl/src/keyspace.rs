@@ -4,7 +4,7 @@ use crate::args::{CompressionArg, ConflictsArg, KeyspaceOptions, ModeArg};
 use crate::error::Failure;
 use crate::region::{RegionReplicas, regions_from_wire, scope_from_wire};
 use proto::VALUE_BYTES_MAX;
-use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceView, Mode};
+use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceUsage, KeyspaceView, Mode};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -24,11 +24,7 @@ pub(crate) fn keyspace_from_options(
         Some(ModeArg::Linearizable) => Mode::Linearizable,
         Some(ModeArg::Sloppy) | None => Mode::Sloppy,
     };
-    let compression = match policy.compression {
-        Some(CompressionArg::Lz4) => Compression::Lz4,
-        Some(CompressionArg::Zstd) => Compression::Zstd,
-        Some(CompressionArg::Off) | None => Compression::Off,
-    };
+    let compression = policy.compression.map_or(Compression::Off, compression_from_arg);
     let conflicts = match policy.conflicts {
         Some(ConflictsArg::Newest) => Conflicts::Newest,
         Some(ConflictsArg::Siblings) | None => Conflicts::Siblings,
@@ -47,6 +43,15 @@ pub(crate) fn keyspace_from_options(
         group_by: policy.group_by.map(String::from).unwrap_or_default(),
         regions,
         scope: policy.placement.scope.unwrap_or_default().into(),
+    }
+}
+
+/// Converts a `--compression` value to its protobuf form.
+pub(crate) fn compression_from_arg(codec: CompressionArg) -> Compression {
+    match codec {
+        CompressionArg::Off => Compression::Off,
+        CompressionArg::Lz4 => Compression::Lz4,
+        CompressionArg::Zstd => Compression::Zstd,
     }
 }
 
@@ -120,12 +125,35 @@ pub(crate) struct KeyspaceJson {
     /// Number of partitions that rely on fallback nodes because too few of their primary replicas
     /// are live to meet R or W.
     by_fallbacks: Option<u32>,
+    /// Size and request rates. Omitted if the command does not report them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    usage: Option<UsageJson>,
+}
+
+/// The size and request rates of a keyspace. A figure is null if it is unknown.
+#[derive(Debug, JsonSchema, Serialize)]
+struct UsageJson {
+    /// Number of keys that are neither deleted nor expired.
+    live_keys: Option<String>,
+    /// Stored size of one copy of the live keys, after compression and including metadata.
+    live_bytes: Option<String>,
+    /// Whether `live_keys` and `live_bytes` are estimates.
+    estimated: bool,
+    reads_per_second: Option<f64>,
+    writes_per_second: Option<f64>,
 }
 
 impl KeyspaceJson {
     /// Builds the JSON output for a keyspace from its entry in the cluster view.
-    pub(crate) fn from_view(view: &KeyspaceView) -> Self {
+    pub(crate) fn from_view(view: &KeyspaceView, usage: Option<&KeyspaceUsage>) -> Self {
         Self {
+            usage: usage.map(|usage| UsageJson {
+                live_keys: usage.live_keys.map(|keys| keys.to_string()),
+                live_bytes: usage.live_bytes.map(|bytes| bytes.to_string()),
+                estimated: usage.is_estimate,
+                reads_per_second: usage.reads_per_second,
+                writes_per_second: usage.writes_per_second,
+            }),
             partitions: Some(view.partitions),
             gets_fail: Some(view.gets_fail),
             puts_fail: Some(view.puts_fail),
@@ -157,6 +185,7 @@ impl KeyspaceJson {
             puts_fail: None,
             no_margin: None,
             by_fallbacks: None,
+            usage: None,
         }
     }
 }

@@ -1,25 +1,19 @@
 //! Parses a declarative topology file (TOML) and compares it with the cluster.
 
-use crate::args::RegionOptions;
-use crate::args::{KeyspaceOptions, ModeArg};
+mod keyspace;
+
 use crate::error::Failure;
-use crate::keyspace::{keyspace_from_options, mode_from_name, mode_name};
+use keyspace::DeclaredKeyspace;
 use proto::natural;
 use proto::profile::with_port;
-use proto::region::{format_counts, parse_count, parse_scope, quorum_n};
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{
-    Change, Keyspace, LayoutView, Member, Mode, NewMember, RemoveNode, SetKeyspace, SetNode,
-};
+use proto::v1::{Change, LayoutView, Member, NewMember, RemoveNode, SetNode};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Name of the default keyspace, which exists in every cluster.
 const DEFAULT: &str = "default";
-
-/// The replication factor for a keyspace that does not specify one.
-const DEFAULT_N: u32 = 3;
 
 /// The cluster topology declared in a topology file. If a section is omitted, that part of the
 /// cluster is left unchanged. If a section is present, any node or keyspace that it does not list
@@ -42,22 +36,6 @@ struct DeclaredNode {
     region: Option<String>,
     zone: Option<String>,
     weight: Option<u32>,
-}
-
-/// A keyspace entry in the topology file. If a setting is omitted, an existing keyspace keeps its
-/// current value and a new keyspace gets the default.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct DeclaredKeyspace {
-    name: String,
-    n: Option<u32>,
-    r: Option<u32>,
-    w: Option<u32>,
-    mode: Option<String>,
-    /// Replica counts in the form `eu=3`.
-    #[serde(default)]
-    regions: Vec<String>,
-    scope: Option<String>,
 }
 
 /// One difference between the cluster and the topology file. Holds a description of the difference
@@ -90,9 +68,9 @@ impl Topology {
         check_unique("node", nodes)?;
         let keyspaces = topology.keyspaces.iter().flatten();
         check_unique("keyspace", keyspaces.clone().map(|keyspace| &keyspace.name))?;
-        keyspaces.clone().try_for_each(|keyspace| keyspace.placement().map(drop))?;
-        for mode in keyspaces.filter_map(|keyspace| keyspace.mode.as_deref()) {
-            mode_from_name(mode).map_err(|failure| failure.to_string())?;
+        keyspaces.clone().try_for_each(|keyspace| keyspace.options().map(drop))?;
+        if topology.spread.is_none() && topology.nodes.is_none() && topology.keyspaces.is_none() {
+            return Err("the file declares nothing; expected nodes, keyspaces or spread".into());
         }
         Ok(topology)
     }
@@ -112,7 +90,7 @@ impl Topology {
             }));
         }
         if let Some(keyspaces) = &self.keyspaces {
-            found.extend(keyspaces.iter().filter_map(|one| one.diff(&layout.keyspaces)));
+            found.extend(keyspaces.iter().flat_map(|one| one.diff(&layout.keyspaces)));
             let listed = |name: &str| keyspaces.iter().any(|keyspace| keyspace.name == name);
             let names = layout.keyspaces.iter().map(|keyspace| &keyspace.name);
             let gone = names.filter(|name| *name != DEFAULT && !listed(name));
@@ -132,8 +110,12 @@ impl Topology {
 }
 
 impl Topology {
-    /// Checks that the file does not put an existing node in another region.
-    pub(crate) fn check_regions(&self, layout: &LayoutView) -> Result<(), Failure> {
+    /// Checks that the file does not change a setting that is fixed when a node or keyspace is
+    /// created.
+    pub(crate) fn check_fixed_settings(&self, layout: &LayoutView) -> Result<(), Failure> {
+        for keyspace in self.keyspaces.iter().flatten() {
+            keyspace.check_fixed_settings(&layout.keyspaces)?;
+        }
         for node in self.nodes.iter().flatten() {
             let Some(member) = layout.members.iter().find(|it| it.name == node.name) else {
                 continue;
@@ -183,74 +165,6 @@ impl DeclaredNode {
     }
 }
 
-impl DeclaredKeyspace {
-    /// Parses the declared regions and scope.
-    fn placement(&self) -> Result<RegionOptions, String> {
-        let invalid =
-            |why: String| format!("invalid regions or scope for keyspace {}: {why}", self.name);
-        let regions =
-            self.regions.iter().map(|text| parse_count(text)).collect::<Result<Vec<_>, _>>();
-        let (regions, scope) = (regions.map_err(invalid)?, self.scope.as_deref().map(parse_scope));
-        match (regions.is_empty(), self.n, &scope) {
-            (false, Some(_), _) => Err(invalid("give either n or regions, but not both".into())),
-            (true, _, Some(_)) => Err(invalid("a scope requires regions".into())),
-            _ => Ok(RegionOptions { regions, scope: scope.transpose().map_err(invalid)? }),
-        }
-    }
-
-    fn diff(&self, keyspaces: &[Keyspace]) -> Option<Difference> {
-        let name = self.name.clone();
-        let mode = self.mode.as_deref().and_then(|mode| mode_from_name(mode).ok());
-        let placement = self.placement().unwrap_or_default(); // validated when the file was read
-        let Some(current) = keyspaces.iter().find(|keyspace| keyspace.name == name) else {
-            let mode = mode.map(|mode| match mode {
-                Mode::Strict => ModeArg::Strict,
-                Mode::Linearizable => ModeArg::Linearizable,
-                Mode::Sloppy | Mode::Unspecified => ModeArg::Sloppy,
-            });
-            let policy = KeyspaceOptions {
-                n: self.n,
-                r: self.r,
-                w: self.w,
-                mode,
-                placement,
-                ..KeyspaceOptions::default()
-            };
-            let created = keyspace_from_options(&name, &policy, DEFAULT_N);
-            let (n, r, w, mode) = (created.n, created.r, created.w, mode_name(created.mode()));
-            let description = match format_counts(&created.regions) {
-                regions if regions.is_empty() => {
-                    format!("+ keyspace {name} N={n} R={r} W={w} {mode}")
-                }
-                regions => format!("+ keyspace {name} {regions} {mode}"),
-            };
-            return Some(Difference::new(ChangeKind::CreateKeyspace(created), description));
-        };
-        let scope = placement.scope.filter(|scope| *scope != current.scope());
-        let is_moved = scope.is_some() || placement.regions != current.regions;
-        let set = SetKeyspace {
-            name: name.clone(),
-            regions: if is_moved { placement.regions } else { Vec::new() },
-            scope: scope.unwrap_or_default().into(),
-            n: self.n.filter(|n| *n != quorum_n(current)),
-            r: self.r.filter(|r| *r != current.r),
-            w: self.w.filter(|w| *w != current.w),
-            mode: mode.filter(|mode| *mode != current.mode()).map(|mode| mode as i32),
-        };
-        let mut description = format!("~ keyspace {name}");
-        description += &describe_change("N", &current.n, set.n.as_ref());
-        let regions = Some(format_counts(&set.regions)).filter(|it| !it.is_empty());
-        description +=
-            &describe_change("regions", &format_counts(&current.regions), regions.as_ref());
-        description += &describe_change("R", &current.r, set.r.as_ref());
-        description += &describe_change("W", &current.w, set.w.as_ref());
-        let mode = set.mode.map(|_| mode_name(set.mode()));
-        description += &describe_change("mode", &mode_name(current.mode()), mode.as_ref());
-        let same = set == SetKeyspace { name, ..Default::default() };
-        (!same).then(|| Difference::new(ChangeKind::SetKeyspace(set), description))
-    }
-}
-
 fn describe_change<T: std::fmt::Display>(
     setting: &str,
     current: &T,
@@ -270,6 +184,7 @@ fn check_unique<'a>(noun: &str, mut names: impl Iterator<Item = &'a String>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::v1::{Keyspace, Mode};
 
     fn sample_layout() -> LayoutView {
         let member = |name: &str, zone: &str, weight| Member {
@@ -302,7 +217,11 @@ mod tests {
 
     #[test]
     fn matching_topology_has_no_differences() {
-        assert_eq!(describe_differences(""), [""; 0], "omitted sections must cause no changes");
+        assert_eq!(
+            describe_differences("spread = 2"),
+            [""; 0],
+            "omitted sections must cause no changes"
+        );
         let same = r#"
             spread = 2
             nodes = [{ name = "n1", address = "n1", zone = "a", weight = 1 }, { name = "n2", address = "n2:7400" }]
@@ -347,6 +266,22 @@ mod tests {
     }
 
     #[test]
+    fn value_settings_are_changed_and_fixed_settings_are_rejected() {
+        let logs = |settings: &str| format!("keyspaces = [{{ name = \"logs\", {settings} }}]");
+        let same =
+            r#"ttl = 0, compression = "off", conflicts = "siblings", value_bytes_max = 8388608"#;
+        assert_eq!(describe_differences(&logs(same)), [""; 0]);
+        assert_eq!(
+            describe_differences(&logs(r#"w = 3, ttl = "1d", compression = "zstd""#)),
+            ["~ keyspace logs W 2 -> 3", "~ keyspace logs ttl none -> 1d compression off -> zstd"]
+        );
+        for fixed in [r#"conflicts = "newest""#, r#"ttl_max = "1d""#, r#"group_by = "/""#] {
+            let topology = Topology::parse(&logs(fixed)).unwrap();
+            assert!(topology.check_fixed_settings(&sample_layout()).is_err(), "{fixed}");
+        }
+    }
+
+    #[test]
     fn default_keyspace_is_kept_even_if_unlisted() {
         assert_eq!(describe_differences("keyspaces = []"), ["- keyspace logs"]);
     }
@@ -354,7 +289,13 @@ mod tests {
     #[test]
     fn invalid_topology_is_rejected() {
         for bad in [
+            "",
+            "# only a comment\n",
             "colour = 1",
+            "keyspaces = [{ name = \"k\", ttl = \"soon\" }]",
+            "keyspaces = [{ name = \"k\", compression = \"gzip\" }]",
+            "keyspaces = [{ name = \"k\", group_by = \"//\" }]",
+            "keyspaces = [{ name = \"k\", value_bytes_max = 0 }]",
             "nodes = [{ name = \"n1\" }]",
             "nodes = [{ name = \"n1\", address = \"a\" }, { name = \"n1\", address = \"b\" }]",
             "keyspaces = [{ name = \"k\", mode = \"loose\" }]",

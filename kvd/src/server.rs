@@ -1,6 +1,8 @@
 //! Node lifecycle: wires the components together, serves requests, drains and shuts down.
 
-use crate::api::{AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService};
+use crate::api::{
+    AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService, UsageService,
+};
 use crate::config::Config;
 use crate::health::HealthPublisher;
 use anyhow::{Context, anyhow};
@@ -11,6 +13,7 @@ use kvd_cluster::membership::{exchange, levels, own_address, propagation, witnes
 use kvd_cluster::node::{Node, Security};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
+use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
 use kvd_maintenance::change::Planner;
 use kvd_maintenance::rebalance::{self, Rebalancer};
@@ -42,6 +45,7 @@ use proto::v1::Level;
 use proto::v1::admin_server::AdminServer;
 use proto::v1::kv_server::KvServer;
 use proto::v1::replica_server::ReplicaServer;
+use proto::v1::usage_server::UsageServer;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -303,6 +307,8 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         let (moves, repair) = (Arc::clone(&moves), Arc::clone(&repair));
         node.set_status_callback(move || status::collect_node_stats(&moves, &repair)); // sent to peers in heartbeats
     }
+    let usage = UsageTracker::new(node);
+    node.spawn(Arc::clone(&usage).run());
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
     node.spawn(propagation::run(Arc::clone(node)));
@@ -330,6 +336,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         hints,
         scrub,
         gc,
+        usage,
         planner: Planner { node: Arc::clone(node), rebalancer: moves, repair },
         node: Arc::clone(node),
     })
@@ -452,6 +459,7 @@ fn build_grpc_routes(
     services
         .add_service(kv.max_decoding_message_size(CLIENT_REQUEST_BYTES_MAX))
         .add_service(AdminServer::new(AdminService::new(daemon())))
+        .add_service(UsageServer::new(UsageService { daemon: daemon() }))
         .add_service(replica.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
         .add_service(health)
         .add_service(reflection().build_v1()?)

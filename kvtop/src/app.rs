@@ -96,7 +96,8 @@ impl Screen {
         let none = DetailQuery::default();
         match self {
             Self::Overview | Self::Nodes => DetailQuery { safety: true, ..none },
-            Self::Keyspaces | Self::Requests | Self::Regions => none,
+            Self::Requests | Self::Regions => none,
+            Self::Keyspaces => DetailQuery { usage: true, ..none },
             Self::Log => DetailQuery { events: true, ..none },
             Self::Ring => DetailQuery { layout: true, ops: true, safety: true, ..none },
             Self::Lag => DetailQuery { partitions: true, repair: true, ..none },
@@ -343,6 +344,7 @@ impl App {
             ops: true,
             safety: true,
             events: true,
+            usage: true,
             keyspace: self.selected_keyspace().map(str::to_owned),
         }
     }

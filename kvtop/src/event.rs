@@ -5,7 +5,8 @@ use crate::keymap::{self, Action, Edit};
 use crate::state::{Millis, QuorumOptions, SortColumn, Uid};
 use crossterm::event::KeyEvent;
 use proto::v1::{
-    ClusterView, EventsReply, LayoutView, OpsReply, PartitionsReply, RepairReply, SafetyReply,
+    ClusterView, EventsReply, KeyspaceUsageReply, LayoutView, OpsReply, PartitionsReply,
+    RepairReply, SafetyReply,
 };
 
 /// An input to the dashboard's event loop.
@@ -83,6 +84,8 @@ pub enum FeedEvent {
     Partitions(Box<PartitionsReply>),
     /// The anti-entropy status of every node. It is fetched only while a view needs it.
     Repair(Box<RepairReply>),
+    /// The size and request rates of each keyspace. They are fetched only while a view needs them.
+    Usage(Box<KeyspaceUsageReply>),
     /// The cluster layout. It is fetched only while a view needs it.
     Layout(Box<LayoutView>),
     /// The list of running and finished operations. It is fetched only while a view needs it.

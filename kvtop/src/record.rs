@@ -134,6 +134,7 @@ fn encode_event(feed: &FeedEvent) -> (u8, Vec<u8>) {
         FeedEvent::Failed { endpoint, reason: why } => (9, text(json!([endpoint, why]))),
         FeedEvent::Exhausted => (10, Vec::new()),
         FeedEvent::Lost { endpoint, reason: why } => (11, text(json!([endpoint, why]))),
+        FeedEvent::Usage(reply) => (12, reply.encode_to_vec()),
     }
 }
 
@@ -163,6 +164,7 @@ fn decode_event(kind: u8, body: &[u8]) -> Option<FeedEvent> {
         9 => two().map(|(endpoint, why)| FeedEvent::Failed { endpoint, reason: why })?,
         10 => FeedEvent::Exhausted,
         11 => two().map(|(endpoint, why)| FeedEvent::Lost { endpoint, reason: why })?,
+        12 => FeedEvent::Usage(decode_message(body)?),
         _ => return None,
     })
 }
@@ -184,6 +186,7 @@ mod tests {
             FeedEvent::Sample(Box::default()),
             FeedEvent::Partitions(Box::default()),
             FeedEvent::Repair(Box::default()),
+            FeedEvent::Usage(Box::default()),
             FeedEvent::Layout(Box::default()),
             FeedEvent::Ops(Box::default()),
             FeedEvent::Safety(Box::default()),

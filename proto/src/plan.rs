@@ -107,7 +107,8 @@ pub fn losses(plan: &Plan) -> Vec<String> {
         }
         if loss.thin > 0 {
             let count = counted(u64::from(loss.thin), "partition");
-            parts.push(format!("{count} whose latest writes may exist only on that node"));
+            let holders = if node.contains(", ") { "those nodes" } else { "that node" };
+            parts.push(format!("{count} whose latest writes may exist only on {holders}"));
         }
         format!("removing {node} loses data in {keyspace}: {}", parts.join(", "))
     };

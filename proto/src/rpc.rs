@@ -89,6 +89,7 @@ methods! {
     "Admin/Ops": OpsRequest => OpsReply,
     "Admin/Drain": DrainRequest => DrainReply,
     "Admin/GetSafety": GetSafetyRequest => SafetyReply,
+    "Usage/GetKeyspaceUsage": GetKeyspaceUsageRequest => KeyspaceUsageReply,
 }
 
 /// Sends a unary request and returns the reply without decoding it. `timeout` is passed to the
@@ -160,18 +161,20 @@ mod tests {
     #[test]
     fn method_table_matches_the_proto_files() {
         let mut declared = Vec::new();
-        for (service, source) in
-            [("Kv", include_str!("../kv.proto")), ("Admin", include_str!("../admin.proto"))]
-        {
-            for line in source.lines().filter_map(|line| line.trim().strip_prefix("rpc ")) {
-                let parts: Vec<&str> = line.split(['(', ')']).collect();
-                if !line.contains("(stream ") {
-                    declared.push([
-                        format!("{service}/{}", parts[0]),
-                        parts[1].into(),
-                        parts[3].into(),
-                    ]);
-                }
+        let mut service = "";
+        let sources = [include_str!("../kv.proto"), include_str!("../admin.proto")];
+        for line in sources.into_iter().flat_map(str::lines).map(str::trim) {
+            if let Some(name) = line.strip_prefix("service ") {
+                service = name.trim_end_matches(" {");
+            } else if let Some(rpc) =
+                line.strip_prefix("rpc ").filter(|it| !it.contains("(stream "))
+            {
+                let parts: Vec<&str> = rpc.split(['(', ')']).collect();
+                declared.push([
+                    format!("{service}/{}", parts[0]),
+                    parts[1].into(),
+                    parts[3].into(),
+                ]);
             }
         }
         assert_eq!(declared, METHODS);

@@ -6,7 +6,9 @@ use clap::{Args, Subcommand, ValueEnum};
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyspacesCommand {
     /// List the keyspaces
-    #[command(after_help = "Examples:\n  kvctl keyspaces list\n  kvctl keyspaces list -o name")]
+    #[command(
+        after_help = "With -o wide, the list includes live keys, bytes and request rates. Estimates start with ~.\n\nExamples:\n  kvctl keyspaces list\n  kvctl keyspaces list -o wide\n  kvctl keyspaces list -o name"
+    )]
     List,
     /// Show a keyspace's settings
     #[command(after_help = "Examples:\n  kvctl keyspaces show default")]
@@ -29,6 +31,30 @@ pub(crate) enum KeyspacesCommand {
         #[arg(long, value_name = "BYTES")]
         value_bytes_max: Option<u32>,
     },
+    /// Change a keyspace's default TTL, compression or maximum value size
+    #[command(
+        after_help = "Existing values are not affected.\n\nExamples:\n  kvctl keyspaces set default --ttl 7d --dry-run\n  kvctl keyspaces set default --compression zstd --yes"
+    )]
+    Set {
+        /// Name of the keyspace
+        #[arg(value_name = "NAME")]
+        name: String,
+        #[command(flatten)]
+        values: ValueOptions,
+        #[command(flatten)]
+        propose: ProposeOptions,
+    },
+    /// Delete all data in a keyspace, and keep its settings
+    #[command(
+        after_help = "Examples:\n  kvctl keyspaces truncate logs --dry-run\n  kvctl keyspaces truncate logs --yes --force=data-loss"
+    )]
+    Truncate {
+        /// Name of the keyspace
+        #[arg(value_name = "NAME")]
+        name: String,
+        #[command(flatten)]
+        apply: super::ApplyOptions,
+    },
     /// Delete a keyspace and all its data
     #[command(
         after_help = "Examples:\n  kvctl keyspaces delete logs --dry-run\n  kvctl keyspaces delete logs --yes --force=data-loss"
@@ -40,6 +66,22 @@ pub(crate) enum KeyspacesCommand {
         #[command(flatten)]
         propose: ProposeOptions,
     },
+}
+
+/// The settings that `keyspaces set` changes.
+#[derive(Clone, Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct ValueOptions {
+    /// Default time to live for new values, such as 30m or 7d. With 0, values get the maximum TTL if
+    /// there is one, and otherwise do not expire
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    pub ttl: Option<u64>,
+    /// Compression algorithm for new values
+    #[arg(long, value_enum, value_name = "CODEC")]
+    pub compression: Option<CompressionArg>,
+    /// Maximum size of new values, in bytes
+    #[arg(long, value_name = "BYTES")]
+    pub value_bytes_max: Option<u32>,
 }
 
 /// Settings for a new keyspace.

@@ -148,7 +148,14 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
         command,
         Command::Check(_) | Command::Rebalance(_) | Command::Plan(_) | Command::Ops(_)
     ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List { .. } | NodesCommand::Show { .. }))
-        || matches!(command, Command::Keyspaces(KeyspacesCommand::Delete { .. }))
+        || matches!(
+            command,
+            Command::Keyspaces(
+                KeyspacesCommand::Set { .. }
+                    | KeyspacesCommand::Truncate { .. }
+                    | KeyspacesCommand::Delete { .. }
+            )
+        )
         || matches!(
             command,
             Command::Regions(RegionsCommand::Rename { .. } | RegionsCommand::Remove { .. })
@@ -303,6 +310,12 @@ fn dispatch_keyspaces_command<'a>(
         }
         KeyspacesCommand::Create { name, policy, value_bytes_max } => {
             keyspaces::create(settings, connection, name, policy, value_bytes_max).boxed()
+        }
+        KeyspacesCommand::Set { name, values, propose } => {
+            keyspaces::set(settings, connection, name, values, propose).boxed()
+        }
+        KeyspacesCommand::Truncate { name, apply } => {
+            keyspaces::truncate(settings, connection, name, apply).boxed()
         }
         KeyspacesCommand::Delete { name, propose } => {
             keyspaces::delete(settings, connection, name, propose).boxed()

@@ -4,6 +4,7 @@ use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::node::Node;
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
+use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::change::Planner;
 use kvd_maintenance::repair::gc::TombstoneCollector;
 use kvd_maintenance::repair::hints::HintedHandoff;
@@ -29,6 +30,8 @@ pub struct Daemon {
     pub scrub: Arc<Scrubber>,
     /// The tombstone collector.
     pub gc: Arc<TombstoneCollector>,
+    /// The tracker of keyspace sizes and request rates.
+    pub usage: Arc<UsageTracker>,
     /// The planner for cluster layout changes. The rebalancer and the repair scheduler are also
     /// accessed through this field.
     pub planner: Planner,

@@ -9,9 +9,11 @@ mod http;
 mod kv;
 mod replica;
 mod reply;
+mod usage;
 
 pub use admin::AdminService;
 pub use daemon::Daemon;
 pub use http::{EndpointSet, HttpLayer};
 pub use kv::KvService;
 pub use replica::ReplicaService;
+pub use usage::UsageService;

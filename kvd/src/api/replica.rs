@@ -315,6 +315,11 @@ impl Daemon {
                 let work = async move { Ok(answer::Body::Sizes(sizes_here(&node).await)) };
                 link.spawn_call(id, timeout, work).await;
             }
+            Some(call::Body::Usage(_)) => {
+                let usage = Arc::clone(&self.usage);
+                let work = async move { usage.report_local().await.map(answer::Body::Usage) };
+                link.spawn_call(id, timeout, work).await;
+            }
             Some(call::Body::Certs(request)) => {
                 let view = kvd_runtime::blocking::run_in_place(|| {
                     certs::handle_local_certs_call(&node, request)

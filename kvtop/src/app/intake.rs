@@ -25,6 +25,11 @@ impl App {
                     cluster.set_repair(*reply, self.now);
                 }
             }
+            FeedEvent::Usage(reply) => {
+                if let Some(cluster) = &mut self.live {
+                    cluster.set_usage(*reply, self.now);
+                }
+            }
             FeedEvent::Safety(reply) => {
                 if let Some(cluster) = &mut self.live {
                     cluster.set_safety(*reply, self.now);

@@ -6,7 +6,8 @@ use crate::state::{DetailQuery, QuorumOptions, alternative_quorum_settings};
 use proto::client::Client;
 use proto::rpc::Rpc;
 use proto::v1::{
-    GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest, OpsAction, OpsRequest, RepairRequest,
+    GetKeyspaceUsageRequest, GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest, OpsAction,
+    OpsRequest, RepairRequest,
 };
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -39,6 +40,11 @@ pub(super) async fn poll_details(
         if now.safety {
             let response = call_with_timeout(&client, GetSafetyRequest::default()).await;
             updates.extend(response.map(|reply| FeedEvent::Safety(Box::new(reply))));
+        }
+        // This precedes the quorum options, because `--once` draws its frame when those arrive.
+        if now.usage {
+            let response = call_with_timeout(&client, GetKeyspaceUsageRequest {}).await;
+            updates.extend(response.map(|reply| FeedEvent::Usage(Box::new(reply))));
         }
         if let Some(keyspace) = &now.keyspace {
             updates.extend(

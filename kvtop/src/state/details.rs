@@ -3,7 +3,10 @@
 //! view needs it.
 
 use super::{Cluster, Lag, Millis, Operations, QuorumOptions, Ring};
-use proto::v1::{NodeSafety, PairView, PartitionView, PartitionsReply, RepairReply, SafetyReply};
+use proto::v1::{
+    KeyspaceUsage, KeyspaceUsageReply, NodeSafety, PairView, PartitionView, PartitionsReply,
+    RepairReply, SafetyReply,
+};
 use std::collections::BTreeMap;
 
 /// The age, in milliseconds, after which a cached response is considered stale and is no longer
@@ -19,6 +22,7 @@ pub struct DetailQuery {
     pub ops: bool,
     pub safety: bool,
     pub events: bool,
+    pub usage: bool,
     /// The keyspace for which to evaluate alternative quorum settings.
     pub keyspace: Option<String>,
 }
@@ -39,6 +43,8 @@ pub(super) struct Details {
     pub(super) ring: Option<Ring>,
     pub(super) moves: Option<(Operations, Millis)>,
     pub(super) quorum_options: Option<(QuorumOptions, Millis)>,
+    /// The usage of each keyspace, keyed by name.
+    usage: Option<(BTreeMap<String, KeyspaceUsage>, Millis)>,
     /// Whether each node is safe to stop, keyed by node name.
     safety: Option<(BTreeMap<String, NodeSafety>, Millis)>,
 }
@@ -55,6 +61,17 @@ impl Cluster {
     /// Stores the anti-entropy status.
     pub fn set_repair(&mut self, reply: RepairReply, now: Millis) {
         self.details.repair = Some((reply, now));
+    }
+
+    /// Stores the size and request rates of each keyspace.
+    pub fn set_usage(&mut self, reply: KeyspaceUsageReply, now: Millis) {
+        let keyspaces = reply.keyspaces.into_iter().map(|it| (it.name.clone(), it)).collect();
+        self.details.usage = Some((keyspaces, now));
+    }
+
+    /// Returns the size and request rates of the named keyspace, unless they are missing or stale.
+    pub fn keyspace_usage(&self, name: &str, now: Millis) -> Option<&KeyspaceUsage> {
+        response_if_fresh(self.details.usage.as_ref(), now)?.get(name)
     }
 
     /// Stores the report of which nodes can be stopped safely.

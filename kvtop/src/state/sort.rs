@@ -57,7 +57,7 @@ impl SortColumn {
             Self::Checked => "checked",
             Self::RoundTrip => "rtt",
             Self::Data => "data",
-            Self::Keys => "keys",
+            Self::Keys => "records",
         }
     }
 

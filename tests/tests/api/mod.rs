@@ -14,6 +14,7 @@ mod hot_keys;
 mod http;
 mod json_schema;
 mod key_groups;
+mod keyspaces;
 mod kvtop;
 mod last_write_wins;
 mod linearizable;

@@ -11,6 +11,7 @@ mod network;
 mod node_down;
 mod regions;
 mod scale;
+mod truncation;
 
 use disk::MemoryDisk;
 use kvd::simulation::{Node, now_ms, start_node};

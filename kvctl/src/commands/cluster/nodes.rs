@@ -201,7 +201,7 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
         "DEV",
         "LAG",
         "CHECKED",
-        "KEYS",
+        "RECORDS",
         "DISK",
         "ADDRESS",
         "+STATE AGE",
@@ -216,7 +216,8 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
         "+WHY",
     ])
     .with_tsv_name("STATE AGE", "for")
-    .with_optional_columns(&["ADDRESS", "FAIR", "KEYS", "CHECKED", "ZONE", "DEV", "SHARE"]);
+    .with_optional_columns(&["ADDRESS", "FAIR", "RECORDS", "CHECKED", "ZONE", "DEV", "SHARE"])
+    .with_tsv_name("RECORDS", "keys");
     for node in nodes {
         let stats = node.stats.as_ref();
         let known = |text: Option<String>| Cell::from(text.unwrap_or_else(|| "?".to_owned()));
@@ -449,7 +450,7 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
         ),
         ("read repairs", stats.read_repairs.to_string()),
         ("siblings seen", stats.siblings_seen.to_string()),
-        ("keys", stats.keys.to_string()),
+        ("records", stats.keys.to_string()),
         ("hints held", format!("{hints}, {}", size(hint_bytes))),
         ("data", size(stats.data_bytes)),
     ] {
@@ -543,7 +544,11 @@ fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
         None => "0".into(),
         Some(age) => {
             let more = if lag.more || !unheard.is_empty() { " or more" } else { "" };
-            let amount = format!("{age}{more}, {} keys, {}", lag.keys, size(lag.bytes));
+            let amount = format!(
+                "{age}{more}, {}, {}",
+                proto::format::counted(lag.keys, "key"),
+                size(lag.bytes)
+            );
             Cell::from(format!("{amount} of pending hints"))
                 .with_tsv_text(&format!("{amount} kept for it"))
         }

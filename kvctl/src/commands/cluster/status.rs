@@ -117,7 +117,7 @@ fn build_status_report(view: &ClusterView, safety: &[NodeSafety]) -> Status {
         layout_agreed: view.layout_agreed,
         version: view.version.clone(),
         nodes: view.nodes.iter().map(node).collect(),
-        keyspaces: view.keyspaces.iter().map(KeyspaceJson::from_view).collect(),
+        keyspaces: view.keyspaces.iter().map(|it| KeyspaceJson::from_view(it, None)).collect(),
         regions: view.regions.iter().map(super::regions::Region::from_view).collect(),
         ops: view.ops.iter().map(OpJson::from_summary).collect(),
         verdict: VerdictJson {

@@ -1,22 +1,27 @@
-//! `keyspaces list|show|create|delete`: manages keyspaces.
+//! `keyspaces list|show|create|set|truncate|delete`: manages keyspaces.
 
 use super::propose;
-use crate::args::{KeyspaceOptions, ProposeOptions};
+use crate::args::format::Format;
+use crate::args::{ApplyOptions, KeyspaceOptions, ProposeOptions, ValueOptions};
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::{
-    KeyspaceJson, compression_name, conflicts_name, keyspace_from_options, max_value_bytes,
-    mode_name,
+    KeyspaceJson, compression_from_arg, compression_name, conflicts_name, keyspace_from_options,
+    max_value_bytes, mode_name,
 };
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, print_note};
 use proto::duration;
-use proto::format::size;
+use proto::format::{rate, size};
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{Conflicts, CreateKeyspaceRequest, Keyspace, KeyspaceView, Mode};
+use proto::v1::{
+    ConfigureKeyspace, Conflicts, CreateKeyspaceRequest, GetKeyspaceUsageRequest, Keyspace,
+    KeyspaceUsage, KeyspaceView, Mode,
+};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The default replication factor.
@@ -24,12 +29,14 @@ const DEFAULT_N: u32 = 3;
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.fetch_view().await?;
-    let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(KeyspaceJson::from_view).collect();
+    let usage = fetch_usage(settings, connection).await;
+    let to_json = |view| KeyspaceJson::from_view(view, usage.get(keyspace_name(view)));
+    let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(to_json).collect();
     let answer = CommandResult {
         names: data.iter().map(|keyspace| keyspace.name.clone()).collect(),
         envelope: &Envelope::from_view("kvctl.keyspaces.list/v1", &view, data),
         heading: String::new(),
-        table: build_keyspace_table(&view.keyspaces),
+        table: build_keyspace_table(&view.keyspaces, &usage),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
@@ -51,14 +58,15 @@ pub(crate) async fn show(
             known.join(", ")
         )));
     };
+    let usage = fetch_usage(settings, connection).await;
     let answer = CommandResult {
         envelope: &Envelope::from_view(
             "kvctl.keyspaces.show/v1",
             &view,
-            KeyspaceJson::from_view(found),
+            KeyspaceJson::from_view(found, usage.get(name)),
         ),
         heading: String::new(),
-        table: build_keyspace_table(std::slice::from_ref(found)),
+        table: build_keyspace_table(std::slice::from_ref(found), &usage),
         names: vec![name.to_owned()],
     };
     answer.print(settings)?;
@@ -125,6 +133,32 @@ pub(crate) async fn create_keyspace(
     Ok(created)
 }
 
+pub(crate) async fn set(
+    settings: &Settings,
+    connection: &Connection,
+    name: String,
+    values: ValueOptions,
+    propose: ProposeOptions,
+) -> Result<Exit, Failure> {
+    let change = ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+        name,
+        ttl_ms: values.ttl,
+        compression: values.compression.map(|codec| compression_from_arg(codec).into()),
+        value_bytes_max: values.value_bytes_max,
+    });
+    propose::propose(settings, connection, vec![change], propose).await
+}
+
+pub(crate) async fn truncate(
+    settings: &Settings,
+    connection: &Connection,
+    name: String,
+    apply: ApplyOptions,
+) -> Result<Exit, Failure> {
+    let changes = vec![ChangeKind::TruncateKeyspace(name)];
+    propose::plan_and_apply(settings, connection, changes, None, apply, None).await
+}
+
 pub(crate) async fn delete(
     settings: &Settings,
     connection: &Connection,
@@ -132,6 +166,27 @@ pub(crate) async fn delete(
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
     propose::propose(settings, connection, vec![ChangeKind::DropKeyspace(name)], propose).await
+}
+
+/// Fetches the usage of each keyspace if the output format shows it. The settings are still worth
+/// showing without it, for example on an older node, so a failure is only a warning.
+async fn fetch_usage(
+    settings: &Settings,
+    connection: &Connection,
+) -> BTreeMap<String, KeyspaceUsage> {
+    if settings.format != Format::Wide && !settings.format.is_json() {
+        return BTreeMap::new();
+    }
+    let action = "fetching keyspace usage";
+    match connection.call(action, RetryPolicy::Once, |_| GetKeyspaceUsageRequest {}).await {
+        Ok(reply) => reply.keyspaces.into_iter().map(|usage| (usage.name.clone(), usage)).collect(),
+        Err(failure) => {
+            if !settings.format.is_json() {
+                print_note(settings, &format!("warning: keyspace usage is unavailable: {failure}"));
+            }
+            BTreeMap::new()
+        }
+    }
 }
 
 fn keyspace_name(view: &KeyspaceView) -> &str {
@@ -204,7 +259,28 @@ fn add_region_column<'a>(table: &mut Table, keyspaces: impl IntoIterator<Item = 
     table.append_column_unless_empty("REGIONS", keyspaces.into_iter().map(format).collect());
 }
 
-fn build_keyspace_table(keyspaces: &[KeyspaceView]) -> Table {
+/// Appends the columns for live keys, bytes and request rates, if any of them are known.
+fn add_usage_columns(table: &mut Table, usage: &[Option<&KeyspaceUsage>]) {
+    if usage.iter().all(Option::is_none) {
+        return;
+    }
+    let mut add = |title: &str, is_size: bool, format: fn(&KeyspaceUsage) -> Option<String>| {
+        let cell = |usage: &Option<&KeyspaceUsage>| {
+            let mark = if is_size && usage.is_some_and(|it| it.is_estimate) { "~" } else { "" };
+            usage.and_then(format).map_or_else(|| "?".to_owned(), |text| format!("{mark}{text}"))
+        };
+        table.append_column_unless_empty(title, usage.iter().map(cell).collect());
+    };
+    add("LIVE KEYS", true, |usage| usage.live_keys.map(|keys| keys.to_string()));
+    add("LIVE BYTES", true, |usage| usage.live_bytes.map(size));
+    add("READS/S", false, |usage| usage.reads_per_second.map(rate));
+    add("WRITES/S", false, |usage| usage.writes_per_second.map(rate));
+}
+
+fn build_keyspace_table(
+    keyspaces: &[KeyspaceView],
+    usage: &BTreeMap<String, KeyspaceUsage>,
+) -> Table {
     let mut table = Table::new(&[
         "KEYSPACE",
         "N",
@@ -244,5 +320,9 @@ fn build_keyspace_table(keyspaces: &[KeyspaceView]) -> Table {
         table.add_row(row);
     }
     add_region_column(&mut table, keyspaces.iter().filter_map(|view| view.keyspace.as_ref()));
+    add_usage_columns(
+        &mut table,
+        &Vec::from_iter(keyspaces.iter().map(|it| usage.get(keyspace_name(it)))),
+    );
     table
 }

@@ -64,7 +64,7 @@ async fn run_create(
         .collect();
     if let Some(declared) = &declared {
         let layout = ring::fetch_layout(connection).await?;
-        declared.check_regions(&layout)?;
+        declared.check_fixed_settings(&layout)?;
         let found = declared.diff(&layout);
         changes.extend(found.into_iter().map(|difference| difference.change));
     }
@@ -122,7 +122,7 @@ async fn run_diff(
     let declared = Topology::read(file)?;
     let view = connection.fetch_view().await?;
     let layout = ring::fetch_layout(connection).await?;
-    declared.check_regions(&layout)?;
+    declared.check_fixed_settings(&layout)?;
     let found = declared.diff(&layout);
     let json = |difference: &Difference| DifferenceJson {
         words: difference.description.clone(),

@@ -89,7 +89,7 @@ pub async fn decide(
         let (keyspace, token) = (key.keyspace(), key.token());
         let replica_sets =
             preference::compute_replica_sets(&cluster.history, keyspace, token, required.quorum());
-        let replica_sets = replica_sets.ok_or_else(errors::layout_stale)?;
+        let replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
         let known =
             KnownLayouts { newest: cluster.layout.id(), sets: replica_sets.origins.clone().into() };
         let last = guard.take().filter(|last| last.key == *key && last.known == known);

@@ -297,7 +297,7 @@ impl GetAttempt {
         let place = (keyspace.id(), key.token());
         let replica_sets =
             preference::compute_replica_sets_at(&cluster.history, place, None, &consistency);
-        let mut replica_sets = replica_sets.ok_or_else(errors::layout_stale)?;
+        let mut replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
         let regions = replica_sets.write[..replica_sets.read_by_region.len()].to_vec();
         if let Some(durable_on) = durable_on {
             replica_sets.w = replica_sets.w.max(durable_on);

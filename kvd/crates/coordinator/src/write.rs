@@ -510,7 +510,7 @@ impl ValidatedWrite {
             self.w,
             &self.consistency,
         );
-        replica_sets.ok_or_else(errors::layout_stale)
+        replica_sets.ok_or_else(errors::keyspace_dropped)
     }
 
     /// Returns the layouts from which `replica_sets` was computed.

@@ -438,7 +438,7 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
         _ if name == EACH_REGION => {
             "retry when every region is available\nkvctl regions list".into()
         }
-        _ if proves_nothing || !is_set || matches!(verb, "add" | "touch") => {
+        _ if proves_nothing || !is_set || needed <= 1 || matches!(verb, "add" | "touch") => {
             "retry when the replicas are available\nkvctl nodes list".into()
         }
         _ => format!(
@@ -665,6 +665,17 @@ pub fn layout_stale() -> Failure {
         "this node is not a replica of the key",
         "the sender's layout differs from this node's",
     ))
+}
+
+/// Returns the error for a request whose keyspace was truncated or dropped while it was in flight.
+pub fn keyspace_dropped() -> Failure {
+    let mut detail = new_failure(
+        ErrorCode::LayoutStale,
+        "the request was interrupted by a cluster change",
+        "its keyspace was truncated or deleted",
+    );
+    detail.advice = "retry the request".into();
+    mark_not_applied(detail)
 }
 
 /// Returns the error for a write whose coordinator has an outdated layout that omits some of the

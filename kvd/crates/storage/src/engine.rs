@@ -30,6 +30,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod usage;
 mod value_log_gc;
 mod writer;
 
@@ -41,3 +42,4 @@ pub use open::OpenError;
 pub use scan::VerifiedPage;
 pub use state::{StoreMetrics, StoreOptions};
 pub use store::{EncodedCopy, Store, StoreStats};
+pub use usage::KeyspaceSample;

@@ -1,5 +1,6 @@
 //! The Prometheus metrics endpoint. `docs/reference/metrics.md` describes each metric.
 
+mod keyspaces;
 mod peers;
 mod regions;
 
@@ -55,6 +56,7 @@ impl Collector for MetricsCollector {
         let mut writer = MetricWriter(encoder);
         self.encode_requests(&mut writer)?;
         self.encode_storage(&mut writer)?;
+        keyspaces::encode(&mut writer, &self.0)?;
         self.encode_cluster(&mut writer)?;
         encode_process(&mut writer)
     }

@@ -1,10 +1,10 @@
-//! The keyspaces screen, which shows each keyspace's availability under its current and alternative
-//! quorum settings.
+//! The keyspaces screen, which shows each keyspace's size, its request rates and its availability
+//! under its current and alternative quorum settings.
 
 use crate::app::App;
 use crate::state::{Severity, mode_name};
 use crate::view::canvas::Canvas;
-use crate::view::number::UNKNOWN;
+use crate::view::number::{UNKNOWN, bytes, count, rate};
 use crate::view::text::{area_below, draw_text, truncate_to_width};
 use crate::view::theme::{Theme, severity_symbol};
 use crate::view::widgets::chrome::{
@@ -12,10 +12,10 @@ use crate::view::widgets::chrome::{
 };
 use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::table::{Column, RenderContext, RowTable};
-use proto::v1::{KeyspaceView, QuorumMeaning};
+use proto::v1::{KeyspaceUsage, KeyspaceView, QuorumMeaning};
 use ratatui_core::layout::Rect;
 
-const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 8] = [
+const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 12] = [
     Column { title: "name", rank: 0, min_width: 10, align_right: false, cell: format_name_cell },
     Column {
         title: "N",
@@ -59,6 +59,38 @@ const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 8] = [
         min_width: 16,
         align_right: false,
         cell: format_failure_margin_cell,
+    },
+    Column {
+        title: "keys",
+        rank: 2,
+        min_width: 6,
+        align_right: true,
+        cell: |view, context| {
+            format_usage_cell(view, context, |it| Some(mark_if_estimate(it, count(it.live_keys?))))
+        },
+    },
+    Column {
+        title: "size",
+        rank: 2,
+        min_width: 7,
+        align_right: true,
+        cell: |view, context| {
+            format_usage_cell(view, context, |it| Some(mark_if_estimate(it, bytes(it.live_bytes?))))
+        },
+    },
+    Column {
+        title: "reads/s",
+        rank: 4,
+        min_width: 7,
+        align_right: true,
+        cell: |view, context| format_usage_cell(view, context, |it| it.reads_per_second.map(rate)),
+    },
+    Column {
+        title: "writes/s",
+        rank: 4,
+        min_width: 8,
+        align_right: true,
+        cell: |view, context| format_usage_cell(view, context, |it| it.writes_per_second.map(rate)),
     },
 ];
 
@@ -210,6 +242,20 @@ fn format_setting_cell(
 ) -> (String, Severity) {
     let text = view.keyspace.as_ref().map_or_else(|| UNKNOWN.into(), |it| select(it).to_string());
     (text, Severity::Ok)
+}
+
+fn format_usage_cell(
+    view: &KeyspaceView,
+    context: &RenderContext<'_>,
+    format: fn(&KeyspaceUsage) -> Option<String>,
+) -> (String, Severity) {
+    let name = view.keyspace.as_ref().map_or("", |keyspace| &keyspace.name);
+    let text = context.cluster.keyspace_usage(name, context.local_now).and_then(format);
+    text.map_or_else(|| (UNKNOWN.into(), Severity::Unknown), |text| (text, Severity::Ok))
+}
+
+fn mark_if_estimate(usage: &KeyspaceUsage, text: String) -> String {
+    if usage.is_estimate { format!("~{text}") } else { text }
 }
 
 fn format_mode_cell(view: &KeyspaceView, _: &RenderContext<'_>) -> (String, Severity) {

@@ -326,7 +326,7 @@ fn build_load_lines(node: &Node, now: Millis) -> TextLines {
         text_lines.push((text, node.disk_severity()));
     }
     let (keys, data) = (count(stats.keys), bytes(stats.data_bytes));
-    text_lines.push((format!("keys {keys}{mark}  data {data}{mark}"), Severity::Ok));
+    text_lines.push((format!("records {keys}{mark}  data {data}{mark}"), Severity::Ok));
     let bad = match stats.bad_records {
         0 => String::new(),
         bad => format!("  corrupt records {}", count(bad)),

@@ -126,7 +126,7 @@ const COLUMNS: [Column; 23] = [
         cell: |node, _| format_stats_cell(node, |stats| bytes(stats.data_bytes)),
     },
     Column {
-        title: "keys",
+        title: "records",
         rank: 15,
         min_width: 5,
         align_right: true,

@@ -28,7 +28,7 @@ use crate::node::events::EventLog;
 use features::Features;
 use futures_util::future::{BoxFuture, FutureExt};
 use key_locks::KeyLocks;
-use kvd_core::id::Uid;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::membership::feature::{Feature, Level};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::admission::AdmissionControl;
@@ -40,8 +40,9 @@ use kvd_storage::identity::DataDirectory;
 use leases::Leases;
 use liveness::LivenessTable;
 use proto::v1::{NodeStats, Stamp};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -85,6 +86,8 @@ pub struct Node {
     pub key_locks: KeyLocks,
     /// The deadlines of values with a TTL in linearizable keyspaces.
     pub leases: Leases,
+    /// The truncated keyspaces for which this process has raised the ballot floor.
+    pub(crate) floored_keyspaces: Mutex<BTreeSet<KeyspaceId>>,
     /// Whether the node stores any keys for which it is not a replica. Such keys must eventually be
     /// removed from this node.
     pub has_stray: AtomicBool,
@@ -134,6 +137,7 @@ impl Node {
             events: EventLog::default(),
             key_locks: KeyLocks::default(),
             leases: Leases::default(),
+            floored_keyspaces: Mutex::default(),
             has_stray: AtomicBool::new(false),
             started_at_ms: clock::now_ms(),
             started: clock::now(),

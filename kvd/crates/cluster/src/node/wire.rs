@@ -153,6 +153,16 @@ pub fn apply_regions(
     Err(errors::invalid_argument(&format!("invalid scope for keyspace {}", keyspace.name), reason))
 }
 
+/// Returns the codec of a compression setting, or `None` if compression is off.
+pub fn compression_from_wire(compression: i32) -> Result<Option<Codec>, Failure> {
+    match Compression::try_from(compression) {
+        Ok(Compression::Unspecified | Compression::Off) => Ok(None),
+        Ok(Compression::Lz4) => Ok(Some(Codec::Lz4)),
+        Ok(Compression::Zstd) => Ok(Some(Codec::Zstd)),
+        Err(_) => Err(errors::invalid_argument("unknown compression", "expected off, lz4 or zstd")),
+    }
+}
+
 /// Validates and converts a keyspace definition from a client. Zero values select the defaults.
 /// `layout` is the layout that the keyspace is added to, or `None` for the first keyspace of a
 /// cluster.
@@ -160,11 +170,7 @@ pub fn keyspace_from_wire(
     requested: v1::Keyspace,
     layout: Option<&Layout>,
 ) -> Result<Keyspace, Failure> {
-    let compression = match requested.compression() {
-        Compression::Unspecified | Compression::Off => None,
-        Compression::Lz4 => Some(Codec::Lz4),
-        Compression::Zstd => Some(Codec::Zstd),
-    };
+    let compression = compression_from_wire(requested.compression)?;
     let is_linearizable = requested.mode == v1::Mode::Linearizable as i32;
     let conflicts = match v1::Conflicts::try_from(requested.conflicts) {
         Ok(v1::Conflicts::Unspecified | v1::Conflicts::Siblings) if is_linearizable => {

@@ -8,7 +8,7 @@ use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
-use kvd_core::id::Uid;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
 use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
 use kvd_core::placement::history::ConfigCoverage;
@@ -17,7 +17,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{self, DecideAnswer, DecideCall, Promise, answer, call};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use tokio::time::Instant;
 
 /// An acceptor's response to a successful prepare or accept.
@@ -159,6 +159,7 @@ async fn apply_local(
         return Err(errors::node_excluded_from_quorums());
     }
     let cluster = node.cluster()?;
+    outrank_earlier_generations(node, &cluster, key.keyspace()).await?;
     let starts = node.identity.start().count;
     let starts_of = |uid: &Uid| match *uid == node.uid {
         true => Some(starts),
@@ -184,6 +185,28 @@ async fn apply_local(
     }
     let collected = node.store.max_collected_ballot_time(key);
     Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
+}
+
+/// Raises the ballot floor above all earlier promises before this process first serves a keyspace
+/// that was truncated or recreated. A key's revisions then keep increasing across generations, even
+/// if an earlier proposer's clock was ahead.
+async fn outrank_earlier_generations(
+    node: &Node,
+    cluster: &Cluster,
+    keyspace: KeyspaceId,
+) -> Result<(), Failure> {
+    let floored = || node.floored_keyspaces.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_first = cluster.layout.keyspace_by_id(keyspace).is_none_or(|it| it.generation == 0);
+    if is_first || floored().contains(&keyspace) {
+        return Ok(());
+    }
+    let raised = node.store.raise_ballot_floor(node.store.max_promised_time()).await;
+    let raised = raised.map_err(|_| errors::storage_writer_exited())?;
+    raised.map_err(|error| store_error_to_failure(&error))?;
+    let mut floored = floored();
+    floored.retain(|id| cluster.layout.keyspace_by_id(*id).is_some());
+    floored.insert(keyspace);
+    Ok(())
 }
 
 /// Checks that this node is a replica of the key, and that the proposer's layouts include all of

@@ -150,7 +150,7 @@ fn lookup_replica_sets(
         key.token(),
         required.quorum(),
     );
-    replica_sets.ok_or_else(errors::layout_stale)
+    replica_sets.ok_or_else(errors::keyspace_dropped)
 }
 
 fn build_write_reply(

@@ -152,18 +152,13 @@ impl Scanner {
 
     async fn run_round(&mut self) -> Result<(RoundResult, ResponseSummary), Failure> {
         let (keyspace, (token, _)) = (self.keyspace.id(), self.round_token_range());
-        let replica_sets = match preference::compute_replica_sets_at(
+        let replica_sets = preference::compute_replica_sets_at(
             &self.cluster.history,
             (keyspace, token),
             None,
             &self.consistency,
-        ) {
-            Some(replica_sets) => replica_sets,
-            None if self.is_group_scan() => return Err(errors::layout_stale()),
-            None => {
-                return Ok((RoundResult::Page(Page::default()), ResponseSummary::default()));
-            }
-        };
+        );
+        let replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
         let (pages, missing) = match self.read_replicas(&replica_sets).await {
             Ok(read) => read,
             Err(replica) => return Ok((RoundResult::Stale(replica), ResponseSummary::default())),

@@ -7,9 +7,11 @@
 //! | [`availability`] | Which requests a partition can serve |
 //! | [`safety`] | Whether a node can be stopped safely |
 //! | [`summary`] | The health summary: severity, impact and next step |
+//! | [`usage`] | The number and size of a keyspace's live keys |
 
 pub mod arc;
 pub mod availability;
 pub mod lag;
 pub mod safety;
 pub mod summary;
+pub mod usage;

@@ -91,6 +91,8 @@ pub enum Feature {
     SparseMarks,
     /// Named regions, and relayed writes between them.
     Regions,
+    /// Keyspace truncation, which requires every replica to reject requests for a dropped keyspace.
+    Truncation,
 }
 
 impl Feature {
@@ -102,6 +104,7 @@ impl Feature {
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
             Self::Regions => Level(6),
+            Self::Truncation => Level(7),
         }
     }
 
@@ -119,6 +122,7 @@ impl Feature {
             Self::RetryRecords => "the deduplication of abandoned attempts",
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
             Self::Regions => "a named region",
+            Self::Truncation => "truncating a keyspace",
             Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }

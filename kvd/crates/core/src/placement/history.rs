@@ -41,6 +41,7 @@ mod index;
 mod marks;
 mod order;
 mod progress;
+mod truncation;
 
 pub use config::{ConfigCoverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
 pub use group::QuorumGroup;

@@ -159,8 +159,8 @@ pub fn compute_replica_sets(
     compute_replica_sets_at(history, (keyspace, token), w, &Consistency::Each)
 }
 
-/// Computes the replica sets for a request, or returns `None` if no active layout contains the
-/// keyspace. `w` overrides the keyspace's write quorum.
+/// Computes the replica sets for a request, or returns `None` if the keyspace is unknown or was
+/// dropped. `w` overrides the keyspace's write quorum.
 ///
 /// Reads use the newest readable replica set that can still form a read quorum, because older sets
 /// are about to stop serving reads.
@@ -175,6 +175,9 @@ pub fn compute_replica_sets_at(
     w: Option<u8>,
     consistency: &Consistency,
 ) -> Option<ReplicaSets> {
+    if history.is_dropped(keyspace) {
+        return None;
+    }
     let configs = history.configs(keyspace, token);
     let active = || configs.iter().filter(|config| !config.is_retired);
     let home = match consistency {

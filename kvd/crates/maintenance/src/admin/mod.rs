@@ -12,6 +12,7 @@
 //! | `events` | Recent events on each node |
 //! | `hot` | Detection of hot keys and key groups |
 //! | `heavy_hitters` | The counting algorithm behind `hot` |
+//! | `usage` | The size and request rates of each keyspace |
 //! | `certs` | Certificate status and reloading |
 
 pub mod certs;
@@ -25,4 +26,5 @@ pub mod regions;
 pub mod rollcall;
 pub mod safety;
 pub mod status;
+pub mod usage;
 pub mod view;

@@ -30,10 +30,17 @@ pub(super) fn build_availability_warnings(
             || intent.dead.contains(&peer.uid))
     });
     let down: Vec<String> = down.map(|peer| cluster.name_of(peer.uid)).collect();
+    let mut truncated = child.truncated().peekable();
+    let can_complete = truncated.peek().is_some()
+        && truncated.all(|keyspace| cluster.history.is_fenced_by(keyspace, &states.up));
+    let effect = match can_complete {
+        true => "the disk space is not reclaimed",
+        false => "this operation stays pending",
+    };
     warnings.extend(format_names(
         &down,
-        " is down, so this operation stays pending until that node returns or is removed",
-        " are down, so this operation stays pending until those nodes return or are removed",
+        &format!(" is down, so {effect} until that node returns or is removed"),
+        &format!(" are down, so {effect} until those nodes return or are removed"),
     ));
     for joining in child.members().iter().filter(|it| cluster.layout.member(it.uid).is_none()) {
         states.up.insert(joining.uid);

@@ -71,6 +71,7 @@ pub(super) fn build_plan(
     let (losses, mut warnings) = estimate_plan_data_loss(&planner.node, cluster, intent, child);
     let dropped = intent.changes.iter().filter_map(|change| match change {
         Change::DropKeyspace(id) => layout.keyspace_by_id(*id),
+        Change::TruncateKeyspace(keyspace) => Some(keyspace),
         _ => None,
     });
     let dropped = dropped.map(|it| format!("all data in keyspace {} will be lost", it.name));
@@ -336,7 +337,7 @@ fn build_lost_region_warnings(cluster: &Cluster, intent: &ResolvedChanges) -> Ve
         };
         let name = layout.region_name(region);
         (is_regional && is_dead).then(|| {
-            format!("local writes that region {name} acknowledged {period} are lost unless they were replicated")
+            format!("local writes that region {name} acknowledged {period} are lost unless they were replicated; if the region is only cut off, stop its nodes, because the writes that they still acknowledge are lost too")
         })
     };
     layout.regions().into_keys().filter_map(to_warning).collect()

@@ -1,24 +1,20 @@
 //! Validates the requested changes and resolves them into layout changes, descriptions and undo
 //! steps.
 
+use super::keyspaces::{self, format_quorum_settings, require_keyspace_features};
 use super::{Planner, ops, regions};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate, DiskUsage};
 use kvd_cluster::node::features::require_compatible_level;
-use kvd_cluster::node::wire::{
-    keyspace_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire, region_to_wire,
-    regions_to_wire, replica_count_from_wire,
-};
+use kvd_cluster::node::wire::{keyspace_from_wire, keyspace_to_wire, region_to_wire};
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::lag::DataGap;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::feature::{Feature, Level};
+use kvd_core::membership::feature::Level;
 use kvd_core::placement::history::History;
-use kvd_core::placement::layout::{
-    Change, ConflictPolicy, Keyspace, Layout, Member, Mode, RegionId, RemovedNode, Table, TableKey,
-};
+use kvd_core::placement::layout::{Change, Layout, Member, RegionId, RemovedNode, Table, TableKey};
 use kvd_net::errors::{self, Failure};
-use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetKeyspace, SetNode, change};
+use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetNode, change};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -59,16 +55,6 @@ impl ResolvedChanges {
     }
 }
 
-/// Checks that every member supports the options that `keyspace` uses. A member that lacks support
-/// for an option could not decode the new layout.
-pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
-    let has_options = keyspace.conflicts != ConflictPolicy::Siblings
-        || keyspace.ttl_ms > 0
-        || keyspace.ttl_max_ms > 0
-        || keyspace.group_by.is_some();
-    if has_options { node.require_feature(Feature::KeyspaceOptions) } else { Ok(()) }
-}
-
 pub(super) async fn resolve_changes(
     planner: &Planner,
     cluster: &Cluster,
@@ -103,6 +89,7 @@ pub(super) async fn resolve_changes(
         }
     }
     intent.check_protocol_levels(node)?;
+    keyspaces::check_truncations_are_alone(&intent.changes)?;
     if !intent.dead.is_empty() {
         intent.gaps =
             partitions::find_data_gaps((node, &planner.repair), cluster, &intent.dead).await;
@@ -192,7 +179,15 @@ async fn resolve_change(
             intent.undo.push(change_to_wire(change::Change::DropKeyspace(keyspace.name.clone())));
             intent.changes.push(Change::CreateKeyspace(keyspace));
         }
-        change::Change::SetKeyspace(requested) => resolve_set_keyspace(cluster, requested, intent)?,
+        change::Change::SetKeyspace(requested) => {
+            keyspaces::resolve_replication(cluster, requested, intent)?
+        }
+        change::Change::ConfigureKeyspace(requested) => {
+            keyspaces::resolve_value_settings(node, cluster, requested, intent)?
+        }
+        change::Change::TruncateKeyspace(name) => {
+            keyspaces::resolve_truncation(node, cluster, name, intent)?
+        }
         change::Change::DropKeyspace(name) => {
             let keyspace = cluster.keyspace(name)?;
             intent.lines.push(format!("- keyspace {name} and all its data"));
@@ -319,51 +314,6 @@ fn resolve_set_node(
     Ok(())
 }
 
-fn resolve_set_keyspace(
-    cluster: &Cluster,
-    requested: &SetKeyspace,
-    intent: &mut ResolvedChanges,
-) -> Result<(), Failure> {
-    let before = cluster.keyspace(&requested.name)?;
-    let mode = mode_from_wire(requested.mode, before.mode);
-    if requested.mode() == v1::Mode::Linearizable && !before.is_linearizable() {
-        let reason = "its existing values were not committed through consensus";
-        return Err(errors::invalid_argument(
-            "an existing keyspace cannot be made linearizable",
-            reason,
-        ));
-    }
-    let layout = &cluster.layout;
-    let mut after = Keyspace { mode, ..before.clone() };
-    regions::apply_replica_counts(&mut after, requested, layout)?;
-    // The old quorums mean something else once they span a different set of regions.
-    let is_rescoped =
-        before.is_global != after.is_global || (after.is_global && after.n != before.n);
-    let majority = (before.is_linearizable() || is_rescoped).then_some(after.quorum_n() / 2 + 1);
-    [after.r, after.w] = [(requested.r, before.r), (requested.w, before.w)]
-        .map(|(requested, now)| replica_count_from_wire(requested, majority.unwrap_or(now)));
-    after.validate().map_err(|error| errors::layout_rejected(&error))?;
-    if after != *before {
-        intent.lines.push(format!(
-            "keyspace {} → {}",
-            format_quorum_settings(before, layout),
-            format_quorum_settings(&after, layout)
-        ));
-        let v1::Keyspace { regions, scope, .. } = keyspace_to_wire(before, layout);
-        intent.undo.push(change_to_wire(change::Change::SetKeyspace(SetKeyspace {
-            name: requested.name.clone(),
-            n: regions.is_empty().then_some(before.n.into()),
-            regions,
-            scope,
-            r: Some(before.r.into()),
-            w: Some(before.w.into()),
-            mode: Some(mode_to_wire(before.mode).into()),
-        })));
-        intent.changes.push(Change::SetKeyspace(after));
-    }
-    Ok(())
-}
-
 async fn load_undo_changes(node: &Arc<Node>, op: &str) -> Result<Vec<change::Change>, Failure> {
     let (_, note) =
         ops::find_operation_note(node, op)?.ok_or_else(|| errors::operation_not_found(op))?;
@@ -472,19 +422,4 @@ fn describe_member(member: &Member, layout: &Layout) -> String {
 
 fn format_dead_suffix(dead: bool) -> &'static str {
     if dead { " (dead)" } else { "" }
-}
-
-/// Formats a keyspace's name, quorum settings and mode for display.
-pub(super) fn format_quorum_settings(keyspace: &Keyspace, layout: &Layout) -> String {
-    let mode = match keyspace.mode {
-        _ if keyspace.is_linearizable() => "linearizable",
-        Mode::Sloppy => "sloppy",
-        Mode::Strict => "strict",
-    };
-    let replicas = match proto::region::format_counts(&regions_to_wire(&keyspace.table(), layout)) {
-        regions if regions.is_empty() => format!("N={}", keyspace.n),
-        regions if keyspace.is_global => format!("{regions} global"),
-        regions => regions,
-    };
-    format!("{} {replicas} R={} W={} {mode}", keyspace.name, keyspace.r, keyspace.w)
 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `plans` | Creating a plan, and applying it if it is still current |
 //! | `intent` | Validating the requested changes and deriving their undo steps |
+//! | `keyspaces` | Validating the changes to a keyspace |
 //! | `effects` | Estimating the effects: copies moved, duration and data loss |
 //! | `sizes` | Estimating data volumes and checking disk space |
 //! | `ops` | Tracking the progress of applied plans |
@@ -12,6 +13,7 @@
 mod availability;
 mod effects;
 mod intent;
+mod keyspaces;
 pub mod ops;
 pub mod plans;
 pub mod regions;

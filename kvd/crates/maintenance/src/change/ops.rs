@@ -123,9 +123,12 @@ fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
 }
 
 /// Returns whether the transition to the layout `id` is complete. If `id` is the newest layout,
-/// every node must have received it and no other layout may still be active.
+/// every node must have received it and no other layout may still be active. A truncation is instead
+/// complete once the old data can no longer be read or written.
 fn is_transition_complete(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
-    history.settled().contains_key(&id) || (progress.is_complete() && id != history.head().id())
+    let is_acknowledged =
+        || history.is_truncation_complete(id).unwrap_or(id != history.head().id());
+    history.settled().contains_key(&id) || (progress.is_complete() && is_acknowledged())
 }
 
 /// The number of partition replicas that each node last reported as fetched, keyed by layout and

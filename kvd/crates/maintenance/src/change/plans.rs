@@ -4,7 +4,8 @@
 //! Plans are stored by the client. Each plan contains the ID of its base layout and a digest of the
 //! resulting layout, so it is applied exactly as shown or not at all.
 
-use super::intent::{self, ResolvedChanges, format_quorum_settings};
+use super::intent::{self, ResolvedChanges};
+use super::keyspaces::{format_quorum_settings, require_keyspace_features};
 use super::sizes::SizeEstimates;
 use super::{Planner, effects, ops};
 use kvd_cluster::membership::exchange;
@@ -86,6 +87,12 @@ fn compute_changes_digest(changes: &[v1::Change]) -> Vec<u8> {
 
 async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     let node = &planner.node;
+    let forced = |name: &str| request.force.iter().any(|force| force == name);
+    let is_truncation =
+        |it: &v1::Change| matches!(it.change, Some(change::Change::TruncateKeyspace(_)));
+    if request.changes.iter().any(is_truncation) && !forced(FORCE_MINORITY) {
+        exchange_layouts_with_majority(node).await?;
+    }
     let cluster = node.cluster()?;
     let intent = intent::resolve_changes(planner, &cluster, &request.changes).await?;
     let bare = build_child_layout(&cluster.history, &intent, Vec::new())?;
@@ -98,7 +105,6 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
             });
         return Err(errors::plan_stale(reason));
     }
-    let forced = |name: &str| request.force.iter().any(|force| force == name);
     if let Some(force) = plan.forces.iter().find(|force| !forced(force)) {
         let reason = plan.warnings.join("; ");
         return Err(errors::plan_rejected(
@@ -184,9 +190,28 @@ fn require_majority_on_current_layout(cluster: &Cluster) -> Result<(), Failure> 
 /// Checks that a majority of nodes are up, regardless of their layout version. This is sufficient
 /// for changes that do not affect existing data and therefore need no plan.
 fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
+    require_majority(cluster, 1 + list_usable_members(cluster).count())
+}
+
+/// Fetches the layouts of a majority of nodes. A truncation that is based on an outdated layout would
+/// repeat the previous truncation, and so keep the data that was written after it.
+async fn exchange_layouts_with_majority(node: &Arc<Node>) -> Result<(), Failure> {
+    let cluster = node.cluster()?;
+    let exchanges =
+        list_usable_members(&cluster).map(|peer| exchange::exchange_layouts(node, peer));
+    let exchanged = futures_util::future::join_all(exchanges).await;
+    require_majority(&cluster, 1 + exchanged.into_iter().filter(|is_done| *is_done).count())
+}
+
+fn list_usable_members(cluster: &Cluster) -> impl Iterator<Item = &Arc<Peer>> {
+    cluster
+        .peers
+        .values()
+        .filter(|peer| peer.is_usable() && cluster.layout.member(peer.uid).is_some())
+}
+
+fn require_majority(cluster: &Cluster, up: usize) -> Result<(), Failure> {
     let all = cluster.layout.members().len();
-    let is_up = |peer: &&Arc<Peer>| peer.is_usable() && cluster.layout.member(peer.uid).is_some();
-    let up = 1 + cluster.peers.values().filter(is_up).count();
     if 2 * up > all {
         return Ok(());
     }
@@ -250,7 +275,7 @@ pub async fn create_keyspace(
     requested: proto::v1::Keyspace,
 ) -> Result<Keyspace, Failure> {
     let keyspace = keyspace_from_wire(requested, Some(&node.cluster()?.layout))?;
-    intent::require_keyspace_features(node, &keyspace)?;
+    require_keyspace_features(node, &keyspace)?;
     require_majority_up(&*node.cluster()?)?;
     let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout);
     let committed = exchange::commit_layout(node, |history| {

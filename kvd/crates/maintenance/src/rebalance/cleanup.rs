@@ -114,7 +114,8 @@ async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> 
     if !cluster.history.is_settled() {
         return Ok(());
     }
-    for keyspace in cluster.layout.dropped() {
+    let purged = lock_ignoring_poison(&rebalancer.dropped).clone();
+    for keyspace in cluster.layout.dropped().filter(|keyspace| !purged.contains(keyspace)) {
         let outcome = drop_range(node, keyspace, (Token(0), Token(u128::MAX))).await?;
         remove_unchanged_records(node, &outcome.damaged).await?;
         if outcome.found == 0 {

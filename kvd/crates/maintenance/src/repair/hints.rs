@@ -111,6 +111,7 @@ impl HintedHandoff {
         let depth = pipeline_depth(round_trip);
         let (mut after, mut window, mut delivered) = (None::<Key>, WINDOW_START * depth, 0_u64);
         let (mut pending, mut is_last_page) = (Vec::<(Key, Object)>::new(), false);
+        let mut has_backed_off = false;
         loop {
             let bytes =
                 |hints: &[(Key, Object)]| hints.iter().map(|it| it.1.encoded_len()).sum::<usize>();
@@ -134,11 +135,13 @@ impl HintedHandoff {
             }
             let busy = cluster.peers.get(&target).is_some_and(|peer| peer.is_busy());
             if busy || took > SLOW_BATCH_THRESHOLD + round_trip {
-                window = (window / 2).max(depth);
+                (window, has_backed_off) = ((window / 2).max(depth), true);
                 // Leave at least half of the target's time to clients.
                 tokio::time::sleep(took.max(SLOW_BATCH_THRESHOLD).saturating_sub(round_trip)).await;
             } else {
-                window = (window + WINDOW_START * depth).min(WINDOW_MAX * depth);
+                // As in TCP slow start, the window doubles until the target first falls behind.
+                let increase = if has_backed_off { WINDOW_START * depth } else { window };
+                window = (window + increase).min(WINDOW_MAX * depth);
             }
         }
         record_delivery_event(node, cluster, target, delivered);
@@ -311,8 +314,11 @@ async fn deliver_hint(
     let (to, until) = ((Lane::Bulk, target), clock::now() + DELIVERY_TIMEOUT);
     // A former replica would store the write before rejecting it, and its region may no longer be
     // allowed to hold the keyspace.
-    let has_moved = (cluster.regions.len() > 1
-        && cluster.history.is_foreign_key(target, key.keyspace(), key.token()))
+    let is_foreign = cluster.regions.len() > 1
+        && cluster.history.is_foreign_key(target, key.keyspace(), key.token());
+    // A truncated generation has no replicas, so redirecting its hint discards it.
+    let has_moved = is_foreign
+        || cluster.layout.has_newer_generation(key.keyspace())
         || match merge_remote(cluster, to, key, object.encode().into(), None, until).await {
             Ok(()) => false,
             Err(error) if is_layout_error(&error) => true,

@@ -135,9 +135,11 @@ impl Store {
         (when_decided, when_synced)
     }
 
-    /// Returns an upper bound on the timestamp of every ballot that this node has promised.
+    /// Returns an upper bound on the timestamp of every ballot that this node has promised,
+    /// including the promises that it took over from other nodes.
     pub fn max_promised_time(&self) -> u64 {
-        lock(&self.inner.ballots).max_promised
+        let ballots = lock(&self.inner.ballots);
+        ballots.max_promised.max(ballots.floor)
     }
 
     /// Returns an upper bound on the ballot timestamp of any garbage-collected tombstone of `key`.

@@ -392,6 +392,9 @@ impl History {
                 ConfigCoverage::Ahead
             };
         };
+        if self.is_dropped(keyspace) {
+            return ConfigCoverage::Stale;
+        }
         let known = |config: &ReplicaConfig| {
             let is_ancestor = |origin| self.has_ancestor(at, origin);
             sets.contains(&config.origin) || self.position(config.origin).is_some_and(is_ancestor)
@@ -403,7 +406,7 @@ impl History {
 
     /// Returns whether the layout at index `ancestor` is the layout at index `at` or one of its
     /// ancestors.
-    fn has_ancestor(&self, at: usize, ancestor: usize) -> bool {
+    pub(super) fn has_ancestor(&self, at: usize, ancestor: usize) -> bool {
         // Fast path: each layout in between is the only parent of the next one.
         let is_in_chain = |at: usize| self.layouts[at].parents() == [self.layouts[at - 1].id()];
         if ancestor <= at && (ancestor + 1..=at).all(is_in_chain) {
@@ -435,7 +438,7 @@ impl History {
         if self.position(under).is_none() {
             return if self.is_past(under) { ConfigCoverage::Stale } else { ConfigCoverage::Ahead };
         }
-        match self.config_at(under, keyspace, token) {
+        match self.config_at(under, keyspace, token).filter(|_| !self.is_dropped(keyspace)) {
             Some(config) if config.is_retired || config.closed.contains(&me) => {
                 ConfigCoverage::Stale
             }

@@ -41,6 +41,8 @@ pub enum Change {
     SetKeyspace(Keyspace),
     /// Drops a keyspace.
     DropKeyspace(KeyspaceId),
+    /// Replaces a keyspace with its next generation, which has the same settings and no data.
+    TruncateKeyspace(Keyspace),
     /// Sets the number of zones that a partition's replicas must span.
     Spread(u8),
     /// Renames the default region.
@@ -128,6 +130,13 @@ impl Layout {
                 }
                 return Ok(false);
             }
+            Change::TruncateKeyspace(keyspace) => {
+                let name = || LayoutError::NoSuchKeyspace { name: keyspace.name.clone() };
+                let old = self.keyspaces.remove(&keyspace.id()).ok_or_else(name)?;
+                self.dropped.insert(old.id(), DroppedKeyspace::new(old.clone(), self.depth));
+                self.create_keyspace(old)?;
+                return Ok(false);
+            }
             Change::Spread(spread) => self.spread = (*spread, self.depth),
             Change::RenameDefaultRegion(name) => {
                 self.default_region = Some((name.clone(), self.depth));
@@ -166,7 +175,7 @@ impl Layout {
         if self.keyspace(&keyspace.name).is_some() {
             return Err(LayoutError::KeyspaceExists { name: keyspace.name });
         }
-        let before = self.dropped.values().filter(|it| it.name == keyspace.name);
+        let before = self.dropped.values().filter(|it| it.name == keyspace.name_at_creation());
         let generation = before.map(|it| it.generation.saturating_add(1)).max().unwrap_or(0);
         let keyspace = Keyspace { stamp: self.depth, generation, ..keyspace };
         if let Some(other) = self.keyspaces.get(&keyspace.id()) {

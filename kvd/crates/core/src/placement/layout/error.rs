@@ -18,7 +18,9 @@ pub enum LayoutError {
         reason: String,
     },
     /// A region has fewer nodes than a keyspace has replicas there.
-    #[error("keyspace {keyspace} needs {n} nodes in region {region}, which would have {members}")]
+    #[error(
+        "keyspace {keyspace} needs {n} nodes in region {region}, but the region would have {members}"
+    )]
     NAboveRegion {
         /// The keyspace's name.
         keyspace: String,

@@ -66,8 +66,8 @@ pub struct Keyspace {
     /// The version of this keyspace definition, equal to the depth of the layout that last changed
     /// it. It is assigned automatically, overwriting any value set by the caller.
     pub stamp: u64,
-    /// The number of dropped keyspaces that previously had this name. This field is assigned
-    /// automatically when the keyspace is created.
+    /// The number of dropped or truncated keyspaces that previously had this name. This field is
+    /// assigned automatically when the keyspace is created.
     pub generation: u32,
     /// The keyspace's original name. Set only if a layout merge renamed the keyspace to resolve a
     /// name conflict. See [`Layout::merge`](super::Layout::merge).
@@ -170,7 +170,7 @@ impl Keyspace {
         }
     }
 
-    fn name_at_creation(&self) -> &str {
+    pub(super) fn name_at_creation(&self) -> &str {
         self.original_name.as_ref().unwrap_or(&self.name)
     }
 

@@ -234,6 +234,21 @@ impl Layout {
         self.dropped.keys().copied()
     }
 
+    /// Returns the IDs of the keyspaces that this layout replaced with a new generation.
+    pub fn truncated(&self) -> impl Iterator<Item = KeyspaceId> {
+        let dropped_here = self.dropped.iter().filter(|(_, old)| old.stamp == self.depth);
+        dropped_here.map(|(id, _)| *id).filter(|id| self.has_newer_generation(*id))
+    }
+
+    /// Returns whether the keyspace `id` was dropped and replaced. No merge can revive such a
+    /// keyspace.
+    pub fn has_newer_generation(&self, id: KeyspaceId) -> bool {
+        let is_replaced = |old: &DroppedKeyspace| {
+            self.keyspaces.values().any(|new| new.name_at_creation() == old.name)
+        };
+        self.dropped.get(&id).is_some_and(is_replaced)
+    }
+
     /// Returns whether the node was removed as dead.
     pub fn is_lost(&self, uid: Uid) -> bool {
         self.removed.get(&uid).is_some_and(|removed| removed.lost)

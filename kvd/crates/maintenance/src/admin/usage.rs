@@ -1,0 +1,202 @@
+//! Reports the live keys, bytes and request rates of each keyspace.
+//!
+//! Keys are counted on demand from a sample of bounded size, so the write path does no extra work.
+
+use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_core::health::usage::{Usage, fraction_through};
+use kvd_core::id::KeyspaceId;
+use kvd_core::placement::layout::Keyspace;
+use kvd_net::errors::{self, Failure};
+use kvd_net::stats::requests::{NAMED_MAX, RequestKind};
+use kvd_runtime::{blocking, clock};
+use kvd_storage::StoreError;
+use proto::v1::{GetKeyspaceUsageRequest, KeyspaceUsage, KeyspaceUsageReply, answer, call};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval between snapshots of the request counters. A rate covers one to two intervals.
+const RATE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of storage pages that the samples of all keyspaces share.
+const SAMPLED_PAGES: usize = 256;
+
+/// Samples are reused for this multiple of the time that they took, which limits sampling to 2% of a
+/// core however often clients poll.
+const REUSE_FACTOR: u32 = 50;
+
+/// The numbers of reads and writes in each keyspace at one point in time.
+type RequestCounts = (Instant, BTreeMap<String, [u64; 2]>);
+
+/// The usage of each keyspace on this node, and the time until which it is reused.
+type Samples = (Instant, BTreeMap<KeyspaceId, Usage>);
+
+/// Measures the usage of each keyspace on one node, and combines the reports of all nodes.
+pub struct UsageTracker {
+    node: Arc<Node>,
+    samples: Mutex<Samples>,
+    /// The last two snapshots, oldest first.
+    request_counts: Mutex<[RequestCounts; 2]>,
+}
+
+impl UsageTracker {
+    /// Creates the tracker for a node.
+    pub fn new(node: &Arc<Node>) -> Arc<Self> {
+        let counts = count_requests(node);
+        Arc::new(Self {
+            node: Arc::clone(node),
+            samples: Mutex::new((clock::now(), BTreeMap::new())),
+            request_counts: Mutex::new([counts.clone(), counts]),
+        })
+    }
+
+    /// Takes snapshots of the request counters until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            clock::sleep_until_tick(RATE_INTERVAL).await;
+            let mut counts = self.request_counts.lock().unwrap_or_else(PoisonError::into_inner);
+            counts.swap(0, 1);
+            counts[1] = count_requests(&self.node);
+        }
+    }
+
+    /// Polls every node, and returns the usage of one copy of each keyspace.
+    pub async fn collect(self: &Arc<Self>) -> Result<KeyspaceUsageReply, Failure> {
+        let (node, cluster) = (&self.node, self.node.cluster()?);
+        let extract = |answer| match answer {
+            answer::Body::Usage(usage) => Some(usage),
+            _ => None,
+        };
+        let body = call::Body::Usage(GetKeyspaceUsageRequest {});
+        let peers = survey::call_all_members(node, &cluster, body, Default::default, extract);
+        let (own, peers) = tokio::join!(self.report_local(), peers);
+        let mut by_keyspace: BTreeMap<String, Vec<(Option<u16>, KeyspaceUsage)>> = BTreeMap::new();
+        let reports = peers.into_iter().filter_map(|(name, report)| Some((name, report.ok()?)));
+        for (name, report) in reports.chain([(node.name(), own?)]) {
+            let slot =
+                cluster.layout.member_named(&name).and_then(|it| cluster.layout.slot(it.uid));
+            for usage in report.keyspaces {
+                by_keyspace.entry(usage.name.clone()).or_default().push((slot, usage));
+            }
+        }
+        let combine = |keyspace: &Keyspace| {
+            let reports = by_keyspace.get(&keyspace.name).map_or(&[][..], Vec::as_slice);
+            combine_reports(&cluster, keyspace, reports)
+        };
+        let mut keyspaces = Vec::from_iter(cluster.layout.keyspaces().values().map(combine));
+        keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(KeyspaceUsageReply { keyspaces })
+    }
+
+    /// Returns the usage of each keyspace on this node.
+    pub async fn report_local(self: &Arc<Self>) -> Result<KeyspaceUsageReply, Failure> {
+        let (this, cluster) = (Arc::clone(self), self.node.cluster()?);
+        let keyspaces = blocking::spawn(move || this.measure(&cluster)).await;
+        let keyspaces =
+            keyspaces.map_err(|_| errors::internal_error("failed to sample the keyspaces"))?;
+        Ok(KeyspaceUsageReply { keyspaces })
+    }
+
+    /// Returns the usage of each keyspace on this node. The call may block on disk reads.
+    pub fn measure(&self, cluster: &Cluster) -> Vec<KeyspaceUsage> {
+        let keyspaces = cluster.layout.keyspaces();
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let started = clock::now();
+        if started >= samples.0 || !samples.1.keys().eq(keyspaces.keys()) {
+            let pages = (SAMPLED_PAGES / keyspaces.len().max(1)).clamp(2, SAMPLED_PAGES / 4);
+            let sample = |it: &Keyspace| Some((it.id(), self.sample(cluster, it, pages).ok()?));
+            samples.1 = keyspaces.values().filter_map(sample).collect();
+            samples.0 = clock::now() + started.elapsed() * REUSE_FACTOR;
+        }
+        let (now, current) = count_requests(&self.node);
+        let (then, earlier) =
+            self.request_counts.lock().unwrap_or_else(PoisonError::into_inner)[0].clone();
+        let seconds = (now - then).as_secs_f64().max(1.0);
+        let report = |keyspace: &Keyspace| {
+            // A node that lost data would understate the size of the keyspace.
+            let usage =
+                samples.1.get(&keyspace.id()).filter(|_| self.node.read_eligibility.is_eligible());
+            let is_tracked = current.contains_key(&keyspace.name) || current.len() < NAMED_MAX;
+            let rates = [0, 1].map(|kind| {
+                let count = |all: &BTreeMap<String, [u64; 2]>| {
+                    all.get(&keyspace.name).map_or(0, |it| it[kind])
+                };
+                is_tracked.then(|| count(&current).saturating_sub(count(&earlier)) as f64 / seconds)
+            });
+            usage_to_wire(keyspace, usage.copied(), rates)
+        };
+        keyspaces.values().map(report).collect()
+    }
+
+    fn sample(
+        &self,
+        cluster: &Cluster,
+        keyspace: &Keyspace,
+        pages: usize,
+    ) -> Result<Usage, StoreError> {
+        let (store, layout) = (&self.node.store, &cluster.layout);
+        let sample = store.sample_keyspace(keyspace.id(), pages, clock::now_ms())?;
+        let Some(through) = sample.through else { return Ok(sample.usage) };
+        // The keys of a group share one token, so the token range says nothing about their number.
+        if keyspace.group_by.is_some() {
+            let records = store.merkle_record_count(keyspace.id())?.max(sample.records).max(1);
+            return Ok(sample.usage.extrapolate(sample.records as f64 / records as f64));
+        }
+        let (table, slot) = (keyspace.table(), layout.slot(self.node.uid));
+        let is_owned =
+            |partition: &u32| slot.is_some_and(|it| layout.row(&table, *partition).contains(&it));
+        let owned: Vec<u32> = (0..layout.partitions()).filter(is_owned).collect();
+        Ok(sample.usage.extrapolate(fraction_through(&owned, layout.partition_bits(), through)))
+    }
+}
+
+fn count_requests(node: &Node) -> RequestCounts {
+    let all = node.stats.requests.all();
+    let counts = all.iter().map(|(name, tallies)| {
+        let mut counts = [0; 2];
+        for (kind, tally) in RequestKind::ALL.into_iter().zip(&**tallies) {
+            let is_write = matches!(kind, RequestKind::Put | RequestKind::Delete);
+            counts[usize::from(is_write)] += tally.outcomes().map(|(_, count)| count).sum::<u64>();
+        }
+        (name.clone(), counts)
+    });
+    (clock::now(), counts.collect())
+}
+
+/// Combines the reports on one keyspace, each of which is paired with its node's slot in the layout.
+fn combine_reports(
+    cluster: &Cluster,
+    keyspace: &Keyspace,
+    reports: &[(Option<u16>, KeyspaceUsage)],
+) -> KeyspaceUsage {
+    let copies = cluster.layout.copies_by_slot(&keyspace.table());
+    let is_rebalancing = cluster.history.stable_origin(keyspace.id()).is_none();
+    let current = reports.iter().filter(|(_, it)| it.generation == keyspace.generation);
+    let sizes = Vec::from_iter(current.filter_map(|(slot, it)| {
+        let is_estimate = it.is_estimate || is_rebalancing;
+        let usage = Usage { keys: it.live_keys?, bytes: it.live_bytes?, is_estimate };
+        Some((usage, copies[usize::from((*slot)?)]))
+    }));
+    let rates = [
+        reports.iter().map(|(_, it)| it.reads_per_second).sum(),
+        reports.iter().map(|(_, it)| it.writes_per_second).sum(),
+    ];
+    usage_to_wire(keyspace, Usage::combine(&sizes, cluster.layout.partitions(), keyspace.n), rates)
+}
+
+fn usage_to_wire(
+    keyspace: &Keyspace,
+    usage: Option<Usage>,
+    [reads_per_second, writes_per_second]: [Option<f64>; 2],
+) -> KeyspaceUsage {
+    KeyspaceUsage {
+        name: keyspace.name.clone(),
+        generation: keyspace.generation,
+        live_keys: usage.map(|it| it.keys),
+        live_bytes: usage.map(|it| it.bytes),
+        is_estimate: usage.is_some_and(|it| it.is_estimate),
+        reads_per_second,
+        writes_per_second,
+    }
+}

@@ -1,0 +1,191 @@
+//! Validates and describes the changes to a keyspace: its replication, its value settings and its
+//! truncation.
+
+use super::intent::{ResolvedChanges, change_to_wire};
+use super::regions;
+use kvd_cluster::node::wire::{
+    compression_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire, regions_to_wire,
+    replica_count_from_wire,
+};
+use kvd_cluster::node::{Cluster, Node};
+use kvd_core::membership::feature::Feature;
+use kvd_core::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Mode};
+use kvd_core::value::Codec;
+use kvd_net::errors::{self, Failure};
+use proto::v1::{self, ConfigureKeyspace, SetKeyspace, change};
+
+/// Checks that every member supports the options that `keyspace` uses. A member that lacks support
+/// for an option could not decode the new layout.
+pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
+    let has_options = keyspace.conflicts != ConflictPolicy::Siblings
+        || keyspace.ttl_ms > 0
+        || keyspace.ttl_max_ms > 0
+        || keyspace.group_by.is_some();
+    if has_options { node.require_feature(Feature::KeyspaceOptions) } else { Ok(()) }
+}
+
+/// Resolves a change to a keyspace's replicas, quorums or mode.
+pub(super) fn resolve_replication(
+    cluster: &Cluster,
+    requested: &SetKeyspace,
+    intent: &mut ResolvedChanges,
+) -> Result<(), Failure> {
+    let before = &find_planned_keyspace(cluster, &requested.name, intent)?;
+    let mode = mode_from_wire(requested.mode, before.mode);
+    if requested.mode() == v1::Mode::Linearizable && !before.is_linearizable() {
+        let reason = "its existing values were not committed through consensus";
+        return Err(errors::invalid_argument(
+            "an existing keyspace cannot be made linearizable",
+            reason,
+        ));
+    }
+    let layout = &cluster.layout;
+    let mut after = Keyspace { mode, ..before.clone() };
+    regions::apply_replica_counts(&mut after, requested, layout)?;
+    // The old quorums mean something else once they span a different set of regions.
+    let is_rescoped =
+        before.is_global != after.is_global || (after.is_global && after.n != before.n);
+    let majority = (before.is_linearizable() || is_rescoped).then_some(after.quorum_n() / 2 + 1);
+    [after.r, after.w] = [(requested.r, before.r), (requested.w, before.w)]
+        .map(|(requested, now)| replica_count_from_wire(requested, majority.unwrap_or(now)));
+    after.validate().map_err(|error| errors::layout_rejected(&error))?;
+    if after != *before {
+        intent.lines.push(format!(
+            "keyspace {} → {}",
+            format_quorum_settings(before, layout),
+            format_quorum_settings(&after, layout)
+        ));
+        let v1::Keyspace { regions, scope, .. } = keyspace_to_wire(before, layout);
+        intent.undo.push(change_to_wire(change::Change::SetKeyspace(SetKeyspace {
+            name: requested.name.clone(),
+            n: regions.is_empty().then_some(before.n.into()),
+            regions,
+            scope,
+            r: Some(before.r.into()),
+            w: Some(before.w.into()),
+            mode: Some(mode_to_wire(before.mode).into()),
+        })));
+        intent.changes.push(Change::SetKeyspace(after));
+    }
+    Ok(())
+}
+
+/// Resolves a change to a keyspace's default TTL, compression or maximum value size.
+pub(super) fn resolve_value_settings(
+    node: &Node,
+    cluster: &Cluster,
+    requested: &ConfigureKeyspace,
+    intent: &mut ResolvedChanges,
+) -> Result<(), Failure> {
+    let before = find_planned_keyspace(cluster, &requested.name, intent)?;
+    let after = Keyspace {
+        ttl_ms: requested.ttl_ms.unwrap_or(before.ttl_ms),
+        compression: requested.compression.map_or(Ok(before.compression), compression_from_wire)?,
+        value_bytes_max: requested.value_bytes_max.unwrap_or(before.value_bytes_max),
+        ..before.clone()
+    };
+    after.validate().map_err(|error| errors::layout_rejected(&error))?;
+    require_keyspace_features(node, &after)?;
+    if after == before {
+        return Ok(());
+    }
+    let pairs = format_value_settings(&before).into_iter().zip(format_value_settings(&after));
+    let changed = pairs.filter(|(old, new)| old != new);
+    let changed: Vec<String> =
+        changed.map(|((setting, old), (_, new))| format!("{setting} {old} → {new}")).collect();
+    intent.lines.push(format!("keyspace {} {}", before.name, changed.join(", ")));
+    let compression = keyspace_to_wire(&before, &cluster.layout).compression;
+    intent.undo.push(change_to_wire(change::Change::ConfigureKeyspace(ConfigureKeyspace {
+        name: before.name,
+        ttl_ms: requested.ttl_ms.map(|_| before.ttl_ms),
+        compression: requested.compression.map(|_| compression),
+        value_bytes_max: requested.value_bytes_max.map(|_| before.value_bytes_max),
+    })));
+    intent.changes.push(Change::SetKeyspace(after));
+    Ok(())
+}
+
+/// Resolves the truncation of a keyspace. A truncation has no undo step.
+pub(super) fn resolve_truncation(
+    node: &Node,
+    cluster: &Cluster,
+    name: &str,
+    intent: &mut ResolvedChanges,
+) -> Result<(), Failure> {
+    // Elsewhere an empty name selects the default keyspace, which is too risky a guess here.
+    if name.is_empty() {
+        return Err(errors::invalid_argument("invalid truncation", "the keyspace name is empty"));
+    }
+    let keyspace = cluster.keyspace(name)?;
+    node.require_feature(Feature::Truncation)?;
+    if keyspace.is_linearizable() && cluster.history.is_rebalancing(keyspace.id()) {
+        let reason = format!(
+            "linearizable keyspace {name} is being rebalanced, so a truncation could give a lock two holders"
+        );
+        return Err(errors::plan_rejected(
+            reason,
+            "wait for the operation to finish\nkvctl ops list",
+        ));
+    }
+    let change = Change::TruncateKeyspace(keyspace.clone());
+    if !intent.changes.contains(&change) {
+        intent.lines.push(format!("truncate keyspace {name}"));
+        intent.changes.push(change);
+    }
+    Ok(())
+}
+
+/// Checks that truncations are not combined with other changes, which could give the new generation
+/// other replicas than the old one.
+pub(super) fn check_truncations_are_alone(changes: &[Change]) -> Result<(), Failure> {
+    let is_truncation = |change: &Change| matches!(change, Change::TruncateKeyspace(_));
+    if changes.iter().any(is_truncation) && !changes.iter().all(is_truncation) {
+        let reason = "a truncation cannot be combined with other changes";
+        return Err(errors::plan_rejected(reason, "apply the truncation separately"));
+    }
+    Ok(())
+}
+
+/// Returns a keyspace's settings, including the changes that the plan has already made to them.
+fn find_planned_keyspace(
+    cluster: &Cluster,
+    name: &str,
+    intent: &ResolvedChanges,
+) -> Result<Keyspace, Failure> {
+    let current = cluster.keyspace(name)?;
+    let planned = intent.changes.iter().rev().find_map(|change| match change {
+        Change::SetKeyspace(planned) if planned.id() == current.id() => Some(planned),
+        _ => None,
+    });
+    Ok(planned.unwrap_or(current).clone())
+}
+
+fn format_value_settings(keyspace: &Keyspace) -> [(&'static str, String); 3] {
+    let ttl = match (keyspace.ttl_ms, keyspace.ttl_max_ms) {
+        (0, 0) => "none".into(),
+        (0, maximum) => format!("the maximum of {}", proto::ttl::text(maximum)),
+        (ttl_ms, _) => proto::ttl::text(ttl_ms),
+    };
+    let compression = match keyspace.compression {
+        None => "off",
+        Some(Codec::Lz4) => "lz4",
+        Some(Codec::Zstd) => "zstd",
+    };
+    let limit = format!("{} bytes", keyspace.value_bytes_max);
+    [("default TTL", ttl), ("compression", compression.into()), ("maximum value size", limit)]
+}
+
+/// Formats a keyspace's name, quorum settings and mode for display.
+pub(super) fn format_quorum_settings(keyspace: &Keyspace, layout: &Layout) -> String {
+    let mode = match keyspace.mode {
+        _ if keyspace.is_linearizable() => "linearizable",
+        Mode::Sloppy => "sloppy",
+        Mode::Strict => "strict",
+    };
+    let replicas = match proto::region::format_counts(&regions_to_wire(&keyspace.table(), layout)) {
+        regions if regions.is_empty() => format!("N={}", keyspace.n),
+        regions if keyspace.is_global => format!("{regions} global"),
+        regions => regions,
+    };
+    format!("{} {replicas} R={} W={} {mode}", keyspace.name, keyspace.r, keyspace.w)
+}

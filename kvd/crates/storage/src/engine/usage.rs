@@ -1,0 +1,73 @@
+//! Counts a keyspace's live keys in a sample of bounded size. The count reads no values from the
+//! value log.
+
+use super::store::Store;
+use crate::error::StoreError;
+use crate::record;
+use crate::scan_chunk::ScanFilter;
+use kvd_core::health::usage::Usage;
+use kvd_core::id::KeyspaceId;
+use kvd_core::repair::merkle::{LEAVES, Span};
+use proto_base::token::Token;
+
+/// The number of records after which a sample ends.
+const SAMPLED_RECORDS_MAX: u64 = 4096;
+
+/// The maximum number of records in one page of a sample.
+const PAGE_RECORDS: usize = 1024;
+
+/// The first records of a keyspace, in token order.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeyspaceSample {
+    /// The live keys in the sample.
+    pub usage: Usage,
+    /// The number of records in the sample, including tombstones and expired values.
+    pub records: u64,
+    /// The token at which the sample ends, or `None` if it covers the whole keyspace.
+    pub through: Option<Token>,
+}
+
+impl Store {
+    /// Samples a keyspace by reading at most `pages_max` pages.
+    pub fn sample_keyspace(
+        &self,
+        keyspace: KeyspaceId,
+        pages_max: usize,
+        now_ms: u64,
+    ) -> Result<KeyspaceSample, StoreError> {
+        self.inner.check_running()?;
+        let (mut sample, mut start) = (KeyspaceSample::default(), Token(0).to_bytes().to_vec());
+        for _ in 0..pages_max {
+            let (range, filter) =
+                ((&start[..], Token(u128::MAX)), ScanFilter::Prefix(keyspace, b""));
+            let page = self.inner.scan_stored(range, filter, PAGE_RECORDS);
+            let page = page.map_err(|error| self.inner.stop(&error))?;
+            for (key, entry) in page.records.iter().filter(|(_, entry)| !entry.is_empty()) {
+                sample.records += 1;
+                if !record::summarize(key, entry).is_deleted_or_expired(now_ms) {
+                    sample.usage.keys += 1;
+                    sample.usage.bytes +=
+                        (key.len() + record::full_record_length(key, entry)) as u64;
+                }
+            }
+            let Some(next) = page.next_start() else {
+                return Ok(KeyspaceSample { through: None, ..sample });
+            };
+            sample.through =
+                Some(Token(next.first_chunk().map_or(0, |it| u128::from_be_bytes(*it))));
+            start = next;
+            if sample.records >= SAMPLED_RECORDS_MAX {
+                break;
+            }
+        }
+        Ok(sample)
+    }
+
+    /// Returns the number of records in a keyspace's Merkle tree, which omits recent writes.
+    pub fn merkle_record_count(&self, keyspace: KeyspaceId) -> Result<u64, StoreError> {
+        self.inner.check_running()?;
+        let leaves = self.inner.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES });
+        let leaves = leaves.map_err(|error| self.inner.stop(&error))?;
+        Ok(leaves.iter().map(|(_, leaf)| leaf.records).sum())
+    }
+}
