@@ -70,6 +70,7 @@ methods! {
     "Kv/Scan": ScanRequest => ScanReply,
     "Kv/GetMany": GetManyRequest => GetManyReply,
     "Kv/PutMany": PutManyRequest => PutManyReply,
+    "Kv/WriteMany": WriteManyRequest => WriteManyReply,
     "Admin/InitCluster": InitClusterRequest => ClusterView,
     "Admin/GetCluster": GetClusterRequest => ClusterView,
     "Admin/GetLayout": GetLayoutRequest => LayoutView,

@@ -21,8 +21,8 @@ use kvd_net::stats::requests::RequestKind;
 use kvd_runtime::{clock, panics};
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
-    PutManyReply, PutManyRequest, PutOutcome, PutRequest, ScanReply, ScanRequest, TouchRequest,
-    WriteReply, get_outcome, put_outcome,
+    PutOutcome, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply, batch_write,
+    get_outcome, put_outcome,
 };
 use std::pin::Pin;
 use std::sync::Arc;
@@ -119,16 +119,21 @@ pub(super) async fn handle_get_many(
     outcome
 }
 
-/// Handles a batch put request, and returns a separate outcome for each put.
-pub(super) async fn handle_put_many(
+/// Handles a batch of puts and deletes, and returns a separate outcome for each write.
+pub(super) async fn handle_write_many(
     daemon: &Daemon,
     extensions: Extensions,
-    request: PutManyRequest,
-) -> Result<PutManyReply, Failure> {
+    writes: Vec<batch_write::Write>,
+    timeout_ms: u32,
+) -> Result<Vec<PutOutcome>, Failure> {
     let (node, batches) = (Arc::clone(&daemon.node), Arc::clone(&daemon.batches));
     run_to_completion(async move {
         let began = clock::now();
-        let keyspaces: Vec<String> = request.puts.iter().map(|put| put.keyspace.clone()).collect();
+        let (kinds, keyspaces): (Vec<RequestKind>, Vec<String>) = writes
+            .iter()
+            .map(describe_write)
+            .map(|(kind, keyspace, _)| (kind, keyspace.to_owned()))
+            .unzip();
         let permits = admit_request(
             &node,
             &extensions,
@@ -141,26 +146,37 @@ pub(super) async fn handle_put_many(
                 check_right(&node, &extensions, Permission::Write, keyspace)?;
             }
         }
-        request.puts.iter().for_each(|put| record_key_access(&node, &put.keyspace, &put.key));
-        let timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
-        let ended = batches.put(request.puts, timeout_ms, permits.admitted.since).await?;
-        let outcomes = ended.into_iter().zip(keyspaces).map(|(outcome, keyspace)| {
-            let error = outcome.as_ref().err().map(|failure| failure.code());
-            node.stats.requests.record(&keyspace, RequestKind::Put, error, began.elapsed());
-            let outcome = match outcome {
-                Ok(reply) => put_outcome::Outcome::Stored(WriteReply {
-                    quorum: None,
-                    replicas: Vec::new(),
-                    coordinator: String::new(),
-                    ..reply
-                }),
-                Err(failure) => put_outcome::Outcome::Failed(*failure),
-            };
-            PutOutcome { outcome: Some(outcome) }
-        });
-        Ok(PutManyReply { outcomes: outcomes.collect() })
+        for (_, keyspace, key) in writes.iter().map(describe_write) {
+            record_key_access(&node, keyspace, key);
+        }
+        let timeout_ms = effective_timeout_ms(&extensions, timeout_ms);
+        let ended = batches.write(writes, timeout_ms, permits.admitted.since).await?;
+        let outcomes =
+            ended.into_iter().zip(kinds).zip(keyspaces).map(|((outcome, kind), keyspace)| {
+                let error = outcome.as_ref().err().map(|failure| failure.code());
+                node.stats.requests.record(&keyspace, kind, error, began.elapsed());
+                let outcome = match outcome {
+                    Ok(reply) => put_outcome::Outcome::Stored(WriteReply {
+                        quorum: None,
+                        replicas: Vec::new(),
+                        coordinator: String::new(),
+                        ..reply
+                    }),
+                    Err(failure) => put_outcome::Outcome::Failed(*failure),
+                };
+                PutOutcome { outcome: Some(outcome) }
+            });
+        Ok(outcomes.collect())
     })
     .await
+}
+
+/// Returns the request kind, keyspace and key of one write in a batch.
+pub(super) fn describe_write(write: &batch_write::Write) -> (RequestKind, &str, &Bytes) {
+    match write {
+        batch_write::Write::Put(put) => (RequestKind::Put, &put.keyspace, &put.key),
+        batch_write::Write::Delete(delete) => (RequestKind::Delete, &delete.keyspace, &delete.key),
+    }
 }
 
 /// Deletes a key by writing a tombstone.

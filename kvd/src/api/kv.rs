@@ -7,7 +7,8 @@ use super::reply::{respond, respond_to_read};
 use proto::v1::kv_server::Kv;
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
-    PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply,
+    PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteManyReply,
+    WriteManyRequest, WriteReply,
 };
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -62,6 +63,14 @@ impl Kv for KvService {
     ) -> Result<Response<PutManyReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         respond(traced::handle_put_many(&self.daemon, extensions, request).await)
+    }
+
+    async fn write_many(
+        &self,
+        request: Request<WriteManyRequest>,
+    ) -> Result<Response<WriteManyReply>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        respond(traced::handle_write_many(&self.daemon, extensions, request).await)
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanReply>, Status> {

@@ -153,6 +153,24 @@ impl StubService {
         }
     }
 
+    fn apply_delete(&self, delete: DeleteRequest, is_batched: bool) -> Result<WriteReply, Status> {
+        let (failing, racing_value) = {
+            let mut plans = self.plans.lock().unwrap();
+            plans.deletes.push((delete.clone(), is_batched));
+            (plans.failing_deletes, plans.racing_value.take())
+        };
+        if let Some((prefix, code)) = failing
+            && delete.key.starts_with(prefix.as_bytes())
+        {
+            return Err(error_status(code, "the delete was rejected"));
+        }
+        if racing_value.is_some() {
+            self.apply_write(&delete.key, &[], racing_value)?;
+        }
+        let context = self.effective_context(&delete.key, delete.context, delete.replace);
+        self.apply_write(&delete.key, &context, None)
+    }
+
     fn apply_write(
         &self,
         key: &[u8],
@@ -265,9 +283,34 @@ impl Kv for StubService {
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<WriteReply>, Status> {
-        let delete = request.into_inner();
-        let context = self.effective_context(&delete.key, delete.context, delete.replace);
-        self.apply_write(&delete.key, &context, None).map(Response::new)
+        self.apply_delete(request.into_inner(), false).map(Response::new)
+    }
+
+    async fn write_many(
+        &self,
+        request: Request<WriteManyRequest>,
+    ) -> Result<Response<WriteManyReply>, Status> {
+        let deletes = request.into_inner().writes.into_iter().map(|item| match item.write {
+            Some(batch_write::Write::Delete(delete)) => delete,
+            other => panic!("expected a delete, but got {other:?}"),
+        });
+        {
+            let mut plans = self.plans.lock().unwrap();
+            if plans.loses_batches {
+                plans.deletes.extend(deletes.map(|delete| (delete, true)));
+                return Err(Status::unavailable("connection lost"));
+            }
+            if !plans.accepts_batch_deletes {
+                return Err(Status::unimplemented(""));
+            }
+        }
+        let outcomes = deletes.map(|delete| PutOutcome {
+            outcome: Some(match self.apply_delete(delete, true) {
+                Ok(reply) => put_outcome::Outcome::Stored(reply),
+                Err(status) => put_outcome::Outcome::Failed(proto::error::detail(&status).unwrap()),
+            }),
+        });
+        Ok(Response::new(WriteManyReply { outcomes: outcomes.collect() }))
     }
 
     // Like an earlier release, the stub does not support batches, so each key is requested

@@ -29,12 +29,18 @@ pub(crate) struct StubState {
     pub(crate) margin: Option<i32>,
     pub(crate) keyspace: Keyspace,
     pub(crate) replicas_up: u32,
-    /// Whether batched puts fail with a simulated connection loss.
+    /// Whether the stub implements `WriteMany`. Earlier releases do not.
+    pub(crate) accepts_batch_deletes: bool,
+    /// Every delete request that the stub has executed or lost, and whether it was in a batch.
+    pub(crate) deletes: Vec<(DeleteRequest, bool)>,
+    /// Deletes of keys that start with this prefix fail with this error code.
+    pub(crate) failing_deletes: Option<(&'static str, ErrorCode)>,
+    /// Whether batched writes fail with a simulated connection loss.
     pub(crate) loses_batches: bool,
     /// Every put request that the stub has received, whether sent individually or in a batch.
     pub(crate) puts: Vec<PutRequest>,
-    /// A value that the stub stores just before it handles the next put, to simulate a concurrent
-    /// write by another client.
+    /// A value that the stub stores just before it handles the next put or delete, to simulate a
+    /// concurrent write by another client.
     pub(crate) racing_value: Option<bytes::Bytes>,
     pub(crate) verdict: Verdict,
     pub(crate) node: NodeView,
@@ -63,6 +69,9 @@ impl Default for StubState {
             margin: None,
             keyspace: make_default_keyspace(),
             replicas_up: 1,
+            accepts_batch_deletes: false,
+            deletes: Vec::new(),
+            failing_deletes: None,
             loses_batches: false,
             puts: Vec::new(),
             racing_value: None,

@@ -75,23 +75,24 @@ impl Forwarder {
         None
     }
 
-    /// Sends several puts to one replica in a single call. Returns one entry for each put, in order.
+    /// Sends several writes to one replica in a single call. Returns one entry for each write, in order.
     pub(crate) async fn send_batch(
         cluster: &Cluster,
         replica: Uid,
-        puts: &[(&ClientWrite, Precedence)],
+        writes: &[(&ClientWrite, Precedence)],
         deadline: Instant,
     ) -> Vec<(Self, ForwardResult)> {
         let timeout = Self::new(ForwardPolicy::Batched).next_timeout(deadline).unwrap_or_default();
-        let bytes = puts.iter().map(|(request, _)| request.size()).sum();
-        let forwarders = Vec::from_iter(puts.iter().map(|_| Self::new(ForwardPolicy::Batched)));
-        let writes = puts.iter().zip(&forwarders).map(|(&(request, precedence), forwarder)| {
+        let bytes = writes.iter().map(|(request, _)| request.size()).sum();
+        let forwarders = Vec::from_iter(writes.iter().map(|_| Self::new(ForwardPolicy::Batched)));
+        let calls = writes.iter().zip(&forwarders).map(|(&(request, precedence), forwarder)| {
             request.clone().into_call(forwarder.next_attempt(precedence), timeout)
         });
-        let body = call::Body::CoordinateMany(CoordinateManyCall { writes: writes.collect() });
-        // A replica of an earlier release rejects this call, and the puts are retried individually.
+        let body = call::Body::CoordinateMany(CoordinateManyCall { writes: calls.collect() });
+        // A replica of an earlier release may reject the whole call. The writes are then retried
+        // individually.
         let (outcomes, error) = match call_replica(cluster, replica, body, bytes, timeout).await {
-            Ok(answer::Body::CoordinateMany(many)) if many.outcomes.len() == puts.len() => {
+            Ok(answer::Body::CoordinateMany(many)) if many.outcomes.len() == writes.len() => {
                 (many.outcomes, unexpected_response_error())
             }
             Ok(_) => (Vec::new(), unexpected_response_error()),
@@ -99,7 +100,7 @@ impl Forwarder {
         };
         let mut outcomes = outcomes.into_iter();
         let receive = |mut forwarder: Self| {
-            let response = match outcomes.next().and_then(|put| put.outcome) {
+            let response = match outcomes.next().and_then(|it| it.outcome) {
                 Some(put_outcome::Outcome::Stored(reply)) => Ok(reply),
                 Some(put_outcome::Outcome::Failed(detail)) => {
                     Err(CallError::Refused(Box::new(detail)))

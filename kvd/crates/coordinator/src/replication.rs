@@ -73,12 +73,12 @@ pub(crate) struct WritePlan {
     pub(crate) steps: Vec<WriteStep>,
 }
 
-/// The result of [`replicate_batch`] for one put.
+/// The result of [`replicate_batch`] for one write.
 #[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
-pub(crate) enum BatchedPutResult {
-    /// The put reached its quorum.
+pub(crate) enum BatchedWriteResult {
+    /// The write reached its quorum.
     Acknowledged(WriteReply),
-    /// The put was applied locally but did not reach its quorum. The caller must resume it with
+    /// The write was applied locally but did not reach its quorum. The caller must resume it with
     /// [`replicate`] instead of applying it again.
     Unfinished(Box<(WritePlan, PreparedWrite, LocalSync)>),
 }
@@ -132,14 +132,14 @@ pub(crate) fn replicate(
     }
 }
 
-/// Replicates a batch of puts with a single RPC to each replica, and returns one result per put, in
-/// order. All puts must belong to the same keyspace, and their plans must not [use
-/// fallbacks](Write::may_use_fallbacks).
+/// Replicates a batch of puts or a batch of deletes with a single RPC to each replica, and returns
+/// one result per write, in order. All writes must belong to the same keyspace, and their plans must
+/// not [use fallbacks](Write::may_use_fallbacks).
 pub(crate) async fn replicate_batch(
     node: &Arc<Node>,
     puts: Vec<(WritePlan, PreparedWrite)>,
     local: LocalSync,
-) -> Vec<BatchedPutResult> {
+) -> Vec<BatchedWriteResult> {
     let Some((WritePlan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
     let (cluster, deadline) = (Arc::clone(&first.cluster), first.deadline);
     let mut by_quorum = BTreeMap::<(Vec<Uid>, Vec<Uid>, Vec<u8>), Vec<usize>>::new();
@@ -205,9 +205,9 @@ pub(crate) async fn replicate_batch(
     let results =
         results.map(|(((plan, prepared), is_acknowledged), rank)| match is_acknowledged {
             true => {
-                BatchedPutResult::Acknowledged(build_minimal_reply(&plan.write, &prepared, rank))
+                BatchedWriteResult::Acknowledged(build_minimal_reply(&plan.write, &prepared, rank))
             }
-            false => BatchedPutResult::Unfinished(Box::new((plan, prepared, local.clone()))),
+            false => BatchedWriteResult::Unfinished(Box::new((plan, prepared, local.clone()))),
         });
     results.collect()
 }

@@ -481,7 +481,7 @@ impl ValidatedWrite {
 
     /// Returns whether the write is a blind delete. A blind delete has no context and removes
     /// whichever versions the coordinator stores.
-    fn is_blind_delete(&self) -> bool {
+    pub(crate) fn is_blind_delete(&self) -> bool {
         self.intent.context.is_none()
     }
 

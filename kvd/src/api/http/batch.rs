@@ -1,14 +1,15 @@
 //! Batch requests over HTTP: `POST /v1/kv/KEYSPACE` with one JSON document per key.
 
+mod documents;
+
 use super::headers::{Operation, Options};
 use super::kv::{build_bytes_response, item_to_json, read_body, translate_empty_context};
 use super::query::QueryParameters;
 use crate::api::caller::check_http_right;
 use crate::api::client;
 use crate::api::daemon::Daemon;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use documents::{BatchOperation, Framing, parse_documents};
 use http::request::Parts;
 use http::{HeaderName, Response, StatusCode};
 use kvd_coordinator::batch::KEYS_MAX;
@@ -16,11 +17,11 @@ use kvd_core::quorum::sizes::Quorum;
 use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::protocol::{Protocol, error_to_json};
+use proto::context;
+use proto::v1::batch_write::Write;
 use proto::v1::{
-    ErrorDetail, GetManyRequest, PutManyRequest, PutRequest, ScanItem, get_outcome, put_outcome,
+    DeleteRequest, ErrorDetail, GetManyRequest, PutRequest, ScanItem, get_outcome, put_outcome,
 };
-use proto::{context, ttl};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
@@ -29,30 +30,15 @@ use tonic::body::Body;
 /// Maximum size of a batch request body, in bytes.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+/// Maximum number of documents in a batch. Writes and gets are each limited to half of this.
+const DOCUMENTS_MAX: usize = 2 * KEYS_MAX;
+
 /// Response header that reports how many operations in the batch failed.
 const FAILED_HEADER: HeaderName = HeaderName::from_static("kvd-failed");
-
-/// One operation in a batch request, encoded as a JSON document. The operation is a put if the
-/// document contains a value, and a get otherwise.
-#[derive(Debug, Default, PartialEq, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BatchDocument {
-    key: Option<String>,
-    key_b64: Option<String>,
-    value: Option<String>,
-    value_b64: Option<String>,
-    context: Option<String>,
-    ttl: Option<String>,
-}
 
 /// The error summary for an oversized batch. The batch handler matches on this string to select
 /// HTTP status 413.
 const TOO_LARGE: &str = "the batch is too large";
-
-enum BatchOperation {
-    Get(Bytes),
-    Put(PutRequest),
-}
 
 pub(super) async fn handle_batch_request(
     daemon: &Arc<Daemon>,
@@ -71,7 +57,7 @@ pub(super) async fn handle_batch_request(
     }
 }
 
-/// Executes a batch request. The entire request is validated before any put runs. Errors that occur
+/// Executes a batch request. The entire request is validated before any write runs. Errors that occur
 /// during execution are reported per document.
 async fn execute_batch(
     daemon: &Arc<Daemon>,
@@ -92,38 +78,64 @@ async fn execute_batch(
     };
     let too_long = |_| too_large(format!("{BODY_BYTES_MAX} bytes"));
     let body = read_body(&head, body, BODY_BYTES_MAX, too_long).await?;
-    let (mut gets, mut puts, mut positions) = (Vec::new(), Vec::new(), Vec::new());
-    for (number, item) in parse_documents(&body)?.into_iter().enumerate() {
+    let too_many = || too_large(format!("{KEYS_MAX} writes and {KEYS_MAX} gets"));
+    let (framing, documents) = parse_documents(&body, DOCUMENTS_MAX + 1)?;
+    if documents.len() > DOCUMENTS_MAX {
+        return Err(too_many());
+    }
+    let (mut gets, mut writes, mut positions) = (Vec::new(), Vec::new(), Vec::new());
+    for (number, document) in documents.into_iter().enumerate() {
         let invalid = |reason: String| {
             let summary = format!("invalid document {} in the batch", number + 1);
             errors::invalid_argument(&summary, reason)
         };
-        match item.into_operation().map_err(invalid)? {
-            BatchOperation::Get(key) => {
+        let (key, operation) = document.into_operation().map_err(invalid)?;
+        let translate = |context: Option<Bytes>, is_delete| match context {
+            Some(context) if context.is_empty() => {
+                translate_empty_context(&daemon.node, &keyspace, &key, is_delete)
+            }
+            context => context.unwrap_or_default(),
+        };
+        let write = match operation {
+            BatchOperation::Get => {
                 positions.push((false, gets.len()));
                 gets.push(key);
+                continue;
             }
-            BatchOperation::Put(mut put) => {
-                if !put.replace && put.context.is_empty() {
-                    put.context = translate_empty_context(&daemon.node, &keyspace, &put.key, false);
-                }
-                positions.push((true, puts.len()));
-                puts.push(PutRequest {
-                    keyspace: keyspace.clone(),
-                    w,
-                    strict,
-                    consistency,
-                    region: region.clone(),
-                    ttl_ms: put.ttl_ms.or(options.ttl_ms),
-                    request_id: derive_request_id(&options.request_id, number),
-                    retry: options.is_retry,
-                    ..put
-                });
-            }
-        }
+            BatchOperation::Put { value, context, ttl_ms } => Write::Put(PutRequest {
+                replace: context.is_none(),
+                context: translate(context, false),
+                keyspace: keyspace.clone(),
+                key,
+                value,
+                w,
+                strict,
+                consistency,
+                region: region.clone(),
+                ttl_ms: ttl_ms.or(options.ttl_ms),
+                request_id: derive_request_id(&options.request_id, number),
+                retry: options.is_retry,
+                ..PutRequest::default()
+            }),
+            BatchOperation::Delete { context } => Write::Delete(DeleteRequest {
+                replace: context.is_none(),
+                context: translate(context, true),
+                keyspace: keyspace.clone(),
+                key,
+                w,
+                strict,
+                consistency,
+                region: region.clone(),
+                request_id: derive_request_id(&options.request_id, number),
+                retry: options.is_retry,
+                ..DeleteRequest::default()
+            }),
+        };
+        positions.push((true, writes.len()));
+        writes.push(write);
     }
-    if gets.len().max(puts.len()) > KEYS_MAX {
-        return Err(too_large(format!("{KEYS_MAX} puts and {KEYS_MAX} gets")));
+    if gets.len().max(writes.len()) > KEYS_MAX {
+        return Err(too_many());
     }
     if !gets.is_empty() {
         check_http_right(&daemon.node, &head.extensions, Permission::Read, &keyspace)?;
@@ -133,14 +145,14 @@ async fn execute_batch(
             settings.quorum_n_at(&cluster.resolve_consistency(settings, (consistency, &region))?);
         Quorum::new(n, "R", r, settings.r.min(n)).map_err(|it| errors::invalid_quorum(&it))?;
     }
-    // Run the puts first so that gets in the same batch see them.
-    let put_keys: Vec<Bytes> = puts.iter().map(|put| put.key.clone()).collect();
-    let has_puts = !puts.is_empty();
-    let puts = match has_puts {
+    // Run the writes first so that gets in the same batch see them.
+    let written_keys: Vec<Bytes> =
+        writes.iter().map(|write| client::describe_write(write).2.clone()).collect();
+    let has_writes = !writes.is_empty();
+    let writes = match has_writes {
         false => Vec::new(),
         true => {
-            let request = PutManyRequest { puts, timeout_ms };
-            client::handle_put_many(daemon, head.extensions.clone(), request).await?.outcomes
+            client::handle_write_many(daemon, head.extensions.clone(), writes, timeout_ms).await?
         }
     };
     let mut not_read = errors::into_read_failure(errors::node_overloaded(
@@ -152,11 +164,11 @@ async fn execute_batch(
             GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms, consistency, region };
         match client::handle_get_many(daemon, &head.extensions, request).await {
             Ok(reply) => got = reply.outcomes,
-            Err(failure) if has_puts => not_read = failure,
+            Err(failure) if has_writes => not_read = failure,
             Err(failure) => return Err(failure),
         }
     }
-    let puts = put_keys.iter().zip(puts).map(|(key, outcome)| match outcome.outcome {
+    let writes = written_keys.iter().zip(writes).map(|(key, outcome)| match outcome.outcome {
         Some(put_outcome::Outcome::Stored(reply)) => {
             let mut stored = build_key_document(key);
             stored["context"] = json!(context::to_text(&reply.context));
@@ -171,7 +183,7 @@ async fn execute_batch(
         Some(put_outcome::Outcome::Failed(failure)) => (build_error_document(key, &failure), false),
         None => (build_key_document(key), false),
     });
-    let puts: Vec<(Value, bool)> = puts.collect();
+    let writes: Vec<(Value, bool)> = writes.collect();
     let mut got = got.into_iter();
     let gets = gets.iter().map(|key| match got.next().and_then(|outcome| outcome.outcome) {
         Some(get_outcome::Outcome::Found(reply)) => {
@@ -182,13 +194,18 @@ async fn execute_batch(
         None => (build_error_document(key, &not_read), false),
     });
     let gets: Vec<(Value, bool)> = gets.collect();
-    let all = positions.into_iter().map(|(is_put, at)| if is_put { &puts[at] } else { &gets[at] });
-    let (mut text, mut failures) = (String::new(), 0_u32);
-    for (document, is_done) in all {
-        text += &format!("{document}\n");
+    let results =
+        positions.into_iter().map(|(is_write, at)| if is_write { &writes[at] } else { &gets[at] });
+    let (mut lines, mut failures) = (Vec::new(), 0_u32);
+    for (document, is_done) in results {
+        lines.push(document.to_string());
         failures += u32::from(!is_done);
     }
-    let mut response = build_bytes_response(text.into(), "application/jsonl", false);
+    let (text, content_type) = match framing {
+        Framing::Lines => (lines.join("\n") + "\n", "application/jsonl"),
+        Framing::Array => (format!("[\n{}\n]\n", lines.join(",\n")), "application/json"),
+    };
+    let mut response = build_bytes_response(text.into(), content_type, false);
     if failures > 0 {
         response.headers_mut().insert(FAILED_HEADER, failures.into());
     }
@@ -205,75 +222,6 @@ fn derive_request_id(batch: &Bytes, index: usize) -> Bytes {
     Bytes::copy_from_slice(&hash.finalize()[..16])
 }
 
-/// Parses a batch request body into JSON documents. Newlines between documents are optional,
-/// because `curl -d @FILE` strips them.
-fn parse_documents(body: &[u8]) -> Result<Vec<BatchDocument>, Failure> {
-    let invalid = |reason: String| errors::invalid_argument("invalid batch", reason);
-    if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-        return Err(invalid("the body is encoded as UTF-16, but must be UTF-8".into()));
-    }
-    let text = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
-    let items = serde_json::Deserializer::from_slice(text).into_iter::<BatchDocument>();
-    let items = items.collect::<Result<Vec<BatchDocument>, _>>().map_err(|error| {
-        invalid(format!("{error}; expected documents such as {{\"key\":\"k\",\"value\":\"v\"}}"))
-    })?;
-    match items.is_empty() {
-        true => Err(invalid("the request body is empty".into())),
-        false => Ok(items),
-    }
-}
-
-impl BatchDocument {
-    fn into_operation(self) -> Result<BatchOperation, String> {
-        let key = decode_text_or_base64("key", self.key, self.key_b64)?
-            .ok_or("the key field is missing")?;
-        let value = decode_text_or_base64("value", self.value, self.value_b64)?;
-        let is_get = self.context.is_none() && self.ttl.is_none();
-        let Some(value) = value else {
-            return if is_get {
-                Ok(BatchOperation::Get(key))
-            } else {
-                Err("the value field is required when context or ttl is set".into())
-            };
-        };
-        let context = self.context.map(|text| context::from_text(&text));
-        let ttl_ms = self.ttl.map(|text| ttl::parse(&text));
-        if context == Some(None) {
-            return Err("invalid context field: expected a context from an earlier response".into());
-        }
-        if ttl_ms == Some(None) {
-            return Err(format!("invalid ttl field: expected {}", ttl::WANTED));
-        }
-        let (context, ttl_ms) = (context.flatten(), ttl_ms.flatten());
-        Ok(BatchOperation::Put(PutRequest {
-            key,
-            value,
-            replace: context.is_none(),
-            context: context.unwrap_or_default(),
-            ttl_ms,
-            ..PutRequest::default()
-        }))
-    }
-}
-
-/// Decodes a field that can be given either as text (`name`) or in base64 (`name_b64`). Returns
-/// `None` if neither form is present.
-fn decode_text_or_base64(
-    name: &str,
-    text: Option<String>,
-    encoded: Option<String>,
-) -> Result<Option<Bytes>, String> {
-    match (text, encoded) {
-        (Some(_), Some(_)) => Err(format!("{name} and {name}_b64 cannot both be set")),
-        (Some(text), None) => Ok(Some(text.into())),
-        (None, Some(encoded)) => match STANDARD.decode(encoded) {
-            Ok(bytes) => Ok(Some(bytes.into())),
-            Err(_) => Err(format!("invalid {name}_b64 field: expected base64")),
-        },
-        (None, None) => Ok(None),
-    }
-}
-
 fn build_key_document(key: &Bytes) -> Value {
     item_to_json(&ScanItem { key: key.clone(), ..ScanItem::default() }, true)
 }
@@ -282,65 +230,4 @@ fn build_error_document(key: &Bytes, failure: &ErrorDetail) -> Value {
     let mut document = build_key_document(key);
     document["error"] = error_to_json(failure);
     document
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    #[test]
-    fn documents_parse_with_or_without_newlines() {
-        let text = "{\"key\":\"a\",\"value\":\"1\"}\r\n{\"key\":\"b\"}";
-        let count = |body: &str| parse_documents(body.as_bytes()).map(|items| items.len()).ok();
-        assert_eq!(count(text), Some(2));
-        assert_eq!(count(&text.replace("\r\n", "")), Some(2));
-        assert_eq!(count(&format!("\u{feff}{text}\n\n")), Some(2));
-        for invalid in ["", "[]", "{\"key\":1}", "{\"kye\":\"a\"}", "{\"key\":\"a\"", "\u{fffe}"] {
-            assert_eq!(count(invalid), None, "{invalid}");
-        }
-        let reason = parse_documents(b"\xff\xfe{\0").unwrap_err().why;
-        assert!(reason.contains("UTF-16"), "{reason}");
-    }
-
-    #[test]
-    fn document_is_a_put_only_if_it_has_a_value() {
-        let parse_operation =
-            |text: &str| parse_documents(text.as_bytes()).unwrap().remove(0).into_operation();
-        let Ok(BatchOperation::Put(put)) =
-            parse_operation(r#"{"key_b64":"/w==","value":"v","ttl":"2s"}"#)
-        else {
-            panic!("expected a put")
-        };
-        assert_eq!((&put.key[..], put.replace, put.ttl_ms), (&b"\xff"[..], true, Some(2000)));
-        assert!(
-            matches!(parse_operation(r#"{"key":"k"}"#), Ok(BatchOperation::Get(key)) if key == "k")
-        );
-        for invalid in [
-            r#"{"value":"v"}"#,
-            r#"{"key":"k","ttl":"2s"}"#,
-            r#"{"key":"k","value":"v","ttl":"soon"}"#,
-            r#"{"key":"k","value":"v","context":"x"}"#,
-            r#"{"key":"k","key_b64":"aw==","value":"v"}"#,
-            r#"{"key":"k","value_b64":"?"}"#,
-        ] {
-            assert!(parse_operation(invalid).is_err(), "{invalid}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_keys_and_values_round_trip(key: String, value: Vec<u8>) {
-            let document = json!({ "key": key, "value_b64": STANDARD.encode(&value) }).to_string();
-            let Ok(BatchOperation::Put(put)) = parse_documents(document.as_bytes()).unwrap().remove(0).into_operation() else {
-                panic!("expected a put")
-            };
-            prop_assert_eq!((put.key, put.value), (Bytes::from(key), Bytes::from(value)));
-        }
-
-        #[test]
-        fn arbitrary_body_never_panics(body: Vec<u8>) {
-            let _ = parse_documents(&body);
-        }
-    }
 }

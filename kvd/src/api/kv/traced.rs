@@ -4,12 +4,13 @@
 use crate::api::client;
 use crate::api::daemon::Daemon;
 use bytes::Bytes;
-use kvd_net::errors::Failure;
+use kvd_net::errors::{self, Failure};
 use kvd_net::listener::slow::{Participants, RequestSummary};
 use kvd_net::listener::trace::Trace;
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
-    PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply,
+    PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteManyReply,
+    WriteManyRequest, WriteReply, batch_write,
 };
 use tonic::Extensions;
 
@@ -113,9 +114,33 @@ pub(in crate::api) async fn handle_put_many(
 ) -> Result<PutManyReply, Failure> {
     let keyspace = request.puts.first().map_or("", |put| &put.keyspace);
     let summary = describe_request("batch of puts", keyspace, &Bytes::new());
-    let (trace, work) =
-        (get_trace(&extensions), client::handle_put_many(daemon, extensions, request));
-    instrument(daemon, trace, summary, work, no_participants).await
+    let writes = request.puts.into_iter().map(batch_write::Write::Put).collect();
+    let trace = get_trace(&extensions);
+    let work = client::handle_write_many(daemon, extensions, writes, request.timeout_ms);
+    let outcomes = instrument(daemon, trace, summary, work, no_participants).await?;
+    Ok(PutManyReply { outcomes })
+}
+
+pub(in crate::api) async fn handle_write_many(
+    daemon: &Daemon,
+    extensions: Extensions,
+    request: WriteManyRequest,
+) -> Result<WriteManyReply, Failure> {
+    let writes = request.writes.into_iter().enumerate().map(|(index, item)| {
+        item.write.ok_or_else(|| {
+            errors::invalid_argument(
+                &format!("invalid write {} in the batch", index + 1),
+                "the write is neither a put nor a delete; the request may come from a newer client",
+            )
+        })
+    });
+    let writes = writes.collect::<Result<Vec<_>, Failure>>()?;
+    let keyspace = writes.first().map_or("", |write| client::describe_write(write).1);
+    let summary = describe_request("batch of writes", keyspace, &Bytes::new());
+    let trace = get_trace(&extensions);
+    let work = client::handle_write_many(daemon, extensions, writes, request.timeout_ms);
+    let outcomes = instrument(daemon, trace, summary, work, no_participants).await?;
+    Ok(WriteManyReply { outcomes })
 }
 
 fn describe_request(verb: &'static str, keyspace: &str, key: &Bytes) -> RequestSummary {

@@ -1,25 +1,25 @@
-//! Batched puts and gets. Each key in a batch succeeds or fails independently.
+//! Batched puts, deletes and gets. Each key in a batch succeeds or fails independently.
 //!
-//! The keys in a batch share one storage job and one RPC to each replica. Puts for keys that this
+//! The keys in a batch share one storage job and one RPC to each replica. Writes to keys that this
 //! node does not replicate are forwarded with one RPC to each coordinator. If a key cannot be
 //! batched, for example because a replica failed or rebalancing is in progress, it falls back to a
 //! single-key request.
 
 mod gets;
-mod puts;
+mod writes;
 
 use crate::response::ReadPurpose;
 use crate::write::ClientWrite;
 use kvd_cluster::node::{Node, compute_deadline};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{
-    CoordinateManyAnswer, CoordinateManyCall, GetManyReply, GetManyRequest, PutOutcome, PutRequest,
-    WriteReply, answer, put_outcome,
+    CoordinateManyAnswer, CoordinateManyCall, DeleteRequest, GetManyReply, GetManyRequest,
+    PutOutcome, PutRequest, WriteReply, answer, batch_write, put_outcome,
 };
-use puts::BatchPut;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
+use writes::BatchItem;
 
 /// The maximum number of keys in a batch.
 pub const KEYS_MAX: usize = 1024;
@@ -35,7 +35,7 @@ const CONCURRENCY_MAX: usize = 64;
 /// The maximum number of concurrently executing batches. Additional batches are queued.
 const BATCHES_MAX: usize = 16;
 
-/// Executes batched puts and gets, and limits the number of concurrent batches on a node.
+/// Executes batched writes and gets, and limits the number of concurrent batches on a node.
 pub struct BatchExecutor {
     node: Arc<Node>,
     permits: Semaphore,
@@ -47,25 +47,32 @@ impl BatchExecutor {
         Arc::new(Self { node: Arc::clone(node), permits: Semaphore::new(BATCHES_MAX) })
     }
 
-    /// Stores several values and returns their results in order. `started` is the time at which the request
-    /// arrived.
-    pub async fn put(
+    /// Executes several puts and deletes, and returns their results in order. `started` is the time
+    /// at which the request arrived.
+    pub async fn write(
         &self,
-        puts: Vec<PutRequest>,
+        writes: Vec<batch_write::Write>,
         timeout_ms: u32,
         started: Instant,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
-        check_batch_size(puts.len())?;
+        check_batch_size(writes.len())?;
         let _permit = self.acquire_permit(compute_deadline(started, timeout_ms)).await?;
-        let items = puts.into_iter().enumerate().map(|(index, put)| {
-            let request = ClientWrite::Put(PutRequest { timeout_ms, explain: false, ..put });
-            BatchPut { index, request, forwarded: None, started }
+        let items = writes.into_iter().enumerate().map(|(index, write)| {
+            let request = match write {
+                batch_write::Write::Put(put) => {
+                    ClientWrite::Put(PutRequest { timeout_ms, explain: false, ..put })
+                }
+                batch_write::Write::Delete(delete) => {
+                    ClientWrite::Delete(DeleteRequest { timeout_ms, explain: false, ..delete })
+                }
+            };
+            BatchItem::new(index, request, None, started)
         });
-        Ok(puts::put_all(&self.node, items.collect()).await)
+        Ok(writes::write_all(&self.node, items.collect()).await)
     }
 
-    /// Coordinates a batch of puts that another node forwarded. Forwarded puts are never forwarded
-    /// again. Their timeouts start at `sent_at`.
+    /// Coordinates a batch of writes that another node forwarded. Forwarded writes are never
+    /// forwarded again. Their timeouts start at `sent_at`.
     pub async fn coordinate(
         &self,
         call: CoordinateManyCall,
@@ -75,16 +82,17 @@ impl BatchExecutor {
         let _admitted = self.node.admission.admit()?;
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
-            let (request @ ClientWrite::Put(_), precedence) = ClientWrite::from_call(write)? else {
+            let (request @ (ClientWrite::Put(_) | ClientWrite::Delete(_)), precedence) =
+                ClientWrite::from_call(write)?
+            else {
                 return Err(errors::invalid_argument(
-                    "a forwarded batch may contain only puts",
+                    "a forwarded batch may contain only puts and deletes",
                     "",
                 ));
             };
-            let forwarded = Some(precedence);
-            items.push(BatchPut { index, request, forwarded, started: sent_at });
+            items.push(BatchItem::new(index, request, Some(precedence), sent_at));
         }
-        let outcomes = puts::put_all(&self.node, items).await.into_iter().map(|result| {
+        let outcomes = writes::write_all(&self.node, items).await.into_iter().map(|result| {
             let outcome = match result {
                 Ok(reply) => put_outcome::Outcome::Stored(reply),
                 Err(failure) => put_outcome::Outcome::Failed(*failure),

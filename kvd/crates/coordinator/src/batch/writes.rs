@@ -1,12 +1,13 @@
-//! Executes batched puts. Puts are grouped by coordinator, and fall back to single-key puts where
-//! necessary.
+//! Executes batched puts and deletes. Writes are grouped by coordinator, and fall back to
+//! single-key writes where necessary.
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX, gets};
 use crate::forward::Forwarder;
-use crate::replication::{self, BatchedPutResult, WritePlan};
+use crate::replication::{self, BatchedWriteResult, WritePlan};
 use crate::response::ReadPurpose;
 use crate::write::{ClientWrite, Precedence, ValidatedWrite, WriteFields};
 use crate::{put, value};
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::{Node, compute_deadline};
@@ -21,137 +22,157 @@ use kvd_core::version::vector::Actor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_storage::StoreError;
-use proto::v1::{GetManyRequest, WriteReply, get_outcome};
+use proto::v1::{Consistency, GetManyRequest, WriteReply, get_outcome};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Maximum size, in bytes, of a value that is batched with other puts. Larger values are written
-/// individually, because they gain little from batching and would delay the other puts.
+/// Maximum size, in bytes, of a value that is batched with other writes. Larger values are written
+/// individually, because they gain little from batching and would delay the other writes.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The maximum total size of the values in one call to a replica.
 const CALL_BYTES_MAX: usize = 512 * 1024;
 
-/// One put within a batch request.
-pub(super) struct BatchPut {
-    /// The index of the put within the batch.
-    pub(super) index: usize,
-    pub(super) request: ClientWrite,
-    /// The precedence assigned by the node that forwarded this put, or `None` if
-    /// the put came directly from a client.
-    pub(super) forwarded: Option<Precedence>,
-    pub(super) started: Instant,
+/// One put or delete within a batch request.
+pub(super) struct BatchItem {
+    /// The index of the write within the batch.
+    index: usize,
+    request: ClientWrite,
+    /// The precedence assigned by the node that forwarded this write, or `None` if
+    /// the write came directly from a client.
+    forwarded: Option<Precedence>,
+    started: Instant,
+    /// Whether the write is a delete whose read-before-write found no version of the key.
+    has_nothing_to_delete: bool,
 }
 
-/// The index of a put within its batch, and the put's result.
+/// The index of a write within its batch, and the write's result.
 type IndexedResult = (usize, Result<WriteReply, Failure>);
 
-/// The execution route for one put in a batch: batched locally, batched and forwarded, or written
+/// The execution route for one write in a batch: batched locally, batched and forwarded, or written
 /// individually.
-enum PutRoute {
-    /// This node coordinates the put together with other puts from the batch.
+enum WriteRoute {
+    /// This node coordinates the write together with other writes from the batch.
     Local(Box<WritePlan>),
-    /// The put is forwarded to the given replica together with other puts from the batch.
+    /// The write is forwarded to the given replica together with other writes from the batch.
     Forward(Uid, Box<ValidatedWrite>),
     Individual,
+    /// The write is a delete of a key that has no versions, so it succeeds without a tombstone.
+    Skip,
 }
 
-/// The work that remains for a put after the batched write step.
+/// The work that remains for a write after the batched write step.
 enum RemainingWork {
-    /// The put has not been attempted, and must run as a single-key put.
+    /// The write has not been attempted, and must run as a single-key write.
     Write,
-    /// Forwarding failed, and the write is retried as a single put.
+    /// Forwarding failed, and the write is retried as a single write.
     Retry(Forwarder),
     /// The write was applied locally, and its replication may be unfinished.
-    Replication(BatchedPutResult),
+    Replication(BatchedWriteResult),
     Done(Result<WriteReply, Failure>),
 }
 
-/// Executes a batch of puts and returns their results in order. Puts to the same key run
+/// Executes a batch of writes and returns their results in order. Writes to the same key run
 /// sequentially.
-pub(super) async fn put_all(
+pub(super) async fn write_all(
     node: &Arc<Node>,
-    mut items: Vec<BatchPut>,
+    mut items: Vec<BatchItem>,
 ) -> Vec<Result<WriteReply, Failure>> {
     let mut completed = Vec::with_capacity(items.len());
     while !items.is_empty() {
         let mut keys = HashSet::new();
-        let is_first = |item: &BatchPut| {
-            let put = item.request.fields();
+        let is_first = |item: &BatchItem| {
+            let fields = item.request.fields();
             // The default keyspace has two names.
-            let keyspace = if put.keyspace == "default" { "" } else { put.keyspace };
-            keys.insert((keyspace.to_owned(), put.key.clone()))
+            let keyspace = if fields.keyspace == "default" { "" } else { fields.keyspace };
+            keys.insert((keyspace.to_owned(), fields.key.clone()))
         };
         let (round, later) = items.into_iter().partition(is_first);
-        completed.extend(put_distinct_keys(node, round).await.into_iter().flatten());
+        completed.extend(write_distinct_keys(node, round).await.into_iter().flatten());
         items = later;
     }
     completed.sort_by_key(|(index, _)| *index);
     completed.into_iter().map(|(_, result)| result).collect()
 }
 
-async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<BatchPut>) -> Vec<Vec<IndexedResult>> {
+async fn write_distinct_keys(
+    node: &Arc<Node>,
+    mut items: Vec<BatchItem>,
+) -> Vec<Vec<IndexedResult>> {
     if let Ok(cluster) = node.cluster() {
         items.iter_mut().for_each(|item| item.request.pin_region_and_timeout(&cluster));
     }
     read_contexts(node, &mut items).await;
-    let mut local = BTreeMap::<KeyspaceId, Vec<(BatchPut, WritePlan)>>::new();
-    let mut forwarded = BTreeMap::<Uid, Vec<(BatchPut, ValidatedWrite)>>::new();
+    // A group shares one replication plan. Puts and deletes need separate plans, because a replica
+    // with a full disk accepts only deletes.
+    let mut local = BTreeMap::<(KeyspaceId, bool), Vec<(BatchItem, WritePlan)>>::new();
+    let mut forwarded = BTreeMap::<Uid, Vec<(BatchItem, ValidatedWrite)>>::new();
     let mut individual = Vec::new();
     for mut item in items {
         item.request.ensure_request_id();
         match choose_route(node, &item) {
-            Ok(PutRoute::Local(plan)) => {
-                local.entry(plan.write.key.keyspace()).or_default().push((item, *plan));
+            Ok(WriteRoute::Local(plan)) => {
+                let kind = (plan.write.key.keyspace(), plan.write.is_put());
+                local.entry(kind).or_default().push((item, *plan));
             }
-            Ok(PutRoute::Forward(to, write)) => {
+            Ok(WriteRoute::Forward(to, write)) => {
                 forwarded.entry(to).or_default().push((item, *write))
             }
-            Ok(PutRoute::Individual) => individual.push((item, RemainingWork::Write)),
+            Ok(WriteRoute::Individual) => individual.push((item, RemainingWork::Write)),
+            Ok(WriteRoute::Skip) => {
+                individual.push((item, RemainingWork::Done(Ok(WriteReply::default()))));
+            }
             Err(failure) => individual.push((item, RemainingWork::Done(Err(failure)))),
         }
     }
-    let mut groups: Vec<BoxFuture<'_, Vec<(BatchPut, RemainingWork)>>> = Vec::new();
-    for puts in local.into_values().flat_map(split_into_groups) {
-        groups.push(coordinate_group(node, puts).boxed());
+    let mut groups: Vec<BoxFuture<'_, Vec<(BatchItem, RemainingWork)>>> = Vec::new();
+    for group in local.into_values().flat_map(split_into_groups) {
+        groups.push(coordinate_group(node, group).boxed());
     }
-    for (replica, puts) in forwarded {
+    for (replica, group) in forwarded {
         groups.extend(
-            split_into_groups(puts).into_iter().map(|puts| forward_group(replica, puts).boxed()),
+            split_into_groups(group).into_iter().map(|group| forward_group(replica, group).boxed()),
         );
     }
     groups.push(std::future::ready(individual).boxed());
     join_all(groups.into_iter().map(|group| complete_group(node, group))).await
 }
 
-/// Reads the causal contexts for puts that overwrite the current values, using one batched get per
-/// keyspace. If a key cannot be read, its put reads the context individually later. Forwarded puts
-/// are skipped because they already carry a context.
-async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
+/// Reads the causal contexts for writes that replace the current values, using one batched get per
+/// keyspace. If a key cannot be read, its write reads the context individually later. Forwarded
+/// writes are skipped because they already carry a context.
+async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
     let Ok(cluster) = node.cluster() else { return };
-    let mut keyspaces = BTreeMap::<(String, String), Vec<&mut BatchPut>>::new();
+    let mut keyspaces = BTreeMap::<(String, String, Consistency), Vec<&mut BatchItem>>::new();
     for item in items {
-        let WriteFields { keyspace: name, locality: (_, region), .. } = item.request.fields();
+        let WriteFields { keyspace: name, locality: (level, region), .. } = item.request.fields();
         if item.forwarded.is_none()
             && item.request.replaces_current_values()
-            && cluster.keyspace(name).is_ok_and(|it| it.conflicts == ConflictPolicy::Siblings)
+            && let Ok(keyspace) = cluster.keyspace(name)
+            && keyspace.conflicts == ConflictPolicy::Siblings
         {
-            keyspaces.entry((name.to_owned(), region.to_owned())).or_default().push(item);
+            // A delete must not succeed at `each` while another region still has a value.
+            let is_each =
+                item.is_delete() && level == Consistency::Each as i32 && keyspace.is_regional();
+            let consistency = if is_each { Consistency::Each } else { Consistency::Unspecified };
+            let read = (name.to_owned(), region.to_owned(), consistency);
+            keyspaces.entry(read).or_default().push(item);
         }
     }
-    for ((keyspace, region), mut items) in keyspaces {
+    for ((keyspace, region, consistency), mut items) in keyspaces {
         // A reply may cover only the first keys.
         while let Some(first) = items.first() {
             let keys = items.iter().map(|item| item.request.fields().key.clone()).collect();
             let until = compute_deadline(first.started, first.request.fields().timeout_ms);
-            // Leave the other half of the time for the puts.
+            // Leave the other half of the time for the writes.
             let timeout = until.saturating_duration_since(clock::now()) / 2;
             let timeout_ms = timeout.as_millis().max(1) as u32;
             let request = GetManyRequest {
                 keyspace: keyspace.clone(),
                 keys,
                 timeout_ms,
+                consistency: consistency.into(),
                 region: region.clone(),
                 ..Default::default()
             };
@@ -161,49 +182,53 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchPut]) {
                 break;
             }
             for (item, outcome) in items.drain(..outcomes.len()).zip(outcomes) {
-                // A counter's context can become stale, and only a single put reads the key again.
+                // A counter's context can become stale, and only a single-key write rereads it.
                 if let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
                     && !reply.siblings.iter().any(|sibling| sibling.is_counter)
-                    && let ClientWrite::Put(put) = &mut item.request
                 {
-                    (put.replace, put.context) = (false, reply.context);
+                    item.pin_context(reply.context);
                 }
             }
         }
     }
 }
 
-/// Chooses the execution route for a put. A put can be batched only if it needs no
+/// Chooses the execution route for a write. A write can be batched only if it needs no
 /// read-before-write, needs no fallback node, and has only one replica config.
-fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
-    let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
-    if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
-        || put.value_len() > VALUE_BYTES_MAX
+fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
+    let (fields, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
+    if node.cluster()?.keyspace(fields.keyspace)?.is_linearizable()
+        || fields.value_len() > VALUE_BYTES_MAX
     {
-        return Ok(PutRoute::Individual);
+        return Ok(WriteRoute::Individual);
     }
     let write = item.request.validate(node, item.precedence(), item.started)?;
     if is_forwarded && write.is_too_late_to_apply() {
         return Err(errors::forwarded_write_expired());
     }
+    if item.has_nothing_to_delete {
+        return Ok(WriteRoute::Skip);
+    }
     let is_lww = write.intent.record.rank.is_some();
     let needs_context = !is_forwarded && !is_lww && item.request.replaces_current_values();
-    if needs_context || write.intent.needs_replica_read() {
-        return Ok(PutRoute::Individual);
+    // A blind delete needs the single-key path, which repairs a corrupt local copy first and waits
+    // for a lost forwarding attempt to expire.
+    if needs_context || write.is_blind_delete() || write.intent.needs_replica_read() {
+        return Ok(WriteRoute::Individual);
     }
     let replica_sets = write.replica_sets()?;
     if replica_sets.configs > 1 {
-        return Ok(PutRoute::Individual);
+        return Ok(WriteRoute::Individual);
     }
     match write
         .routing(node, &replica_sets, is_forwarded)
         .choose_coordinator(|uid| write.is_reachable(uid))
     {
-        Coordinator::Local if !node.admission.is_disk_full() => {
+        Coordinator::Local if !(write.is_put() && node.admission.is_disk_full()) => {
             if let Ok((state, steps)) = Write::start(write.build_write_spec(node, &replica_sets))
                 && !state.may_use_fallbacks()
             {
-                return Ok(PutRoute::Local(Box::new(WritePlan {
+                return Ok(WriteRoute::Local(Box::new(WritePlan {
                     write,
                     replica_sets,
                     state,
@@ -214,27 +239,27 @@ fn choose_route(node: &Node, item: &BatchPut) -> Result<PutRoute, Failure> {
         Coordinator::Replica => {
             if let Some(&replica) = write.rank_coordinators(node, &replica_sets).first()
                 && let Some(peer) = write.cluster.peers.get(&replica)
-                && peer.accepts_puts()
+                && write.is_accepted_by(peer)
                 && !peer.is_draining()
             {
-                return Ok(PutRoute::Forward(replica, Box::new(write)));
+                return Ok(WriteRoute::Forward(replica, Box::new(write)));
             }
         }
         Coordinator::Local | Coordinator::Reject => {}
     }
-    Ok(PutRoute::Individual)
+    Ok(WriteRoute::Individual)
 }
 
-/// Splits puts into non-empty groups, each small enough for one RPC.
-fn split_into_groups<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
+/// Splits writes into non-empty groups, each small enough for one RPC.
+fn split_into_groups<T>(writes: Vec<(BatchItem, T)>) -> Vec<Vec<(BatchItem, T)>> {
     let (mut groups, mut bytes) = (Vec::<Vec<_>>::new(), 0);
-    for put in puts {
-        let length = put.0.request.fields().value_len();
+    for write in writes {
+        let length = write.0.request.fields().value_len();
         bytes += length;
         match groups.last_mut() {
-            Some(last) if last.len() < CALL_KEYS_MAX && bytes <= CALL_BYTES_MAX => last.push(put),
+            Some(last) if last.len() < CALL_KEYS_MAX && bytes <= CALL_BYTES_MAX => last.push(write),
             _ => {
-                groups.push(vec![put]);
+                groups.push(vec![write]);
                 bytes = length;
             }
         }
@@ -242,13 +267,13 @@ fn split_into_groups<T>(puts: Vec<(BatchPut, T)>) -> Vec<Vec<(BatchPut, T)>> {
     groups
 }
 
-/// Applies a group of puts in a single storage job and replicates them. All of the puts must belong
-/// to the same keyspace.
+/// Applies a group of writes in a single storage job and replicates them. The writes must belong to
+/// the same keyspace, and must be either all puts or all deletes.
 async fn coordinate_group(
     node: &Arc<Node>,
-    puts: Vec<(BatchPut, WritePlan)>,
-) -> Vec<(BatchPut, RemainingWork)> {
-    let (items, mut plans): (Vec<BatchPut>, Vec<WritePlan>) = puts.into_iter().unzip();
+    group: Vec<(BatchItem, WritePlan)>,
+) -> Vec<(BatchItem, RemainingWork)> {
+    let (items, mut plans): (Vec<BatchItem>, Vec<WritePlan>) = group.into_iter().unzip();
     let mut writes = Vec::with_capacity(plans.len());
     for WritePlan { write, .. } in &mut plans {
         let record = &mut write.intent.record;
@@ -290,34 +315,58 @@ async fn coordinate_group(
     remaining
 }
 
-fn fail_all(items: Vec<BatchPut>, failure: &Failure) -> Vec<(BatchPut, RemainingWork)> {
+fn fail_all(items: Vec<BatchItem>, failure: &Failure) -> Vec<(BatchItem, RemainingWork)> {
     items.into_iter().map(|item| (item, RemainingWork::Done(Err(failure.clone())))).collect()
 }
 
 async fn forward_group(
     replica: Uid,
-    puts: Vec<(BatchPut, ValidatedWrite)>,
-) -> Vec<(BatchPut, RemainingWork)> {
-    let (_, first) = &puts[0];
+    group: Vec<(BatchItem, ValidatedWrite)>,
+) -> Vec<(BatchItem, RemainingWork)> {
+    let (_, first) = &group[0];
     let requests: Vec<_> =
-        puts.iter().map(|(item, write)| (&item.request, write.precedence())).collect();
+        group.iter().map(|(item, write)| (&item.request, write.precedence())).collect();
     let results = Forwarder::send_batch(&first.cluster, replica, &requests, first.deadline).await;
     let remaining = results.into_iter().map(|(forwarder, result)| match result {
         Some(result) => RemainingWork::Done(result),
         None => RemainingWork::Retry(forwarder),
     });
-    puts.into_iter().map(|(item, _)| item).zip(remaining).collect()
+    group.into_iter().map(|(item, _)| item).zip(remaining).collect()
 }
 
 async fn complete_group(
     node: &Arc<Node>,
-    group: BoxFuture<'_, Vec<(BatchPut, RemainingWork)>>,
+    group: BoxFuture<'_, Vec<(BatchItem, RemainingWork)>>,
 ) -> Vec<IndexedResult> {
     let items = stream::iter(group.await).map(|(item, remaining)| item.complete(node, remaining));
     items.buffer_unordered(CONCURRENCY_MAX).collect().await
 }
 
-impl BatchPut {
+impl BatchItem {
+    pub(super) fn new(
+        index: usize,
+        request: ClientWrite,
+        forwarded: Option<Precedence>,
+        started: Instant,
+    ) -> Self {
+        Self { index, request, forwarded, started, has_nothing_to_delete: false }
+    }
+
+    fn is_delete(&self) -> bool {
+        matches!(self.request, ClientWrite::Delete(_))
+    }
+
+    /// Makes the write replace exactly the versions that its read-before-write found.
+    fn pin_context(&mut self, context: Bytes) {
+        match &mut self.request {
+            ClientWrite::Put(put) => (put.replace, put.context) = (false, context),
+            // With an empty context the delete would be blind, and could remove a later write.
+            ClientWrite::Delete(_) if context.is_empty() => self.has_nothing_to_delete = true,
+            ClientWrite::Delete(delete) => (delete.replace, delete.context) = (false, context),
+            ClientWrite::Add(_) | ClientWrite::Touch(_) => {}
+        }
+    }
+
     fn precedence(&self) -> Precedence {
         self.forwarded.unwrap_or_else(Precedence::now)
     }
@@ -338,11 +387,11 @@ impl BatchPut {
                     };
                     break 'result result.map_err(qualify);
                 }
-                RemainingWork::Replication(BatchedPutResult::Unfinished(unfinished)) => {
+                RemainingWork::Replication(BatchedWriteResult::Unfinished(unfinished)) => {
                     let (plan, prepared, local) = *unfinished;
                     Box::pin(replication::replicate(node, plan, prepared, local)).await
                 }
-                RemainingWork::Replication(BatchedPutResult::Acknowledged(reply)) => Ok(reply),
+                RemainingWork::Replication(BatchedWriteResult::Acknowledged(reply)) => Ok(reply),
                 RemainingWork::Done(result) => result,
             };
             put::finalize_write(node, request, result, is_from_client, started).await
@@ -350,7 +399,10 @@ impl BatchPut {
         if !is_from_client {
             return (self.index, result);
         }
-        node.stats.puts.increment();
+        match self.is_delete() {
+            true => node.stats.deletes.increment(),
+            false => node.stats.puts.increment(),
+        }
         (self.index, put::record_result(node, result, started))
     }
 
