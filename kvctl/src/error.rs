@@ -14,14 +14,14 @@ use std::io::{self, Write};
 use tonic::Status;
 
 /// A command failure, with its exit code and message.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub exit: Exit,
     /// The components of the error message, boxed to keep `Result` small.
     message: Box<FailureMessage>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct FailureMessage {
     code: &'static str,
     what: String,
@@ -38,6 +38,7 @@ struct FailureMessage {
     lines: Vec<String>,
     /// Additional fields included in JSON output.
     fields: Map<String, Value>,
+    is_unimplemented: bool,
 }
 
 /// The error document printed on stderr when the output format is JSON.
@@ -132,11 +133,11 @@ impl Failure {
                     .why(proto::client::root_cause(status))
                     .advice("retry the command\nkvctl status")
             }
-            _ => Self::new(exit, "INTERNAL", format!("{action} failed")).why(format!(
-                "{:?}: {}",
-                status.code(),
-                status.message()
-            )),
+            _ => {
+                let mut failure = Self::new(exit, "INTERNAL", format!("{action} failed"));
+                failure.message.is_unimplemented = status.code() == tonic::Code::Unimplemented;
+                failure.why(format!("{:?}: {}", status.code(), status.message()))
+            }
         }
     }
 
@@ -210,6 +211,11 @@ impl Failure {
     /// Returns whether a write may have been stored even though it was not acknowledged.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         self.message.outcome == Some(Outcome::Unknown)
+    }
+
+    /// Returns whether the node does not implement the RPC, because it runs an older release.
+    pub(crate) fn is_unimplemented(&self) -> bool {
+        self.message.is_unimplemented
     }
 
     /// Formats the failure's description and cause as a single line.

@@ -43,6 +43,14 @@ impl Locality {
         if let Some(batch) = request.downcast_mut::<v1::PutManyRequest>() {
             batch.puts.iter_mut().for_each(|put| self.apply_to_any(put));
         }
+        if let Some(batch) = request.downcast_mut::<v1::WriteManyRequest>() {
+            for write in batch.writes.iter_mut().filter_map(|item| item.write.as_mut()) {
+                match write {
+                    v1::batch_write::Write::Put(put) => self.apply_to_any(put),
+                    v1::batch_write::Write::Delete(delete) => self.apply_to_any(delete),
+                }
+            }
+        }
     }
 
     /// Returns the options as HTTP query parameters, each preceded by `&`. `encode` percent-encodes
