@@ -196,14 +196,21 @@ pub(crate) struct WriteQuorum {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("keys", |keys| keys.required_unless_present("prefix")))]
 #[command(after_help = "\
 Without --context, the key's current context is read first. The delete is rejected (exit 4) if the
 key has siblings, unless --resolve is given.
 
+With --prefix, the matching keys are listed and counted, and then deleted after confirmation. A value
+that is written after its key was listed is kept, except in a last-write-wins keyspace. The exit code
+is 12 if only some keys were deleted or if the listing was incomplete.
+
 Examples:
   kvctl delete user:42
   kvctl delete user:42 user:43 --must-exist
-  kvctl delete user:42 --context @c")]
+  kvctl delete user:42 --context @c
+  kvctl delete --prefix cache/ --dry-run
+  kvctl delete --prefix cache/ --yes")]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     pub keys: KeyArgs,
@@ -222,7 +229,27 @@ pub(crate) struct DeleteArgs {
     /// Show the result of the delete on each replica
     #[arg(long)]
     pub explain: bool,
+    /// Delete all keys with this prefix, including keys that have siblings
+    #[arg(long, value_name = "TEXT", conflicts_with_all = SINGLE_DELETE_ARGS)]
+    pub prefix: Option<OsString>,
+    /// Count the keys that --prefix matches and show examples, without deleting anything
+    // clap waives `requires` if the required argument conflicts with one that is present.
+    #[arg(long, requires = "prefix", conflicts_with_all = SINGLE_DELETE_ARGS)]
+    pub dry_run: bool,
 }
+
+/// The arguments of `delete` that apply only to keys that are named individually.
+const SINGLE_DELETE_ARGS: [&str; 9] = [
+    "keys",
+    "key_b64",
+    "key_hex",
+    "context",
+    "blind",
+    "resolve",
+    "must_exist",
+    "if_context",
+    "explain",
+];
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

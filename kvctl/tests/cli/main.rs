@@ -8,6 +8,7 @@
 mod bench;
 mod bulk;
 mod conflicts;
+mod deletes;
 mod endpoints;
 mod plans;
 mod stub;

@@ -1,22 +1,29 @@
 //! `delete`: deletes a key by writing a tombstone. Deleting a key that does not exist is not an
 //! error.
 
+pub(crate) mod bulk;
+pub(crate) mod list;
+mod prefix;
+pub(super) mod send;
+
 use super::get::not_found_error;
 use super::put::{
-    TRIES_MAX, check_replaceable, context_from_flags, generate_request_id, parse_precondition,
-    print_write_result, read_current_values, strict_override,
+    TRIES_MAX, check_replaceable, context_from_flags, parse_precondition, print_write_result,
+    read_current_values, strict_override,
 };
 use crate::args::DeleteArgs;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
 use bytes::Bytes;
-use proto::v1::{DeleteRequest, OnlyIf, WriteReply};
+use proto::v1::{DeleteRequest, OnlyIf};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(crate) use prefix::PrefixDeleteOutput;
+pub(crate) use send::send_delete;
 
 /// The JSON output of a delete that found no value.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -34,6 +41,9 @@ pub(crate) async fn run(
     connection: &Connection,
     args: DeleteArgs,
 ) -> Result<Exit, Failure> {
+    if args.prefix.is_some() {
+        return prefix::run(settings, connection, args).await;
+    }
     let keys = key::parse_many(args.keys.clone())?;
     let explicit_context = match parse_precondition(false, args.if_context.as_deref())? {
         Some((_, context)) => Some(context),
@@ -115,25 +125,6 @@ async fn try_delete(
     };
     let reply = send_delete(settings, connection, delete).await?;
     print_write_result(settings, "kvctl.delete/v1", key, reply)
-}
-
-/// Sends a delete request. Retries reuse the same request ID.
-pub(crate) async fn send_delete(
-    settings: &Settings,
-    connection: &Connection,
-    delete: DeleteRequest,
-) -> Result<WriteReply, Failure> {
-    let (keyspace, request_id) = (settings.keyspace.clone(), generate_request_id()?);
-    let delete = DeleteRequest { keyspace, request_id, ..delete };
-    let (action, was_sent) =
-        (format!("delete {}", key::to_display_string(&delete.key)), AtomicBool::new(false));
-    connection
-        .call(&action, RetryPolicy::Write, |budget| DeleteRequest {
-            timeout_ms: server_timeout_ms(budget),
-            retry: was_sent.swap(true, Ordering::Relaxed),
-            ..delete.clone()
-        })
-        .await
 }
 
 fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {

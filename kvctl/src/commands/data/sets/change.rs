@@ -3,7 +3,7 @@
 use super::Member;
 use super::set::Set;
 use crate::args::WriteQuorum;
-use crate::commands::data::delete;
+use crate::commands::data::delete::send::{BatchDeleter, Deletion};
 use crate::commands::data::put::{generate_request_id, strict_override};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
@@ -11,11 +11,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::iter;
-use proto::v1::{
-    DeleteRequest, GetManyRequest, PutManyRequest, PutOutcome, PutRequest, get_outcome, put_outcome,
-};
+use proto::v1::{GetManyRequest, PutManyRequest, PutOutcome, PutRequest, get_outcome, put_outcome};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
@@ -25,10 +21,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of members per batch.
 const BATCH: usize = 256;
-
-/// Maximum number of concurrent deletes. Members are deleted individually because the API has no
-/// batch delete.
-const DELETES_MAX: usize = 64;
 
 /// Maximum number of failed members listed in human-readable output.
 const SHOWN_MAX: usize = 10;
@@ -73,12 +65,13 @@ impl SetChange<'_> {
     pub(super) async fn apply(self, keys: BTreeSet<Bytes>) -> Result<Exit, Failure> {
         let keys = Vec::from_iter(keys);
         let (mut rest, mut done, mut failed) = (&keys[..], 0, FailureGroups::default());
+        let deleter = BatchDeleter::new(self.settings, self.connection, &self.quorum);
         while !rest.is_empty() {
             let (batch, later) = rest.split_at(BATCH.min(rest.len()));
             let mut is_progressing = false;
             let outcomes = match self.action {
                 SetAction::Add { ttl_ms } => self.add(batch, ttl_ms).await,
-                SetAction::Remove => self.remove(batch).await,
+                SetAction::Remove => remove_members(&deleter, batch).await,
             };
             match outcomes {
                 Ok(outcomes) => {
@@ -175,22 +168,6 @@ impl SetChange<'_> {
         Ok(found)
     }
 
-    async fn remove(&self, keys: &[Bytes]) -> BatchResult {
-        let delete = |key: &Bytes| {
-            let delete = DeleteRequest {
-                key: key.clone(),
-                replace: true,
-                w: self.quorum.w,
-                strict: strict_override(&self.quorum),
-                ..DeleteRequest::default()
-            };
-            delete::send_delete(self.settings, self.connection, delete)
-        };
-        let deletes: Vec<_> = keys.iter().map(delete).collect();
-        let replies: Vec<_> = iter(deletes).buffered(DELETES_MAX).collect().await;
-        Ok(replies.into_iter().map(|reply| reply.map(drop)).collect())
-    }
-
     /// Prints the number of processed members if the output format is JSON. Prints nothing in other
     /// formats.
     fn report(&self, members: usize) -> Result<(), Failure> {
@@ -210,6 +187,12 @@ impl SetChange<'_> {
         };
         output::print_json(self.settings, &changed)
     }
+}
+
+async fn remove_members(deleter: &BatchDeleter<'_>, keys: &[Bytes]) -> BatchResult {
+    let deletions = keys.iter().map(|key| Deletion { key: key.clone(), context: Bytes::new() });
+    let replies = deleter.delete(&Vec::from_iter(deletions)).await?;
+    Ok(replies.into_iter().map(|reply| reply.map(drop)).collect())
 }
 
 fn put_outcome_to_result(put: PutOutcome) -> Result<(), Failure> {
