@@ -147,6 +147,7 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_document::<put::WriteOutput>("kvctl.put/v1", &["put"]),
         describe_document::<put::WriteOutput>("kvctl.delete/v1", &["delete"]),
         describe_document::<delete::KeyAbsent>("kvctl.delete/v1", &["delete"]),
+        describe_document::<delete::PrefixDeleteOutput>("kvctl.delete.prefix/v1", &["delete"]),
         describe_document::<put::WriteOutput>("kvctl.edit/v1", &["edit"]),
         describe_document::<put::WriteOutput>("kvctl.touch/v1", &["touch"]),
         describe_document::<put::WriteOutput>("kvctl.resolve/v1", &["resolve"]),

@@ -37,6 +37,8 @@ const COMMANDS: &str = "
     12 backup restore backups -k default --into short --yes
     delete k --explain
     delete nothing
+    delete --prefix wor --dry-run
+    delete --prefix wor --yes
     bench a --keys 10 --clients 2 --for 200ms --warm-up none --verify
     status
     events
