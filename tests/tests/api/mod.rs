@@ -3,6 +3,7 @@
 mod admission;
 mod backup;
 mod batch;
+mod batch_deletes;
 mod bench_command;
 mod ci_job;
 mod compression;
@@ -20,6 +21,7 @@ mod linearizable;
 mod listener;
 mod metrics;
 mod otlp;
+mod prefix_deletes;
 mod python_client;
 mod request_tracing;
 mod retries;
