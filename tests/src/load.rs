@@ -77,7 +77,7 @@ pub struct LoadOptions {
     /// a history that includes HTTP sessions can be used for statistics but not for consistency
     /// checks.
     pub http_sessions: u32,
-    /// Whether odd-numbered sessions send their gets and puts through the batch API.
+    /// Whether odd-numbered sessions send their requests through the batch API.
     pub in_batches: bool,
 }
 

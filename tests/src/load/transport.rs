@@ -10,8 +10,9 @@ use proto::context;
 use proto::dial::Dial;
 use proto::error::status;
 use proto::v1::{
-    DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply, GetRequest, Outcome,
-    PutManyRequest, PutRequest, Sibling, WriteReply, get_outcome, put_outcome,
+    BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply, GetRequest,
+    Outcome, PutManyRequest, PutOutcome, PutRequest, Sibling, WriteManyRequest, WriteReply,
+    batch_write, get_outcome, put_outcome,
 };
 use serde_json::Value;
 use std::time::Duration;
@@ -135,14 +136,22 @@ async fn send_as_batch(client: &Client, request: &Request) -> Result<Reply, Stat
         Request::Put(put) => {
             let timeout_ms = put.timeout_ms;
             let batch = PutManyRequest { puts: vec![put], timeout_ms };
-            let outcomes = client.kv().put_many(batch).await?.into_inner().outcomes;
-            match outcomes.into_iter().next().and_then(|one| one.outcome) {
-                Some(put_outcome::Outcome::Stored(reply)) => Ok(Reply::Write(reply)),
-                Some(put_outcome::Outcome::Failed(detail)) => Err(status(&detail)),
-                None => Err(Status::unknown("the batch response contains no outcome")),
-            }
+            unpack_write_outcome(client.kv().put_many(batch).await?.into_inner().outcomes)
         }
-        Request::Delete(_) => send_grpc(client, request).await,
+        Request::Delete(delete) => {
+            let timeout_ms = delete.timeout_ms;
+            let writes = vec![BatchWrite { write: Some(batch_write::Write::Delete(delete)) }];
+            let batch = WriteManyRequest { writes, timeout_ms };
+            unpack_write_outcome(client.kv().write_many(batch).await?.into_inner().outcomes)
+        }
+    }
+}
+
+fn unpack_write_outcome(outcomes: Vec<PutOutcome>) -> Result<Reply, Status> {
+    match outcomes.into_iter().next().and_then(|one| one.outcome) {
+        Some(put_outcome::Outcome::Stored(reply)) => Ok(Reply::Write(reply)),
+        Some(put_outcome::Outcome::Failed(detail)) => Err(status(&detail)),
+        None => Err(Status::unknown("the batch response contains no outcome")),
     }
 }
 

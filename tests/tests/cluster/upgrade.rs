@@ -183,6 +183,40 @@ fn mixed_version_cluster_can_be_initialized_through_any_node() {
     }
 }
 
+#[test(needs(OLD_RELEASE, LEVEL_2))]
+fn batch_deletes_are_applied_or_rejected_in_a_mixed_version_cluster() {
+    let (old, new) = (old_release_path(), binary_path("kvd"));
+    let mixed = MixedCluster::start([&old, &new, &new], 0);
+    // With one replica per key, the new nodes must forward some deletes to the old node.
+    run_ok(mixed.kvctl(&["keyspaces", "create", "one", "--n", "1", "--group-by", "/"]));
+    run_ok(mixed.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    let kvctl = |via: usize, args: &[&str]| {
+        let args = [&["-k", "one"], args].concat();
+        to_string_lossy(&run_ok(Kvctl::new(mixed.dir.path(), &mixed.nodes[via].address, &args)))
+    };
+    let send_batch = |via: usize, fields: &str| {
+        let documents =
+            Vec::from_iter((0..60).map(|set| format!(r#"{{"key":"s{set}/m",{fields}}}"#)));
+        let (address, body) = (&mixed.nodes[via].address, documents.concat());
+        let response =
+            send_request(address, ("POST", "/v1/kv/one?timeout=30s"), &[], body.as_bytes());
+        assert_eq!(response.header("kvd-failed"), "", "{}", to_string_lossy(&response.body));
+        response.status
+    };
+    let count_keys = || kvctl(1, &["ls", "-o", "name"]).lines().count();
+
+    assert_eq!(send_batch(1, r#""value":"v""#), 200);
+    assert_eq!((send_batch(0, r#""delete":true"#), count_keys()), (400, 60));
+    assert_eq!((send_batch(1, r#""delete":true"#), count_keys()), (200, 0));
+    for via in [0, 1] {
+        assert_eq!(send_batch(via, r#""value":"v""#), 200);
+        kvctl(via, &["srem", "s0", "m"]);
+        assert_eq!(count_keys(), 59);
+        kvctl(via, &["delete", "--prefix", "s", "--yes"]);
+        assert_eq!(count_keys(), 0);
+    }
+}
+
 // === protocol levels ===
 
 const NEWEST_LEVEL: u64 = proto::build::PROTOCOL_LEVEL as u64;

@@ -3,7 +3,10 @@
 use super::{Simulation, ip_of};
 use bytes::Bytes;
 use proto::client::Client;
-use proto::v1::{DeleteRequest, GetRequest, PutManyRequest, PutRequest, put_outcome};
+use proto::v1::{
+    BatchWrite, DeleteRequest, GetRequest, PutManyRequest, PutRequest, WriteManyRequest,
+    batch_write, put_outcome,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::choose_test_seed;
@@ -55,12 +58,27 @@ fn put_all(
     batch.chain(singles).collect()
 }
 
-/// Deletes all keys concurrently, each with the corresponding context.
+/// Deletes all keys concurrently, each with the corresponding context. The second half of the keys
+/// is sent as a batch.
 fn delete_all(simulation: &Simulation, client: &Client, keys: &[Bytes], contexts: Vec<Bytes>) {
-    let deletes = keys.iter().cloned().zip(contexts).map(|(key, context)| async {
-        client.kv().delete(DeleteRequest { key, context, ..Default::default() }).await.unwrap()
-    });
-    simulation.block_on(futures_util::future::join_all(deletes));
+    let deletes = keys.iter().cloned().zip(contexts);
+    let mut single = Vec::from_iter(deletes.map(|(key, context)| DeleteRequest {
+        key,
+        context,
+        ..Default::default()
+    }));
+    let writes = single.split_off(keys.len().div_ceil(2)).into_iter();
+    let writes =
+        writes.map(|delete| BatchWrite { write: Some(batch_write::Write::Delete(delete)) });
+    let batch = async {
+        let request = WriteManyRequest { writes: writes.collect(), timeout_ms: 0 };
+        for it in client.kv().write_many(request).await.unwrap().into_inner().outcomes {
+            assert!(matches!(it.outcome, Some(put_outcome::Outcome::Stored(_))), "{it:?}");
+        }
+    };
+    let singles =
+        single.into_iter().map(|delete| async { client.kv().delete(delete).await.unwrap() });
+    simulation.block_on(async { tokio::join!(batch, futures_util::future::join_all(singles)) });
 }
 
 /// Heals the network, waits for delayed messages and hints, and checks the values of all keys.

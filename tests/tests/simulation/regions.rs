@@ -5,9 +5,9 @@ use super::{Simulation, make_keyspace, parse_regions};
 use bytes::Bytes;
 use kvd::simulation::Node;
 use proto::v1::{
-    Change, Conflicts, Consistency, DeleteRequest, ErrorCode, GetClusterRequest, GetRequest,
-    Keyspace, MakePlanRequest, Mode, PutRequest, RenameRegion, ReplaceNode, ScanRequest,
-    SetKeyspace, change,
+    BatchWrite, Change, Conflicts, Consistency, DeleteRequest, ErrorCode, GetClusterRequest,
+    GetRequest, Keyspace, MakePlanRequest, Mode, PutRequest, RenameRegion, ReplaceNode,
+    ScanRequest, SetKeyspace, WriteManyRequest, batch_write, change, put_outcome,
 };
 use std::ops::Range;
 use std::sync::Arc;
@@ -392,6 +392,28 @@ fn a_delete_at_each_covers_the_values_of_all_regions() {
         simulation.count_keys(US, &put_in("default", Consistency::Local), 0..1).unwrap().0,
         0
     );
+}
+
+#[test]
+fn a_batch_delete_at_each_covers_the_values_of_all_regions() {
+    let simulation = start();
+    let (key, consistency) = ("key0".into(), Consistency::Each.into());
+    let delete = DeleteRequest { key, consistency, replace: true, ..Default::default() };
+    let writes = vec![BatchWrite { write: Some(batch_write::Write::Delete(delete)) }];
+    let batch = WriteManyRequest { writes, timeout_ms: 0 };
+    let is_deleted = || {
+        let reply = simulation.block_on(simulation.client(EU).kv().write_many(batch.clone()));
+        let outcome = reply.unwrap().into_inner().outcomes.remove(0).outcome;
+        matches!(outcome, Some(put_outcome::Outcome::Stored(_)))
+    };
+    let local = put_in("default", Consistency::Local);
+    simulation.isolate(&nodes_of(US));
+    simulation.put_keys(US, &local, 0..1).unwrap();
+    assert!(!is_deleted());
+    simulation.network.heal();
+    simulation.wait_until_connected();
+    eventually("the delete to succeed", || is_deleted().then_some(()));
+    assert_eq!(simulation.count_keys(US, &local, 0..1).unwrap().0, 0);
 }
 
 #[test]
