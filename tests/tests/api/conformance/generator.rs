@@ -13,7 +13,7 @@ const SEQUENCE_STEPS: usize = 40;
 
 /// The relative frequency of each operation. Slow operations, which spawn a process or wait, have
 /// low weights.
-const WEIGHTS: [(Op, usize); 17] = [
+const WEIGHTS: [(Op, usize); 19] = [
     (Op::Get, 3000),
     (Op::Head, 800),
     (Op::Put, 2400),
@@ -21,7 +21,9 @@ const WEIGHTS: [(Op, usize); 17] = [
     (Op::Touch, 400),
     (Op::Add, 900),
     (Op::Batch, 400),
+    (Op::BatchDelete, 400),
     (Op::List, 100),
+    (Op::PrefixDelete, 80),
     (Op::Resend, 900),
     (Op::Collect, 8),
     (Op::Sadd, 6),
@@ -112,7 +114,8 @@ impl Generator<'_> {
                 settings.push(self.generate_setting(op, transport, option));
             }
         }
-        let has_header = transport == Transport::Http && self.rng.percent_chance(2);
+        let has_header =
+            transport == Transport::Http && op != Op::PrefixDelete && self.rng.percent_chance(2);
         let header = self.pick(&[ForeignHeader::ContentRange, ForeignHeader::GrpcContentType]);
         Step {
             op,
@@ -132,7 +135,7 @@ impl Generator<'_> {
         let quorum = self.pick(&[1, 1, 2, 3, 3, 3, 4]);
         match option {
             // The empty context is a documented no-op in other operations.
-            RequestOption::Context if !matches!(op, Op::Put | Op::Delete | Op::Batch) => {
+            RequestOption::Context if !matches!(op, Op::Put | Op::Delete) && !op.is_batch() => {
                 ContextOfAnotherKey
             }
             RequestOption::Context => match self.rng.below(10) {
@@ -145,7 +148,7 @@ impl Generator<'_> {
                 let sendable = match transport {
                     Transport::Http => 5,
                     Transport::Grpc => 3,
-                    Transport::Kvctl if op == Op::Delete => 1,
+                    Transport::Kvctl if matches!(op, Op::Delete | Op::PrefixDelete) => 1,
                     Transport::Kvctl => 2,
                 };
                 self.pick(&all[..sendable])

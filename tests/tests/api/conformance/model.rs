@@ -187,7 +187,7 @@ impl ExecutedItem<'_> {
     }
 
     fn id(&self) -> Option<RequestId> {
-        let index = if self.request.op == Op::Batch { self.index + 1 } else { 0 };
+        let index = if self.request.op.is_batch() { self.index + 1 } else { 0 };
         self.request.id.map(|id| (id, index))
     }
 
@@ -219,7 +219,7 @@ impl ExecutedItem<'_> {
         let (op, is_http) = (request.op, request.transport == Transport::Http);
         let is_write = !matches!(self.action(), Action::Read);
         // A gRPC batch carries its options in each item.
-        let is_whole = op != Op::Batch || is_http || self.index == 0;
+        let is_whole = !op.is_batch() || is_http || self.index == 0;
         let accepts = |option: &_| spec.accepts(op, *option, request.transport, keyspace.kind);
         let rejects_consistency = match (keyspace.placement, request.consistency) {
             (Placement::Global, consistency) => consistency != Consistency::Unspecified,
@@ -238,6 +238,7 @@ impl ExecutedItem<'_> {
                 && request.strict == Some(false)
                 && keyspace.kind == KeyspaceKind::Linearizable)
             || (is_write
+                && !matches!(self.action(), Action::Delete)
                 && keyspace.ttl == TtlPolicy::Max
                 && !(1..=MAX_TTL_MS).contains(&self.ttl_ms()));
         let mut codes = if is_unsupported { UNSUPPORTED_ERROR_CODES.to_vec() } else { Vec::new() };
@@ -314,7 +315,11 @@ impl KeyState {
         let valid = match call.action() {
             Action::Read => vec![self.read(call)],
             Action::Touch => vec![self.touch(call)],
-            Action::AddMember | Action::RemoveMember => self.update_set_member(call),
+            Action::AddMember => self.add_set_member(call),
+            Action::RemoveMember | Action::DeleteListed if self.has_value() => {
+                vec![self.replace_values(call, Vec::new())]
+            }
+            Action::RemoveMember | Action::DeleteListed => vec![self.no_op_transition()],
             Action::Load(bytes) => {
                 let has_same = matches!(&self.visible_values()[..], [only] if only.bytes == bytes);
                 let kept =
@@ -336,8 +341,10 @@ impl KeyState {
                 codes.extend(more);
             }
         }
-        // kvctl leaves these options to the server, and sends nothing if there is nothing to write.
-        let may_skip = call.request.transport == Transport::Kvctl
+        // These clients leave the options to the server, and send nothing if there is nothing to
+        // write.
+        let may_skip = (call.request.transport == Transport::Kvctl
+            || call.request.op == Op::PrefixDelete)
             && (call.request.w.is_some() || call.request.strict.is_some());
         let skipped = valid.iter().any(|(_, next)| may_skip && next.values == self.values);
         let rejected = (
@@ -413,21 +420,15 @@ impl KeyState {
         }
     }
 
-    fn update_set_member(&self, call: &ExecutedItem) -> Vec<Transition> {
-        match call.action() {
-            Action::AddMember if self.values.iter().any(|it| !it.bytes.is_empty()) => {
-                vec![self.reject("VALUE_EXISTS")]
-            }
-            Action::AddMember => {
-                let added = self
-                    .replace_values(call, vec![call.build_version(&Bytes::new(), call.ttl_ms())]);
-                let never_expires = |it: &Version| it.expires_at_ms == (0..=0);
-                let is_same = call.ttl_ms() == 0 && self.values.iter().any(never_expires);
-                is_same.then(|| self.no_op_transition()).into_iter().chain([added]).collect()
-            }
-            _ if self.has_value() => vec![self.replace_values(call, Vec::new())],
-            _ => vec![self.no_op_transition()],
+    fn add_set_member(&self, call: &ExecutedItem) -> Vec<Transition> {
+        if self.values.iter().any(|it| !it.bytes.is_empty()) {
+            return vec![self.reject("VALUE_EXISTS")];
         }
+        let added =
+            self.replace_values(call, vec![call.build_version(&Bytes::new(), call.ttl_ms())]);
+        let never_expires = |it: &Version| it.expires_at_ms == (0..=0);
+        let is_same = call.ttl_ms() == 0 && self.values.iter().any(never_expires);
+        is_same.then(|| self.no_op_transition()).into_iter().chain([added]).collect()
     }
 
     /// Models a restore. kvctl converts each saved expiry time to a TTL, which the node converts

@@ -39,6 +39,8 @@ pub(crate) enum Action {
     Read,
     Put(Bytes),
     Delete,
+    /// Deletes the key if a listing returns it.
+    DeleteListed,
     Touch,
     Add(i64),
     AddMember,
@@ -95,6 +97,11 @@ impl Request {
         [None, Some("local"), Some("each")][self.consistency as usize]
     }
 
+    /// Returns the listing with which a prefix delete starts.
+    pub(crate) fn to_listing(&self) -> Self {
+        Self { op: Op::List, w: None, strict: None, ..self.clone() }
+    }
+
     /// Converts the entries of a listing into one response per key.
     pub(crate) fn split_listing_by_key(
         &self,
@@ -113,6 +120,25 @@ impl Request {
         let response = |name| listed.iter().find(|it| it.0 == name).map(|it| it.1.clone());
         Ok(known.into_iter().map(|name| response(name).unwrap_or_default()).collect())
     }
+}
+
+/// Returns the index and the context of each key that a listing returned.
+pub(crate) fn find_listed_keys(listing: &[Response]) -> Vec<(usize, Bytes)> {
+    let listed = listing.iter().enumerate().filter(|(_, response)| !response.values.is_empty());
+    listed.map(|(index, response)| (index, response.context.clone().unwrap())).collect()
+}
+
+/// Returns the responses to a prefix delete, given its listing and the responses to its deletes.
+pub(crate) fn merge_delete_responses(
+    mut listing: Vec<Response>,
+    deletes: Vec<Response>,
+) -> Result<Vec<Response>, String> {
+    let listed = find_listed_keys(&listing);
+    if listed.len() != deletes.len() {
+        return Err(format!("wrong number of responses for {listed:?}: {deletes:?}"));
+    }
+    listed.into_iter().zip(deletes).for_each(|((index, _), response)| listing[index] = response);
+    Ok(listing)
 }
 
 pub(crate) fn format_key_name(group: &str, key: usize) -> String {

@@ -152,7 +152,7 @@ impl<'a> SequenceRun<'a> {
         let Some(request) = request else { return Ok(None) };
         let has_succeeded =
             self.execute(&request).map_err(|reason| format!("{request:?}\n{reason}"))?;
-        let is_write = matches!(step.op, Op::Put | Op::Delete | Op::Add | Op::Batch);
+        let is_write = matches!(step.op, Op::Put | Op::Delete | Op::Add) || step.op.is_batch();
         if is_write && request.id.is_some() && request.ttl_ms != Some(SHORT_TTL_MS) {
             self.keys[step.key].sent.push(request);
         }
@@ -311,17 +311,26 @@ impl<'a> SequenceRun<'a> {
             Op::Add => one(Action::Add(step.variant as i64 % 7 - 2)),
             Op::Sadd => one(Action::AddMember),
             Op::Srem => one(Action::RemoveMember),
-            Op::Batch => {
+            Op::Batch | Op::BatchDelete => {
                 let second = Action::Put(format!("second {}", self.serial).into());
+                let (first, second) = match (step.op, step.variant / 3 % 4) {
+                    (Op::Batch, _) => (Action::Put(value), second),
+                    (_, 0) => (Action::Put(value), Action::Delete),
+                    (_, 1) => (Action::Delete, second),
+                    _ => (Action::Delete, Action::Delete),
+                };
                 // With a quorum of 1, an item need not see the earlier ones, so each has its own key.
                 let is_weak =
                     step.settings.iter().any(|it| matches!(it, Setting::R(1) | Setting::W(1)));
                 let (written, read) = if is_weak { (1, 2) } else { (step.variant, 0) };
                 vec![
-                    RequestItem { key, action: Action::Put(value) },
+                    RequestItem { key, action: first },
                     RequestItem { key: (key + written) % KEYS, action: second },
                     RequestItem { key: (key + read) % KEYS, action: Action::Read },
                 ]
+            }
+            Op::PrefixDelete => {
+                (0..KEYS).map(|key| RequestItem { key, action: Action::DeleteListed }).collect()
             }
             Op::Load if reloads => restore(&self.dump.as_ref().unwrap().1),
             Op::Load => one(Action::Load(value)),

@@ -182,7 +182,11 @@ pub(crate) enum Op {
     Touch,
     Add,
     Batch,
+    /// A batch in which at least one write is a delete.
+    BatchDelete,
     List,
+    /// Deletes the listed keys of the sequence, each with the context from the listing.
+    PrefixDelete,
     Sadd,
     Srem,
     Smembers,
@@ -198,16 +202,39 @@ pub(crate) enum Op {
 
 impl Op {
     /// The operations listed in the tables of docs/reference/semantics.md.
-    pub(crate) const SPECIFIED: [Self; 15] = {
+    pub(crate) const SPECIFIED: [Self; 17] = {
         use Op::*;
         [
-            Get, Head, Put, Delete, Touch, Add, Batch, List, Sadd, Srem, Smembers, Dump, Load,
-            Backup, Restore,
+            Get,
+            Head,
+            Put,
+            Delete,
+            Touch,
+            Add,
+            Batch,
+            BatchDelete,
+            List,
+            PrefixDelete,
+            Sadd,
+            Srem,
+            Smembers,
+            Dump,
+            Load,
+            Backup,
+            Restore,
         ]
     };
 
     pub(crate) fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
+        match self {
+            Self::BatchDelete => "batch delete".into(),
+            Self::PrefixDelete => "prefix delete".into(),
+            _ => format!("{self:?}").to_lowercase(),
+        }
+    }
+
+    pub(crate) fn is_batch(self) -> bool {
+        matches!(self, Self::Batch | Self::BatchDelete)
     }
 }
 
@@ -226,8 +253,13 @@ impl Transport {
     }
 
     /// Returns whether this transport can carry `option` for `op`. HTTP and kvctl can send any
-    /// header or flag, but gRPC messages have a fixed set of fields.
+    /// header or flag, but gRPC messages have a fixed set of fields. Except in kvctl, a prefix
+    /// delete is a sequence of requests whose other options are determined by the listing.
     pub(crate) fn can_send(self, op: Op, option: RequestOption) -> bool {
+        if op == Op::PrefixDelete && self != Self::Kvctl {
+            use RequestOption::{Consistency, Strict, W};
+            return matches!(option, W | Strict | Consistency);
+        }
         self != Self::Grpc
             || option == RequestOption::Consistency
             || match op {
@@ -236,7 +268,7 @@ impl Transport {
                 Op::Delete => !matches!(option, RequestOption::R | RequestOption::Ttl),
                 Op::Touch => option == RequestOption::Ttl,
                 Op::Add => matches!(option, RequestOption::Ttl | RequestOption::RequestId),
-                Op::Batch => true,
+                Op::Batch | Op::BatchDelete => true,
                 _ => false,
             }
     }

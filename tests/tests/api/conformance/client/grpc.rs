@@ -1,10 +1,13 @@
 //! Sends conformance requests over gRPC.
 
 use super::{TIMEOUT_MS, build_error_response};
-use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
+use crate::api::conformance::request::{
+    Action, Condition, Request, Response, Value, find_listed_keys, merge_delete_responses,
+};
 use crate::api::conformance::step::Op;
 use bytes::Bytes;
 use proto::client::Client;
+use proto::v1::batch_write::Write;
 use proto::v1::{self, OnlyIf, get_outcome, put_outcome};
 use tonic::{Code, Status};
 
@@ -13,7 +16,8 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
     let (keyspace, key) = (request.keyspace.clone(), Bytes::from(request.key(0)));
     let put = build_put_request(request, 0);
     let response = match (request.op, &request.items[0].action) {
-        (Op::Batch, _) => return send_batch(client, request).await,
+        (Op::Batch | Op::BatchDelete, _) => return send_batch(client, request).await,
+        (Op::PrefixDelete, _) => return delete_prefix(client, request).await,
         (Op::List, _) => return list_keys(client, request).await,
         (_, Action::Read) => {
             let (r, without_values) = (request.r, request.op == Op::Head);
@@ -34,23 +38,7 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
             kv.put(put).await.map(|reply| build_write_response(reply.into_inner()))
         }
         (_, Action::Delete) => {
-            let v1::PutRequest { context, w, strict, request_id, replace, only_if, retry, .. } =
-                put;
-            let delete = v1::DeleteRequest {
-                keyspace,
-                key,
-                context,
-                w,
-                strict,
-                timeout_ms,
-                request_id,
-                explain: false,
-                replace,
-                only_if,
-                retry,
-                consistency,
-                region: String::new(),
-            };
+            let delete = build_delete_request(request, 0);
             kv.delete(delete).await.map(|reply| build_write_response(reply.into_inner()))
         }
         (_, Action::Touch) => {
@@ -101,7 +89,9 @@ fn build_put_request(request: &Request, index: usize) -> v1::PutRequest {
     };
     // The items of a batch need unrelated IDs.
     let id = request.id.map(|id| match request.op {
-        Op::Batch => id.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645 + 2 * index as u128),
+        Op::Batch | Op::BatchDelete => {
+            id.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645 + 2 * index as u128)
+        }
         _ => id,
     });
     v1::PutRequest {
@@ -125,18 +115,66 @@ fn build_put_request(request: &Request, index: usize) -> v1::PutRequest {
     }
 }
 
-/// Sends a `PutMany` request with two puts, followed by a `GetMany` request with one key.
-async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
-    let (puts, timeout_ms) =
-        (vec![build_put_request(request, 0), build_put_request(request, 1)], TIMEOUT_MS);
-    let reply = client.kv().put_many(v1::PutManyRequest { puts, timeout_ms }).await;
-    let mut responses = Vec::new();
-    for put in reply.map_err(|status| status.to_string())?.into_inner().outcomes {
-        responses.push(match put.outcome.ok_or("the batch reply has no outcome for a put")? {
-            put_outcome::Outcome::Stored(reply) => build_write_response(reply),
-            put_outcome::Outcome::Failed(detail) => response_from_error_detail(&detail, None)?,
-        });
+fn build_delete_request(request: &Request, index: usize) -> v1::DeleteRequest {
+    let put = build_put_request(request, index);
+    v1::DeleteRequest {
+        keyspace: put.keyspace,
+        key: put.key,
+        context: put.context,
+        w: put.w,
+        strict: put.strict,
+        timeout_ms: put.timeout_ms,
+        request_id: put.request_id,
+        explain: false,
+        replace: put.replace,
+        only_if: put.only_if,
+        retry: put.retry,
+        consistency: put.consistency,
+        region: put.region,
     }
+}
+
+async fn write_many(client: &Client, writes: Vec<Write>) -> Result<Vec<Response>, String> {
+    let writes = writes.into_iter().map(|write| v1::BatchWrite { write: Some(write) }).collect();
+    let reply =
+        client.kv().write_many(v1::WriteManyRequest { writes, timeout_ms: TIMEOUT_MS }).await;
+    parse_write_outcomes(reply.map_err(|status| status.to_string())?.into_inner().outcomes)
+}
+
+fn parse_write_outcomes(outcomes: Vec<v1::PutOutcome>) -> Result<Vec<Response>, String> {
+    let response = |write: v1::PutOutcome| match write.outcome {
+        Some(put_outcome::Outcome::Stored(reply)) => Ok(build_write_response(reply)),
+        Some(put_outcome::Outcome::Failed(detail)) => response_from_error_detail(&detail, None),
+        None => Err("the batch reply has no outcome for a write".into()),
+    };
+    outcomes.into_iter().map(response).collect()
+}
+
+async fn delete_prefix(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
+    let listing = list_keys(client, &request.to_listing()).await?;
+    let delete = |(index, context)| {
+        let delete = build_delete_request(request, index);
+        Write::Delete(v1::DeleteRequest { context, replace: false, ..delete })
+    };
+    let deletes = find_listed_keys(&listing).into_iter().map(delete).collect();
+    merge_delete_responses(listing, write_many(client, deletes).await?)
+}
+
+/// Sends a `PutMany` or `WriteMany` request with two writes, followed by a `GetMany` request with
+/// one key.
+async fn send_batch(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
+    let timeout_ms = TIMEOUT_MS;
+    let mut responses = if request.op == Op::Batch {
+        let puts = vec![build_put_request(request, 0), build_put_request(request, 1)];
+        let reply = client.kv().put_many(v1::PutManyRequest { puts, timeout_ms }).await;
+        parse_write_outcomes(reply.map_err(|status| status.to_string())?.into_inner().outcomes)?
+    } else {
+        let write = |index: usize| match request.items[index].action {
+            Action::Delete => Write::Delete(build_delete_request(request, index)),
+            _ => Write::Put(build_put_request(request, index)),
+        };
+        write_many(client, vec![write(0), write(1)]).await?
+    };
     let (keyspace, keys) = (request.keyspace.clone(), vec![request.key(2).into()]);
     let consistency = request.consistency.into();
     let get = v1::GetManyRequest {

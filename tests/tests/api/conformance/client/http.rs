@@ -5,7 +5,8 @@ use super::{
     parse_json_context, parse_json_key, parse_json_lines, parse_json_number,
 };
 use crate::api::conformance::request::{
-    Action, Condition, Context, Request, Response, Status, Value,
+    Action, Condition, Context, Request, Response, Status, Value, find_listed_keys,
+    merge_delete_responses,
 };
 use crate::api::conformance::step::{ForeignHeader, Op};
 use proto::context::{from_text, to_text};
@@ -19,7 +20,8 @@ pub(super) async fn send(
 ) -> Result<Vec<Response>, String> {
     let key = format!("/{}?", request.key(0));
     let (method, target, body) = match (request.op, &request.items[0].action) {
-        (Op::Batch, _) => ("POST", "?".into(), build_batch_body(request)),
+        (Op::Batch | Op::BatchDelete, _) => ("POST", "?".into(), build_batch_body(request)),
+        (Op::PrefixDelete, _) => return delete_prefix(connection, request).await,
         (Op::List, _) => return list_keys(connection, request).await,
         (Op::Head, _) => ("HEAD", key, Vec::new()),
         (_, Action::Read) => ("GET", key, Vec::new()),
@@ -34,7 +36,9 @@ pub(super) async fn send(
     let number = |name| answer.header(name).parse().unwrap_or(0);
     let is_read = matches!(request.op, Op::Get | Op::Head);
     let response = match answer.status {
-        200 if request.op == Op::Batch => return parse_batch_responses(&answer),
+        200 if request.op.is_batch() => {
+            return parse_batch_responses(&answer, &parse_json_lines(&answer.body)?);
+        }
         200 if request.op == Op::Add => Response {
             revision: Some(number("kvd-revision")),
             sum: to_string_lossy(&answer.body).parse().ok(),
@@ -96,7 +100,7 @@ fn build_headers(request: &Request) -> Vec<(&'static str, String)> {
             ("if-match", format!("\"unrelated\"{}", weak.collect::<String>()))
         }
     });
-    let context = request.context.as_ref().filter(|_| request.op != Op::Batch);
+    let context = request.context.as_ref().filter(|_| !request.op.is_batch());
     let foreign = request.header.map(|header| match header {
         ForeignHeader::ContentRange => ("content-range", "bytes 0-0/9".into()),
         ForeignHeader::GrpcContentType => ("content-type", "application/grpc".into()),
@@ -116,8 +120,10 @@ fn build_batch_body(request: &Request) -> Vec<u8> {
     let mut body = Vec::new();
     for (index, item) in request.items.iter().enumerate() {
         let mut document = json!({ "key": request.key(index) });
-        if let Action::Put(value) = &item.action {
-            document["value_b64"] = json!(encode_base64(value));
+        match &item.action {
+            Action::Put(value) => document["value_b64"] = json!(encode_base64(value)),
+            Action::Delete => document["delete"] = json!(true),
+            _ => {}
         }
         if let (0, Some(context)) = (index, &request.context) {
             document["context"] = json!(to_text(&context.bytes));
@@ -127,8 +133,7 @@ fn build_batch_body(request: &Request) -> Vec<u8> {
     body
 }
 
-fn parse_batch_responses(answer: &HttpResponse) -> Result<Vec<Response>, String> {
-    let lines = parse_json_lines(&answer.body)?;
+fn parse_batch_responses(answer: &HttpResponse, lines: &[Json]) -> Result<Vec<Response>, String> {
     let failures = lines.iter().filter(|line| line["error"].is_object()).count();
     if answer.header("kvd-failed").parse().unwrap_or(0) != failures {
         return Err(format!(
@@ -146,6 +151,27 @@ fn parse_batch_responses(answer: &HttpResponse) -> Result<Vec<Response>, String>
         }),
     };
     lines.iter().map(response).collect()
+}
+
+/// Lists the keys and deletes them in a batch that is sent as a JSON array.
+async fn delete_prefix(
+    connection: &mut Connection,
+    request: &Request,
+) -> Result<Vec<Response>, String> {
+    let listing = list_keys(connection, &request.to_listing()).await?;
+    let documents = find_listed_keys(&listing).into_iter().map(|(index, context)| {
+        json!({ "key": request.key(index), "delete": true, "context": to_text(&context) })
+    });
+    let documents: Vec<Json> = documents.collect();
+    if documents.is_empty() {
+        return Ok(listing);
+    }
+    let body = format!("{:#}", json!(documents));
+    let answer = send_request(connection, request, ("POST", "?"), body.as_bytes()).await?;
+    let Json::Array(results) = answer.json() else {
+        return Err(format!("the response to an array is not an array: {answer:?}"));
+    };
+    merge_delete_responses(listing, parse_batch_responses(&answer, &results)?)
 }
 
 async fn list_keys(

@@ -52,6 +52,7 @@ fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
         Op::Head => &["exists", &key],
         Op::Put => &["put", &key, &argument],
         Op::Delete => &["delete", &key],
+        Op::PrefixDelete => &["delete", "--prefix", &prefix],
         Op::Touch => &["touch", &key],
         Op::Add => &["incr", &key, &argument],
         Op::List => &["ls", &prefix],
@@ -62,7 +63,9 @@ fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
         Op::Load => &["load", "-"],
         Op::Backup => &["backup", "create", backups],
         Op::Restore => &["backup", "restore", backups],
-        Op::Batch | Op::Resend | Op::Collect => unreachable!("kvctl has no such command"),
+        Op::Batch | Op::BatchDelete | Op::Resend | Op::Collect => {
+            unreachable!("kvctl has no such command")
+        }
     };
     words.iter().map(|word| (*word).to_owned()).collect()
 }

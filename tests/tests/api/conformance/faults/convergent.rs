@@ -120,7 +120,7 @@ impl Workload {
 
     /// Writes simulated user sessions. Each session is a series of puts to one key, where each put
     /// sends the causal context returned by the previous put. About half of the sessions are then
-    /// deleted.
+    /// deleted, either individually or in a batch.
     fn write_sessions(&self, mut client: Client) {
         'sessions: loop {
             let path = session_path(self.current_session.fetch_add(1, Ordering::Relaxed) + 1);
@@ -132,11 +132,11 @@ impl Workload {
                 let method = if value.is_some() { "PUT" } else { "DELETE" };
                 let (header, body) =
                     (("kvd-context", &context[..]), value.as_deref().unwrap_or(""));
-                let Some(write) =
-                    send_unless_stopped(&mut client, (method, &path), Some(header), body)
-                else {
-                    return;
+                let write = match value.is_none() && client.rng.percent_chance(50) {
+                    true => Some(client.delete_in_batch(&path, Some(&context))),
+                    false => send_unless_stopped(&mut client, (method, &path), Some(header), body),
                 };
+                let Some(write) = write else { return };
                 if write.may_have_been_applied() {
                     continue 'sessions;
                 }

@@ -4,11 +4,14 @@
 //! The checkers in `tests::check` verify the histories of siblings and LWW keyspaces. The clients
 //! in this module test linearizable keyspaces, and retry failed requests on any node, as the manual
 //! prescribes. The `convergent` module adds counter and session workloads for the other keyspace
-//! kinds.
+//! kinds, and the `prefixes` module adds prefix deletes.
 
 mod convergent;
+mod prefixes;
 
+use proto::v1::{ErrorCode, ErrorDetail};
 use rustix::process::Signal;
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -118,6 +121,7 @@ impl<'a> Client<'a> {
             // Generate a UUIDv7 whose timestamp is the same for all clients.
             false => format!("0190a5c31f007abcb{:015x}", self.rng.next_u64() >> 4),
         };
+        let is_batch = !path.contains('/');
         let path = format!("/v1/kv/{path}timeout=500ms");
         let (sent, mut unknown_attempts) = (self.shared.began.elapsed(), 0);
         for _ in 0..4 {
@@ -131,6 +135,8 @@ impl<'a> Client<'a> {
                     tokio::time::timeout(Duration::from_millis(700), Connection::open(address));
                 let mut connection = open.await.ok()?.ok()?;
                 let send = connection.send((method, &path), &headers, body.as_bytes());
+                let unpack = |answer| if is_batch { unpack_batch_response(answer) } else { answer };
+                let send = async { send.await.map(unpack) };
                 Some(tokio::time::timeout(Duration::from_millis(700), send).await)
             });
             if let Some(Ok(Ok(answer))) = &attempt {
@@ -161,7 +167,15 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Sends a random mix of gets, deletes, unconditional puts and conditional puts. Each put
+    /// Deletes a key with a batch request. The record holds the response that a single delete would
+    /// have received. `path` has the form `KEYSPACE/KEY?`.
+    fn delete_in_batch(&mut self, path: &str, context: Option<&str>) -> RequestRecord {
+        let (keyspace, key) = path.trim_end_matches('?').split_once('/').unwrap();
+        let body = json!({ "key": key, "delete": true, "context": context }).to_string();
+        self.send_with_retries("POST", &format!("{keyspace}?"), None, &body)
+    }
+
+    /// Sends a random mix of gets, single and batched deletes, unconditional puts and conditional puts. Each put
     /// writes a unique number.
     fn run_register_workload(mut self) -> Vec<(usize, Step)> {
         let (mut steps, mut last_read) = (Vec::new(), None::<(usize, u64, String)>);
@@ -178,7 +192,10 @@ impl<'a> Client<'a> {
                 _ => ("PUT", None, None),
             };
             let body = if method == "PUT" { value.to_string() } else { String::new() };
-            let exchange = self.send_with_retries(method, &path, header, &body);
+            let exchange = match method == "DELETE" && self.rng.percent_chance(50) {
+                true => self.delete_in_batch(&path, None),
+                false => self.send_with_retries(method, &path, header, &body),
+            };
             let (if_applied, left) =
                 (expected.map_or(Observation::Any, Observation::Exactly), body.parse().ok());
             let (found, left) = match &exchange.response {
@@ -244,6 +261,25 @@ impl<'a> Client<'a> {
     }
 }
 
+/// Converts the response to a batch with one write into the response to the same single write.
+fn unpack_batch_response(mut answer: HttpResponse) -> HttpResponse {
+    if answer.status != 200 {
+        return answer;
+    }
+    let result = answer.json();
+    let error = &result["error"];
+    answer.status = match error["code"].as_str() {
+        None => 204,
+        Some(_) if error["outcome"] == "unknown" => 504,
+        Some(name) => {
+            let code = ErrorCode::from_str_name(&format!("ERROR_CODE_{name}")).unwrap();
+            proto::error::http_status(&ErrorDetail { code: code.into(), ..Default::default() })
+        }
+    };
+    answer.headers.extend(result["context"].as_str().map(|it| ("kvd-context".into(), it.into())));
+    answer
+}
+
 fn response_status(exchange: &RequestRecord) -> Option<u16> {
     exchange.response.as_ref().map(|answer| answer.status)
 }
@@ -268,11 +304,14 @@ fn documented_guarantees_hold_under_faults() {
         let mut client = || Client::new(&shared, rng.next_u64());
         let (mut observer, mut schedule) = (client(), client().rng);
         let workload = convergent::Workload::default();
-        let (steps, adds, locks) = std::thread::scope(|scope| {
+        let home = cluster.dir().to_owned();
+        let (steps, adds, locks, rounds) = std::thread::scope(|scope| {
             let registers =
                 [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.run_register_workload()));
             let adds = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.increment_counters()));
             let locks = [(); 2].map(|()| client()).map(|it| scope.spawn(|| it.acquire_locks()));
+            let (deleter, home) = (client(), &home);
+            let rounds = scope.spawn(move || prefixes::run_rounds(deleter, home));
             workload.spawn(scope, &mut client);
             let stop = StopOnDrop(&shared);
             use Fault::*;
@@ -281,7 +320,7 @@ fn documented_guarantees_hold_under_faults() {
                 inject_fault(fault, (net, &mut cluster), &mut schedule, &shared);
             }
             drop(stop);
-            (join_all(registers), join_all(adds), join_all(locks))
+            (join_all(registers), join_all(adds), join_all(locks), join_all([rounds]))
         });
         check_registers(&steps);
         check_counters(&adds, &mut observer);
@@ -291,6 +330,7 @@ fn documented_guarantees_hold_under_faults() {
         }
         wait_until_healed(&cluster);
         workload.check(&mut observer);
+        prefixes::check_rounds(&rounds, &cluster, &mut observer);
         check_expiry_after_restart(&mut cluster, &mut observer);
     });
 }
