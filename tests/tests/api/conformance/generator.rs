@@ -13,7 +13,7 @@ const SEQUENCE_STEPS: usize = 40;
 
 /// The relative frequency of each operation. Slow operations, which spawn a process or wait, have
 /// low weights.
-const WEIGHTS: [(Op, usize); 19] = [
+const WEIGHTS: [(Op, usize); 21] = [
     (Op::Get, 3000),
     (Op::Head, 800),
     (Op::Put, 2400),
@@ -26,6 +26,8 @@ const WEIGHTS: [(Op, usize); 19] = [
     (Op::PrefixDelete, 80),
     (Op::Resend, 900),
     (Op::Collect, 8),
+    (Op::Truncate, 40),
+    (Op::Recompress, 20),
     (Op::Sadd, 6),
     (Op::Srem, 6),
     (Op::Smembers, 4),
@@ -85,7 +87,7 @@ impl Generator<'_> {
             None => true,
         };
         let op = WEIGHTS.iter().find(is_drawn).unwrap().0;
-        if matches!(op, Op::Resend | Op::Collect) {
+        if op.is_indirect() {
             return Step { settings: Vec::new(), ..self.generate_step(op, Transport::Http, 0) };
         }
         let mut transports = self.spec.transports(op);
@@ -102,7 +104,7 @@ impl Generator<'_> {
         let mut settings = Vec::new();
         for option in RequestOption::ALL {
             let percent = match op {
-                Op::Resend | Op::Collect => 0,
+                _ if op.is_indirect() => 0,
                 _ if !transport.can_send(op, option) => 0,
                 _ if !self.spec.accepts(op, option, transport, self.keyspace.kind) => {
                     invalid_percent

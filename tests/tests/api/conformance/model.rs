@@ -253,6 +253,11 @@ impl ExecutedItem<'_> {
 }
 
 impl KeyState {
+    /// Returns the state after a truncation, which keeps only the lower bound on the next revision.
+    pub(crate) fn truncated(&self, now_ms: u64) -> Self {
+        Self { revision_max: self.revision_max, ..Self::new(now_ms) }
+    }
+
     pub(crate) fn new(now_ms: u64) -> Self {
         Self { is_blank: true, last_write_ms: now_ms, ..Self::default() }
     }

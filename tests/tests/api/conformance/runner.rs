@@ -11,7 +11,8 @@ use super::step::{
     Transport, TtlPolicy,
 };
 use bytes::Bytes;
-use proto::v1::Consistency;
+use proto::v1::change::Change;
+use proto::v1::{Compression, ConfigureKeyspace, Consistency};
 use std::time::{Duration, Instant};
 use tests::time::now_ms;
 use tests::{eventually, random_bytes};
@@ -127,6 +128,25 @@ impl<'a> SequenceRun<'a> {
                         (format_key_name(&self.group, step.key), &self.keys[step.key].nodes);
                     self.clients.wait_for_tombstone_collection(self.keyspace, &name, &nodes.0);
                 }
+                None
+            }
+            Op::Truncate => {
+                let truncate = Change::TruncateKeyspace(self.keyspace.name.clone());
+                self.clients.apply_change(self.choose_node(step), &truncate);
+                for key in &mut self.keys {
+                    key.states = vec![key.states[0].truncated(now_ms())];
+                    (key.contexts, key.sent) = Default::default();
+                }
+                (0..KEYS).try_for_each(|key| self.verify_replicas(key, &KeyState::default()))?;
+                None
+            }
+            Op::Recompress => {
+                let codec =
+                    [Compression::Off, Compression::Lz4, Compression::Zstd][step.variant % 3];
+                let (name, compression) = (self.keyspace.name.clone(), Some(codec.into()));
+                let change = ConfigureKeyspace { name, compression, ..Default::default() };
+                self.clients
+                    .apply_change(self.choose_node(step), &Change::ConfigureKeyspace(change));
                 None
             }
             Op::Resend => {
@@ -338,7 +358,9 @@ impl<'a> SequenceRun<'a> {
             Op::List | Op::Smembers | Op::Dump | Op::Backup => {
                 (0..KEYS).map(|key| RequestItem { key, action: Action::Read }).collect()
             }
-            Op::Resend | Op::Collect => unreachable!("these steps have no request of their own"),
+            Op::Resend | Op::Collect | Op::Truncate | Op::Recompress => {
+                unreachable!("these steps have no request of their own")
+            }
         }
     }
 

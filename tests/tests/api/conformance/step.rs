@@ -198,6 +198,10 @@ pub(crate) enum Op {
     Resend,
     /// Waits until the key's tombstone has been collected. Does nothing if the key has a value.
     Collect,
+    /// Truncates the keyspace.
+    Truncate,
+    /// Changes the keyspace's compression, which must not affect any response.
+    Recompress,
 }
 
 impl Op {
@@ -231,6 +235,11 @@ impl Op {
             Self::PrefixDelete => "prefix delete".into(),
             _ => format!("{self:?}").to_lowercase(),
         }
+    }
+
+    /// Returns whether the step sends no key-value request of its own.
+    pub(crate) fn is_indirect(self) -> bool {
+        !Self::SPECIFIED.contains(&self)
     }
 
     pub(crate) fn is_batch(self) -> bool {

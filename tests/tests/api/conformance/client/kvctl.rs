@@ -63,7 +63,7 @@ fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
         Op::Load => &["load", "-"],
         Op::Backup => &["backup", "create", backups],
         Op::Restore => &["backup", "restore", backups],
-        Op::Batch | Op::BatchDelete | Op::Resend | Op::Collect => {
+        Op::Batch | Op::BatchDelete | Op::Resend | Op::Collect | Op::Truncate | Op::Recompress => {
             unreachable!("kvctl has no such command")
         }
     };

@@ -9,8 +9,12 @@ use super::request::{Request, Response, Status, format_key_name};
 use super::step::{KEYS, Keyspace, KeyspaceKind, Transport, TtlPolicy};
 use bytes::Bytes;
 use proto::client::Client;
+use proto::v1::change::Change;
 use proto::v1::replica_answer::Verdict;
-use proto::v1::{DeleteRequest, GcRequest, GetRequest, LocateRequest, PutRequest, ReadCopyRequest};
+use proto::v1::{
+    self, ApplyPlanRequest, DeleteRequest, GcRequest, GetRequest, LocateRequest, MakePlanRequest,
+    OpState, OpsRequest, PutRequest, ReadCopyRequest,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -165,6 +169,29 @@ impl Clients {
             copies.is_empty() || (keeps_expired && copies.iter().any(|it| !it.tombstone))
         };
         eventually("the tombstone to be collected", || replicas.iter().all(is_gone).then_some(()));
+    }
+
+    /// Applies a change to a keyspace through `node`, and waits until the operation is complete.
+    pub(crate) fn apply_change(&self, node: usize, change: &Change) {
+        let mut admin = self.grpc[node].admin();
+        let changes = vec![v1::Change { change: Some(change.clone()) }];
+        // Another worker's change can make the plan stale.
+        let op = eventually("the plan to be applied", || {
+            let request = MakePlanRequest { changes: changes.clone() };
+            let plan = self.runtime.block_on(admin.make_plan(request)).ok()?.into_inner();
+            if plan.lines.is_empty() {
+                return Some(None);
+            }
+            let (changes, digest, force) = (plan.changes, plan.digest, plan.forces);
+            let request = ApplyPlanRequest { changes, digest, force, ..Default::default() };
+            Some(Some(self.runtime.block_on(admin.apply_plan(request)).ok()?.into_inner().id))
+        });
+        let Some(op) = op else { return };
+        let request = OpsRequest { op, ..Default::default() };
+        eventually("the operation to complete", || {
+            let ops = self.runtime.block_on(admin.ops(request.clone())).unwrap().into_inner().ops;
+            (ops[0].state() == OpState::Done).then_some(())
+        });
     }
 
     /// Deletes the keys and backups that a test sequence created. Cleanup errors are ignored so
