@@ -44,7 +44,7 @@ pub(crate) enum KeyspacesCommand {
         #[command(flatten)]
         propose: ProposeOptions,
     },
-    /// Delete all data in a keyspace, and keep its settings
+    /// Delete all data in a keyspace but keep its settings
     #[command(
         after_help = "Examples:\n  kvctl keyspaces truncate logs --dry-run\n  kvctl keyspaces truncate logs --yes --force=data-loss"
     )]

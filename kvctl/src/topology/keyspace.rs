@@ -113,7 +113,7 @@ impl DeclaredKeyspace {
         let regions = self.regions.iter().map(|text| parse_count(text));
         let regions = regions.collect::<Result<Vec<_>, _>>()?;
         match (regions.is_empty(), self.n, self.scope.as_deref().map(parse_scope)) {
-            (false, Some(_), _) => Err("give either n or regions, but not both".into()),
+            (false, Some(_), _) => Err("specify either n or regions, but not both".into()),
             (true, _, Some(_)) => Err("a scope requires regions".into()),
             (.., scope) => Ok(RegionOptions { regions, scope: scope.transpose()? }),
         }

@@ -140,10 +140,32 @@ fn informed_replicas_reject_a_coordinator_that_missed_the_truncation() {
         let _guard = simulation.block_on(stale.layouts.changing.lock());
         truncate(&simulation);
         assert!(has_key(&simulation, 2, "old").is_err(), "{mode:?}");
-        // A write that n3 forwards to an informed replica succeeds in the new generation.
-        let is_acknowledged = put(&simulation, 2, "new").is_ok();
-        assert_eq!(has_key(&simulation, 0, "new").unwrap(), is_acknowledged, "{mode:?}");
+        assert!(put(&simulation, 2, "lost").is_err(), "{mode:?}");
+        let scan = ScanRequest { keyspace: KEYSPACE.into(), ..Default::default() };
+        let page = simulation.block_on(simulation.client(2).kv().scan(scan));
+        assert!(!page.is_ok_and(|page| !page.into_inner().items.is_empty()), "{mode:?}");
     }
+}
+
+#[test]
+fn write_is_not_forwarded_into_the_old_generation() {
+    let simulation = start(5, make_keyspace(KEYSPACE, Mode::Sloppy));
+    let stale = simulation.running_nodes().remove(4);
+    let guard = simulation.block_on(stale.layouts.changing.lock());
+    truncate(&simulation);
+    let mut keys =
+        Vec::from_iter((0..100).map(|number| bytes::Bytes::from(format!("key{number}"))));
+    for key in keys.iter().cloned() {
+        let put = PutRequest { keyspace: KEYSPACE.into(), key, w: Some(1), ..Default::default() };
+        simulation.block_on(simulation.client(0).kv().put(put)).unwrap();
+    }
+    drop(guard);
+    simulation.wait_until_settled();
+    simulation.wait_until_healed();
+    let mut found = list_keys(&simulation, 0);
+    found.sort();
+    keys.sort();
+    assert_eq!(found, keys);
 }
 
 #[test]

@@ -168,8 +168,8 @@ pub(crate) async fn delete(
     propose::propose(settings, connection, vec![ChangeKind::DropKeyspace(name)], propose).await
 }
 
-/// Fetches the usage of each keyspace if the output format shows it. The settings are still worth
-/// showing without it, for example on an older node, so a failure is only a warning.
+/// Fetches the usage of each keyspace if the output format includes it. A failure is only a warning,
+/// because older nodes do not report usage.
 async fn fetch_usage(
     settings: &Settings,
     connection: &Connection,

@@ -50,7 +50,8 @@ impl Forwarder {
     ) -> ForwardResult {
         for &replica in replicas {
             let timeout = self.next_timeout(deadline)?;
-            let attempt = request.clone().into_call(self.next_attempt(precedence), timeout);
+            let attempt =
+                request.clone().into_call(cluster, self.next_attempt(precedence), timeout);
             let body = call::Body::Coordinate(Box::new(attempt));
             let sent = clock::now();
             let response = match call_replica(cluster, replica, body, request.size(), timeout).await
@@ -86,7 +87,7 @@ impl Forwarder {
         let bytes = writes.iter().map(|(request, _)| request.size()).sum();
         let forwarders = Vec::from_iter(writes.iter().map(|_| Self::new(ForwardPolicy::Batched)));
         let calls = writes.iter().zip(&forwarders).map(|(&(request, precedence), forwarder)| {
-            request.clone().into_call(forwarder.next_attempt(precedence), timeout)
+            request.clone().into_call(cluster, forwarder.next_attempt(precedence), timeout)
         });
         let body = call::Body::CoordinateMany(CoordinateManyCall { writes: calls.collect() });
         // A replica of an earlier release may reject the whole call. The writes are then retried

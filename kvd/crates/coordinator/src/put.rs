@@ -142,7 +142,7 @@ pub async fn coordinate(
     sent_at: Instant,
 ) -> Result<WriteReply, Failure> {
     let _admitted = node.admission.admit()?;
-    let (request, precedence) = ClientWrite::from_call(call)?;
+    let (request, precedence) = ClientWrite::accept_call(node, call)?;
     write(node, request, precedence, false, sent_at).await
 }
 

@@ -172,7 +172,7 @@ pub(crate) struct ValidatedWrite {
 
 impl ClientWrite {
     /// Decodes a write that another node forwarded.
-    pub(crate) fn from_call(call: CoordinateCall) -> Result<(Self, Precedence), Failure> {
+    fn from_call(call: CoordinateCall) -> Result<(Self, Precedence), Failure> {
         let request = match call.write {
             Some(coordinate_call::Write::Put(put)) => Self::Put(put),
             Some(coordinate_call::Write::Delete(delete)) => Self::Delete(delete),
@@ -186,8 +186,14 @@ impl ClientWrite {
     }
 
     /// Encodes the write for forwarding.
-    pub(crate) fn into_call(self, precedence: Precedence, timeout: Duration) -> CoordinateCall {
+    pub(crate) fn into_call(
+        self,
+        cluster: &Cluster,
+        precedence: Precedence,
+        timeout: Duration,
+    ) -> CoordinateCall {
         use coordinate_call::Write;
+        let generation = cluster.keyspace(self.fields().keyspace).ok().map(|it| it.generation);
         let timeout_ms = timeout.as_millis().max(1) as u32;
         let write = match self {
             Self::Put(put) => Write::Put(PutRequest { timeout_ms, ..put }),
@@ -197,7 +203,22 @@ impl ClientWrite {
         };
         let Precedence { rank, is_above, attempt: ForwardAttempt { id, is_retry } } = precedence;
         let forwarding_id = id.map_or(0, ForwardingId::get);
-        CoordinateCall { write: Some(write), rank, is_above, forwarding_id, is_retry }
+        CoordinateCall { write: Some(write), rank, is_above, forwarding_id, is_retry, generation }
+    }
+
+    /// Decodes a forwarded write, and rejects it if only one of the two nodes knows of a truncation.
+    /// The write could otherwise be lost with the old generation, or outlive the truncation.
+    pub(crate) fn accept_call(
+        node: &Node,
+        call: CoordinateCall,
+    ) -> Result<(Self, Precedence), Failure> {
+        let theirs = call.generation;
+        let (write, precedence) = Self::from_call(call)?;
+        let ours = node.cluster()?.keyspace(write.fields().keyspace).ok().map(|it| it.generation);
+        match theirs.zip(ours) {
+            Some((theirs, ours)) if theirs != ours => Err(errors::keyspace_dropped()),
+            _ => Ok((write, precedence)),
+        }
     }
 
     /// Returns the size of the key and the value, in bytes.

@@ -159,7 +159,7 @@ async fn apply_local(
         return Err(errors::node_excluded_from_quorums());
     }
     let cluster = node.cluster()?;
-    outrank_earlier_generations(node, &cluster, key.keyspace()).await?;
+    raise_floor_for_new_generation(node, &cluster, key.keyspace()).await?;
     let starts = node.identity.start().count;
     let starts_of = |uid: &Uid| match *uid == node.uid {
         true => Some(starts),
@@ -190,7 +190,7 @@ async fn apply_local(
 /// Raises the ballot floor above all earlier promises before this process first serves a keyspace
 /// that was truncated or recreated. A key's revisions then keep increasing across generations, even
 /// if an earlier proposer's clock was ahead.
-async fn outrank_earlier_generations(
+async fn raise_floor_for_new_generation(
     node: &Node,
     cluster: &Cluster,
     keyspace: KeyspaceId,

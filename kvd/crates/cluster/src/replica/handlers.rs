@@ -34,6 +34,9 @@ pub fn read_fast_path(
         Err(failure) => return Some(Err(failure)),
     };
     if request.with_hints {
+        if cluster.layout.has_newer_generation(key.keyspace()) {
+            return Some(Err(errors::replica_closed_for_reads()));
+        }
         let hints = load_merged_hints(node, cluster, &key);
         let object = hints.map(|object| object.encode().into()).unwrap_or_default();
         return Some(Ok(answer::Body::Read(ReadAnswer { object, ..ReadAnswer::default() })));
@@ -197,7 +200,7 @@ async fn check_placement(
 ) -> Result<(), Failure> {
     let cluster = node.cluster()?;
     let is_foreign = cluster.history.is_foreign_key(node.uid, key.keyspace(), key.token());
-    if is_foreign {
+    if is_foreign || cluster.layout.has_dropped(key.keyspace()) {
         node.has_stray.store(true, Ordering::Relaxed);
     }
     if let Some(newest) = parse_layout_id(&request.layout_id) {
@@ -228,6 +231,9 @@ pub async fn store_hint(node: &Node, request: HintCall) -> Result<answer::Body, 
     let object = Object::decode(request.object).map_err(|error| {
         errors::invalid_argument("failed to decode the object", error.to_string())
     })?;
+    if node.cluster()?.layout.has_newer_generation(key.keyspace()) {
+        return Err(errors::keyspace_dropped());
+    }
     store_hint_local(node, primary, &key, object).await?;
     // Check after storing, because a leaving node only hands off the hints that it had stored
     // before.

@@ -83,7 +83,7 @@ impl BatchExecutor {
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
             let (request @ (ClientWrite::Put(_) | ClientWrite::Delete(_)), precedence) =
-                ClientWrite::from_call(write)?
+                ClientWrite::accept_call(&self.node, write)?
             else {
                 return Err(errors::invalid_argument(
                     "a forwarded batch may contain only puts and deletes",

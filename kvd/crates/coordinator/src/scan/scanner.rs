@@ -195,8 +195,8 @@ impl Scanner {
     }
 
     /// Reads a page from R replicas, substituting another replica for each one that fails. Returns
-    /// the pages and the per-replica errors. If a replica reports a newer layout during a key group
-    /// scan, returns that replica's UID as the error.
+    /// the pages and the per-replica errors. If a replica reports a newer layout,
+    /// returns that replica's UID as the error.
     async fn read_replicas(
         &mut self,
         replica_sets: &ReplicaSets,
@@ -230,7 +230,7 @@ impl Scanner {
                     }
                     is_corrupt.then(|| "has corrupt copies".to_owned())
                 }
-                Err(error) if self.is_group_scan() && is_layout_error(&error) => return Err(uid),
+                Err(error) if is_layout_error(&error) => return Err(uid),
                 Err(error) => Some(error.describe()),
             };
             if let Some(error) = error {

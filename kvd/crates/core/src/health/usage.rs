@@ -28,13 +28,17 @@ impl Usage {
     pub fn combine(reports: &[(Self, u32)], partitions: u32, n: u8) -> Option<Self> {
         let replicas = reports.iter().filter(|(_, copies)| *copies > 0);
         let copies: u64 = replicas.clone().map(|(_, copies)| u64::from(*copies)).sum();
+        let mut full_copies = replicas.clone().filter(|(_, copies)| *copies == partitions);
+        let first_full_copy = full_copies.next().map(|(usage, _)| usage.keys);
+        let is_consistent = full_copies.all(|(usage, _)| Some(usage.keys) == first_full_copy);
         let sum = replicas.map(|(usage, _)| *usage).reduce(|sum, usage| Self {
             keys: sum.keys.saturating_add(usage.keys),
             bytes: sum.bytes.saturating_add(usage.bytes),
             is_estimate: sum.is_estimate || usage.is_estimate,
         })?;
         let is_complete = copies == u64::from(partitions) * u64::from(n);
-        let is_estimate = sum.is_estimate || !is_complete || !sum.keys.is_multiple_of(n.into());
+        let is_estimate =
+            sum.is_estimate || !(is_complete && is_consistent && sum.keys.is_multiple_of(n.into()));
         Some(Self { is_estimate, ..sum.extrapolate(copies as f64 / f64::from(partitions)) })
     }
 }
@@ -61,8 +65,8 @@ mod tests {
         let estimate = |keys| Some(Usage { is_estimate: true, ..exact(keys) });
         assert_eq!(combine(&[(exact(75), 192); 4]), Some(exact(100)));
         assert_eq!(combine(&[(exact(75), 192); 3]), estimate(100));
-        let lagging = combine(&[(exact(9), 256), (exact(9), 256), (exact(8), 256)]).unwrap();
-        assert_eq!((lagging.keys, lagging.is_estimate), (9, true));
+        let lagging = combine(&[(exact(9), 256), (exact(9), 256), (exact(6), 256)]);
+        assert_eq!(lagging, estimate(8));
         assert_eq!(combine(&[(exact(5), 0)]), None);
     }
 

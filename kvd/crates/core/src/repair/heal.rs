@@ -40,7 +40,7 @@ pub struct RebuildSources {
 
 impl RebuildSources {
     /// Returns the nodes from which the node identified by `corrupt` can rebuild its record for a
-    /// key. Returns `None` if no active layout contains the keyspace.
+    /// key. Returns `None` if the keyspace is unknown or was dropped.
     pub fn for_key(
         corrupt: Uid,
         history: &History,

@@ -22,8 +22,8 @@ const RATE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of storage pages that the samples of all keyspaces share.
 const SAMPLED_PAGES: usize = 256;
 
-/// Samples are reused for this multiple of the time that they took, which limits sampling to 2% of a
-/// core however often clients poll.
+/// A sample is cached for this multiple of the sampling time, which limits sampling to 2% of a core
+/// regardless of the polling rate.
 const REUSE_FACTOR: u32 = 50;
 
 /// The numbers of reads and writes in each keyspace at one point in time.
@@ -138,7 +138,7 @@ impl UsageTracker {
         let (store, layout) = (&self.node.store, &cluster.layout);
         let sample = store.sample_keyspace(keyspace.id(), pages, clock::now_ms())?;
         let Some(through) = sample.through else { return Ok(sample.usage) };
-        // The keys of a group share one token, so the token range says nothing about their number.
+        // All keys in a group share one token, so they cannot be extrapolated from the token range.
         if keyspace.group_by.is_some() {
             let records = store.merkle_record_count(keyspace.id())?.max(sample.records).max(1);
             return Ok(sample.usage.extrapolate(sample.records as f64 / records as f64));

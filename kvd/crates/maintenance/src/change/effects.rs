@@ -337,7 +337,7 @@ fn build_lost_region_warnings(cluster: &Cluster, intent: &ResolvedChanges) -> Ve
         };
         let name = layout.region_name(region);
         (is_regional && is_dead).then(|| {
-            format!("local writes that region {name} acknowledged {period} are lost unless they were replicated; if the region is only cut off, stop its nodes, because the writes that they still acknowledge are lost too")
+            format!("local writes that region {name} acknowledged {period} are lost unless they were replicated. If the region is only unreachable, stop its nodes, because any further writes that they acknowledge are also lost")
         })
     };
     layout.regions().into_keys().filter_map(to_warning).collect()

@@ -89,7 +89,7 @@ pub(super) async fn resolve_changes(
         }
     }
     intent.check_protocol_levels(node)?;
-    keyspaces::check_truncations_are_alone(&intent.changes)?;
+    keyspaces::reject_mixed_truncation(&intent.changes)?;
     if !intent.dead.is_empty() {
         intent.gaps =
             partitions::find_data_gaps((node, &planner.repair), cluster, &intent.dead).await;

@@ -112,7 +112,7 @@ pub(super) fn resolve_truncation(
     name: &str,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
-    // Elsewhere an empty name selects the default keyspace, which is too risky a guess here.
+    // Other requests treat an empty name as the default keyspace. A truncation requires a name.
     if name.is_empty() {
         return Err(errors::invalid_argument("invalid truncation", "the keyspace name is empty"));
     }
@@ -120,7 +120,7 @@ pub(super) fn resolve_truncation(
     node.require_feature(Feature::Truncation)?;
     if keyspace.is_linearizable() && cluster.history.is_rebalancing(keyspace.id()) {
         let reason = format!(
-            "linearizable keyspace {name} is being rebalanced, so a truncation could give a lock two holders"
+            "cannot truncate linearizable keyspace {name} while it is being rebalanced, because a lock could have two holders"
         );
         return Err(errors::plan_rejected(
             reason,
@@ -135,9 +135,9 @@ pub(super) fn resolve_truncation(
     Ok(())
 }
 
-/// Checks that truncations are not combined with other changes, which could give the new generation
-/// other replicas than the old one.
-pub(super) fn check_truncations_are_alone(changes: &[Change]) -> Result<(), Failure> {
+/// Checks that truncations are not combined with other changes, which could assign the two
+/// generations to different replicas.
+pub(super) fn reject_mixed_truncation(changes: &[Change]) -> Result<(), Failure> {
     let is_truncation = |change: &Change| matches!(change, Change::TruncateKeyspace(_));
     if changes.iter().any(is_truncation) && !changes.iter().all(is_truncation) {
         let reason = "a truncation cannot be combined with other changes";

@@ -123,8 +123,8 @@ fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
 }
 
 /// Returns whether the transition to the layout `id` is complete. If `id` is the newest layout,
-/// every node must have received it and no other layout may still be active. A truncation is instead
-/// complete once the old data can no longer be read or written.
+/// every node must have received it and no other layout may still be active. A truncation is
+/// complete once the old generation is fenced.
 fn is_transition_complete(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
     let is_acknowledged =
         || history.is_truncation_complete(id).unwrap_or(id != history.head().id());

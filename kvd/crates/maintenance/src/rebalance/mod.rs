@@ -263,13 +263,14 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
             has_moved |= std::mem::replace(&mut released, count) != count;
         }
         // A write that was in flight when the layout settled may have left a stray record.
-        has_moved |= node.has_stray.swap(false, Ordering::Relaxed)
-            || cluster.layout.member(node.uid).is_none()
-            || (!is_open && std::mem::take(&mut has_placement_changed));
-        if swept.is_some_and(|at| at.elapsed() > SWEEP_EVERY) {
-            // A late hint may have added a record to a keyspace that was already purged.
+        let has_stray = node.has_stray.swap(false, Ordering::Relaxed);
+        if has_stray {
+            // The record may belong to a dropped keyspace that was already purged.
             lock_ignoring_poison(&rebalancer.dropped).clear();
         }
+        has_moved |= has_stray
+            || cluster.layout.member(node.uid).is_none()
+            || (!is_open && std::mem::take(&mut has_placement_changed));
         let is_due = has_moved
             || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
             || (!is_open && cleanup::has_dropped_keyspace_data(&rebalancer));

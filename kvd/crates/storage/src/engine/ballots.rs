@@ -136,7 +136,7 @@ impl Store {
     }
 
     /// Returns an upper bound on the timestamp of every ballot that this node has promised,
-    /// including the promises that it took over from other nodes.
+    /// including promises adopted from other nodes.
     pub fn max_promised_time(&self) -> u64 {
         let ballots = lock(&self.inner.ballots);
         ballots.max_promised.max(ballots.floor)

@@ -240,8 +240,13 @@ impl Layout {
         dropped_here.map(|(id, _)| *id).filter(|id| self.has_newer_generation(*id))
     }
 
-    /// Returns whether the keyspace `id` was dropped and replaced. No merge can revive such a
-    /// keyspace.
+    /// Returns whether the keyspace `id` was dropped or truncated.
+    pub fn has_dropped(&self, id: KeyspaceId) -> bool {
+        self.dropped.contains_key(&id)
+    }
+
+    /// Returns whether the keyspace `id` was dropped and replaced. A concurrent change to the old
+    /// keyspace cannot cancel such a drop.
     pub fn has_newer_generation(&self, id: KeyspaceId) -> bool {
         let is_replaced = |old: &DroppedKeyspace| {
             self.keyspaces.values().any(|new| new.name_at_creation() == old.name)
