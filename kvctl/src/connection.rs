@@ -84,6 +84,9 @@ pub(crate) enum RetryPolicy {
     Read,
     /// The call can be retried safely, because the cluster deduplicates it by request ID.
     Write,
+    /// The call increments a counter. It is retried like a write, except in a regional keyspace,
+    /// where another region would not recognize the request ID and would count it again.
+    Increment,
     /// The call must not be sent twice.
     Once,
 }
@@ -181,6 +184,12 @@ impl Connection {
             }
             let unreached = match self.ensure_connected(Some(&link), &|| others.clone()).await {
                 Ok(next) => {
+                    if in_doubt
+                        && policy == RetryPolicy::Increment
+                        && self.may_be_regional(&next).await
+                    {
+                        break Failure::from_status(&status, action);
+                    }
                     link = next;
                     continue;
                 }
@@ -201,6 +210,15 @@ impl Connection {
             break if closed.len() > 1 { failure.why(join_reasons(&closed)) } else { failure };
         };
         Err(if in_doubt { failure.with_unknown_outcome() } else { failure })
+    }
+
+    /// Returns `false` only if the node confirms that the selected keyspace is not regional.
+    async fn may_be_regional(&self, link: &Link) -> bool {
+        let budget = self.connect_timeout();
+        let view =
+            tokio::time::timeout(budget, send_view_request(&link.client, budget, false)).await;
+        let Ok(Ok(view)) = view else { return true };
+        crate::region::find_regional(&view, &self.settings.keyspace).is_some()
     }
 
     /// Fetches the connected node's view of the cluster, without events.

@@ -68,6 +68,12 @@ impl Locality {
     }
 }
 
+/// Returns the settings of the named keyspace if it has separate quorums in several regions.
+pub(crate) fn find_regional<'a>(view: &'a v1::ClusterView, name: &str) -> Option<&'a v1::Keyspace> {
+    let mut keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
+    keyspaces.find(|it| it.name == name && it.scope() == Scope::Regional)
+}
+
 /// The number of replicas of a keyspace in one region.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

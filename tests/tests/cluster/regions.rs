@@ -23,6 +23,7 @@ fn a_cut_off_region_is_reported_and_catches_up() {
         links.into_iter().find(|link| link["from"] == "eu" && link["to"] == "ap").unwrap()
     };
     run_ok(kvctl("eu", "keyspaces create private --regions eu=3"));
+    run_ok(kvctl("eu", "keyspaces create latest --conflicts newest"));
     run_ok(kvctl("eu", "check --require no-ops,safe-to-lose:ap --wait"));
     let needed = run(kvctl("eu", "check --require safe-to-lose:eu"));
     assert!(
@@ -40,7 +41,9 @@ fn a_cut_off_region_is_reported_and_catches_up() {
             .then_some(())
     });
     run_ok(kvctl("eu", "put west 1"));
+    run_ok(kvctl("ap", "-k latest put deleted-later 1"));
     run_ok(kvctl("ap", "put east 2"));
+    run_ok(kvctl("eu", "-k latest delete deleted-later"));
     assert_exit_code(&run(kvctl("eu", "put all 3 --consistency each")), 5);
     assert!(!run(kvctl("ap", "-k private get west")).status.success());
     eventually("the backlog to be reported", || (link_to_ap()["hint_keys"] != "0").then_some(()));
@@ -49,6 +52,7 @@ fn a_cut_off_region_is_reported_and_catches_up() {
     cluster.cut_off(&[]);
     eventually("the backlog to drain", || (link_to_ap()["hint_keys"] == "0").then_some(()));
     assert_eq!(run_ok(kvctl("ap", "get west")), b"1");
+    assert_exit_code(&run(kvctl("ap", "-k latest get deleted-later --consistency each")), 3);
     eventually("the write to reach us", || {
         (run(kvctl("us", "get east")).stdout == b"2").then_some(())
     });

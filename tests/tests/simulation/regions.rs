@@ -357,6 +357,26 @@ fn removing_a_dead_region_reports_the_writes_at_risk() {
     simulation.put_keys(US, &each, 40..50).unwrap();
 }
 
+#[test]
+fn a_region_is_still_needed_while_its_keyspaces_move_out() {
+    let simulation = start();
+    simulation.create_in_regions(make_keyspace("locks", Mode::Linearizable), "ap=3");
+    simulation.isolate(&nodes_of(AP));
+    let moves = vec![set_regions("default", "eu=3,us=3"), set_regions("locks", "eu=3")];
+    eventually("the majority to apply the plan", || simulation.apply(moves.clone(), &[]).ok());
+    let mut admin = simulation.client(EU).admin();
+    let view = simulation.block_on(admin.get_cluster(GetClusterRequest::default())).unwrap();
+    let ap = view.into_inner().regions.into_iter().find(|region| region.name == "ap").unwrap();
+    assert!(ap.needed_by.contains(&"locks".to_owned()), "{ap:?}");
+    let changes = Vec::from(["n7", "n8", "n9"].map(|name| make_remove_change(name, true)));
+    let plan = eventually("the region to be reported down", || {
+        simulation.block_on(admin.make_plan(MakePlanRequest { changes: changes.clone() })).ok()
+    });
+    let plan = plan.into_inner();
+    assert!(plan.forces.contains(&"second-majority".to_owned()), "{plan:?}");
+    assert!(plan.warnings.iter().any(|it| it.contains("region ap")), "{:?}", plan.warnings);
+}
+
 #[test(long)]
 fn a_region_that_lost_all_replicas_reads_from_the_others_until_it_is_rebuilt() {
     let mut simulation = start();

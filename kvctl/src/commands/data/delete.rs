@@ -16,9 +16,9 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, output, value};
+use crate::{key, output, region, value};
 use bytes::Bytes;
-use proto::v1::{DeleteRequest, OnlyIf};
+use proto::v1::{Conflicts, DeleteRequest, OnlyIf};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -107,6 +107,16 @@ async fn try_delete(
             // An empty result from one replica is inconclusive, because other replicas may have a
             // value.
             if found.reply.siblings.is_empty() && found.by_quorum {
+                if is_regional_last_write_wins(settings, connection).await? {
+                    // The tombstone supersedes older writes that have not reached this region yet.
+                    let delete = DeleteRequest {
+                        key: key.clone(),
+                        w: args.quorum.w,
+                        strict: strict_override(&args.quorum),
+                        ..DeleteRequest::default()
+                    };
+                    send_delete(settings, connection, delete).await?;
+                }
                 return report_absent(settings, key);
             }
             check_replaceable(key, &found.reply, args.causality.resolve, "delete")?;
@@ -125,6 +135,15 @@ async fn try_delete(
     };
     let reply = send_delete(settings, connection, delete).await?;
     print_write_result(settings, "kvctl.delete/v1", key, reply)
+}
+
+async fn is_regional_last_write_wins(
+    settings: &Settings,
+    connection: &Connection,
+) -> Result<bool, Failure> {
+    let view = connection.fetch_view().await?;
+    Ok(region::find_regional(&view, &settings.keyspace)
+        .is_some_and(|it| it.conflicts() == Conflicts::Newest))
 }
 
 fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {

@@ -43,7 +43,7 @@ pub(crate) async fn run(
     let (action, was_sent) =
         (format!("incr {}", key::to_display_string(&key)), AtomicBool::new(false));
     let reply = connection
-        .call(&action, RetryPolicy::Write, |budget| AddRequest {
+        .call(&action, RetryPolicy::Increment, |budget| AddRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),
             by: args.by,

@@ -406,12 +406,12 @@ impl GetAttempt {
         // During a transition, the primaries include replicas that are not read.
         let read: usize = self.regions.iter().map(|region| region.members.len()).sum();
         match all {
-            ReadCoverage::Partial
-                if read == self.primaries.len() && self.regions.iter().all(is_quorum) =>
-            {
+            all if all == ReadCoverage::All || self.regions.is_empty() => all,
+            // Each region acknowledges writes on its own, so the total count proves nothing.
+            _ if read == self.primaries.len() && self.regions.iter().all(is_quorum) => {
                 ReadCoverage::Quorum
             }
-            all => all,
+            _ => ReadCoverage::Partial,
         }
     }
 

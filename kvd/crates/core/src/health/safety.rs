@@ -90,7 +90,10 @@ pub fn find_keyspaces_needing_region(
     left.up.retain(|uid| history.region_of(*uid) != Some(region));
     let nodes = NodeStatesView::new(&left);
     let is_below_quorum = |keyspace: &&Keyspace| {
-        keyspace.is_in_region(region)
+        // A keyspace that is moving out of the region still needs it.
+        let mut versions =
+            history.layouts().iter().filter_map(|it| it.keyspace_by_id(keyspace.id()));
+        versions.any(|it| it.is_in_region(region))
             && iter_partitions(history, keyspace)
                 .any(|it| it.availability(&nodes).is_below_quorum())
     };

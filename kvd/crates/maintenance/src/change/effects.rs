@@ -322,11 +322,13 @@ fn estimate_plan_data_loss(
 /// Returns a warning for each region whose nodes are all removed as dead, with the period from
 /// which its local writes may not have been replicated.
 fn build_lost_region_warnings(cluster: &Cluster, intent: &ResolvedChanges) -> Vec<String> {
-    let layout = &cluster.layout;
+    // Pending changes may already have removed the region from the newest layout.
+    let (layout, members) = (&cluster.layout, cluster.history.members());
     let to_warning = |region: &RegionId| {
-        let mut keyspaces = layout.keyspaces().values();
+        let mut keyspaces = cluster.history.layouts().iter().flat_map(|it| it.keyspaces().values());
         let is_regional = keyspaces.any(|it| it.is_regional() && it.is_in_region(region));
-        let is_dead = layout.members_in(region).iter().all(|it| intent.dead.contains(&it.uid));
+        let is_dead =
+            members.iter().all(|it| it.region != *region || intent.dead.contains(&it.uid));
         // Only anti-entropy bounds the loss, because a write can be lost before it leaves a hint.
         let period = match intent.regions_in_sync_at_ms.get(region) {
             Some(Some(at_ms)) => format!(
@@ -340,7 +342,10 @@ fn build_lost_region_warnings(cluster: &Cluster, intent: &ResolvedChanges) -> Ve
             format!("local writes that region {name} acknowledged {period} are lost unless they were replicated. If the region is only unreachable, stop its nodes, because any further writes that they acknowledge are also lost")
         })
     };
-    layout.regions().into_keys().filter_map(to_warning).collect()
+    BTreeSet::from_iter(members.iter().map(|it| &it.region))
+        .into_iter()
+        .filter_map(to_warning)
+        .collect()
 }
 
 /// Returns a warning for each linearizable keyspace that has partitions without a live majority. A
@@ -359,11 +364,16 @@ fn build_lost_majority_warnings(
     let keyspaces = keyspaces.filter(|it| child.keyspace_by_id(it.id()).is_some());
     let to_warning = |keyspace: &Keyspace| {
         let is_left = |uid: Uid| up.contains(&uid) && !intent.dead.contains(&uid);
+        // During a transition, the old replicas can still decide values on their own.
         let has_majority = |partition: &u32| {
-            let replicas = layout.replicas(&keyspace.table(), *partition);
-            2 * replicas.filter(|it| is_left(it.uid)).count() > usize::from(keyspace.n)
+            let configs = cluster.history.partition_configs(keyspace.id(), *partition);
+            configs.iter().filter(|config| !config.is_retired).all(|config| {
+                2 * config.members.iter().filter(|uid| is_left(**uid)).count()
+                    > config.members.len()
+            })
         };
-        let lost = (0..layout.partitions()).filter(|it| !has_majority(it)).count();
+        let lost =
+            (0..1 << cluster.history.partition_bits()).filter(|it| !has_majority(it)).count();
         (lost > 0).then(|| {
             format!(
                 "in {lost} partitions of linearizable keyspace {}, no majority is left; if the other nodes are \

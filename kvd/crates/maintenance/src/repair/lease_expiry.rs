@@ -7,6 +7,7 @@ use super::merkle_tree::MerkleTree;
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::Node;
 use kvd_cluster::proposer;
+use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::paxos::change::encode_ttl;
 use kvd_core::placement::layout::{Keyspace, Layout};
 use kvd_core::placement::preference;
@@ -69,7 +70,7 @@ async fn run_expiry_loop(node: &Arc<Node>) {
         wait_for_linearizable_keyspace(node).await;
         let Ok(cluster) = node.cluster() else { continue };
         let now = clock::now();
-        let mut due = Vec::new();
+        let (mut due, mut longest_round) = (Vec::new(), Duration::ZERO);
         for (key, lease) in node.leases.expired() {
             let replica_sets = preference::compute_replica_sets(
                 &cluster.history,
@@ -83,14 +84,18 @@ async fn run_expiry_loop(node: &Arc<Node>) {
                 node.leases.remove(&key, lease.origin);
                 continue;
             };
-            if now >= lease.expires_at + REPLICA_STAGGER * rank as u32 {
+            // A Paxos round has two phases.
+            let round = 2 * cluster.longest_round_trip(&primaries);
+            if now >= lease.expires_at + (REPLICA_STAGGER + round) * rank as u32 {
+                longest_round = longest_round.max(round);
                 due.push((key, lease));
             }
         }
+        let timeout = TIMEOUT + 2 * longest_round;
         let ending: Vec<_> = due
             .into_iter()
             .map(|(key, lease)| async move {
-                match proposer::expire_lease(node, &key, lease.origin, clock::now() + TIMEOUT).await
+                match proposer::expire_lease(node, &key, lease.origin, clock::now() + timeout).await
                 {
                     Ok(()) => node.leases.remove(&key, lease.origin),
                     Err(why) => {
@@ -99,7 +104,8 @@ async fn run_expiry_loop(node: &Arc<Node>) {
                 }
             })
             .collect();
-        stream::iter(ending).buffer_unordered(CONCURRENT_EXPIRIES_MAX).collect::<()>().await;
+        let concurrency = CONCURRENT_EXPIRIES_MAX * pipeline_depth(longest_round / 2);
+        stream::iter(ending).buffer_unordered(concurrency).collect::<()>().await;
     }
 }
 

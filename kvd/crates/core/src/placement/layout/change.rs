@@ -242,11 +242,41 @@ impl Layout {
             .max()
             .expect("a merge should have at least one head");
         child.merge_members(heads);
+        child.keep_needed_regions(heads);
         child.merge_default_region_name(heads);
         child.merge_keyspaces(heads);
         child.trim_removal_records();
         child.plan_tables_from(&base.members, &base.tables, &BTreeMap::new(), true)?;
         child.finalize()
+    }
+
+    /// Cancels the graceful removal of nodes if it would leave a keyspace without any of its regions.
+    /// The keyspace's data would otherwise have to move to a region that the keyspace does not name.
+    fn keep_needed_regions(&mut self, heads: &[&Self]) {
+        let mut heads = heads.to_vec();
+        heads.sort_by_key(|head| head.id);
+        let left: BTreeSet<RegionId> = self.members.iter().map(|it| it.region.clone()).collect();
+        let is_outdated = |keyspace: &Keyspace| {
+            heads.iter().any(|other| {
+                let id = keyspace.id();
+                other.keyspaces.get(&id).is_some_and(|it| it.stamp > keyspace.stamp)
+                    || other.dropped.get(&id).is_some_and(|it| it.stamp >= keyspace.stamp)
+            })
+        };
+        for head in &heads {
+            let is_stranded = |it: &&Keyspace| !left.iter().any(|region| it.is_in_region(region));
+            for keyspace in
+                head.keyspaces.values().filter(is_stranded).filter(|it| !is_outdated(it))
+            {
+                for member in head.members.iter().filter(|it| keyspace.is_in_region(&it.region)) {
+                    if self.removed.get(&member.uid).is_some_and(|removed| !removed.lost) {
+                        self.upsert_member(member.clone());
+                    }
+                }
+            }
+        }
+        self.resolve_member_conflicts();
+        self.members.sort_by_key(|member| member.uid);
     }
 
     /// Keeps the newest name of the default region, unless another region took that name.
@@ -412,8 +442,8 @@ impl Layout {
 }
 
 /// Reduces a keyspace's replicas and quorums to what the regions can hold. `sizes` is the number of
-/// replicas that each region can hold. If none of the keyspace's regions is left, it moves to
-/// another.
+/// replicas that each region can hold. If all of the keyspace's regions were removed as dead, it
+/// moves to another region.
 fn fit_to_regions(keyspace: &mut Keyspace, sizes: &BTreeMap<RegionId, u8>) {
     let fit = |(region, n): (&RegionId, u8)| Some((region.clone(), n.min(*sizes.get(region)?)));
     let mut counts: Vec<(RegionId, u8)> = keyspace.region_counts().filter_map(fit).collect();

@@ -30,7 +30,10 @@ impl Layout {
             return Err(LayoutError::PartitionBits { found: self.partition_bits });
         }
         self.check_members()?;
-        if let Some((name, _)) = &self.default_region {
+        if let Some((name, stamp)) = &self.default_region {
+            if !(1..=depth).contains(stamp) {
+                return Err(LayoutError::Encoding);
+            }
             check_name("region", name)?;
             let mut named = self.regions().into_keys().filter(|region| !region.is_default());
             if named.any(|region| region.as_str() == name) {

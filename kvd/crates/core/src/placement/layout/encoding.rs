@@ -250,9 +250,10 @@ impl Layout {
         out
     }
 
-    /// Encodes the partition tables.
+    /// Encodes the partition tables. Their count saturates at 255, because the exact count follows
+    /// from the keyspaces.
     pub(super) fn encode_tables(&self) -> Vec<u8> {
-        let mut out = vec![self.tables.len() as u8];
+        let mut out = vec![u8::try_from(self.tables.len()).unwrap_or(u8::MAX)];
         self.tables.values().for_each(|table| table.encode(&mut out));
         out
     }
@@ -350,7 +351,11 @@ impl Layout {
             return Err(LayoutError::NonCanonicalVersion { found: version });
         }
         let mut expected = layout.table_keys().into_iter();
-        for _ in 0..reader.read_u8()? {
+        let count = match reader.read_u8()? {
+            u8::MAX => expected.len(),
+            count => count.into(),
+        };
+        for _ in 0..count {
             let table = Table::decode(&mut reader, layout.partition_bits)?;
             // A table's regions are not stored, because they follow from the keyspaces.
             let key = expected.next().filter(|key| key.n == table.n());
@@ -528,9 +533,9 @@ impl<'a> Reader<'a> {
         Ok(u64::from_be_bytes(self.read_array()?))
     }
 
-    /// Reads a length-prefixed string. Invalid UTF-8 becomes U+FFFD, which validation then rejects.
+    /// Reads a length-prefixed UTF-8 string.
     fn read_text(&mut self) -> Result<String, LayoutError> {
         let len = self.read_u8()?;
-        Ok(String::from_utf8_lossy(self.take(usize::from(len))?).into_owned())
+        String::from_utf8(self.take(usize::from(len))?.to_vec()).map_err(|_| LayoutError::Encoding)
     }
 }

@@ -253,7 +253,56 @@ fn a_region_keeps_enough_nodes_for_its_replicas() {
     let layout = make_two_region_layout();
     let remove = Change::Remove { uid: layout.member_named("n4").unwrap().uid, lost: false };
     let error = layout.with_changes(&[remove], Vec::new(), None).unwrap_err();
-    assert_eq!(error.to_string(), "keyspace both needs 2 nodes in region us, which would have 1");
+    assert_eq!(
+        error.to_string(),
+        "keyspace both needs 2 nodes in region us, but the region would have 1"
+    );
+}
+
+#[test]
+fn merge_keeps_a_region_that_a_concurrently_created_keyspace_needs() {
+    let change = |layout: &Layout, changes: &[Change]| {
+        layout.with_changes(changes, Vec::new(), None).unwrap()
+    };
+    let (us, with_both) = (RegionId::new("us"), make_two_region_layout());
+    let base =
+        change(&with_both, &[Change::DropKeyspace(with_both.keyspace("both").unwrap().id())]);
+    let mut private = sample_keyspace("private", 2);
+    private.set_regions(vec![(us.clone(), 2)], false);
+    let created = change(&base, &[Change::CreateKeyspace(private.clone())]);
+    let removals =
+        base.members_in(&us).into_iter().map(|it| Change::Remove { uid: it.uid, lost: false });
+    let removed = change(&base, &Vec::from_iter(removals));
+    let merged = Layout::merge(&[&created, &removed]).unwrap();
+    assert_eq!(merged.keyspace("private").unwrap().regions, private.regions);
+    assert_eq!(merged.members(), base.members());
+    assert_eq!(Layout::merge(&[&removed, &created]).unwrap(), merged);
+    // A keyspace that the removing side dropped does not keep its region.
+    let drop_private = Change::DropKeyspace(created.keyspace("private").unwrap().id());
+    let removals =
+        base.members_in(&us).into_iter().map(|it| Change::Remove { uid: it.uid, lost: false });
+    let removed = change(&created, &Vec::from_iter(removals.chain([drop_private])));
+    let unrelated = change(&created, &[Change::Spread(1)]);
+    assert!(Layout::merge(&[&removed, &unrelated]).unwrap().members_in(&us).is_empty());
+}
+
+#[test]
+fn layout_with_more_than_255_tables_round_trips() {
+    let region = |index: usize| RegionId::new(&format!("r{index}"));
+    let added = sample_members(&[1; 20], 1, 50).into_iter().enumerate().map(|(index, member)| {
+        let (name, address) = (format!("m{index}"), format!("m{index}:1"));
+        Change::Add(Member { name, address, region: region(index), ..member })
+    });
+    let pairs = (0..20).flat_map(|a| (0..20).map(move |b| (a, b))).filter(|(a, b)| a != b);
+    let created = pairs.take(KEYSPACES_MAX - 1).map(|(a, b)| {
+        let mut keyspace = sample_keyspace(&format!("k{a}-{b}"), 1);
+        keyspace.set_regions(vec![(region(a), 1), (region(b), 1)], false);
+        Change::CreateKeyspace(keyspace)
+    });
+    let changes = Vec::from_iter(added.chain(created));
+    let layout = make_three_node_layout().with_changes(&changes, Vec::new(), None).unwrap();
+    assert_eq!(layout.tables().len(), 256);
+    assert_eq!(Layout::decode(&layout.encode()).unwrap(), layout);
 }
 
 #[test]
