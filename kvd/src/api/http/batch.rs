@@ -1,7 +1,6 @@
 //! Batch requests over HTTP: `POST /v1/kv/KEYSPACE` with one JSON document per key.
 
-mod documents;
-
+use super::batch_body::{BatchOperation, Framing, parse_documents};
 use super::headers::{Operation, Options};
 use super::kv::{build_bytes_response, item_to_json, read_body, translate_empty_context};
 use super::query::QueryParameters;
@@ -9,7 +8,6 @@ use crate::api::caller::check_http_right;
 use crate::api::client;
 use crate::api::daemon::Daemon;
 use bytes::Bytes;
-use documents::{BatchOperation, Framing, parse_documents};
 use http::request::Parts;
 use http::{HeaderName, Response, StatusCode};
 use kvd_coordinator::batch::KEYS_MAX;

@@ -2,6 +2,7 @@
 //! handlers as the gRPC API.
 
 mod batch;
+mod batch_body;
 mod headers;
 mod kv;
 mod metrics;

@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn documents_beyond_the_limit_are_not_collected() {
-        let many = vec!["{}"; 10];
+        let many = ["{}"; 10];
         assert_eq!(count_documents(&many.concat()), Some((Framing::Lines, COUNT_MAX)));
         let array = format!("[{}]", many.join(","));
         assert_eq!(count_documents(&array), Some((Framing::Array, COUNT_MAX)));
