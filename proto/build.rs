@@ -31,7 +31,20 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     code = code.boxed(".kvd.v1.Call.trace"); // few calls carry a trace
     code.compile_fds(descriptors)?;
-    Ok(())
+    add_default_write_many(&PathBuf::from(env::var("OUT_DIR")?).join("kvd.v1.rs"))
+}
+
+/// Gives `Kv::write_many` a default body, so that implementations of the trait that predate the
+/// method still compile. tonic's option for default bodies applies to every service, and would
+/// remove the associated stream types of the other traits.
+fn add_default_write_many(generated: &Path) -> Result<(), Box<dyn Error>> {
+    const DECLARATION_END: &str = "tonic::Response<super::WriteManyReply>, tonic::Status>;";
+    let code = fs::read_to_string(generated)?;
+    if code.matches(DECLARATION_END).count() != 1 {
+        return Err("expected one declaration of Kv::write_many in the generated code".into());
+    }
+    let body = r#" { drop(request); Err(tonic::Status::unimplemented("WriteMany")) }"#;
+    Ok(fs::write(generated, code.replace(DECLARATION_END, &DECLARATION_END.replace(';', body)))?)
 }
 
 /// Returns the commit hash that `--version` prints. The hash comes from `KVD_COMMIT` if that

@@ -110,3 +110,39 @@ fn released_methods_exist() {
     type Accepted = std::future::Ready<Result<(), proto::dial::DialError>>;
     let _ = proto::client::Client::connect_where::<fn(proto::client::Client) -> Accepted, _>;
 }
+
+/// Implements `Kv` with only the given methods, so that a new required method is a compile error.
+macro_rules! implement_kv {
+    ($server:ident: $($method:ident($request:ident) -> $reply:ident,)*) => {
+        #[tonic::async_trait]
+        impl proto::v1::kv_server::Kv for $server {
+            $(async fn $method(
+                &self,
+                _: tonic::Request<proto::v1::$request>,
+            ) -> Result<tonic::Response<proto::v1::$reply>, tonic::Status> {
+                Ok(tonic::Response::new(Default::default()))
+            })*
+        }
+    };
+}
+
+struct ReleasedServer;
+
+implement_kv! {
+    ReleasedServer:
+    get(GetRequest) -> GetReply,
+    put(PutRequest) -> WriteReply,
+    delete(DeleteRequest) -> WriteReply,
+    touch(TouchRequest) -> WriteReply,
+    add(AddRequest) -> AddReply,
+    scan(ScanRequest) -> ScanReply,
+    get_many(GetManyRequest) -> GetManyReply,
+    put_many(PutManyRequest) -> PutManyReply,
+}
+
+#[test]
+fn server_with_only_the_released_methods_rejects_write_many() {
+    let call = ReleasedServer.write_many(tonic::Request::new(Default::default()));
+    let result = futures_util::FutureExt::now_or_never(call);
+    assert!(matches!(result, Some(Err(status)) if status.code() == tonic::Code::Unimplemented));
+}
