@@ -23,7 +23,7 @@ use serde_json::json;
 
 /// Commands that change the cluster. Their JSON output is either a change plan or the admin
 /// operation that applies the plan.
-const CHANGE_COMMANDS: [&str; 11] = [
+const CHANGE_COMMANDS: [&str; 13] = [
     "nodes add",
     "nodes remove",
     "regions rename",
@@ -32,6 +32,8 @@ const CHANGE_COMMANDS: [&str; 11] = [
     "nodes set",
     "rebalance",
     "quorum set",
+    "keyspaces set",
+    "keyspaces truncate",
     "keyspaces delete",
     "ops cancel",
     "plan apply",

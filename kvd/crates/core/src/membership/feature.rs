@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::Regions.level(), Level::NEWEST);
+        assert_eq!(Feature::Truncation.level(), Level::NEWEST);
     }
 
     #[test]
