@@ -23,6 +23,17 @@ pub(crate) fn read(path: &Path) -> io::Result<String> {
     Ok(text)
 }
 
+/// Converts `bytes` to UTF-8 if they start with a byte order mark. Other input may be binary, and is
+/// returned unchanged.
+pub(crate) fn decode_if_marked(bytes: Vec<u8>) -> io::Result<Vec<u8>> {
+    if ![UTF8_BOM, b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| bytes.starts_with(mark)) {
+        return Ok(bytes);
+    }
+    let mut decoded = Vec::new();
+    decode_source(Cursor::new(bytes))?.reader.read_to_end(&mut decoded)?;
+    Ok(decoded)
+}
+
 /// Converts a source to UTF-8 if its byte order mark or first characters indicate UTF-16. Other
 /// input is passed through unchanged.
 pub(crate) fn decode_source(mut source: impl Read + Send + 'static) -> io::Result<DecodedText> {

@@ -48,6 +48,8 @@ pub async fn collect_samples(
         let first = app.samples == 0;
         let exhausted = matches!(event, Event::Feed(FeedEvent::Exhausted));
         app.update(event, clock());
+        // The selected keyspace is known only after the first sample.
+        feed.set_details(app.required_details());
         if exhausted && first {
             return Err(format_unreachable_message(&app));
         }

@@ -191,7 +191,7 @@ pub(crate) enum Command {
     /// Inspect the ring and partition placement
     #[command(subcommand)]
     Ring(RingCommand),
-    /// Create, inspect and delete keyspaces
+    /// Create, inspect, reconfigure, truncate and delete keyspaces
     #[command(subcommand)]
     Keyspaces(KeyspacesCommand),
     /// Show or change a keyspace's replication settings (N, R and W)

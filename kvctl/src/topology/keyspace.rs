@@ -6,6 +6,7 @@ use crate::error::Failure;
 use crate::keyspace::{
     compression_name, conflicts_name, keyspace_from_options, max_value_bytes, mode_name,
 };
+use crate::region::scope_from_wire;
 use clap::ValueEnum;
 use proto::region::{format_counts, parse_count, parse_scope, quorum_n};
 use proto::ttl;
@@ -131,6 +132,7 @@ impl DeclaredKeyspace {
             regions => format!("+ keyspace {name} {regions} {mode}"),
         };
         for (setting, value) in [
+            ("scope", self.scope.clone()),
             ("conflicts", self.conflicts.clone()),
             ("compression", self.compression.clone()),
             ("ttl", self.ttl.as_ref().map(|_| format_ttl(declared.ttl_ms))),
@@ -157,10 +159,17 @@ impl DeclaredKeyspace {
             mode: self.mode.as_ref().map(|_| declared.mode).filter(|mode| *mode != current.mode),
         };
         let mut description = format!("~ keyspace {name}");
-        description += &describe_change("N", &current.n, set.n.as_ref());
-        let regions = Some(format_counts(&set.regions)).filter(|it| !it.is_empty());
-        description +=
-            &describe_change("regions", &format_counts(&current.regions), regions.as_ref());
+        description += &describe_change("N", &quorum_n(current), set.n.as_ref());
+        let [old, new] = [current, declared].map(|it| format_counts(&it.regions));
+        let old = if old.is_empty() { "none".to_owned() } else { old };
+        description += &describe_change(
+            "regions",
+            &old,
+            Some(&new).filter(|it| !it.is_empty() && **it != old),
+        );
+        let [old, new] = [current, declared]
+            .map(|it| scope_from_wire(it.scope()).unwrap_or_else(|| "none".into()));
+        description += &describe_change("scope", &old, scope.map(|_| &new));
         description += &describe_change("R", &current.r, set.r.as_ref());
         description += &describe_change("W", &current.w, set.w.as_ref());
         let mode = set.mode.map(|_| mode_name(set.mode()));
@@ -208,7 +217,7 @@ fn parse_ttl(setting: &str, value: Option<&toml::Value>) -> Result<Option<u64>, 
     };
     ttl_ms
         .map(Some)
-        .ok_or_else(|| format!("invalid {setting}: expected {}, in quotes", ttl::WANTED))
+        .ok_or_else(|| format!("invalid {setting}: expected a quoted duration: {}", ttl::WANTED))
 }
 
 fn format_ttl(ttl_ms: u64) -> String {

@@ -86,6 +86,13 @@ fn members_may_be_arbitrary_bytes_and_round_trip_through_a_file() {
     );
     run_ok(cluster.kvctl(&["-k", "sets", "srem", "many", "--file", "-"]).stdin(file.as_bytes()));
     assert_eq!(run_kvctl_in_sets(&cluster, 0, &["smembers", "many"]), "");
+
+    let marked = "\u{feff}a\r\nb\r\n";
+    run_ok(cluster.kvctl(&["-k", "sets", "sadd", "bom", "--file", "-"]).stdin(marked.as_bytes()));
+    assert_eq!(run_kvctl_in_sets(&cluster, 0, &["smembers", "bom"]), "a\nb\n");
+    let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+    run_ok(cluster.kvctl(&["-k", "sets", "srem", "bom", "--file", "-"]).stdin(&utf16));
+    assert_eq!(run_kvctl_in_sets(&cluster, 0, &["smembers", "bom"]), "");
 }
 
 /// Makes an add and a remove of the same set member concurrent by running two groups of nodes at

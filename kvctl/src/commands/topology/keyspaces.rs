@@ -216,7 +216,7 @@ fn build_value_setting_cells(keyspace: &Keyspace) -> [Cell; 3] {
     let ttl = match (keyspace.ttl_ms, keyspace.ttl_max_ms) {
         (0, 0) => "-".into(),
         (ttl_ms, 0) => time(ttl_ms).into(),
-        (0, most) => time(most).into(),
+        (0, most) => format!("{0}, at most {0}", time(most)).into(),
         (ttl_ms, most) => format!("{}, at most {}", time(ttl_ms), time(most)).into(),
     };
     let group_by = if keyspace.group_by.is_empty() { "-" } else { &keyspace.group_by };

@@ -117,7 +117,7 @@ async fn read_member_file(path: &Path) -> Result<Vec<u8>, Failure> {
         true => tokio::io::stdin().read_to_end(&mut bytes).await.map(|_| bytes),
         false => tokio::fs::read(path).await,
     };
-    read.map_err(|error| {
+    read.and_then(crate::text::decode_if_marked).map_err(|error| {
         Failure::usage(format!("failed to read members from {}: {error}", path.display()))
     })
 }

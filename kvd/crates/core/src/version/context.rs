@@ -117,7 +117,7 @@ impl ContextSealer {
             return Err(ContextError::Invalid);
         }
         if body.get_u128() != hash_key(key) {
-            return Err(ContextError::Mismatch("key or keyspace"));
+            return Err(ContextError::Mismatch("key or keyspace, or predates a truncation"));
         }
         let clock = decode_clock(&mut body).map_err(|_| ContextError::Invalid)?;
         let counter =
@@ -208,7 +208,7 @@ mod tests {
         let context: Bytes = make_sealer().seal(&make_key("k"), &sample_clock()).into();
         let open = |sealer: &ContextSealer, key: &Key| sealer.open(key, &context).unwrap_err();
         let elsewhere = Key::new(KeyspaceId::from_name("other"), Bytes::from_static(b"k")).unwrap();
-        let wrong_key = ContextError::Mismatch("key or keyspace");
+        let wrong_key = ContextError::Mismatch("key or keyspace, or predates a truncation");
         assert_eq!(open(&make_sealer(), &make_key("other")), wrong_key);
         assert_eq!(open(&make_sealer(), &elsewhere), wrong_key);
         let other = ContextSealer::new(ClusterId(2), [7; 16]);

@@ -1,7 +1,7 @@
 //! Validates the requested changes and resolves them into layout changes, descriptions and undo
 //! steps.
 
-use super::keyspaces::{self, format_quorum_settings, require_keyspace_features};
+use super::keyspaces::{self, describe_creation, require_keyspace_features};
 use super::{Planner, ops, regions};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate, DiskUsage};
@@ -175,7 +175,7 @@ async fn resolve_change(
         change::Change::CreateKeyspace(requested) => {
             let keyspace = keyspace_from_wire(requested.clone(), Some(layout))?;
             require_keyspace_features(node, &keyspace)?;
-            intent.lines.push(format!("+ keyspace {}", format_quorum_settings(&keyspace, layout)));
+            intent.lines.push(describe_creation(&keyspace, layout));
             intent.undo.push(change_to_wire(change::Change::DropKeyspace(keyspace.name.clone())));
             intent.changes.push(Change::CreateKeyspace(keyspace));
         }

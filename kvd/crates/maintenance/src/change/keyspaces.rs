@@ -160,10 +160,27 @@ fn find_planned_keyspace(
     Ok(planned.unwrap_or(current).clone())
 }
 
+/// Describes a new keyspace, including each setting that differs from its default.
+pub(super) fn describe_creation(keyspace: &Keyspace, layout: &Layout) -> String {
+    let [ttl, compression, limit] =
+        format_value_settings(keyspace).map(|(name, value)| format!("{name} {value}"));
+    let settings = [
+        (keyspace.conflicts == ConflictPolicy::LastWriteWins).then(|| "last-write-wins".to_owned()),
+        keyspace.group_by.map(|byte| format!("grouped by {}", char::from(byte))),
+        (keyspace.ttl_ms > 0).then_some(ttl),
+        (keyspace.ttl_max_ms > 0)
+            .then(|| format!("maximum TTL {}", proto::ttl::text(keyspace.ttl_max_ms))),
+        keyspace.compression.map(|_| compression),
+        (keyspace.value_bytes_max != proto::VALUE_BYTES_MAX).then_some(limit),
+    ];
+    let settings = String::from_iter(settings.into_iter().flatten().map(|it| format!(", {it}")));
+    format!("+ keyspace {}{settings}", format_quorum_settings(keyspace, layout))
+}
+
 fn format_value_settings(keyspace: &Keyspace) -> [(&'static str, String); 3] {
     let ttl = match (keyspace.ttl_ms, keyspace.ttl_max_ms) {
         (0, 0) => "none".into(),
-        (0, maximum) => format!("the maximum of {}", proto::ttl::text(maximum)),
+        (0, maximum) => format!("{} (the maximum)", proto::ttl::text(maximum)),
         (ttl_ms, _) => proto::ttl::text(ttl_ms),
     };
     let compression = match keyspace.compression {
@@ -171,12 +188,12 @@ fn format_value_settings(keyspace: &Keyspace) -> [(&'static str, String); 3] {
         Some(Codec::Lz4) => "lz4",
         Some(Codec::Zstd) => "zstd",
     };
-    let limit = format!("{} bytes", keyspace.value_bytes_max);
+    let limit = proto::format::counted(keyspace.value_bytes_max.into(), "byte");
     [("default TTL", ttl), ("compression", compression.into()), ("maximum value size", limit)]
 }
 
 /// Formats a keyspace's name, quorum settings and mode for display.
-pub(super) fn format_quorum_settings(keyspace: &Keyspace, layout: &Layout) -> String {
+fn format_quorum_settings(keyspace: &Keyspace, layout: &Layout) -> String {
     let mode = match keyspace.mode {
         _ if keyspace.is_linearizable() => "linearizable",
         Mode::Sloppy => "sloppy",

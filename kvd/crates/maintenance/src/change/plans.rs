@@ -5,7 +5,7 @@
 //! resulting layout, so it is applied exactly as shown or not at all.
 
 use super::intent::{self, ResolvedChanges};
-use super::keyspaces::{format_quorum_settings, require_keyspace_features};
+use super::keyspaces::{describe_creation, require_keyspace_features};
 use super::sizes::SizeEstimates;
 use super::{Planner, effects, ops};
 use kvd_cluster::membership::exchange;
@@ -226,7 +226,7 @@ fn require_majority(cluster: &Cluster, up: usize) -> Result<(), Failure> {
 fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8> {
     let note = Note {
         at_ms: clock::now_ms(),
-        lines: vec![format!("+ keyspace {}", format_quorum_settings(keyspace, layout))],
+        lines: vec![describe_creation(keyspace, layout)],
         undo: vec![intent::change_to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
         ..Note::default()
     };
