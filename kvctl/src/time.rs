@@ -2,7 +2,8 @@
 
 use proto::format::clock;
 use std::time::{SystemTime, UNIX_EPOCH};
-use time::UtcDateTime;
+use time::format_description::well_known::Rfc3339;
+use time::{OffsetDateTime, UtcDateTime};
 
 /// The latest instant that RFC 3339 can express. Later timestamps are clamped to it.
 const LATEST: &str = "9999-12-31T23:59:59.999Z";
@@ -21,6 +22,12 @@ pub(crate) fn format_rfc3339(unix_ms: u64) -> String {
     };
     let (year, month, day) = (instant.year(), u8::from(instant.month()), instant.day());
     format!("{year:04}-{month:02}-{day:02}T{}.{:03}Z", clock(unix_ms), unix_ms % 1_000)
+}
+
+/// Parses an RFC 3339 timestamp into Unix milliseconds.
+pub(crate) fn parse_rfc3339(text: &str) -> Option<u64> {
+    let instant = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    u64::try_from(instant.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
 /// Formats a timestamp's time of day in UTC, such as `14:02:07Z`.

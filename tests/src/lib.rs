@@ -11,6 +11,7 @@
 //! - [`http`] is an HTTP/1.1 client that can also send malformed requests.
 //! - [`siege`] sends malformed and abusive traffic to a test cluster.
 //! - [`pki`] creates valid and invalid certificates.
+//! - [`s3`] runs an S3 server for the backup tests.
 //! - [`sources`] and [`readme`] read the source files and the documentation.
 //! - [`time`] lets the same clients run in real time and in a simulation.
 //! - [`eventually`] polls with a deadline, and [`try_three_times`] retries a timing-sensitive step.
@@ -31,6 +32,7 @@ pub mod register_client;
 pub mod requirements;
 pub mod rng;
 pub mod runner;
+pub mod s3;
 pub mod scenario;
 pub mod siege;
 pub mod sources;

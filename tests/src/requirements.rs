@@ -79,6 +79,15 @@ pub const TMUX: Requirement =
 pub const TASKSET: Requirement =
     Requirement { name: "CPU pinning", probe: || require_tools(&["taskset"]) };
 
+/// Requires the SeaweedFS program `weed`. See [`crate::s3`].
+pub const SEAWEEDFS: Requirement = Requirement {
+    name: "an S3 server",
+    probe: || {
+        require_optional_tool("weed")
+            .map_err(|it| UnmetRequirement { ci_waiver: Some("KVD_CI_NO_S3"), ..it })
+    },
+};
+
 /// Requires a Python interpreter. See [`python_interpreter`].
 pub const PYTHON: Requirement =
     Requirement { name: "Python", probe: || require_python_modules("json") };

@@ -1,5 +1,11 @@
 //! Tests for backup, restore, dump and load on real clusters.
 
+mod proxy;
+mod prune;
+mod restore;
+mod runbook;
+mod s3;
+
 use proto::v1::GetRequest;
 use std::fs;
 use std::os::unix::fs::MetadataExt;

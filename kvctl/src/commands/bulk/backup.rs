@@ -1,14 +1,16 @@
-//! `backup create|list|verify|restore`: incremental backups in a local directory.
+//! `backup create|list|verify|restore|prune`: incremental backups in a local directory or in S3.
 
+mod catalog;
 mod create;
-mod folder;
+mod files;
 mod manifest;
+mod prune;
 mod records;
 mod restore;
+mod storage;
 mod throttle;
 mod verify;
 
-use super::load::LoadOptions;
 use crate::args::BackupCommand;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -17,13 +19,15 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{ClusterName, CommandResult, Envelope};
 use crate::time::format_rfc3339;
-use folder::StoredBackup;
+use catalog::{Catalog, StoredBackup};
 use manifest::Manifest;
 use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::Path;
 
+pub(crate) use prune::PruneDecision;
+pub(crate) use restore::RestorePreview;
 pub(crate) use verify::VerifyReport;
 
 /// The JSON summary of a backup, as printed by the `backup` subcommands.
@@ -32,6 +36,9 @@ pub(crate) struct BackupJson {
     /// The backup's name, which is also the name of its directory.
     backup: String,
     made_at: String,
+    /// The time at which the last key had been read, if the backup records it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    finished_at: Option<String>,
     cluster: ClusterName,
     /// Whether all data was read from enough replicas.
     complete: bool,
@@ -60,6 +67,7 @@ impl BackupJson {
         Self {
             backup: id.clone(),
             made_at: format_rfc3339(manifest.made_at_ms),
+            finished_at: manifest.finished_at_ms.map(format_rfc3339),
             cluster: ClusterName {
                 name: manifest.cluster.clone(),
                 id: manifest.cluster_id.clone(),
@@ -79,30 +87,30 @@ pub(crate) async fn run(
 ) -> Result<Exit, Failure> {
     match command {
         BackupCommand::Create { dir, full } => create::run(settings, connection, &dir, full).await,
-        BackupCommand::List { dir } => list_backups(settings, &dir),
+        BackupCommand::List { dir } => list_backups(settings, &dir).await,
         BackupCommand::Verify(selector) => verify::run(settings, selector).await,
-        BackupCommand::Restore {
-            which: selector,
-            into,
-            on_conflict,
-            cap_ttl,
-            integers,
-            quorum,
-        } => {
-            let options =
-                LoadOptions { parallel: restore::PARALLEL, on_conflict, cap_ttl, integers, quorum };
-            restore::run(settings, connection, selector, into, options).await
-        }
+        BackupCommand::Restore(args) => restore::run(settings, connection, args).await,
+        BackupCommand::Prune(args) => prune::run(settings, args).await,
     }
 }
 
-fn list_backups(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
+fn open_catalog(settings: &Settings, location: &Path) -> Result<Catalog, Failure> {
+    Ok(Catalog { storage: storage::open(location, settings.timeout)? })
+}
+
+async fn list_backups(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
+    let catalog = open_catalog(settings, dir)?;
+    let all: Vec<_> = storage::run_blocking(move || {
+        catalog.list_ids()?.iter().map(|id| catalog.try_read(id)).collect()
+    })
+    .await?;
+    let keyspace = settings.has_keyspace_flag.then_some(settings.keyspace.as_str());
     let (mut listed, mut unreadable) = (Vec::new(), Vec::new());
-    for stored in folder::read_all_backups(dir)? {
+    for stored in all {
         match stored {
             Ok(stored) => {
                 stored.warn_if_manifest_corrupt(settings);
-                listed.extend(stored.filter_by_keyspace(settings).ok());
+                listed.extend(stored.filter_by_keyspace(keyspace));
             }
             Err(failure) => unreadable.push(failure.report(settings.error_format())),
         }

@@ -4,6 +4,7 @@ mod batcher;
 mod expiry;
 mod item;
 mod json;
+mod preview;
 mod puts;
 mod source;
 mod table;
@@ -35,12 +36,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use target::TargetKeyspace;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 pub(crate) use expiry::Expiry;
 pub(crate) use item::{ItemValues, LoadItem, LoadValue, SourcePosition};
+pub(crate) use preview::{LoadEffect, predict_effect};
 pub(crate) use source::{Items, Source};
+pub(crate) use target::TargetKeyspace;
 
 /// Memory budget for values that have been read but not yet stored, in KiB. Reading pauses while
 /// the budget is exhausted.
@@ -80,6 +82,20 @@ pub(crate) struct FailedKey {
     file: Option<String>,
     #[serde(flatten)]
     words: FailureDetails,
+}
+
+impl FailedKey {
+    /// Describes a failed key that has no position in a source.
+    pub(crate) fn new(key: &[u8], failure: &Failure) -> Self {
+        Self {
+            error: failure.code(),
+            key: key::to_display_string(key),
+            key_b64: value::to_base64(key),
+            line: None,
+            file: None,
+            words: failure.details(),
+        }
+    }
 }
 
 /// The result of loading one key.
@@ -179,6 +195,25 @@ impl LoadOptions {
             _ => return Ok(()),
         };
         Err(failure.state("nothing was changed").advice("repeat the command without that option"))
+    }
+
+    /// Converts a key's source values to the sorted values that the keyspace will store. Returns
+    /// whether any TTL was capped.
+    fn prepare_values(
+        &self,
+        target: &TargetKeyspace,
+        values: &mut Vec<LoadValue>,
+    ) -> Result<bool, Failure> {
+        let is_capped = target.apply_ttl_policy(values, self.cap_ttl)?;
+        if self.integers.sum_integers {
+            sum_integers(values)?;
+        }
+        values.sort();
+        merge_empty_values(values);
+        if !target.keeps_siblings() {
+            merge_identical_values(values);
+        }
+        Ok(is_capped)
     }
 }
 
@@ -371,17 +406,9 @@ impl Loader<'_> {
                 ItemValues::File(file) => vec![read_file(&file).await?.into()],
                 ItemValues::Invalid(failure) => return Err(failure),
             };
-            is_capped = self.target.apply_ttl_policy(&mut values, self.options.cap_ttl)?;
+            is_capped = self.options.prepare_values(self.target, &mut values)?;
             if values.is_empty() {
                 return Ok(KeyOutcome::Expired);
-            }
-            if self.options.integers.sum_integers {
-                sum_integers(&mut values)?;
-            }
-            values.sort();
-            merge_empty_values(&mut values);
-            if !self.target.keeps_siblings() {
-                merge_identical_values(&mut values);
             }
             self.store_values(&key, &values, is_all, context.as_ref()).await
         };
@@ -410,7 +437,8 @@ impl Loader<'_> {
             keeps_siblings,
             protects_counters,
         };
-        // A dumped counter that is written blindly would be summed with the original when it returns.
+        // A dumped counter that is written blindly would be summed with the original when it
+        // returns.
         let may_be_counter = protects_counters
             && keeps_siblings
             && context.is_some()
@@ -695,14 +723,7 @@ fn build_failure_report(loaded: &KeyResult, failure: &Failure) -> FailedKey {
         SourcePosition::Line(number) => (Some(*number), None),
         SourcePosition::File(path) => (None, Some(path.display().to_string())),
     };
-    FailedKey {
-        error: failure.code(),
-        key: key::to_display_string(&loaded.key),
-        key_b64: value::to_base64(&loaded.key),
-        line,
-        file,
-        words: failure.details(),
-    }
+    FailedKey { line, file, ..FailedKey::new(&loaded.key, failure) }
 }
 
 #[cfg(test)]

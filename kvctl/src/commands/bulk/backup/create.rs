@@ -1,11 +1,11 @@
 //! `backup create`: reads each keyspace partition by partition, with limited concurrency. A
 //! partition that exists in an earlier backup is backed up incrementally.
 
-use super::folder::{BackupDirectory, StoredBackup};
-use super::manifest::{
-    DataFile, KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, create_file,
-};
+use super::catalog::StoredBackup;
+use super::files::BackupFiles;
+use super::manifest::{KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup};
 use super::records::{self, DataFileWriter, Fingerprint};
+use super::storage::{Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
 use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
@@ -15,6 +15,7 @@ use crate::exit::Exit;
 use crate::key;
 use crate::output::print_note;
 use crate::output::progress::{Progress, ProgressTotals};
+use crate::time::now_ms;
 use crate::value::verify_checksum;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -25,9 +26,8 @@ use proto::v1::{
     ClusterView, GetManyRequest, GetOutcome, GetReply, KeyspaceView, ScanItem, get_outcome,
 };
 use std::collections::HashMap;
-use std::fs::{self, File};
-use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
@@ -47,13 +47,19 @@ pub(super) async fn run(
     dir: &Path,
     is_full: bool,
 ) -> Result<Exit, Failure> {
+    let catalog = super::open_catalog(settings, dir)?;
     let view = connection.fetch_view().await?;
     let keyspaces = select_keyspaces(settings, &view)?;
-    let folder = BackupDirectory::open(dir)?;
-    let cluster_id = hex(&view.id);
-    let previous = if is_full { None } else { folder.find_newest(&cluster_id)? };
-    let mut manifest = Manifest::new(view.name.clone(), cluster_id, folder.next_timestamp_ms()?);
-    let new = folder.begin_backup()?;
+    let (storage, cluster_id) = (Arc::clone(&catalog.storage), hex(&view.id));
+    let begin = run_blocking(move || {
+        let writer = catalog.storage.open_writer()?;
+        let previous = if is_full { None } else { catalog.find_newest(&cluster_id)? };
+        let new = writer.begin_backup(catalog.next_timestamp_ms()?)?;
+        Ok((writer, previous, new))
+    });
+    // The writer holds the directory's lock until the backup is finished.
+    let (_writer, previous, new) = begin.await.map_err(mark_not_created)?;
+    let mut manifest = Manifest::new(view.name.clone(), hex(&view.id), new.made_at_ms());
     let (pages, throttle) = (FullScan::new(connection), Throttle::new(&view));
     let (mut progress, mut tally) =
         (Progress::new(settings, "backup", None), ProgressTotals::default());
@@ -65,7 +71,7 @@ pub(super) async fn run(
             connection,
             pages: &pages,
             throttle: &throttle,
-            new: new.path(),
+            new: &new,
             before: previous
                 .as_ref()
                 .and_then(|previous| find_previous_keyspace_backup(previous, &policy)),
@@ -79,14 +85,19 @@ pub(super) async fn run(
             progress.finish();
         }
         let complete = Some(copy.is_complete.into_inner());
-        manifest.keyspaces.push(KeyspaceBackup { policy, complete, partitions: partitions? });
+        let partitions = partitions.map_err(mark_not_created)?;
+        manifest.keyspaces.push(KeyspaceBackup { policy, complete, partitions });
     }
     let seconds = progress.finish().as_secs_f64();
     if let Some(missing) = pages.unavailable_nodes() {
         manifest.complete = false;
         manifest.missing = missing;
     }
-    let found = folder.finish_backup(new, manifest)?;
+    manifest.finished_at_ms = Some(now_ms().max(manifest.made_at_ms));
+    let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
+    let id = format_backup_id(manifest.made_at_ms);
+    let files = BackupFiles::new(&storage, &id);
+    let found = StoredBackup { id, files, manifest, corrupt_manifest: None };
     super::print_backups(settings, "kvctl.backup.create/v1", std::slice::from_ref(&found))?;
     print_note(
         settings,
@@ -101,6 +112,10 @@ pub(super) async fn run(
         Some(failure) => failure.report(settings.error_format()),
         None => Exit::Ok,
     })
+}
+
+fn mark_not_created(failure: Failure) -> Failure {
+    failure.state("the backup was not created; earlier backups are unaffected")
 }
 
 /// Returns the keyspaces to back up: the one given with `--keyspace`, or all of them.
@@ -121,13 +136,13 @@ fn select_keyspaces(settings: &Settings, view: &ClusterView) -> Result<Vec<Keysp
     Ok(keyspaces)
 }
 
-/// Returns the directory of an earlier backup and its manifest entry for a keyspace.
+/// Returns an earlier backup and its manifest entry for a keyspace.
 fn find_previous_keyspace_backup<'a>(
     previous: &'a StoredBackup,
     policy: &KeyspaceSettings,
-) -> Option<(&'a Path, &'a KeyspaceBackup)> {
+) -> Option<(&'a StoredBackup, &'a KeyspaceBackup)> {
     let mut kept = previous.manifest.keyspaces.iter();
-    Some((&previous.path, kept.find(|kept| kept.policy.name == policy.name)?))
+    Some((previous, kept.find(|kept| kept.policy.name == policy.name)?))
 }
 
 /// Copies one keyspace from the cluster into a new backup.
@@ -136,8 +151,8 @@ struct KeyspaceCopier<'a> {
     connection: &'a Connection,
     pages: &'a FullScan<'a>,
     throttle: &'a Throttle,
-    new: &'a Path,
-    before: Option<(&'a Path, &'a KeyspaceBackup)>,
+    new: &'a Arc<dyn Draft>,
+    before: Option<(&'a StoredBackup, &'a KeyspaceBackup)>,
     is_complete: AtomicBool,
 }
 
@@ -171,12 +186,12 @@ impl KeyspaceCopier<'_> {
 
     /// Backs up one partition. Returns its manifest entry and the number of value bytes read.
     async fn copy_partition(&self, number: u32) -> Result<(PartitionBackup, u64), Failure> {
-        let earlier = self.before.and_then(|(path, kept)| {
+        let earlier = self.before.and_then(|(backup, kept)| {
             let part = kept.partitions.iter().find(|part| part.partition == number)?;
-            Some((path, part))
+            Some((backup, part))
         });
-        if let Some((path, part)) = earlier
-            && let Some(copied) = self.copy_incrementally(path, part).await?
+        if let Some((backup, part)) = earlier
+            && let Some(copied) = self.copy_incrementally(backup, part).await?
         {
             return Ok(copied);
         }
@@ -189,7 +204,7 @@ impl KeyspaceCopier<'_> {
             Ok(())
         })
         .await?;
-        part.files.extend(file.map(DataFileWriter::finish).transpose()?);
+        self.finish_file(file, &mut part).await?;
         let read = part.value_bytes;
         Ok((part, read))
     }
@@ -254,10 +269,22 @@ impl KeyspaceCopier<'_> {
             None => {
                 let (keyspace, at) = (&self.settings.keyspace, part.files.len());
                 let name = format!("{keyspace}.{:05}.{at}.jsonl.zst", part.partition);
-                DataFileWriter::new(self.new, name)?
+                DataFileWriter::new(&**self.new, name)?
             }
         };
         Ok(file.insert(writer))
+    }
+
+    /// Stores the partition's new data file, if there is one, and adds it to the manifest entry.
+    async fn finish_file(
+        &self,
+        file: Option<DataFileWriter>,
+        part: &mut PartitionBackup,
+    ) -> Result<(), Failure> {
+        let Some(file) = file else { return Ok(()) };
+        let new = Arc::clone(self.new);
+        part.files.push(run_blocking(move || file.finish(&*new)).await?);
+        Ok(())
     }
 
     /// Backs up a partition incrementally. Reuses the partition's data files from an earlier backup
@@ -265,17 +292,18 @@ impl KeyspaceCopier<'_> {
     /// needs a full backup instead.
     async fn copy_incrementally(
         &self,
-        path: &Path,
+        backup: &StoredBackup,
         earlier: &PartitionBackup,
     ) -> Result<Option<(PartitionBackup, u64)>, Failure> {
         if earlier.files.len() >= FILES_MAX {
             return Ok(None);
         }
-        let (folder, files) = (path.to_owned(), earlier.files.clone());
-        let known =
-            tokio::task::spawn_blocking(move || records::read_fingerprints(&folder, &files)).await;
-        // A corrupt earlier backup cannot be reused, so back up the partition in full.
-        let Ok(Ok(known)) = known else { return Ok(None) };
+        let (source, files) = (backup.files.clone(), earlier.files.clone());
+        let known = match run_blocking(move || records::read_fingerprints(&source, &files)).await {
+            // A corrupt earlier backup cannot be reused, so back up the partition in full.
+            Err(failure) if failure.code() == "BACKUP_DAMAGED" => return Ok(None),
+            known => known?,
+        };
         let mut found = PartitionDiff { unseen: known, ..PartitionDiff::default() };
         self.for_each_page(earlier.partition, true, |is_complete, items| {
             found.compare(is_complete, items);
@@ -287,10 +315,9 @@ impl KeyspaceCopier<'_> {
             return Ok(None);
         }
         same.partition = earlier.partition;
-        for file in &earlier.files {
-            link_or_copy(path, self.new, file)?;
-            same.files.push(file.clone());
-        }
+        same.files.clone_from(&earlier.files);
+        let (new, id, files) = (Arc::clone(self.new), backup.id.clone(), earlier.files.clone());
+        run_blocking(move || files.iter().try_for_each(|file| new.reuse_file(&id, file))).await?;
         let (mut part, mut file, mut read) = (same, None, 0);
         match is_complete {
             true => gone.keys().try_for_each(|key| {
@@ -319,7 +346,7 @@ impl KeyspaceCopier<'_> {
                 }
             }
         }
-        part.files.extend(file.map(DataFileWriter::finish).transpose()?);
+        self.finish_file(file, &mut part).await?;
         Ok(Some((part, read)))
     }
 
@@ -382,16 +409,4 @@ impl PartitionDiff {
             }
         }
     }
-}
-
-/// Hard-links or copies a data file from an earlier backup into the backup being created.
-fn link_or_copy(from: &Path, to: &Path, file: &DataFile) -> Result<(), Failure> {
-    let (from, to) = (from.join(&file.name), to.join(&file.name));
-    // Some file systems do not support hard links.
-    let shared = fs::hard_link(&from, &to).or_else(|_| {
-        let mut copy = create_file(&to)?;
-        io::copy(&mut File::open(&from)?, &mut copy)?;
-        copy.sync_all()
-    });
-    shared.map_err(|error| Failure::file(&to, &error))
 }

@@ -6,14 +6,9 @@ use crate::exit::Exit;
 use crate::region::{
     RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
 };
-use proto::format::hex;
 use proto::v1::{Compression, Conflicts, Keyspace, Mode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
-use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 pub(super) const NAME: &str = "manifest.json";
@@ -25,14 +20,6 @@ pub(super) const COPY_NAME: &str = "manifest.copy.json";
 /// Backup format version. Increment it when an older kvctl would misread new backups.
 const FORMAT: u32 = 1;
 
-/// Permissions of backup files. Only the owner may read them, because a backup contains all user
-/// data.
-pub(super) const FILE_MODE: u32 = 0o600;
-pub(super) const DIRECTORY_MODE: u32 = 0o700;
-
-/// Size of the read buffer in bytes.
-const READ_BYTES: usize = 64 * 1024;
-
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Manifest {
     pub format: u32,
@@ -40,6 +27,9 @@ pub(super) struct Manifest {
     pub cluster_id: String,
     /// Creation time in Unix milliseconds.
     pub made_at_ms: u64,
+    /// The time at which the last key had been read. Backups from earlier releases lack this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub finished_at_ms: Option<u64>,
     /// Whether all data was read from enough replicas.
     pub complete: bool,
     /// Nodes that were unavailable while some of the data was read.
@@ -111,40 +101,14 @@ impl Manifest {
             cluster,
             cluster_id,
             made_at_ms,
+            finished_at_ms: None,
             complete: true,
             missing: Vec::new(),
             keyspaces: Vec::new(),
         }
     }
 
-    /// Reads a backup's manifest, falling back to the redundant copy if the main file is
-    /// unreadable. If one of the two manifest files is corrupt, the second element of the result
-    /// identifies it.
-    pub(super) fn read(backup: &Path) -> Result<(Self, Option<CorruptFile>), Failure> {
-        let read = |name: &str| {
-            let bytes = fs::read(backup.join(name)).map_err(|error| error.to_string())?;
-            Self::parse(&bytes)
-        };
-        let damaged = |file: &str, problem| Some(CorruptFile { file: file.to_owned(), problem });
-        match (read(NAME), read(COPY_NAME)) {
-            (Ok(manifest), Ok(copy)) if manifest == copy => Ok((manifest, None)),
-            (Ok(manifest), Ok(_)) => {
-                Ok((manifest, damaged(COPY_NAME, format!("differs from {NAME}"))))
-            }
-            // Backups from earlier releases have no copy.
-            (Ok(manifest), Err(_)) if !backup.join(COPY_NAME).exists() => Ok((manifest, None)),
-            (Ok(manifest), Err(problem)) => Ok((manifest, damaged(COPY_NAME, problem))),
-            (Err(problem), Ok(copy)) => Ok((copy, damaged(NAME, problem))),
-            (Err(problem), Err(_)) => {
-                let what = format!("cannot use backup manifest {}", backup.join(NAME).display());
-                Err(Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", what)
-                    .why(problem)
-                    .advice("choose another backup with --backup"))
-            }
-        }
-    }
-
-    fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct FormatHeader {
             format: u32,
@@ -168,6 +132,12 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// Returns the time after which no write can be in the backup, or the creation time if the
+    /// backup does not record it.
+    pub(super) fn end_ms(&self) -> u64 {
+        self.finished_at_ms.unwrap_or(self.made_at_ms)
+    }
+
     pub(super) fn files(&self) -> impl Iterator<Item = &DataFile> {
         self.keyspaces
             .iter()
@@ -177,38 +147,6 @@ impl Manifest {
 
     pub(super) fn file_bytes(&self) -> u64 {
         self.files().map(|file| file.bytes).sum()
-    }
-}
-
-/// Creates a backup file with owner-only permissions. Fails if the file already exists.
-pub(super) fn create_file(path: &Path) -> io::Result<File> {
-    File::options().write(true).create_new(true).mode(FILE_MODE).open(path)
-}
-
-impl DataFile {
-    /// Verifies the data file's size and checksum against the manifest. Returns a description of
-    /// the mismatch on failure.
-    pub(super) fn verify(&self, backup: &Path) -> Result<(), String> {
-        let (mut hasher, mut bytes) = (Sha256::new(), 0);
-        let file = File::open(backup.join(&self.name)).map_err(|error| error.to_string())?;
-        let mut file = BufReader::with_capacity(READ_BYTES, file);
-        loop {
-            let read = file.fill_buf().map_err(|error| error.to_string())?;
-            let length = read.len();
-            if length == 0 {
-                break;
-            }
-            hasher.update(read);
-            bytes += length as u64;
-            file.consume(length);
-        }
-        if bytes != self.bytes {
-            return Err(format!("size is {bytes} bytes, expected {}", self.bytes));
-        }
-        match hex(&hasher.finalize()) == self.sha256 {
-            true => Ok(()),
-            false => Err("checksum mismatch".to_owned()),
-        }
     }
 }
 

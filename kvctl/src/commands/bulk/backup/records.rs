@@ -2,7 +2,9 @@
 //! line without a value means that the key was deleted after the partition's previous data file was
 //! written.
 
-use super::manifest::{DataFile, PartitionBackup, create_file};
+use super::files::BackupFiles;
+use super::manifest::{DataFile, PartitionBackup};
+use super::storage::{Draft, FileReader, describe_damage};
 use crate::commands::bulk::load::{Expiry, ItemValues, LoadItem, LoadValue, SourcePosition};
 use crate::context;
 use crate::error::Failure;
@@ -87,11 +89,10 @@ impl Write for HashingFile {
 
 impl DataFileWriter {
     /// Creates a data file, which must not exist yet.
-    pub(super) fn new(folder: &Path, name: String) -> Result<Self, Failure> {
-        let path = folder.join(&name);
-        let created = create_file(&path).and_then(|file| {
-            write::Encoder::new(HashingFile { file, bytes: 0, hasher: Sha256::new() }, LEVEL)
-        });
+    pub(super) fn new(draft: &dyn Draft, name: String) -> Result<Self, Failure> {
+        let (file, path) = draft.create_file(&name)?;
+        let created =
+            write::Encoder::new(HashingFile { file, bytes: 0, hasher: Sha256::new() }, LEVEL);
         let out = created.map_err(|error| Failure::file(&path, &error))?;
         Ok(Self { out, path, name })
     }
@@ -131,12 +132,13 @@ impl DataFileWriter {
         written.map_err(|error| Failure::file(&self.path, &error))
     }
 
-    /// Finishes the file and syncs it to disk.
-    pub(super) fn finish(self) -> Result<DataFile, Failure> {
-        let finished = self.out.finish().and_then(|done| done.file.sync_all().map(|()| done));
-        let done = finished.map_err(|error| Failure::file(&self.path, &error))?;
+    /// Finishes the file and stores it in the backup. This method blocks.
+    pub(super) fn finish(self, draft: &dyn Draft) -> Result<DataFile, Failure> {
+        let done = self.out.finish().map_err(|error| Failure::file(&self.path, &error))?;
         let sha256 = hex(&done.hasher.finalize());
-        Ok(DataFile { name: self.name, bytes: done.bytes, sha256 })
+        let file = DataFile { name: self.name, bytes: done.bytes, sha256 };
+        draft.store_file(done.file, &file)?;
+        Ok(file)
     }
 }
 
@@ -153,18 +155,18 @@ struct KeyRecord {
 
 /// An iterator over the keys of a data file.
 struct KeyReader {
-    lines: BufReader<read::Decoder<'static, BufReader<File>>>,
+    lines: BufReader<read::Decoder<'static, BufReader<FileReader>>>,
     path: PathBuf,
     /// One record of lookahead, read while searching for the end of the previous key's values.
     ahead: Option<KeyRecord>,
 }
 
 impl KeyReader {
-    fn open(path: PathBuf) -> Result<Self, Failure> {
-        let opened = File::open(&path).and_then(read::Decoder::new);
-        match opened {
+    fn open(backup: &BackupFiles, file: &DataFile) -> Result<Self, Failure> {
+        let path = backup.path_of(&file.name);
+        match backup.open_data_file(file).and_then(read::Decoder::new) {
             Ok(decoder) => Ok(Self { lines: BufReader::new(decoder), path, ahead: None }),
-            Err(error) => Err(Failure::file(&path, &error)),
+            Err(error) => Err(read_error(&path, error)),
         }
     }
 
@@ -174,7 +176,7 @@ impl KeyReader {
         }
         let mut text = String::new();
         let read = self.lines.read_line(&mut text);
-        if read.map_err(|error| Failure::file(&self.path, &error))? == 0 {
+        if read.map_err(|error| read_error(&self.path, error))? == 0 {
             return Ok(None);
         }
         match parse_line(&text) {
@@ -197,6 +199,13 @@ fn parse_line(text: &str) -> Result<KeyRecord, String> {
         context: context.map_err(|failure| failure.summary())?,
         expiries: line.value_b64.map(|_| line.expires_at_ms.unwrap_or(0)).into_iter().collect(),
     })
+}
+
+fn read_error(path: &Path, error: io::Error) -> Failure {
+    match describe_damage(error) {
+        Ok(problem) => corrupt_file_error(path).why(problem),
+        Err(unavailable) => unavailable,
+    }
 }
 
 pub(super) fn corrupt_file_error(path: &Path) -> Failure {
@@ -231,14 +240,12 @@ impl Iterator for KeyReader {
 /// Returns the fingerprint of every key in a backed-up partition. Fails if any of the partition's
 /// data files is corrupt.
 pub(super) fn read_fingerprints(
-    backup: &Path,
+    backup: &BackupFiles,
     files: &[DataFile],
 ) -> Result<HashMap<Bytes, Fingerprint>, Failure> {
     let mut marks = HashMap::new();
     for file in files {
-        file.verify(backup)
-            .map_err(|reason| corrupt_file_error(&backup.join(&file.name)).why(reason))?;
-        for key in KeyReader::open(backup.join(&file.name))? {
+        for key in KeyReader::open(backup, file)? {
             let KeyRecord { key, values, context, expiries } = key?;
             let checksums = values.iter().map(|value| compute_checksum(&key, value));
             let mark = compute_fingerprint(&context, expiries.into_iter().zip(checksums));
@@ -254,7 +261,7 @@ pub(super) fn read_fingerprints(
 /// An iterator that yields the keys of a backed-up keyspace as input for `load`. If a key appears
 /// in several data files, the newest file takes precedence.
 pub(super) struct BackupItems {
-    backup: PathBuf,
+    backup: BackupFiles,
     parts: std::vec::IntoIter<PartitionBackup>,
     /// The unread files of the current partition, oldest first.
     files: Vec<DataFile>,
@@ -266,7 +273,7 @@ pub(super) struct BackupItems {
 }
 
 impl BackupItems {
-    pub(super) fn new(backup: PathBuf, parts: Vec<PartitionBackup>) -> Self {
+    pub(super) fn new(backup: BackupFiles, parts: Vec<PartitionBackup>) -> Self {
         let (parts, seen) = (parts.into_iter(), HashSet::new());
         Self { backup, parts, files: Vec::new(), keys: None, seen }
     }
@@ -292,8 +299,7 @@ impl BackupItems {
                 self.seen.clear();
             }
             let file = self.files.pop();
-            self.keys =
-                file.map(|file| KeyReader::open(self.backup.join(file.name))).transpose()?;
+            self.keys = file.map(|file| KeyReader::open(&self.backup, &file)).transpose()?;
         }
     }
 }
@@ -320,6 +326,7 @@ impl Iterator for BackupItems {
 
 #[cfg(test)]
 mod tests {
+    use super::super::{manifest::Manifest, storage};
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
@@ -340,22 +347,26 @@ mod tests {
         #[test]
         fn restored_partition_matches_its_newest_file(states in prop::collection::vec(arbitrary_state(), 1..5)) {
             let folder = tempfile::tempdir().unwrap();
+            let storage = storage::open(folder.path(), std::time::Duration::ZERO).unwrap();
+            let draft = storage.open_writer().unwrap().begin_backup(0).unwrap();
             let (mut files, mut before) = (Vec::new(), PartitionContents::new());
             for (at, state) in states.iter().enumerate() {
-                let mut file = DataFileWriter::new(folder.path(), at.to_string()).unwrap();
+                let mut file = DataFileWriter::new(&*draft, at.to_string()).unwrap();
                 for (key, values) in state.iter().filter(|(key, it)| before.get(key) != Some(it)) {
                     let siblings: Vec<Sibling> = values.iter().map(make_sibling).collect();
                     file.write_key(&[*key], &siblings, &[at as u8]).unwrap();
                 }
                 let gone = before.keys().filter(|key| !state.contains_key(key));
                 gone.for_each(|key| file.write_deletion(&[*key]).unwrap());
-                files.push(file.finish().unwrap());
+                files.push(file.finish(&*draft).unwrap());
                 before = state.clone();
             }
+            draft.commit(&Manifest::new(String::new(), String::new(), 0)).unwrap();
+            let backup = BackupFiles::new(&storage, &storage::format_backup_id(0));
             let part = PartitionBackup { files: files.clone(), ..PartitionBackup::default() };
             let other = PartitionBackup { files: files[..1].to_vec(), ..PartitionBackup::default() };
             let mut found = Vec::new();
-            for item in BackupItems::new(folder.path().to_owned(), vec![part, other]) {
+            for item in BackupItems::new(backup.clone(), vec![part, other]) {
                 let LoadItem { key, values: ItemValues::InMemory(values), .. } = item.unwrap() else {
                     panic!("expected an in-memory value");
                 };
@@ -374,8 +385,11 @@ mod tests {
             found.sort();
             expected.sort();
             prop_assert_eq!(found, expected);
-            let marks = read_fingerprints(folder.path(), &files).unwrap();
+            let marks = read_fingerprints(&backup, &files).unwrap();
             prop_assert_eq!(marks.len(), before.len());
+            files[0].sha256.clear();
+            let mismatch = read_fingerprints(&backup, &files).unwrap_err();
+            prop_assert!(mismatch.summary().ends_with("checksum mismatch"));
         }
     }
 

@@ -1,126 +1,439 @@
 //! `backup restore`: restores keys into the original cluster or another one.
+//!
+//! A restore verifies the backup, compares it with the cluster, asks for confirmation and then
+//! writes the backed-up values. An exact restore deletes the other keys only after every write has
+//! succeeded.
 
-use super::folder::{self, StoredBackup};
+mod changes;
+mod compare;
+mod delete;
+mod selection;
+mod spool;
+
+use super::catalog::{BackupQuery, StoredBackup};
 use super::manifest::KeyspaceBackup;
-use super::records::{BackupItems, corrupt_file_error};
+use super::records::BackupItems;
+use super::storage::run_blocking;
 use super::verify;
-use crate::args::{BackupSelector, OnConflict};
-use crate::commands::bulk::load::{self, LoadOptions, Source};
+use crate::args::{OnConflict, RestoreArgs};
+use crate::commands::bulk::load::{self, Items, LoadOptions, Source, TargetKeyspace};
 use crate::commands::topology::keyspaces;
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::keyspace::mode_name;
-use crate::output::print_note;
+use crate::output::{CommandResult, Envelope, print_note};
 use crate::time::now_ms;
+use changes::Change;
+use compare::{Comparer, Comparison};
 use proto::duration;
-use proto::format::counted;
-use proto::format::hex;
+use proto::format::{counted, hex};
 use proto::region::format_counts;
 use proto::v1::{ClusterView, Keyspace};
+use selection::KeySelection;
 use std::time::Duration;
 
+pub(crate) use changes::RestorePreview;
+
 /// Maximum number of keys that are restored concurrently.
-pub(super) const PARALLEL: usize = 1024;
+const PARALLEL: usize = 1024;
+
+/// A validated restore of one backup.
+struct Restore<'a> {
+    settings: &'a Settings,
+    connection: &'a Connection,
+    stored: StoredBackup,
+    options: LoadOptions,
+    selection: KeySelection,
+    is_exact: bool,
+}
 
 /// A keyspace to be restored.
 struct RestoreTarget {
     backup: KeyspaceBackup,
-    into: String,
-    /// Definition of the destination keyspace, if the restore has to create it.
-    to_create: Option<Keyspace>,
+    destination: TargetKeyspace,
+    /// Whether the destination exists. If it does not, the restore creates it.
+    exists: bool,
+    comparison: Option<Comparison>,
+}
+
+impl RestoreTarget {
+    fn name(&self) -> &str {
+        &self.destination.keyspace.name
+    }
+
+    fn list_warnings(&self) -> Vec<String> {
+        let is_linearizable = self.destination.is_linearizable();
+        let comparison = self.comparison.iter().filter(|_| self.exists);
+        comparison.flat_map(|it| it.changes.list_warnings(self.name(), is_linearizable)).collect()
+    }
 }
 
 pub(super) async fn run(
     settings: &Settings,
     connection: &Connection,
-    selector: BackupSelector,
-    into: Option<String>,
-    options: LoadOptions,
+    args: RestoreArgs,
 ) -> Result<Exit, Failure> {
-    if into.is_some() && !settings.has_keyspace_flag {
-        return Err(Failure::usage("--into requires --keyspace")
-            .why("--keyspace selects which keyspace of the backup to restore")
-            .state("nothing was changed"));
-    }
-    let stored = folder::find_backup(&selector)?.filter_by_keyspace(settings)?;
-    stored.warn_if_manifest_corrupt(settings);
-    stored.check_complete(&selector, Exit::Refused)?;
-    let (stored, bad) = verify::verify_files(stored).await?;
-    if let Some(bad) = bad.first() {
-        return Err(corrupt_file_error(&stored.path.join(&bad.file))
-            .why(bad.problem.clone())
-            .state("nothing was changed")
-            .advice(
-                "choose an earlier backup with --backup, or an intact keyspace with --keyspace",
-            ));
-    }
-    let view = connection.fetch_view().await?;
-    let existing = |name: &str| {
-        let mut keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
-        keyspaces.find(|keyspace| keyspace.name == name)
+    validate_args(settings, &args)?;
+    let selection = KeySelection::new(args.key.clone(), args.prefix.clone())?;
+    let stored = select_backup(settings, connection, &args).await?;
+    let RestoreArgs { into, on_conflict, cap_ttl, integers, quorum, exact, dry_run, at, .. } = args;
+    let options = LoadOptions {
+        parallel: PARALLEL,
+        on_conflict,
+        cap_ttl,
+        integers,
+        quorum,
     };
-    let nodes = u32::try_from(view.nodes.len()).unwrap_or(u32::MAX);
-    let mut restored = Vec::new();
-    for keyspace_backup in stored.manifest.keyspaces.clone() {
-        let into = into.clone().unwrap_or_else(|| keyspace_backup.policy.name.clone());
-        let to_create = existing(&into)
-            .is_none()
-            .then(|| keyspace_backup.policy.to_keyspace(&into, nodes))
-            .transpose()?;
-        // Data must not move to other regions unless the operator chooses them.
-        let mut regions = to_create.iter().flat_map(|keyspace| &keyspace.regions);
-        let size = |name: &str| view.nodes.iter().filter(|node| node.region == name).count();
-        if let Some(missing) = regions.find(|it| size(&it.region) < it.n as usize) {
-            return Err(Failure::new(
-                Exit::Refused,
-                "PLAN_REFUSED",
-                format!("cannot create keyspace {into}"),
-            )
-            .why(format!(
-                "the backup has {} in region {}, which now has {}",
- counted(missing.n.into(), "replica"), missing.region, counted(size(&missing.region) as u64, "node")
-            ))
-            .state("nothing was changed")
-            .advice("create the keyspace in other regions, with the same --mode, --conflicts, --group-by and TTL settings as the original, and repeat the restore\nkvctl regions list"));
-        }
-        if let Some(keyspace) = existing(&into).or(to_create.as_ref()) {
-            options.validate_quorum(keyspace)?;
-        }
-        restored.push(RestoreTarget { backup: keyspace_backup, into, to_create });
-    }
+    let restore = Restore { settings, connection, stored, options, selection, is_exact: exact };
+    let requested_ms = now_ms();
+    let view = connection.fetch_view().await?;
+    let mut targets = restore.plan_targets(&view, requested_ms, into.as_deref())?;
     // Printed even with --yes and --quiet: a directory can hold backups of several clusters, and
     // the log of an unattended restore must show which one was used.
     let unmuted = Settings { quiet: false, ..settings.clone() };
-    print_note(&unmuted, &describe_source(&stored, &view));
-    for line in describe_changes(&stored, &restored, options.on_conflict) {
-        print_note(if settings.yes { settings } else { &unmuted }, &line);
+    print_note(&unmuted, &describe_source(&restore.stored, &view));
+    let notes = if settings.yes || dry_run { settings } else { &unmuted };
+    for target in &mut targets {
+        // An ordinary restore of a whole keyspace needs the comparison only for its warnings.
+        let is_required = exact || dry_run || restore.selection != KeySelection::All;
+        if is_required || target.exists && !notes.quiet {
+            let compared = restore.compare(target).await;
+            target.comparison = Some(compared.map_err(|it| it.state("nothing was changed"))?);
+        }
+    }
+    if !dry_run {
+        restore.describe_changes(&targets).iter().for_each(|line| print_note(notes, line));
+    }
+    for warning in targets.iter().flat_map(RestoreTarget::list_warnings) {
+        print_note(notes, &format!("warning: {warning}"));
+    }
+    if (exact || at.is_some()) && !settings.has_keyspace_flag {
+        warn_about_uncovered_keyspaces(notes, &view, &targets);
+    }
+    if dry_run {
+        return restore.print_preview(&view, &targets);
+    }
+    if exact && let Some(failure) = targets.iter().find_map(find_obstacle) {
+        return Err(failure);
     }
     let question = ConfirmationPrompt {
-        action: format!("restoring backup {}", stored.id),
+        action: format!("restoring backup {}", restore.stored.id),
         details: Vec::new(),
         prompt: "Restore this backup?".to_owned(),
     };
     confirm(settings, question).await?;
-
-    let mut exits = Vec::new();
-    for RestoreTarget { backup: keyspace_backup, into, to_create } in restored {
-        if let Some(keyspace) = to_create {
-            keyspaces::create_keyspace(connection, &keyspace).await?;
+    match restore.write_values(&targets).await? {
+        Exit::Ok if exact => restore.delete_surplus(targets).await,
+        exit if exact => {
+            print_note(&unmuted, "no keys were deleted, because some keys could not be restored");
+            Ok(exit)
         }
-        print_note(settings, &format!("keyspace {into}"));
-        let total = Some(keyspace_backup.value_bytes());
-        let items = Box::new(BackupItems::new(stored.path.clone(), keyspace_backup.partitions));
-        let settings = Settings { keyspace: into, ..settings.clone() };
-        exits.push(
-            load::load_source(&settings, connection, &options, Source { items, total }).await?,
-        );
+        exit => Ok(exit),
     }
-    let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
-    exits.retain(|exit| *exit != Exit::Ok);
-    Ok(Exit::from_outcomes(done, &exits))
+}
+
+fn validate_args(settings: &Settings, args: &RestoreArgs) -> Result<(), Failure> {
+    let needing_keyspace = [
+        ("--into", args.into.is_some()),
+        ("--key", !args.key.is_empty()),
+        ("--prefix", args.prefix.is_some()),
+    ];
+    let failure = match needing_keyspace.iter().find(|(_, is_given)| *is_given) {
+        Some((flag, _)) if !settings.has_keyspace_flag => {
+            Failure::usage(format!("{flag} requires --keyspace"))
+                .why("--keyspace selects which keyspace of the backup to restore")
+        }
+        _ if args.exact && args.which.force.is_some() => {
+            Failure::usage("--exact cannot be combined with --force=incomplete")
+                .why("keys that are missing from an incomplete backup would be deleted")
+        }
+        _ if args.exact && args.on_conflict != OnConflict::Replace => {
+            Failure::usage("--exact requires --on-conflict replace")
+                .why("skip and sibling keep values that are not in the backup")
+        }
+        _ => return Ok(()),
+    };
+    Err(failure.state("nothing was changed"))
+}
+
+/// Finds the backup to restore, and checks that it is complete and intact.
+async fn select_backup(
+    settings: &Settings,
+    connection: &Connection,
+    args: &RestoreArgs,
+) -> Result<StoredBackup, Failure> {
+    let catalog = super::open_catalog(settings, &args.which.dir)?;
+    let is_forced = args.which.force.is_some();
+    let mut query = BackupQuery::new(settings, args.which.backup.clone());
+    query.finished_by_ms = args.at;
+    query.skips_incomplete = args.at.is_some() && !is_forced;
+    if query.name.is_none() && (args.exact || args.at.is_some()) {
+        query.preferred_cluster = Some(hex(&connection.fetch_view().await?.id));
+    }
+    let required_cluster = query.preferred_cluster.clone().filter(|_| args.exact);
+    let stored = run_blocking(move || {
+        let stored = catalog.find(&query)?;
+        let is_foreign = required_cluster.is_some_and(|id| id != stored.manifest.cluster_id);
+        match is_foreign && !catalog.is_single_backup()? {
+            true => Err(foreign_backup_error(&stored)),
+            false => Ok(stored),
+        }
+    })
+    .await?;
+    stored.warn_if_manifest_corrupt(settings);
+    if !is_forced {
+        stored.check_complete(Exit::Refused, !args.exact)?;
+    }
+    let advice = "choose an earlier backup with --backup, or an intact keyspace with --keyspace";
+    verify::require_intact(&stored, advice).await?;
+    Ok(stored)
+}
+
+fn foreign_backup_error(StoredBackup { id, manifest, .. }: &StoredBackup) -> Failure {
+    let cluster = format!("{} ({})", manifest.cluster, manifest.cluster_id);
+    Failure::new(Exit::Refused, "BACKUP_AMBIGUOUS", format!("backup {id} is of another cluster"))
+        .why(format!("--exact would replace this cluster's data with that of cluster {cluster}"))
+        .state("nothing was changed")
+        .advice(format!("if that is intended, select the backup with --backup {id}"))
+}
+
+/// Warns about the keyspaces that keep their current contents. The selected backup may cover a
+/// single keyspace although the user expects the whole cluster to be rolled back.
+fn warn_about_uncovered_keyspaces(
+    settings: &Settings,
+    view: &ClusterView,
+    targets: &[RestoreTarget],
+) {
+    let names =
+        view.keyspaces.iter().filter_map(|view| Some(view.keyspace.as_ref()?.name.as_str()));
+    let uncovered =
+        Vec::from_iter(names.filter(|name| targets.iter().all(|it| it.name() != *name)));
+    if !uncovered.is_empty() {
+        let names = uncovered.join(", ");
+        let warning =
+            format!("warning: keyspaces that are not in this backup are not restored: {names}");
+        print_note(settings, &warning);
+    }
+}
+
+/// Returns an error if the comparison shows that a keyspace cannot be restored exactly.
+fn find_obstacle(target: &RestoreTarget) -> Option<Failure> {
+    let changes = &target.comparison.as_ref()?.changes;
+    let (cause, failed) = (changes.first_failure.as_ref()?, [Change::Reject, Change::Unknown]);
+    let keys = counted(failed.iter().map(|change| changes.count(*change)).sum(), "key");
+    let (name, examples) = (target.name(), changes.format_examples(&failed));
+    let message = format!("{keys} of keyspace {name} cannot be restored exactly ({examples})");
+    let failure = Failure::new(cause.exit, cause.code(), message).why(cause.summary());
+    let advice = match changes.count(Change::Reject) {
+        0 => "repeat the command after the unavailable nodes recover\nkvctl status",
+        _ => "restore into a keyspace that has the original settings",
+    };
+    Some(failure.state("nothing was changed").advice(advice))
+}
+
+impl Restore<'_> {
+    /// Determines the destination of each keyspace. `view` was requested at `requested_ms`.
+    fn plan_targets(
+        &self,
+        view: &ClusterView,
+        requested_ms: u64,
+        into: Option<&str>,
+    ) -> Result<Vec<RestoreTarget>, Failure> {
+        let nodes = u32::try_from(view.nodes.len()).unwrap_or(u32::MAX);
+        let mut targets = Vec::new();
+        for backup in &self.stored.manifest.keyspaces {
+            let name = into.unwrap_or(&backup.policy.name);
+            let mut keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
+            let existing = keyspaces.find(|keyspace| keyspace.name == name);
+            let keyspace = match existing {
+                Some(keyspace) => keyspace.clone(),
+                None => backup.policy.to_keyspace(name, nodes)?,
+            };
+            if existing.is_none() {
+                check_regions(&keyspace, view)?;
+            }
+            self.options.validate_quorum(&keyspace)?;
+            targets.push(RestoreTarget {
+                backup: backup.clone(),
+                destination: TargetKeyspace::new(keyspace, view.observed_at_ms, requested_ms),
+                exists: existing.is_some(),
+                comparison: None,
+            });
+        }
+        Ok(targets)
+    }
+
+    fn settings_for(&self, target: &RestoreTarget) -> Settings {
+        Settings { keyspace: target.name().to_owned(), ..self.settings.clone() }
+    }
+
+    fn read_selected_items(&self, target: &RestoreTarget) -> Items {
+        let items = BackupItems::new(self.stored.files.clone(), target.backup.partitions.clone());
+        let selection = self.selection.clone();
+        Box::new(items.filter(move |item| match item {
+            Ok(item) => selection.contains(&item.key),
+            Err(_) => true,
+        }))
+    }
+
+    async fn compare(&self, target: &RestoreTarget) -> Result<Comparison, Failure> {
+        let comparer = Comparer {
+            settings: &self.settings_for(target),
+            connection: self.connection,
+            options: &self.options,
+            target: &target.destination,
+            exists: target.exists,
+            selection: &self.selection,
+            is_exact: self.is_exact,
+        };
+        let found =
+            comparer.compare(self.read_selected_items(target), target.backup.key_count()).await?;
+        let absent = match (&self.selection, found.missing_keys.first()) {
+            // For an exact restore, a key's absence from the backup is the state to restore.
+            _ if self.is_exact => return Ok(found),
+            (_, Some(key)) => format!("key {}", key::to_display_string(key)),
+            (KeySelection::Prefix(prefix), _) if found.changes.total() == 0 => {
+                format!("keys with prefix {}", key::to_display_string(prefix))
+            }
+            _ => return Ok(found),
+        };
+        let (id, keyspace) = (&self.stored.id, &target.backup.policy.name);
+        let message = format!("backup {id} of keyspace {keyspace} does not contain {absent}");
+        Err(Failure::new(Exit::NotFound, "KEY_UNKNOWN", message)
+            .advice("choose another backup with --at or --backup"))
+    }
+
+    fn print_preview(
+        &self,
+        view: &ClusterView,
+        targets: &[RestoreTarget],
+    ) -> Result<Exit, Failure> {
+        let compared = targets.iter().filter_map(|it| Some((it, &it.comparison.as_ref()?.changes)));
+        let previews = Vec::from_iter(compared.clone().map(|(target, changes)| {
+            changes.to_preview(
+                &self.stored.id,
+                target.name(),
+                !target.exists,
+                target.list_warnings(),
+            )
+        }));
+        let answer = CommandResult {
+            envelope: &Envelope::from_view("kvctl.backup.restore.dry_run/v1", view, previews),
+            heading: String::new(),
+            table: changes::build_table(compared.clone().map(|(it, changes)| (it.name(), changes))),
+            names: Vec::new(),
+        };
+        answer.print(self.settings)?;
+        for target in targets.iter().filter(|target| !target.exists) {
+            let definition = describe_definition(&target.destination.keyspace);
+            let note = format!("keyspace {} would be created: {definition}", target.name());
+            print_note(self.settings, &note);
+        }
+        print_note(self.settings, "dry run: nothing was changed");
+        let mut exit = Exit::Ok;
+        for failure in compared.filter_map(|(_, changes)| changes.first_failure.as_ref()) {
+            failure.report(self.settings.error_format());
+            exit = Exit::Partial;
+        }
+        Ok(exit)
+    }
+
+    /// Formats a summary, for the user, of the changes that the restore will make to the cluster.
+    fn describe_changes(&self, targets: &[RestoreTarget]) -> Vec<String> {
+        let mut details = Vec::new();
+        if !self.stored.manifest.complete {
+            details.push("  the backup is incomplete: keys may be missing or stale".to_owned());
+        }
+        for target in targets {
+            let keys = match self.selection {
+                KeySelection::All => format!("{} keys", target.backup.key_count()),
+                _ => "the selected keys".to_owned(),
+            };
+            let mut line = format!("  {keys} into keyspace {}", target.name());
+            if !target.exists {
+                let definition = describe_definition(&target.destination.keyspace);
+                line += &format!(", which will be created: {definition}");
+            }
+            line.extend(
+                target.comparison.iter().map(|it| format!(" ({})", it.changes.summarize())),
+            );
+            details.push(line);
+        }
+        if targets.iter().any(|target| target.exists) {
+            let written = match self.options.on_conflict {
+                OnConflict::Replace => "revert to their backed-up values",
+                OnConflict::Sibling => "get their backed-up values as siblings",
+                OnConflict::Skip => "keep their current values",
+            };
+            let created = if self.is_exact { "deleted" } else { "kept" };
+            details.push(format!("  keys written since the backup {written}"));
+            details.push(format!("  keys created since the backup are {created}"));
+        }
+        details
+    }
+
+    async fn write_values(&self, targets: &[RestoreTarget]) -> Result<Exit, Failure> {
+        let mut exits = Vec::new();
+        for target in targets {
+            if !target.exists {
+                keyspaces::create_keyspace(self.connection, &target.destination.keyspace).await?;
+            }
+            print_note(self.settings, &format!("keyspace {}", target.name()));
+            let total = (self.selection == KeySelection::All).then(|| target.backup.value_bytes());
+            let source = Source { items: self.read_selected_items(target), total };
+            let settings = self.settings_for(target);
+            exits.push(load::load_source(&settings, self.connection, &self.options, source).await?);
+        }
+        let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
+        exits.retain(|exit| *exit != Exit::Ok);
+        Ok(Exit::from_outcomes(done, &exits))
+    }
+
+    async fn delete_surplus(&self, targets: Vec<RestoreTarget>) -> Result<Exit, Failure> {
+        let mut exit = Exit::Ok;
+        for target in targets.into_iter().filter(|target| target.exists) {
+            let (settings, now_ms) = (self.settings_for(&target), target.destination.now_ms());
+            let Some(Comparison { deletions, .. }) = target.comparison else { continue };
+            let quorum = &self.options.quorum;
+            let deleted =
+                delete::delete_keys(&settings, self.connection, quorum, deletions, now_ms);
+            let state = "the backed-up values were restored, but some newer keys were not deleted";
+            exit = exit.max(deleted.await.map_err(|failure| failure.state(state))?);
+        }
+        Ok(exit)
+    }
+}
+
+/// Checks that the regions of a new keyspace have enough nodes. Data must not move to other regions
+/// unless the operator chooses them.
+fn check_regions(keyspace: &Keyspace, view: &ClusterView) -> Result<(), Failure> {
+    let size = |name: &str| view.nodes.iter().filter(|node| node.region == name).count();
+    let Some(missing) = keyspace.regions.iter().find(|it| size(&it.region) < it.n as usize) else {
+        return Ok(());
+    };
+    let (region, replicas) = (&missing.region, counted(missing.n.into(), "replica"));
+    let nodes = counted(size(region) as u64, "node");
+    let message = format!("cannot create keyspace {}", keyspace.name);
+    Err(Failure::new(Exit::Refused, "PLAN_REFUSED", message)
+        .why(format!("the backup has {replicas} in region {region}, which now has {nodes}"))
+        .state("nothing was changed")
+        .advice(
+            "create the keyspace in other regions, with the same --mode, --conflicts, --group-by \
+             and TTL settings as the original, and repeat the restore\nkvctl regions list",
+        ))
+}
+
+fn describe_definition(keyspace: &Keyspace) -> String {
+    let Keyspace { n, r, w, regions, .. } = keyspace;
+    let definition = format!("N{n} R{r} W{w} {}", mode_name(keyspace.mode()));
+    match regions.is_empty() {
+        true => definition,
+        false => format!("{definition} in {}", format_counts(regions)),
+    }
 }
 
 /// Formats a line of output that identifies the backup, the source cluster and the destination
@@ -129,43 +442,4 @@ fn describe_source(StoredBackup { id, manifest, .. }: &StoredBackup, view: &Clus
     let age = duration::format(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
     let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);
     format!("backup {id} of {from}, {age} old, into cluster {} ({})", view.name, hex(&view.id))
-}
-
-/// Formats a summary, for the user, of the changes that the restore will make to the cluster.
-fn describe_changes(
-    stored: &StoredBackup,
-    restored: &[RestoreTarget],
-    on_conflict: OnConflict,
-) -> Vec<String> {
-    let mut details = Vec::new();
-    if !stored.manifest.complete {
-        details.push("  the backup is incomplete: keys may be missing or stale".to_owned());
-    }
-    for RestoreTarget { backup: keyspace_backup, into, to_create: made } in restored {
-        let keys = keyspace_backup.key_count();
-        details.push(match made {
-            Some(Keyspace { n, r, w, .. }) => {
-                let mode = made.as_ref().map_or("", |keyspace| mode_name(keyspace.mode()));
-                let regions = made.iter().filter(|it| !it.regions.is_empty());
-                let regions = String::from_iter(
-                    regions.map(|it| format!(" in {}", format_counts(&it.regions))),
-                );
-                format!(
-                    "  {keys} keys into keyspace {into}, which will be created: N{n} R{r} W{w} \
-                     {mode}{regions}"
-                )
-            }
-            None => format!("  {keys} keys into keyspace {into}"),
-        });
-    }
-    if restored.iter().any(|restored| restored.to_create.is_none()) {
-        let written = match on_conflict {
-            OnConflict::Replace => "revert to their backed-up values",
-            OnConflict::Sibling => "get their backed-up values as siblings",
-            OnConflict::Skip => "keep their current values",
-        };
-        details.push(format!("  keys written since the backup {written}"));
-        details.push("  keys deleted since the backup are restored".to_owned());
-    }
-    details
 }

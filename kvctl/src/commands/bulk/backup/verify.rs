@@ -1,16 +1,26 @@
 //! `backup verify`: checks the integrity of backup files.
 
-use super::folder::{self, StoredBackup};
-use super::manifest::CorruptFile;
-use crate::args::BackupSelector;
+use super::catalog::{BackupQuery, StoredBackup};
+use super::manifest::{CorruptFile, DataFile};
+use super::records::corrupt_file_error;
+use super::storage::{describe_damage, run_blocking};
+use crate::args::{BackupCheck, BackupSelector};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope, print_note};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::io::{self, BufReader};
+
+/// Number of files that are verified concurrently.
+const PARALLEL: usize = 8;
+
+/// Size of the read buffer in bytes.
+const READ_BYTES: usize = 64 * 1024;
 
 /// The JSON output of `backup verify`.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -24,10 +34,15 @@ pub(crate) struct VerifyReport {
 }
 
 pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result<Exit, Failure> {
-    let stored = folder::find_backup(&selector)?.filter_by_keyspace(settings)?;
-    let (stored, mut damaged) = verify_files(stored).await?;
-    let (complete, accepted) =
-        (stored.manifest.complete, stored.check_complete(&selector, Exit::NegativeResult));
+    let catalog = super::open_catalog(settings, &selector.dir)?;
+    let query = BackupQuery::new(settings, selector.backup);
+    let stored = run_blocking(move || catalog.find(&query)).await?;
+    let mut damaged = find_corrupt_files(&stored).await?;
+    let complete = stored.manifest.complete;
+    let accepted = match selector.force {
+        Some(BackupCheck::Incomplete) => Ok(()),
+        None => stored.check_complete(Exit::NegativeResult, true),
+    };
     let files = stored.manifest.files().count();
     let bytes = stored.manifest.file_bytes();
     let text = match damaged.len() {
@@ -68,18 +83,32 @@ pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result
     accepted.map(|()| exit)
 }
 
-/// Verifies every data file of a backup. Returns the backup and its corrupt files.
-pub(super) async fn verify_files(
-    stored: StoredBackup,
-) -> Result<(StoredBackup, Vec<CorruptFile>), Failure> {
-    let check = move || {
-        let damaged = stored.manifest.files().filter_map(|file| {
-            let problem = file.verify(&stored.path).err()?;
-            Some(CorruptFile { file: file.name.clone(), problem })
-        });
-        let damaged = damaged.collect();
-        (stored, damaged)
-    };
-    let checked = tokio::task::spawn_blocking(check).await;
-    checked.map_err(|error| Failure::internal(error.to_string()))
+/// Verifies every data file of a backup before a command relies on it. `advice` is the suggested
+/// next step if a file is corrupt.
+pub(super) async fn require_intact(stored: &StoredBackup, advice: &str) -> Result<(), Failure> {
+    match find_corrupt_files(stored).await?.into_iter().next() {
+        Some(CorruptFile { file, problem }) => {
+            Err(corrupt_file_error(&stored.files.path_of(&file))
+                .why(problem)
+                .state("nothing was changed")
+                .advice(advice))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn find_corrupt_files(stored: &StoredBackup) -> Result<Vec<CorruptFile>, Failure> {
+    let files: Vec<DataFile> = stored.manifest.files().cloned().collect();
+    let checks = stream::iter(files).map(|file| {
+        let backup = stored.files.clone();
+        run_blocking(move || {
+            let read = backup.open_data_file(&file).and_then(|source| {
+                io::copy(&mut BufReader::with_capacity(READ_BYTES, source), &mut io::sink())
+            });
+            let problem = read.err().map(describe_damage).transpose()?;
+            Ok(problem.map(|problem| CorruptFile { file: file.name, problem }))
+        })
+    });
+    let results: Vec<Option<CorruptFile>> = checks.buffered(PARALLEL).try_collect().await?;
+    Ok(results.into_iter().flatten().collect())
 }

@@ -12,7 +12,7 @@ use proto::v1::{Conflicts, Keyspace, Mode};
 
 /// The keyspace that `kvctl load` writes to, and the offset between the cluster's clock and the
 /// local clock.
-pub(super) struct TargetKeyspace {
+pub(crate) struct TargetKeyspace {
     pub keyspace: Keyspace,
     /// Offset of the cluster's clock from the local clock, in milliseconds. The offset is needed
     /// because expiry times are evaluated against the cluster's clock.
@@ -23,9 +23,6 @@ impl TargetKeyspace {
     pub(super) async fn fetch(connection: &Connection, name: &str) -> Result<Self, Failure> {
         let sent_ms = now_ms();
         let view = connection.fetch_view().await.map_err(|it| it.state("nothing was loaded"))?;
-        // A timestamp within the round trip is no evidence that the clocks differ.
-        let local_ms = view.observed_at_ms.clamp(sent_ms, now_ms().max(sent_ms));
-        let clock_offset_ms = view.observed_at_ms.wrapping_sub(local_ms) as i64;
         let mut keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
         let keyspace = keyspaces.find(|keyspace| keyspace.name == name).ok_or_else(|| {
             Failure::new(
@@ -36,10 +33,18 @@ impl TargetKeyspace {
             .state("nothing was loaded")
             .advice("kvctl keyspaces list")
         })?;
-        Ok(Self { keyspace, clock_offset_ms })
+        Ok(Self::new(keyspace, view.observed_at_ms, sent_ms))
     }
 
-    pub(super) fn is_linearizable(&self) -> bool {
+    /// Creates a target. `cluster_ms` is the cluster's time in the response to a request that was
+    /// sent at the local time `sent_ms`.
+    pub(crate) fn new(keyspace: Keyspace, cluster_ms: u64, sent_ms: u64) -> Self {
+        // A timestamp within the round trip is no evidence that the clocks differ.
+        let local_ms = cluster_ms.clamp(sent_ms, now_ms().max(sent_ms));
+        Self { keyspace, clock_offset_ms: cluster_ms.wrapping_sub(local_ms) as i64 }
+    }
+
+    pub(crate) fn is_linearizable(&self) -> bool {
         self.keyspace.mode() == Mode::Linearizable
     }
 
@@ -75,7 +80,7 @@ impl TargetKeyspace {
     }
 
     /// Returns the current time on the cluster's clock, in Unix milliseconds.
-    pub(super) fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         now_ms().saturating_add_signed(self.clock_offset_ms)
     }
 

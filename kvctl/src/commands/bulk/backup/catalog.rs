@@ -1,0 +1,308 @@
+//! Lists the backups in a storage location, and selects the one that a command uses.
+
+use super::files::BackupFiles;
+use super::manifest::{self, CorruptFile, Manifest};
+use super::storage::{Storage, describe_damage, format_backup_id, is_backup_id};
+use crate::advice;
+use crate::config::Settings;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::print_note;
+use crate::time::{format_rfc3339, now_ms};
+use proto::shell::quoted;
+use std::sync::Arc;
+
+/// A backup in storage, with its parsed manifest.
+pub(super) struct StoredBackup {
+    pub id: String,
+    pub files: BackupFiles,
+    pub manifest: Manifest,
+    /// Details of the corrupt file, if only one of the backup's two manifest copies could be read.
+    pub corrupt_manifest: Option<CorruptFile>,
+}
+
+impl StoredBackup {
+    fn read(id: String, files: BackupFiles) -> Result<Self, Failure> {
+        let (manifest, corrupt_manifest) = files.read_manifest()?;
+        Ok(Self { id, files, manifest, corrupt_manifest })
+    }
+
+    pub(super) fn warn_if_manifest_corrupt(&self, settings: &Settings) {
+        if let Some(CorruptFile { file, problem }) = &self.corrupt_manifest {
+            let path = self.files.path_of(file);
+            print_note(
+                settings,
+                &format!("warning: ignoring corrupt {}: {problem}", path.display()),
+            );
+        }
+    }
+
+    /// Restricts the backup to one keyspace, or returns it unchanged if `keyspace` is `None`.
+    /// Returns `None` if the backup does not contain the keyspace.
+    pub(super) fn filter_by_keyspace(mut self, keyspace: Option<&str>) -> Option<Self> {
+        let Some(keyspace) = keyspace else { return Some(self) };
+        self.manifest.keyspaces.retain(|kept| kept.policy.name == keyspace);
+        if self.manifest.keyspaces.first()?.complete == Some(true) {
+            self.manifest.complete = true;
+            self.manifest.missing.clear();
+        }
+        Some(self)
+    }
+
+    /// Fails if the backup is incomplete. `can_force` is true if the error should suggest
+    /// `--force=incomplete`.
+    pub(super) fn check_complete(&self, exit: Exit, can_force: bool) -> Result<(), Failure> {
+        let Manifest { complete, missing, cluster, .. } = &self.manifest;
+        if *complete {
+            return Ok(());
+        }
+        let mut reason =
+            "part of the data could not be read when the backup was created".to_owned();
+        if !missing.is_empty() {
+            reason += &format!("; unavailable nodes: {}", missing.join(", "));
+        }
+        let mut advice = "choose a complete backup with --backup".to_owned();
+        if can_force {
+            advice += ", or accept that keys may be missing or stale\n";
+            advice += &advice::format_rerun_command("--force=incomplete");
+        }
+        let message = format!("backup {} of cluster {cluster} is incomplete", self.id);
+        Err(Failure::new(exit, "BACKUP_INCOMPLETE", message)
+            .why(reason)
+            .state("nothing was changed")
+            .advice(advice)
+            .field("missing", missing.clone().into()))
+    }
+}
+
+/// The conditions that a backup must meet. The newest backup that meets all of them is selected.
+#[derive(Clone, Default)]
+pub(super) struct BackupQuery {
+    pub name: Option<String>,
+    /// A keyspace that the backup must contain. The result is restricted to this keyspace.
+    pub keyspace: Option<String>,
+    /// The time by which the backup must have finished, in Unix milliseconds.
+    pub finished_by_ms: Option<u64>,
+    pub skips_incomplete: bool,
+    /// A cluster ID. Backups of other clusters are considered only if this cluster has none.
+    pub preferred_cluster: Option<String>,
+}
+
+impl BackupQuery {
+    /// Creates a query for the `--backup` and `--keyspace` options.
+    pub(super) fn new(settings: &Settings, name: Option<String>) -> Self {
+        let keyspace = settings.has_keyspace_flag.then(|| settings.keyspace.clone());
+        Self { name, keyspace, ..Self::default() }
+    }
+
+    fn apply(&self, stored: StoredBackup) -> Option<StoredBackup> {
+        let stored = stored.filter_by_keyspace(self.keyspace.as_deref())?;
+        let is_early_enough = self.finished_by_ms.is_none_or(|by| stored.manifest.end_ms() <= by);
+        (is_early_enough && (stored.manifest.complete || !self.skips_incomplete)).then_some(stored)
+    }
+
+    /// Returns whether the name alone shows that a backup started too late.
+    fn is_too_new(&self, id: &str) -> bool {
+        self.finished_by_ms.is_some_and(|by| is_backup_id(id) && *id > *format_backup_id(by))
+    }
+}
+
+/// The backups in one storage location. All methods block.
+#[derive(Clone)]
+pub(super) struct Catalog {
+    pub storage: Arc<dyn Storage>,
+}
+
+impl Catalog {
+    /// Returns the names of all backups, oldest first.
+    pub(super) fn list_ids(&self) -> Result<Vec<String>, Failure> {
+        let mut ids = Vec::new();
+        for name in self.storage.list_directories()? {
+            // Checking the name ensures that a backup is still recognized after losing its
+            // manifest. Otherwise, a restore would skip it and silently use an older backup.
+            if is_backup_id(&name) || self.has_manifest(&name)? {
+                ids.push(name);
+            }
+        }
+        ids.sort();
+        Ok(ids)
+    }
+
+    pub(super) fn read(&self, id: &str) -> Result<StoredBackup, Failure> {
+        StoredBackup::read(id.to_owned(), BackupFiles::new(&self.storage, id))
+    }
+
+    /// Reads a backup, and separates an unusable manifest (the inner error) from unavailable
+    /// storage (the outer error).
+    pub(super) fn try_read(&self, id: &str) -> Result<Result<StoredBackup, Failure>, Failure> {
+        match self.read(id) {
+            Err(failure) if failure.code() != "BACKUP_DAMAGED" => Err(failure),
+            read => Ok(read),
+        }
+    }
+
+    /// Returns the newest backup of a cluster, skipping unreadable backups.
+    pub(super) fn find_newest(&self, cluster_id: &str) -> Result<Option<StoredBackup>, Failure> {
+        for id in self.list_ids()?.iter().rev() {
+            if let Ok(found) = self.try_read(id)?
+                && found.manifest.cluster_id == cluster_id
+            {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the timestamp for a new backup. The timestamp is later than that of every existing
+    /// backup, even if the system clock has moved backwards.
+    pub(super) fn next_timestamp_ms(&self) -> Result<u64, Failure> {
+        let Some(last) = self.list_ids()?.pop() else { return Ok(now_ms()) };
+        let newest = self.try_read(&last)?.map_or(0, |stored| stored.manifest.made_at_ms);
+        Ok(now_ms().max(newest + 1))
+    }
+
+    /// Returns whether the location is the directory of one backup rather than a directory of
+    /// backups.
+    pub(super) fn is_single_backup(&self) -> Result<bool, Failure> {
+        Ok(self.has_manifest("")?
+            || is_backup_id(&self.location_name()) && self.storage.list_directories().is_ok())
+    }
+
+    /// Selects a backup. An unreadable manifest ends the search with an error, because skipping it
+    /// could silently select older data than the user expects.
+    pub(super) fn find(&self, query: &BackupQuery) -> Result<StoredBackup, Failure> {
+        if query.name.is_none() && self.is_single_backup()? {
+            let id = self.location_name();
+            let stored = StoredBackup::read(id.clone(), BackupFiles::new(&self.storage, ""))?;
+            return query.apply(stored).ok_or_else(|| self.no_match_error(query, &[id]));
+        }
+        let mut ids = self.list_ids()?;
+        ids.retain(|id| query.name.as_ref().is_none_or(|name| name == id));
+        let is_preferred = |stored: &StoredBackup| {
+            query.preferred_cluster.as_ref().is_none_or(|id| *id == stored.manifest.cluster_id)
+        };
+        let mut foreign = None;
+        for id in ids.iter().rev().filter(|id| !query.is_too_new(id)) {
+            match query.apply(self.read(id)?) {
+                Some(stored) if is_preferred(&stored) => return Ok(stored),
+                other => foreign = foreign.or(other),
+            }
+        }
+        if let (Some(stored), Some(preferred)) = (foreign, &query.preferred_cluster)
+            && self.find_newest(preferred)?.is_none()
+        {
+            return Ok(stored);
+        }
+        Err(self.no_match_error(query, &ids))
+    }
+
+    fn has_manifest(&self, directory: &str) -> Result<bool, Failure> {
+        for name in [manifest::NAME, manifest::COPY_NAME] {
+            match self.storage.open(directory, name) {
+                Ok(_) => return Ok(true),
+                Err(error) => drop(describe_damage(error)?),
+            }
+        }
+        Ok(false)
+    }
+
+    fn location_name(&self) -> String {
+        let location = self.storage.location();
+        location.file_name().unwrap_or(location.as_os_str()).to_string_lossy().into_owned()
+    }
+
+    fn no_match_error(&self, query: &BackupQuery, candidates: &[String]) -> Failure {
+        let location = self.storage.location().to_string_lossy();
+        let (code, message) = match (candidates, query) {
+            ([], BackupQuery { name: Some(name), .. }) => {
+                ("BACKUP_UNKNOWN", format!("{location} does not contain backup {name}"))
+            }
+            ([_, ..], BackupQuery { finished_by_ms: Some(by), keyspace, .. }) => {
+                let kind = if query.skips_incomplete { "complete backup" } else { "backup" };
+                let of = String::from_iter(keyspace.iter().map(|it| format!(" of keyspace {it}")));
+                let by = format_rfc3339(*by);
+                ("BACKUP_UNKNOWN", format!("{location} has no {kind}{of} that finished by {by}"))
+            }
+            ([id], BackupQuery { keyspace: Some(keyspace), .. }) => {
+                ("KEYSPACE_UNKNOWN", format!("backup {id} does not contain keyspace {keyspace}"))
+            }
+            ([_, ..], BackupQuery { keyspace: Some(keyspace), .. }) => {
+                ("KEYSPACE_UNKNOWN", format!("{location} has no backup of keyspace {keyspace}"))
+            }
+            _ => ("BACKUP_UNKNOWN", format!("{location} contains no backups")),
+        };
+        let list = format!("kvctl backup list {}", quoted(&location));
+        Failure::new(Exit::NotFound, code, message).state("nothing was changed").advice(list)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::manifest::{KeyspaceBackup, KeyspaceSettings};
+    use super::super::storage;
+    use super::*;
+    use proto::v1::Keyspace;
+    use std::path::Path;
+    use std::time::Duration;
+
+    fn open_catalog(path: &Path) -> Catalog {
+        Catalog { storage: storage::open(path, Duration::ZERO).unwrap() }
+    }
+
+    /// Adds a backup of one empty keyspace that takes 5 ms.
+    fn add_backup(catalog: &Catalog, at_ms: u64, cluster: &str, keyspace: &str, complete: bool) {
+        let keyspace = Keyspace { name: keyspace.to_owned(), ..Keyspace::default() };
+        let policy = KeyspaceSettings::from_keyspace(&keyspace);
+        let manifest = Manifest {
+            complete,
+            finished_at_ms: Some(at_ms + 5),
+            keyspaces: vec![KeyspaceBackup { policy, complete: None, partitions: Vec::new() }],
+            ..Manifest::new("test".to_owned(), cluster.to_owned(), at_ms)
+        };
+        let writer = catalog.storage.open_writer().unwrap();
+        writer.begin_backup(at_ms).unwrap().commit(&manifest).unwrap();
+    }
+
+    #[test]
+    fn newest_matching_backup_is_selected() {
+        let dir = tempfile::tempdir().unwrap();
+        let catalog = open_catalog(dir.path());
+        let find =
+            |query| catalog.find(&query).map(|it| it.manifest.made_at_ms).map_err(|it| it.code());
+        let any = BackupQuery::default;
+        assert_eq!(find(any()), Err("BACKUP_UNKNOWN"));
+        add_backup(&catalog, 10, "c2", "a", true);
+        add_backup(&catalog, 20, "c1", "a", true);
+        add_backup(&catalog, 30, "c1", "b", true);
+        add_backup(&catalog, 40, "c1", "b", false);
+        add_backup(&catalog, 50, "c2", "b", true);
+
+        assert_eq!(find(any()), Ok(50));
+        assert_eq!(find(BackupQuery { name: Some(format_backup_id(20)), ..any() }), Ok(20));
+        assert_eq!(find(BackupQuery { keyspace: Some("a".into()), ..any() }), Ok(20));
+        assert_eq!(
+            find(BackupQuery { keyspace: Some("z".into()), ..any() }),
+            Err("KEYSPACE_UNKNOWN")
+        );
+        let at = |by, cluster: &str| BackupQuery {
+            finished_by_ms: Some(by),
+            skips_incomplete: true,
+            preferred_cluster: Some(cluster.to_owned()),
+            ..any()
+        };
+        assert_eq!(find(at(34, "c1")), Ok(20), "a backup that was still running must be skipped");
+        assert_eq!(find(at(35, "c1")), Ok(30));
+        assert_eq!(find(at(99, "c1")), Ok(30));
+        assert_eq!(find(BackupQuery { skips_incomplete: false, ..at(99, "c1") }), Ok(40));
+        assert_eq!(find(at(19, "c1")), Err("BACKUP_UNKNOWN"), "c1 has backups of its own");
+        assert_eq!(find(at(99, "new")), Ok(50));
+        assert_eq!(catalog.find_newest("c1").unwrap().unwrap().manifest.made_at_ms, 40);
+        assert!(catalog.find_newest("new").unwrap().is_none());
+        let single = open_catalog(&dir.path().join(format_backup_id(30)));
+        assert_eq!(single.find(&any()).unwrap().id, format_backup_id(30));
+
+        std::fs::create_dir(dir.path().join(format_backup_id(36))).unwrap();
+        assert_eq!(find(at(35, "c1")), Ok(30));
+        assert_eq!(find(at(39, "c1")), Err("BACKUP_DAMAGED"));
+    }
+}

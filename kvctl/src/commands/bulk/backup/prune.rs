@@ -1,0 +1,215 @@
+//! `backup prune`: deletes the backups that the retention rules do not keep.
+
+mod retention;
+
+use super::catalog::Catalog;
+use super::storage::{is_backup_id, run_blocking};
+use super::verify;
+use crate::args::PruneArgs;
+use crate::config::Settings;
+use crate::confirm::{ConfirmationPrompt, confirm};
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::table::Table;
+use crate::output::{ClusterName, CommandResult, Envelope, print_note};
+use proto::format::counted;
+use retention::{Candidate, KeepReason, Retention};
+use schemars::JsonSchema;
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The JSON output of `backup prune` for one backup.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct PruneDecision {
+    backup: String,
+    /// The backup's cluster, if its manifest is readable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<ClusterName>,
+    /// Whether the backup was deleted, or would be deleted without `--dry-run`.
+    delete: bool,
+    /// `newest`, `keep-last`, `keep-daily`, `not-superseded`, `other-cluster`, `renamed` or
+    /// `unreadable` for a backup that is kept, and `superseded` for one that is deleted.
+    reason: &'static str,
+}
+
+const NEWEST: &str = "newest";
+
+/// The decision for every backup, oldest first, and the errors of the unreadable backups.
+struct Plan {
+    decisions: Vec<PruneDecision>,
+    unreadable: Vec<Failure>,
+}
+
+impl Plan {
+    fn list_deleted(&self) -> Vec<String> {
+        self.decisions.iter().filter(|it| it.delete).map(|it| it.backup.clone()).collect()
+    }
+}
+
+pub(super) async fn run(settings: &Settings, args: PruneArgs) -> Result<Exit, Failure> {
+    if settings.has_keyspace_flag {
+        return Err(Failure::usage("backup prune does not support --keyspace")
+            .why("it deletes whole backups, and applies the retention rules to every keyspace")
+            .state("nothing was changed"));
+    }
+    let catalog = super::open_catalog(settings, &args.dir)?;
+    let [last, daily] = [args.keep_last, args.keep_daily].map(|it| it.unwrap_or(0) as usize);
+    let cluster = args.cluster_id.or_else(|| settings.cluster_id.clone());
+    let compute_plan = || {
+        let (catalog, cluster) = (catalog.clone(), cluster.clone());
+        run_blocking(move || build_plan(&catalog, Retention { last, daily }, cluster.as_deref()))
+    };
+    let plan = compute_plan().await?;
+    let deleted = plan.list_deleted();
+    if !deleted.is_empty() {
+        verify_newest(&catalog, &plan).await?;
+    }
+    if !args.dry_run {
+        if !deleted.is_empty() {
+            confirm(settings, build_prompt(&plan)).await?;
+        }
+        // The lock is taken only now, so that an unanswered prompt cannot block scheduled backups.
+        let storage = Arc::clone(&catalog.storage);
+        let writer = run_blocking(move || storage.open_writer()).await?;
+        let still_deletable = BTreeSet::from_iter(compute_plan().await?.list_deleted());
+        if !deleted.iter().all(|id| still_deletable.contains(id)) {
+            return Err(Failure::new(Exit::Conflict, "PLAN_STALE", "the backups have changed")
+                .why("another process deleted backups after this command had listed them")
+                .state("nothing was changed")
+                .advice("repeat the command"));
+        }
+        let ids = deleted.clone();
+        run_blocking(move || ids.iter().try_for_each(|id| writer.delete_backup(id)))
+            .await
+            .map_err(|it| {
+                it.state("some backups may have been deleted; the kept backups are unaffected")
+            })?;
+    }
+    let answer = CommandResult {
+        envelope: &Envelope::without_cluster("kvctl.backup.prune/v1", &plan.decisions),
+        heading: String::new(),
+        table: build_table(&plan),
+        names: deleted.clone(),
+    };
+    answer.print(settings)?;
+    let verb = if args.dry_run { "dry run: would delete" } else { "deleted" };
+    let total = counted(plan.decisions.len() as u64, "backup");
+    print_note(settings, &format!("{verb} {} of {total}", deleted.len()));
+    let exits = Vec::from_iter(plan.unreadable.iter().map(|it| it.report(settings.error_format())));
+    Ok(Exit::from_outcomes((plan.decisions.len() - exits.len()) as u64, &exits))
+}
+
+fn build_plan(
+    catalog: &Catalog,
+    retention: Retention,
+    cluster: Option<&str>,
+) -> Result<Plan, Failure> {
+    if catalog.is_single_backup()? {
+        let location = catalog.storage.location().display();
+        return Err(Failure::usage(format!("{location} is a single backup"))
+            .state("nothing was changed")
+            .advice("specify the directory that contains the backups"));
+    }
+    let (mut decisions, mut unreadable, mut readable) = (Vec::new(), Vec::new(), Vec::new());
+    for backup in catalog.list_ids()? {
+        let (cluster, reason) = match catalog.try_read(&backup)? {
+            Ok(stored) => {
+                let manifest = stored.manifest;
+                let keyspaces = manifest.keyspaces.into_iter();
+                let keyspaces =
+                    keyspaces.map(|it| (it.policy.name, it.complete.unwrap_or(manifest.complete)));
+                let candidate =
+                    Candidate { made_at_ms: manifest.made_at_ms, keyspaces: keyspaces.collect() };
+                let is_renamed = !is_backup_id(&backup);
+                readable.extend((!is_renamed).then_some((decisions.len(), candidate)));
+                let cluster = ClusterName { name: manifest.cluster, id: manifest.cluster_id };
+                (Some(cluster), if is_renamed { "renamed" } else { "other-cluster" })
+            }
+            Err(failure) => {
+                unreadable.push(failure.state("the backup was kept").advice(""));
+                (None, "unreadable")
+            }
+        };
+        decisions.push(PruneDecision { backup, cluster, delete: false, reason });
+    }
+    let selected = select_cluster(&decisions, cluster)?;
+    readable.retain(|(index, _)| {
+        decisions[*index].cluster.as_ref().map(|it| &it.id) == selected.as_ref()
+    });
+    let (indexes, candidates): (Vec<usize>, Vec<Candidate>) = readable.into_iter().unzip();
+    for (index, reason) in indexes.into_iter().zip(retention::apply(retention, &candidates)) {
+        decisions[index].delete = reason.is_none();
+        decisions[index].reason = match reason {
+            Some(KeepReason::Newest) => NEWEST,
+            Some(KeepReason::Last) => "keep-last",
+            Some(KeepReason::Daily) => "keep-daily",
+            Some(KeepReason::NotSuperseded) => "not-superseded",
+            None => "superseded",
+        };
+    }
+    Ok(Plan { decisions, unreadable })
+}
+
+/// Returns the ID of the one cluster whose ID starts with `prefix`, or `None` if there are no
+/// readable backups.
+fn select_cluster(
+    decisions: &[PruneDecision],
+    prefix: Option<&str>,
+) -> Result<Option<String>, Failure> {
+    let clusters = decisions.iter().filter_map(|it| it.cluster.as_ref());
+    let clusters = BTreeSet::from_iter(clusters.map(|it| (&it.id, &it.name)));
+    let ids = clusters.iter().map(|(id, _)| *id);
+    let mut matching = BTreeSet::from_iter(ids.filter(|id| id.starts_with(prefix.unwrap_or(""))));
+    let failure = match (matching.len(), prefix) {
+        (0, Some(prefix)) if !clusters.is_empty() => {
+            let message = format!("there are no backups of cluster {prefix}");
+            Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", message)
+        }
+        (0 | 1, _) => return Ok(matching.pop_first().cloned()),
+        _ => Failure::new(
+            Exit::Refused,
+            "BACKUP_AMBIGUOUS",
+            "the backups belong to several clusters",
+        ),
+    };
+    let found = Vec::from_iter(clusters.iter().map(|(id, name)| format!("{name} ({id})")));
+    Err(failure
+        .why(format!("found backups of {}", found.join(", ")))
+        .state("nothing was changed")
+        .advice("select one cluster with --cluster-id"))
+}
+
+/// Verifies the newest backups, so that intact backups are not deleted in favor of corrupt ones.
+async fn verify_newest(catalog: &Catalog, plan: &Plan) -> Result<(), Failure> {
+    for decision in plan.decisions.iter().filter(|it| it.reason == NEWEST) {
+        let (catalog, id) = (catalog.clone(), decision.backup.clone());
+        let stored = run_blocking(move || catalog.read(&id)).await?;
+        let advice = "create a new backup or remove the corrupt one, and repeat the command";
+        verify::require_intact(&stored, advice).await?;
+    }
+    Ok(())
+}
+
+fn build_prompt(plan: &Plan) -> ConfirmationPrompt {
+    let count = counted(plan.list_deleted().len() as u64, "backup");
+    let table = build_table(plan).render_aligned(false, false);
+    ConfirmationPrompt {
+        action: format!("deleting {count}"),
+        details: table.lines().map(str::to_owned).collect(),
+        prompt: format!("Delete {count}?"),
+    }
+}
+
+fn build_table(plan: &Plan) -> Table {
+    let mut table = Table::new(&["BACKUP", "CLUSTER", "ACTION", "REASON"]);
+    for PruneDecision { backup, cluster, delete, reason } in &plan.decisions {
+        table.add_row(vec![
+            backup.clone().into(),
+            cluster.as_ref().map_or("-", |cluster| &cluster.name).to_owned().into(),
+            if *delete { "delete" } else { "keep" }.into(),
+            (*reason).into(),
+        ]);
+    }
+    table
+}

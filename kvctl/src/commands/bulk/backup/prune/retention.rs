@@ -1,0 +1,110 @@
+//! Decides which backups of one cluster to keep. This module performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+const DAY_MS: u64 = 86_400_000;
+
+/// The retention rules. A backup is kept if any rule selects it.
+#[derive(Clone, Copy)]
+pub(super) struct Retention {
+    /// Number of newest complete backups to keep.
+    pub last: usize,
+    /// Number of UTC days for which to keep the newest complete backup. Days without a complete
+    /// backup do not count.
+    pub daily: usize,
+}
+
+/// The properties of a backup that affect its retention.
+pub(super) struct Candidate {
+    pub made_at_ms: u64,
+    /// The name of each keyspace, and whether it was backed up completely.
+    pub keyspaces: Vec<(String, bool)>,
+}
+
+/// The reason for keeping a backup, in order of precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum KeepReason {
+    /// The backup is the newest complete one, overall or for one of its keyspaces.
+    Newest,
+    Last,
+    Daily,
+    /// The backup is incomplete, but no complete backup has newer data.
+    NotSuperseded,
+}
+
+/// Returns the reason for keeping each backup, or `None` if it can be deleted. `backups` must be
+/// sorted from oldest to newest.
+///
+/// The rules apply to each keyspace separately, so that frequent backups of one keyspace cannot
+/// displace the only backups of another.
+pub(super) fn apply(retention: Retention, backups: &[Candidate]) -> Vec<Option<KeepReason>> {
+    let mut histories: BTreeMap<&str, Vec<(usize, bool)>> = BTreeMap::new();
+    for (index, backup) in backups.iter().enumerate().rev() {
+        for (name, is_complete) in &backup.keyspaces {
+            histories.entry(name).or_default().push((index, *is_complete));
+        }
+    }
+    let mut reasons = vec![None; backups.len()];
+    let mut keep = |index: usize, reason: KeepReason| {
+        reasons[index] = Some(reasons[index].map_or(reason, |other| reason.min(other)));
+    };
+    let is_complete = |backup: &Candidate| backup.keyspaces.iter().all(|(_, complete)| *complete);
+    if let Some(newest) = backups.iter().rposition(is_complete) {
+        keep(newest, KeepReason::Newest);
+    }
+    for history in histories.values() {
+        for (index, _) in history.iter().take_while(|(_, is_complete)| !is_complete) {
+            keep(*index, KeepReason::NotSuperseded);
+        }
+        let mut days = BTreeSet::new();
+        for (rank, &(index, _)) in history.iter().filter(|(_, complete)| *complete).enumerate() {
+            if rank == 0 {
+                keep(index, KeepReason::Newest);
+            } else if rank < retention.last {
+                keep(index, KeepReason::Last);
+            }
+            if days.len() < retention.daily && days.insert(backups[index].made_at_ms / DAY_MS) {
+                keep(index, KeepReason::Daily);
+            }
+        }
+    }
+    reasons
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the indexes of the kept backups. Each backup is given as its hour and one letter per
+    /// keyspace, where an uppercase letter marks an incomplete keyspace.
+    fn list_kept(last: usize, daily: usize, backups: &[(u64, &str)]) -> Vec<usize> {
+        let keyspace = |name: char| (name.to_lowercase().to_string(), name.is_lowercase());
+        let backups = Vec::from_iter(backups.iter().map(|(hour, names)| Candidate {
+            made_at_ms: hour * 3_600_000,
+            keyspaces: names.chars().map(keyspace).collect(),
+        }));
+        let reasons = apply(Retention { last, daily }, &backups);
+        (0..backups.len()).filter(|index| reasons[*index].is_some()).collect()
+    }
+
+    #[test]
+    fn rules_are_combined_and_days_without_backups_do_not_count() {
+        let backups = [0, 23, 24, 47, 240, 241, 242].map(|hour| (hour, "a"));
+        assert_eq!(list_kept(2, 0, &backups), [5, 6]);
+        assert_eq!(list_kept(0, 2, &backups), [3, 6]);
+        assert_eq!(list_kept(2, 9, &backups), [1, 3, 5, 6]);
+        assert_eq!(list_kept(0, 0, &backups), [6]);
+    }
+
+    #[test]
+    fn incomplete_backups_do_not_displace_complete_ones() {
+        assert_eq!(list_kept(2, 0, &[(0, "a"), (1, "A"), (2, "a"), (3, "A")]), [0, 2, 3]);
+        assert_eq!(list_kept(1, 0, &[(0, "A"), (1, "A")]), [0, 1]);
+        assert_eq!(list_kept(1, 0, &[(0, "ab"), (1, "aB"), (2, "Ab")]), [0, 1, 2]);
+    }
+
+    #[test]
+    fn backups_of_one_keyspace_do_not_displace_those_of_another() {
+        assert_eq!(list_kept(1, 0, &[(0, "ab"), (1, "ab"), (2, "a"), (3, "a")]), [1, 3]);
+    }
+}

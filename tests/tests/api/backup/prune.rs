@@ -1,0 +1,89 @@
+//! Tests for `backup prune` in a local directory.
+
+use super::{assert_contains, assert_stored_values, create_backup, list_data_files};
+use super::{run_kvctl, run_kvctl_ok};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use tests::process::Cluster;
+use tests::topology::{assert_exit_code, parse_json_output};
+
+fn list_existing(backups: &[PathBuf]) -> Vec<usize> {
+    (0..backups.len()).filter(|index| backups[*index].exists()).collect()
+}
+
+/// Edits both copies of a backup's manifest.
+fn edit_manifest(backup: &Path, field: &str, value: serde_json::Value) {
+    let mut manifest = parse_json_output(&fs::read(backup.join("manifest.json")).unwrap());
+    manifest[field] = value;
+    for name in ["manifest.json", "manifest.copy.json"] {
+        fs::write(backup.join(name), manifest.to_string()).unwrap();
+    }
+}
+
+#[test]
+fn prune_keeps_the_selected_backups_restorable() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run_kvctl_ok(&cluster, "put first v");
+    let backups = [0, 1, 24, 25, 48, 49].map(|hour: u64| {
+        run_kvctl_ok(&cluster, &format!("put k {hour}"));
+        let backup = create_backup(&cluster, dir.path(), &[]);
+        edit_manifest(&backup, "made_at_ms", (hour * super::HOUR_MS).into());
+        backup
+    });
+    let prune = format!("backup prune {} --keep-last 2 --keep-daily 2", dir.path().display());
+    let names = run_kvctl_ok(&cluster, &format!("{prune} --dry-run -o name"));
+    assert_eq!(Vec::from_iter(names.lines().map(|name| dir.path().join(name))), backups[..3]);
+    assert_exit_code(&run_kvctl(&cluster, &format!("{prune} --no-input")), 9);
+    for invalid in ["", " --keep-last 0", " --keep-last 1 -k default"] {
+        let command = format!("backup prune {} --yes{invalid}", dir.path().display());
+        assert_exit_code(&run_kvctl(&cluster, &command), 2);
+    }
+    assert_eq!(list_existing(&backups).len(), 6);
+
+    run_kvctl_ok(&cluster, &format!("{prune} --yes"));
+    assert_eq!(list_existing(&backups), [3, 4, 5]);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 4, "only the lock file may remain as well");
+    run_kvctl_ok(&cluster, "delete first");
+    run_kvctl_ok(&cluster, &format!("backup restore {} --yes", backups[3].display()));
+    assert_stored_values(&cluster, "default", "first", &[("v", 0)]);
+    assert_stored_values(&cluster, "default", "k", &[("25", 0)]);
+}
+
+#[test]
+fn prune_protects_backups_that_it_cannot_safely_delete() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run_kvctl_ok(&cluster, "put k v");
+    let mut backups = [(); 6].map(|()| create_backup(&cluster, dir.path(), &["--full"]));
+    for foreign in &backups[..2] {
+        edit_manifest(foreign, "cluster_id", "other".into());
+    }
+    fs::rename(&backups[2], dir.path().join("pinned")).unwrap();
+    backups[2] = dir.path().join("pinned");
+    for name in ["manifest.json", "manifest.copy.json"] {
+        fs::write(backups[3].join(name), "{").unwrap();
+    }
+    let manifest = parse_json_output(&fs::read(backups[5].join("manifest.json")).unwrap());
+    let own = format!(" --cluster-id {}", &manifest["cluster_id"].as_str().unwrap()[..8]);
+    let assert_prune = |options: &str, exit, message: &str, kept: &[usize]| {
+        let prune = format!("backup prune {} --keep-last 1 --yes{options}", dir.path().display());
+        let output = run_kvctl(&cluster, &prune);
+        assert_exit_code(&output, exit);
+        assert_contains(&output.stderr, message);
+        assert_eq!(list_existing(&backups), kept);
+    };
+    let all = [0, 1, 2, 3, 4, 5];
+    assert_prune("", 8, "several clusters", &all);
+    assert_prune(" --cluster-id unknown", 3, "no backups of cluster unknown", &all);
+
+    let lock = File::open(dir.path().join(".lock")).unwrap();
+    lock.lock().unwrap();
+    assert_prune(&own, 8, "is in use", &all);
+    lock.unlock().unwrap();
+
+    let newest_file = list_data_files(&backups[5]).pop().unwrap();
+    let intact = fs::read(&newest_file).unwrap();
+    fs::write(&newest_file, "corrupt").unwrap();
+    assert_prune(&own, 11, "is corrupt", &all);
+    fs::write(&newest_file, intact).unwrap();
+    assert_prune(&own, 12, "the backup was kept", &[0, 1, 2, 3, 5]);
+}

@@ -1,0 +1,266 @@
+//! Tests for selecting a backup and its keys, and for dry runs and exact restores.
+
+use super::{
+    assert_contains, assert_stored_values, create_backup, dump_sorted_lines, generate_rows, now_ms,
+    read_stored_values, run_kvctl, run_kvctl_ok, run_load,
+};
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
+use tests::eventually;
+use tests::process::{Cluster, to_string_lossy};
+use tests::topology::{assert_exit_code, parse_json_output};
+
+fn run_all(cluster: &Cluster, commands: &str) {
+    commands.split("; ").for_each(|command| drop(run_kvctl_ok(cluster, command)));
+}
+
+/// Returns the keys and values of a keyspace as sorted `key=value` words.
+fn describe_keyspace(cluster: &Cluster, keyspace: &str) -> String {
+    let keys = run_kvctl_ok(cluster, &format!("-k {keyspace} dump -o name"));
+    let mut entries = Vec::from_iter(keys.lines().flat_map(|key| {
+        let values = read_stored_values(cluster, keyspace, key).into_iter();
+        values.map(move |(value, _)| format!("{key}={value}"))
+    }));
+    entries.sort();
+    entries.join(" ")
+}
+
+/// Runs a restore of one keyspace with `--dry-run`, and formats the nonzero counts and examples.
+fn preview(cluster: &Cluster, restore: &str) -> String {
+    let output = run_kvctl_ok(cluster, &format!("{restore} --dry-run -o json"));
+    let output = parse_json_output(output.as_bytes());
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let changes = output["data"][0]["changes"].as_array().unwrap().iter();
+    let changes = changes.filter(|it| it["keys"] != "0").map(|it| {
+        let examples = it["examples"].as_array().unwrap().iter().map(|it| text(&it["key"]));
+        format!(
+            "{} {} {}",
+            text(&it["change"]),
+            text(&it["keys"]),
+            Vec::from_iter(examples).join(",")
+        )
+    });
+    Vec::from_iter(changes).join("; ")
+}
+
+fn mark_incomplete(backup: &Path) {
+    for name in ["manifest.json", "manifest.copy.json"] {
+        let text = fs::read_to_string(backup.join(name)).unwrap();
+        fs::write(backup.join(name), text.replace("\"complete\": true", "\"complete\": false"))
+            .unwrap();
+    }
+}
+
+#[test]
+fn backup_is_selected_by_time_and_by_keyspace() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let at = dir.path().display();
+    run_all(&cluster, "keyspaces create other --n 1; -k other put k kept");
+    for (value, flags) in [("first", &[][..]), ("second", &[]), ("third", &["-k", "default"])] {
+        run_kvctl_ok(&cluster, &format!("put k {value}"));
+        let backup = create_backup(&cluster, dir.path(), flags);
+        if value == "second" {
+            mark_incomplete(&backup);
+        }
+    }
+    let list = run_kvctl_ok(&cluster, &format!("backup list {at} -o json"));
+    let list = parse_json_output(list.as_bytes());
+    let time = |index: usize, field: &str| list["data"][index][field].as_str().unwrap();
+    for (options, expected) in [
+        (time(0, "finished_at").to_owned(), "first"),
+        (time(2, "finished_at").to_owned(), "third"),
+        // The third backup was still running, and the second is incomplete.
+        (time(2, "made_at").to_owned(), "first"),
+        (format!("{} --force=incomplete", time(2, "made_at")), "second"),
+    ] {
+        run_kvctl_ok(&cluster, &format!("backup restore {at} --yes --at {options}"));
+        assert_stored_values(&cluster, "default", "k", &[(expected, 0)]);
+    }
+    let partial = run_kvctl(&cluster, &format!("backup restore {at} --exact --dry-run"));
+    assert_contains(&partial.stderr, "not in this backup are not restored: other\n");
+    let too_early = run_kvctl(&cluster, &format!("backup restore {at} --yes --at 1d"));
+    assert_exit_code(&too_early, 3);
+    assert_contains(&too_early.stderr, "has no complete backup that finished by");
+
+    run_kvctl_ok(&cluster, "-k other delete k");
+    run_kvctl_ok(&cluster, &format!("backup restore {at} --yes -k other --force=incomplete"));
+    assert_stored_values(&cluster, "other", "k", &[("kept", 0)]);
+    assert_exit_code(&run_kvctl(&cluster, &format!("backup restore {at} --yes -k absent")), 3);
+}
+
+#[test]
+fn restore_changes_only_the_selected_keys() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run_all(&cluster, "keyspaces create groups --n 1 --group-by /; keyspaces create other --n 1");
+    for keyspace in ["default", "groups"] {
+        let run_each = |commands: &str| {
+            for command in commands.split("; ") {
+                run_kvctl_ok(&cluster, &format!("-k {keyspace} {command}"));
+            }
+        };
+        run_each("put a/1 old; put a/2 old; put a/3 old; put b/1 old; put b/2 old");
+        let backup = create_backup(&cluster, dir.path(), &[]);
+        run_each("put a/1 new; delete a/2; put a/4 new; put b/1 new; put b/2 new; put b/3 new");
+        run_each("put b/4 new; put c/1 new");
+        run_kvctl_ok(&cluster, &format!("-k other put a/{keyspace} new"));
+        let restore = format!("backup restore {} -k {keyspace}", backup.display());
+        let before = describe_keyspace(&cluster, keyspace);
+        assert_eq!(
+            preview(&cluster, &format!("{restore} --prefix a/ --exact")),
+            "overwrite 1 a/1; recreate 1 a/2; delete 1 a/4; unchanged 1 a/3"
+        );
+        assert_eq!(
+            preview(&cluster, &format!("{restore} --prefix a --on-conflict skip")),
+            "recreate 1 a/2; skip 2 a/1,a/3"
+        );
+        for absent in ["--key a/1 --key a/4", "--prefix c/"] {
+            assert_exit_code(&run_kvctl(&cluster, &format!("{restore} --yes {absent}")), 3);
+        }
+        assert_exit_code(&run_kvctl(&cluster, &format!("{restore} --exact --no-input")), 9);
+        assert_eq!(describe_keyspace(&cluster, keyspace), before);
+
+        for (options, expected) in [
+            (
+                "--key a/2",
+                "a/1=new a/2=old a/3=old a/4=new b/1=new b/2=new b/3=new b/4=new c/1=new",
+            ),
+            (
+                "--prefix a/",
+                "a/1=old a/2=old a/3=old a/4=new b/1=new b/2=new b/3=new b/4=new c/1=new",
+            ),
+            (
+                "--prefix a/ --exact",
+                "a/1=old a/2=old a/3=old b/1=new b/2=new b/3=new b/4=new c/1=new",
+            ),
+            (
+                "--key b/1 --key b/3 --exact",
+                "a/1=old a/2=old a/3=old b/1=old b/2=new b/4=new c/1=new",
+            ),
+            ("--prefix b/4 --exact", "a/1=old a/2=old a/3=old b/1=old b/2=new c/1=new"),
+            ("--exact", "a/1=old a/2=old a/3=old b/1=old b/2=old"),
+        ] {
+            run_kvctl_ok(&cluster, &format!("{restore} --yes {options}"));
+            assert_eq!(describe_keyspace(&cluster, keyspace), expected, "{keyspace} {options}");
+        }
+    }
+    assert_eq!(describe_keyspace(&cluster, "other"), "a/default=new a/groups=new");
+}
+
+#[test]
+fn exact_restore_works_across_batches_and_into_other_key_groups() {
+    let rows = |range| generate_rows(range, "v").replace(r#":"k"#, r#":"g/"#);
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    assert_exit_code(&run_load(&cluster, "-k default", &rows(0..3000)), 0);
+    create_backup(&cluster, dir.path(), &[]);
+    let restore = format!("backup restore {} -k default --into copy --exact", dir.path().display());
+    assert_eq!(preview(&cluster, &restore), "recreate 3000 g/0,g/1,g/10,g/100,g/1000");
+    // This also shows that the dry run did not create the keyspace.
+    run_kvctl_ok(&cluster, "keyspaces create copy --n 1 --group-by /");
+    assert_exit_code(&run_load(&cluster, "-k copy", &rows(2000..4500)), 0);
+    let restored = run_kvctl(&cluster, &format!("{restore} --yes"));
+    assert_exit_code(&restored, 0);
+    assert_contains(&restored.stderr, "(recreate 2000, delete 1500, unchanged 1000)");
+    assert_eq!(dump_sorted_lines(&cluster, "copy"), dump_sorted_lines(&cluster, "default"));
+}
+
+#[test]
+fn exact_restore_deletes_a_key_whose_backed_up_value_has_expired() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let expiry = tests::try_three_times("backing up a value before it expires", || {
+        run_kvctl_ok(&cluster, "put k brief --ttl 5s");
+        create_backup(&cluster, dir.path(), &[]);
+        read_stored_values(&cluster, "default", "k").pop().map(|it| it.1).ok_or("expired".into())
+    });
+    run_kvctl_ok(&cluster, "put k bad");
+    eventually("the backed-up value to expire", || (now_ms() > expiry).then_some(()));
+    let restore = format!("backup restore {}", dir.path().display());
+    assert_eq!(preview(&cluster, &restore), "expired 1 k");
+    assert_eq!(preview(&cluster, &format!("{restore} --exact")), "delete 1 k");
+    run_kvctl_ok(&cluster, &format!("{restore} --exact --yes"));
+    assert_eq!(describe_keyspace(&cluster, "default"), "");
+}
+
+#[test]
+fn unsafe_exact_restores_are_refused_before_anything_changes() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let restore = format!("backup restore {} --yes", dir.path().display());
+    run_all(&cluster, "put k old; put pair a; put pair b --blind");
+    let backup = create_backup(&cluster, dir.path(), &[]);
+    run_all(&cluster, "keyspaces create lww --n 1 --conflicts newest; -k lww put added v");
+    run_all(&cluster, "put k new; put added v");
+    let assert_refused = |options: &str, exit, message: &str| {
+        let output = run_kvctl(&cluster, &format!("{restore} {options}"));
+        assert_exit_code(&output, exit);
+        assert_contains(&output.stderr, message);
+        assert_eq!(describe_keyspace(&cluster, "default"), "added=v k=new pair=a pair=b");
+    };
+    assert_refused("--exact --on-conflict skip", 2, "--exact requires --on-conflict replace");
+    assert_refused("--exact --on-conflict sibling", 2, "--exact requires --on-conflict replace");
+    assert_refused("--exact --force=incomplete", 2, "cannot be combined");
+    assert_refused("--exact --prefix k", 2, "--prefix requires --keyspace");
+    assert_refused("--exact -k default --prefix=", 2, "must not be empty");
+    assert_refused("--exact -k default --prefix k --key k", 2, "cannot be used with");
+    assert_refused("--at 1h --backup x", 2, "cannot be used with");
+    assert_refused("--exact -k default --into lww", 4, "cannot be restored exactly (pair)");
+    assert_refused("--exact -k default --into lww --dry-run", 12, "holds one per key");
+    assert_eq!(describe_keyspace(&cluster, "lww"), "added=v");
+
+    let other = Cluster::start(1);
+    run_kvctl_ok(&other, "put own v");
+    let foreign = run_kvctl(&other, &format!("{restore} --exact"));
+    assert_exit_code(&foreign, 8);
+    assert_eq!(describe_keyspace(&other, "default"), "own=v");
+    let id = backup.file_name().unwrap().display();
+    run_kvctl_ok(&other, &format!("{restore} --exact --backup {id}"));
+    assert_eq!(describe_keyspace(&other, "default"), "k=old pair=a pair=b");
+
+    fs::write(super::list_data_files(&backup).pop().unwrap(), "").unwrap();
+    assert_refused("--exact", 11, "is corrupt");
+    mark_incomplete(&backup);
+    assert_refused("--exact", 8, "is incomplete");
+}
+
+#[test]
+fn exact_restore_deletes_nothing_unless_all_keys_are_read_and_written() {
+    let (mut cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    let restore = format!("backup restore {} --yes --exact", dir.path().display());
+    run_all(&cluster, "keyspaces create short --value-bytes-max 2; put k long");
+    run_all(&cluster, "keyspaces create all --r 3 --mode strict; -k all put k old");
+    create_backup(&cluster, dir.path(), &[]);
+    run_all(&cluster, "-k short put added v; -k all put k new; -k all put added v");
+    let failed = run_kvctl(&cluster, &format!("{restore} -k default --into short"));
+    assert_exit_code(&failed, 2);
+    assert_contains(&failed.stderr, "no keys were deleted");
+    assert_eq!(describe_keyspace(&cluster, "short"), "added=v");
+
+    cluster.nodes[2].kill();
+    let unreadable = run_kvctl(&cluster, &format!("{restore} -k all --timeout 1s"));
+    assert_exit_code(&unreadable, 5);
+    assert_contains(&unreadable.stderr, "nothing was changed");
+    cluster.nodes[2].start();
+    (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+    assert_eq!(describe_keyspace(&cluster, "all"), "added=v k=new");
+}
+
+#[test]
+fn restore_warns_about_locks_and_deleted_keys_before_asking() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run_all(&cluster, "keyspaces create locks --n 1 --mode linearizable; put erased v; put k old");
+    run_all(&cluster, "-k locks put leader ann; -k locks put steady bo");
+    create_backup(&cluster, dir.path(), &[]);
+    let restore = format!("backup restore {} --no-input", dir.path().display());
+    let list_warnings = || {
+        let output = run_kvctl(&cluster, &restore);
+        assert_exit_code(&output, 9);
+        let stderr = to_string_lossy(&output.stderr);
+        Vec::from_iter(stderr.lines().filter(|it| it.starts_with("warning")).map(str::to_owned))
+    };
+    run_kvctl_ok(&cluster, "put k new");
+    assert_eq!(list_warnings(), [""; 0]);
+    run_all(&cluster, "delete erased; -k locks put leader cy");
+    let [deleted, lock] = &list_warnings()[..] else { panic!("{:?}", list_warnings()) };
+    assert_contains(deleted.as_bytes(), "recreates 1 key in keyspace default (erased)");
+    assert_contains(lock.as_bytes(), "locks (leader); any lock among them returns to its previous");
+    assert_stored_values(&cluster, "locks", "leader", &[("cy", 0)]);
+}
