@@ -292,6 +292,20 @@ fn restore_and_load_preserve_the_expiry_of_each_value() {
 }
 
 #[test]
+fn load_does_not_silently_store_a_padded_key_from_a_table() {
+    let cluster = Cluster::start(1);
+    assert_exit_code(&run_load(&cluster, "--key id", "name, ID\nAnn, u1\n"), 0);
+    assert_eq!(run_kvctl_ok(&cluster, "dump -o name"), "u1\n");
+    assert_stored_values(&cluster, "default", "u1", &[(r#"{"name":"Ann","ID":"u1"}"#, 0)]);
+
+    let loaded = run_load(&cluster, "--key id --value name", "name,id\nBo, u2\nCy,u3 \n");
+    assert_exit_code(&loaded, 0);
+    assert_contains(&loaded.stderr, "line 2: the key \" u2\" begins or ends with whitespace");
+    assert_eq!(to_string_lossy(&loaded.stderr).matches("warning").count(), 1);
+    assert_stored_values(&cluster, "default", " u2", &[("Bo", 0)]);
+}
+
+#[test]
 fn load_skips_an_expired_sibling_of_a_live_value() {
     let cluster = Cluster::start(1);
     let rows = r#"{"key":"k","value":"expired","context":"kvc1.AA","expires_at_ms":1000}

@@ -4,6 +4,7 @@ mod batcher;
 mod expiry;
 mod item;
 mod json;
+mod padding;
 mod preview;
 mod puts;
 mod source;
@@ -158,6 +159,7 @@ pub(crate) async fn run(
         cap_ttl: args.cap_ttl,
         integers: args.integers,
         quorum: args.quorum.clone(),
+        warns_about_padded_keys: args.key.is_some(),
     };
     load_source(settings, connection, &options, source).await
 }
@@ -172,6 +174,8 @@ pub(crate) struct LoadOptions {
     pub cap_ttl: bool,
     pub integers: IntegerOptions,
     pub quorum: WriteQuorum,
+    /// Whether to warn about a key that begins or ends with whitespace.
+    pub warns_about_padded_keys: bool,
 }
 
 impl LoadOptions {
@@ -295,12 +299,14 @@ impl Loader<'_> {
         let (mut queues, mut loading) = (KeyQueues::default(), FuturesUnordered::new());
         let (mut totals, mut stopped, mut at_end) = (LoadTotals::default(), None, false);
         let mut reported_fields = BTreeSet::new();
+        let mut checks_padding = self.options.warns_about_padded_keys;
         loop {
             let has_capacity = !at_end && loading.len() < parallel && queues.waiting < WAITING_MAX;
             tokio::select! {
                 item = items.recv(), if has_capacity => match item {
                     Some(Ok(item)) => {
                         self.warn_about_unknown_fields(&item.0, &mut reported_fields, &progress);
+                        checks_padding = checks_padding && !self.warn_if_padded(&item.0, &progress);
                         let first = queues.start_or_enqueue(item.0.key.clone(), item);
                         loading.extend(first.map(|item| self.load_item(item)));
                     }
@@ -345,6 +351,22 @@ impl Loader<'_> {
                 progress.suspend(|| output::print_note(self.settings, &warning));
             }
         }
+    }
+
+    /// Prints a warning and returns true if the key begins or ends with whitespace, which is easy
+    /// to overlook in a table.
+    fn warn_if_padded(&self, item: &LoadItem, progress: &Progress) -> bool {
+        let SourcePosition::Line(line) = item.position else { return false };
+        let is_padded = item.key.trim_ascii().len() < item.key.len();
+        if is_padded {
+            let warning = format!(
+                "warning: line {line}: the key \"{}\" begins or ends with whitespace; such keys \
+                 are stored as written",
+                key::to_display_string(&item.key)
+            );
+            progress.suspend(|| output::print_note(self.settings, &warning));
+        }
+        is_padded
     }
 
     fn finish(

@@ -87,6 +87,7 @@ pub(super) async fn run(
         cap_ttl,
         integers,
         quorum,
+        warns_about_padded_keys: false,
     };
     let restore = Restore { settings, connection, stored, options, selection, is_exact: exact };
     let requested_ms = now_ms();

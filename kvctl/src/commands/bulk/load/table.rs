@@ -1,6 +1,7 @@
 //! Reads delimited tables with a header row, as exported by spreadsheets.
 
 use super::item::{Columns, ItemValues, LoadItem, SourcePosition, TEXT_BYTES_MAX};
+use super::padding::PaddingFilter;
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
@@ -28,11 +29,12 @@ impl<R: BufRead> TableReader<R> {
         let mut rows = RowReader::new(source);
         let unreadable = |error: io::Error| Failure::usage(format!("line 1: {error}"));
         rows.detect_format(columns).map_err(unreadable)?;
+        rows.detect_padding().map_err(unreadable)?;
         let first = rows.next().map_err(unreadable)?.unwrap_or_default();
         let names: Vec<String> = first.fields().map(normalize_column_name).collect();
         let find = |wanted: &str| {
             let wanted = normalize_column_name(wanted.as_bytes());
-            let mut found = (0..names.len()).filter(|at| names[*at] == wanted);
+            let mut found = find_columns(&names, &wanted).into_iter();
             match (found.next(), found.next()) {
                 (Some(at), None) => Ok(at),
                 (None, _) => {
@@ -163,6 +165,17 @@ fn split_column_names(line: &[u8], separator: u8) -> Vec<String> {
     row.fields().map(normalize_column_name).collect()
 }
 
+/// Returns the indexes of the columns named `wanted`. Case is ignored unless a name matches
+/// exactly.
+fn find_columns(names: &[String], wanted: &str) -> Vec<usize> {
+    let (has_exact_match, lowercase) = (names.iter().any(|it| it == wanted), wanted.to_lowercase());
+    let matches = |name: &String| match has_exact_match {
+        true => name == wanted,
+        false => name.to_lowercase() == lowercase,
+    };
+    (0..names.len()).filter(|at| matches(&names[*at])).collect()
+}
+
 /// Normalizes the whitespace in a column name and removes byte order marks.
 fn normalize_column_name(field: &[u8]) -> String {
     let text = String::from_utf8_lossy(field);
@@ -211,6 +224,8 @@ struct RowReader<R> {
     source: R,
     parser: csv_core::Reader,
     separator: u8,
+    /// Removes the spaces after separators, if the header shows that the table is written that way.
+    padding: Option<PaddingFilter>,
     /// The line terminator.
     newline: u8,
     /// The most recently read line. Its first `used` bytes have already been consumed.
@@ -227,6 +242,7 @@ impl<R: BufRead> RowReader<R> {
             source,
             parser: csv_core::Reader::new(),
             separator: b',',
+            padding: None,
             newline: b'\n',
             text: Vec::new(),
             used: 0,
@@ -262,11 +278,26 @@ impl<R: BufRead> RowReader<R> {
             .collect();
         let rank = |separator: &u8| {
             let names = split_column_names(&self.text, *separator);
-            (wanted.iter().filter(|name| names.contains(name)).count(), names.len())
+            (
+                wanted.iter().filter(|name| !find_columns(&names, name).is_empty()).count(),
+                names.len(),
+            )
         };
         // Reverse so that the first separator wins a tie, because `max_by_key` returns the last.
         let separator = SEPARATORS.iter().rev().max_by_key(|separator| rank(separator)).copied();
         self.set_separator(separator.unwrap_or(b','));
+        Ok(())
+    }
+
+    /// Enables the padding filter if the header has a space after a separator, as in `name, id`.
+    fn detect_padding(&mut self) -> io::Result<()> {
+        while self.text[self.used..].trim_ascii().is_empty() && self.read_next_line()? {}
+        let mut filter = PaddingFilter::new(self.separator);
+        let mut header = self.text[self.used..].to_vec();
+        filter.apply(&mut header);
+        if self.used + header.len() < self.text.len() {
+            (self.text, self.used, self.padding) = (header, 0, Some(filter));
+        }
         Ok(())
     }
 
@@ -328,6 +359,9 @@ impl<R: BufRead> RowReader<R> {
         if !self.text.ends_with(&[self.newline]) {
             // Terminate the last line so that it is parsed like any other.
             self.text.push(self.newline);
+        }
+        if let Some(padding) = &mut self.padding {
+            padding.apply(&mut self.text);
         }
         Ok(true)
     }
@@ -401,7 +435,7 @@ mod tests {
 
         #[test]
         fn arbitrary_input_never_panics(
-            text in "(id)?[a,;\"\r\n\t=s]{0,40}",
+            text in "(id)?[a,;\"\r\n\t=s ]{0,40}",
             value in "a?",
         ) {
             let _ = read_table(text.as_bytes(), &make_columns("id", &value));
@@ -427,6 +461,30 @@ mod tests {
         );
         assert_eq!(read_valid_table("id\na;b\n", " id", "id"), to_owned_pairs(&[("a;b", "a;b")]));
         assert_eq!(read_valid_table("id,name\n", "id", "name"), []);
+    }
+
+    #[test]
+    fn spaces_after_separators_are_skipped_if_the_header_has_them() {
+        for (text, key, name) in [
+            ("name, id\nAnn, u1\n", "u1", "Ann"),
+            ("sep=;\nid;  name\r\nu1;   Ann B\r\n", "u1", "Ann B"),
+            ("\"id\", \"name\"\nu1, \" a, \"\"b\"\", \n c\"\n", "u1", " a, \"b\", \n c"),
+            ("name,id\n Ann, u1\n", " u1", " Ann"),
+            ("\"a, b\",id,name\nx,u1, Ann\n", "u1", " Ann"),
+        ] {
+            assert_eq!(read_valid_table(text, "id", "name"), to_owned_pairs(&[(key, name)]));
+        }
+    }
+
+    #[test]
+    fn column_names_match_in_any_case_unless_that_is_ambiguous() {
+        let expected = to_owned_pairs(&[("u1", "Ann")]);
+        assert_eq!(read_valid_table("Name;ID;a,b,c,d\nAnn;u1;x\n", "id", "name"), expected);
+        assert_eq!(read_valid_table("ID,id,name\nx,u1,Ann\n", "id", "name"), expected);
+        assert_eq!(
+            read_table(b"ID,Id\n1,2\n", &make_columns("id", "")),
+            Err("line 1 has more than one column named id".to_owned())
+        );
     }
 
     #[test]
