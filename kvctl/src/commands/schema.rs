@@ -175,6 +175,14 @@ fn all_document_types() -> Vec<DocumentType> {
             "kvctl.backup.verify/v1",
             &["backup verify"],
         ),
+        describe_enveloped_document::<Vec<backup::RestorePreview>>(
+            "kvctl.backup.restore.dry_run/v1",
+            &["backup restore"],
+        ),
+        describe_enveloped_document::<Vec<backup::PruneDecision>>(
+            "kvctl.backup.prune/v1",
+            &["backup prune"],
+        ),
         describe_enveloped_document::<bench::BenchReport>("kvctl.bench/v1", &["bench"]),
         describe_enveloped_document::<status::Status>("kvctl.status/v1", &["status"]),
         describe_enveloped_document::<Vec<events::ObservedEvent>>("kvctl.events/v1", &["events"]),

@@ -35,6 +35,8 @@ const COMMANDS: &str = "
     backup list backups
     backup verify backups
     12 backup restore backups -k default --into short --yes
+    backup restore backups --exact --dry-run
+    backup prune backups --keep-last 1
     delete k --explain
     delete nothing
     bench a --keys 10 --clients 2 --for 200ms --warm-up none --verify
