@@ -1,5 +1,6 @@
 //! The region options of requests and keyspaces, and their representation in files.
 
+use crate::error::Failure;
 use proto::region::{parse_scope, scope_name};
 use proto::v1::{self, Consistency, Scope};
 use schemars::JsonSchema;
@@ -21,6 +22,18 @@ impl Locality {
             self.apply_to_any(&mut request);
         }
         request
+    }
+
+    /// Checks that `keyspace` accepts the consistency level, so that a command that covers several
+    /// keyspaces fails before it changes any of them.
+    pub(crate) fn check_keyspace(&self, keyspace: &v1::Keyspace) -> Result<(), Failure> {
+        if self.consistency == Consistency::Unspecified || keyspace.scope() != Scope::Global {
+            return Ok(());
+        }
+        Err(Failure::usage(format!("--consistency does not apply to keyspace {}", keyspace.name))
+            .why("its quorums always span all of its regions")
+            .state("nothing was changed")
+            .advice("omit --consistency, or select a regional keyspace with --keyspace"))
     }
 
     fn apply_to_any(&self, request: &mut dyn Any) {

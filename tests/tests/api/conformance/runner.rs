@@ -354,7 +354,16 @@ impl<'a> SequenceRun<'a> {
             }
             Op::Load if reloads => restore(&self.dump.as_ref().unwrap().1),
             Op::Load => one(Action::Load(value)),
-            Op::Restore => restore(self.backup.as_ref().unwrap()),
+            Op::Restore => {
+                let backup = self.backup.as_ref().unwrap();
+                // Two thirds of the restores are exact, and delete the keys that the backup lacks.
+                let absent = (0..KEYS)
+                    .filter(|key| backup[*key].is_empty() && !step.variant.is_multiple_of(3));
+                let deletes = absent.map(|key| RequestItem { key, action: Action::DeleteListed });
+                let mut items: Vec<RequestItem> = restore(backup);
+                items.extend(deletes);
+                items
+            }
             Op::List | Op::Smembers | Op::Dump | Op::Backup => {
                 (0..KEYS).map(|key| RequestItem { key, action: Action::Read }).collect()
             }

@@ -258,6 +258,7 @@ impl Restore<'_> {
                 check_regions(&keyspace, view)?;
             }
             self.options.validate_quorum(&keyspace)?;
+            self.settings.locality.check_keyspace(&keyspace)?;
             targets.push(RestoreTarget {
                 backup: backup.clone(),
                 destination: TargetKeyspace::new(keyspace, view.observed_at_ms, requested_ms),

@@ -62,6 +62,9 @@ fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
         Op::Dump => &["dump", "--prefix", &prefix, &argument],
         Op::Load => &["load", "-"],
         Op::Backup => &["backup", "create", backups],
+        Op::Restore if request.items.iter().any(|it| matches!(it.action, Action::DeleteListed)) => {
+            &["backup", "restore", backups, "--exact", "--prefix", &prefix]
+        }
         Op::Restore => &["backup", "restore", backups],
         Op::Batch | Op::BatchDelete | Op::Resend | Op::Collect | Op::Truncate | Op::Recompress => {
             unreachable!("kvctl has no such command")
