@@ -90,7 +90,8 @@ impl Exit {
             ErrorCode::Stranger
             | ErrorCode::Removed
             | ErrorCode::NotPermitted
-            | ErrorCode::CertificateWanted => Self::NotPermitted,
+            | ErrorCode::CertificateWanted
+            | ErrorCode::TokenInvalid => Self::NotPermitted,
         }
     }
 

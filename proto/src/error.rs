@@ -160,7 +160,7 @@ pub fn grpc_code(code: ErrorCode) -> Code {
         ErrorCode::Stranger | ErrorCode::Removed | ErrorCode::NotPermitted => {
             Code::PermissionDenied
         }
-        ErrorCode::CertificateWanted => Code::Unauthenticated,
+        ErrorCode::CertificateWanted | ErrorCode::TokenInvalid => Code::Unauthenticated,
     }
 }
 
@@ -177,6 +177,7 @@ pub fn http_status(detail: &ErrorDetail) -> u16 {
         | ErrorCode::ArgumentInvalid
         | ErrorCode::ContextInvalid
         | ErrorCode::ContextMismatch => 400,
+        ErrorCode::TokenInvalid => 401,
         ErrorCode::Stranger
         | ErrorCode::Removed
         | ErrorCode::NotPermitted
