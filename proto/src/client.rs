@@ -1,6 +1,7 @@
 //! A gRPC client that connects to the first reachable node in a list of endpoints.
 
 use crate::MESSAGE_BYTES_MAX;
+use crate::bearer::{BearerToken, check_transport};
 use crate::dial::{Dial, DialError};
 use crate::rpc::{self, Rpc};
 use crate::v1::{admin_client::AdminClient, kv_client::KvClient};
@@ -11,6 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use std::future::Future;
 use std::time::Duration;
 use tonic::Status;
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
 /// The time to wait for a pending connection attempt before also trying the next endpoint.
@@ -21,6 +23,8 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 pub struct Client {
     channel: Channel,
     endpoint: String,
+    /// The `authorization` metadata, which is marked as sensitive and therefore hidden from `Debug`.
+    authorization: Option<MetadataValue<Ascii>>,
 }
 
 /// The error returned when no endpoint is reachable. It lists each endpoint with its connection
@@ -67,13 +71,37 @@ impl Client {
         F: Fn(Self) -> R,
         R: Future<Output = Result<(), DialError>>,
     {
+        Self::connect_with_token(dial, None, endpoints, timeout, accept).await
+    }
+
+    /// Connects like [`Self::connect_where`], and authenticates with `token`. An endpoint is skipped
+    /// if the token would be sent to a non-loopback address without TLS.
+    ///
+    /// [`Self::call`] and [`Self::send`] attach the token automatically. For the generated clients,
+    /// wrap each message with [`Self::request`].
+    pub async fn connect_with_token<F, R>(
+        dial: &Dial,
+        token: Option<&BearerToken>,
+        endpoints: &[String],
+        timeout: Duration,
+        accept: F,
+    ) -> Result<Self, Unreachable>
+    where
+        F: Fn(Self) -> R,
+        R: Future<Output = Result<(), DialError>>,
+    {
         let accept = &accept;
         let begin = |(position, endpoint): (usize, &String)| {
             let endpoint = endpoint.clone();
             async move {
                 let connected = async {
+                    if token.is_some() {
+                        check_transport(&endpoint, dial.tls.is_some())
+                            .map_err(|why| DialError { why: why.into(), is_tls: true })?;
+                    }
                     let channel = dial.channel(&endpoint, timeout, enable_keepalive).await?;
-                    let client = Self { channel, endpoint };
+                    let authorization = token.map(BearerToken::to_metadata);
+                    let client = Self { channel, endpoint, authorization };
                     accept(client.clone()).await.map(|()| client)
                 };
                 (position, connected.await)
@@ -126,7 +154,21 @@ impl Client {
         request: Box<dyn rpc::Request>,
         timeout: Option<Duration>,
     ) -> BoxFuture<'static, Result<Bytes, Status>> {
-        rpc::send(self.channel.clone(), request, timeout)
+        rpc::send(self.channel.clone(), self.metadata(), request, timeout)
+    }
+
+    /// Wraps `message` in a request for [`Self::kv`] or [`Self::admin`]. The request carries this
+    /// client's token, if it has one.
+    pub fn request<T>(&self, message: T) -> tonic::Request<T> {
+        tonic::Request::from_parts(self.metadata(), tonic::Extensions::new(), message)
+    }
+
+    fn metadata(&self) -> MetadataMap {
+        let mut metadata = MetadataMap::new();
+        if let Some(authorization) = &self.authorization {
+            metadata.insert("authorization", authorization.clone());
+        }
+        metadata
     }
 
     /// Returns a client for the key-value service.
@@ -199,6 +241,18 @@ mod tests {
         let client = Client::connect(&endpoints, Duration::from_secs(30)).await.unwrap();
         assert_eq!(client.endpoint(), good);
         assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
+    }
+
+    #[tokio::test]
+    async fn requests_carry_the_token_but_debug_output_does_not() {
+        let token = BearerToken::from_random_bytes(&[0xab; 32]);
+        let (dial, endpoints) = (Dial::default(), [start_listener(true).await]);
+        let (timeout, any) = (Duration::from_secs(30), |_| std::future::ready(Ok(())));
+        let client = Client::connect_with_token(&dial, Some(&token), &endpoints, timeout, any);
+        let client = client.await.unwrap();
+        let request = client.request(());
+        assert_eq!(request.metadata().get("authorization"), Some(&token.to_metadata()));
+        assert!(!format!("{client:?} {request:?}").contains("abab"));
     }
 
     #[tokio::test]

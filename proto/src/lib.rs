@@ -2,6 +2,7 @@
 //!
 //! - [`v1`] is generated from `kv.proto`, `admin.proto` and `replica.proto`.
 //! - [`token`] places a key on the ring.
+//! - [`bearer`] parses and loads bearer tokens.
 //! - [`build`] identifies this build.
 //! - [`client`] connects to any node of a cluster.
 //! - [`context`] encodes causal contexts as text.
@@ -19,6 +20,7 @@
 //! - [`mod@format`], [`plan`], [`natural`] and [`sort`] are the presentation code that kvctl and
 //!   kvtop share.
 
+pub mod bearer;
 pub mod build;
 pub mod client;
 pub mod dial;

@@ -14,6 +14,7 @@ use tonic::Status;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 /// The request message of a unary method, with its type erased.
@@ -95,11 +96,13 @@ methods! {
 /// server as the call's deadline.
 pub(crate) fn send(
     channel: Channel,
+    metadata: MetadataMap,
     message: Box<dyn Request>,
     timeout: Option<Duration>,
 ) -> BoxFuture<'static, Result<Bytes, Status>> {
     let path = PathAndQuery::from_static(message.path());
     let mut request = tonic::Request::new(ErasedRequest(message));
+    *request.metadata_mut() = metadata;
     if let Some(timeout) = timeout {
         request.set_timeout(timeout);
     }
