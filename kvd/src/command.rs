@@ -1,7 +1,7 @@
 //! The entry point of the `kvd` command, which either runs a subcommand or starts a node.
 
-use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, inspect};
-use crate::{certs, dev, server};
+use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, TokenCommand, inspect};
+use crate::{certs, dev, server, token};
 use kvd_runtime::threads::worker_count;
 use kvd_runtime::{logging, preemption, stderr};
 use std::process::ExitCode;
@@ -16,6 +16,10 @@ pub fn run() -> ExitCode {
         Some(Command::Certs { what: CertsCommand::Dev(flags) }) => {
             report_outcome(certs::run(&flags))
         }
+        Some(Command::Token { what: TokenCommand::Create(flags) }) => match flags.rights() {
+            Ok(rights) => report_outcome(token::run(&flags, rights)),
+            Err(error) => report_error(&error, 2),
+        },
         Some(Command::Config { what }) => match inspect::run(what) {
             Err(error) if error.is::<ConfigError>() => report_error(&error, 2),
             outcome => report_outcome(outcome),

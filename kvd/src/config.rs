@@ -7,12 +7,15 @@ mod memory;
 
 use clap::{Args, Parser, Subcommand};
 use kvd_core::membership::feature::Level;
+use kvd_core::placement::layout::is_valid_name;
 use kvd_maintenance::admin::disk::Watermarks;
 use kvd_maintenance::repair::gc;
 use kvd_maintenance::repair::scrub::ScrubConfig;
+use kvd_net::access::file::{Rights, TokenName};
+use kvd_net::access::{ANY_KEYSPACE, Access, Permission};
 use kvd_net::listener::Limits;
 use kvd_net::listener::browser::{AllowedHosts, AllowedOrigins};
-use kvd_net::tls::TlsFiles;
+use kvd_net::tls::{Tls, TlsFiles};
 use kvd_runtime::platform;
 use kvd_runtime::stderr::LogFormat;
 use serde::Deserialize;
@@ -69,6 +72,12 @@ pub enum Command {
         #[command(subcommand)]
         what: CertsCommand,
     },
+    /// Generate bearer tokens.
+    Token {
+        /// The token subcommand to run.
+        #[command(subcommand)]
+        what: TokenCommand,
+    },
     /// Validate or print a configuration without starting a node.
     Config {
         /// The configuration subcommand to run.
@@ -118,6 +127,56 @@ pub struct CertsFlags {
     /// Validity period of the certificates, in days.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub days: u32,
+}
+
+/// Subcommands that generate bearer tokens.
+#[derive(Debug, Subcommand)]
+pub enum TokenCommand {
+    /// Write a new token to a file, and print its entry for the access file.
+    ///
+    /// The entry contains only a hash of the token. Append the entry to the access file on every
+    /// node, and then run `kvctl certs reload`.
+    Create(TokenFlags),
+}
+
+/// Flags of `kvd token create`.
+#[derive(Clone, Debug, Args)]
+pub struct TokenFlags {
+    /// Name that identifies the token in errors and in the audit log.
+    #[arg(value_parser = |name: &str| TokenName::try_from(name.to_owned()))]
+    pub name: TokenName,
+    /// Permission to grant on a keyspace: read, write or admin (repeatable). The keyspace * matches
+    /// all keyspaces that are not listed.
+    #[arg(long = "grant", required = true, value_name = "KEYSPACE=PERMISSION", value_parser = parse_grant)]
+    pub grants: Vec<(String, Permission)>,
+    /// File to write the token to. The file must not exist.
+    #[arg(long, value_name = "FILE")]
+    pub out: PathBuf,
+}
+
+impl TokenFlags {
+    /// Returns the granted permissions. Fails if a keyspace is listed more than once.
+    pub fn rights(&self) -> Result<Rights, ConfigError> {
+        let rights: Rights = self.grants.iter().cloned().collect();
+        match rights.len() == self.grants.len() {
+            true => Ok(rights),
+            false => {
+                Err(ConfigError::Combination("--grant lists the same keyspace more than once"))
+            }
+        }
+    }
+}
+
+fn parse_grant(text: &str) -> Result<(String, Permission), &'static str> {
+    let (keyspace, right) = text.split_once('=').ok_or("expected KEYSPACE=PERMISSION")?;
+    let all = [Permission::Read, Permission::Write, Permission::Admin];
+    match all.into_iter().find(|it| it.name() == right) {
+        None => Err("the permission must be read, write or admin"),
+        Some(right) if keyspace == ANY_KEYSPACE => Ok((keyspace.to_owned(), right)),
+        Some(Permission::Admin) => Err("admin permission is cluster-wide; use '*=admin'"),
+        Some(right) if is_valid_name(keyspace) => Ok((keyspace.to_owned(), right)),
+        Some(_) => Err("expected a keyspace name or * before the equals sign"),
+    }
 }
 
 /// Flags of `kvd dev`.
@@ -240,8 +299,9 @@ pub struct Flags {
     #[arg(long, env = "KVD_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
     /// Access control file (TOML). The file grants read, write or admin permissions to clients,
-    /// based on the common name in their certificates. By default, every client that can connect
-    /// has full access.
+    /// based on their bearer tokens or the common name in their certificates. Requires TLS, unless
+    /// the node listens on a loopback address. By default, every client that can connect has full
+    /// access.
     #[arg(long, env = "KVD_ACCESS", value_name = "FILE")]
     pub access: Option<PathBuf>,
     /// Allow listening on a non-loopback address without TLS.
@@ -427,10 +487,10 @@ impl Config {
             flags.tls_client_ca.or(file.tls_client_ca),
         )?;
         let access = flags.access.or(file.access);
-        if access.is_some() && tls.is_none() {
+        if access.is_some() && tls.is_none() && !listen.ip().is_loopback() {
             return Err(ConfigError::Combination(
-                "--access requires --tls-cert, --tls-key and --tls-ca, because clients are \
-                 identified by their certificates",
+                "--access requires --tls-cert, --tls-key and --tls-ca on a non-loopback address, \
+                 because credentials must not cross the network in plaintext",
             ));
         }
         let insecure = flags.insecure.or(file.insecure).unwrap_or_default();
@@ -519,6 +579,13 @@ impl Config {
             log_slow_ms: flags.log_slow_ms.or(file.log_slow_ms).unwrap_or(500),
             stop_with_stdin: flags.stop_with_stdin,
         })
+    }
+
+    /// Loads the TLS files and the access file that the configuration names.
+    pub fn load_security_files(&self) -> anyhow::Result<(Option<Tls>, Access)> {
+        let tls = self.tls.clone().map(Tls::load).transpose()?;
+        let access = self.access.as_deref().map(|file| Access::load(file, tls.is_some()));
+        Ok((tls, access.transpose()?.unwrap_or_default()))
     }
 }
 
@@ -808,9 +875,10 @@ mod tests {
         assert!(Config::resolve(tls.clone()).unwrap().tls.is_some());
         assert!(resolve_error(Flags { tls_ca: None, ..tls }).contains("all of"));
         let access = Some("a.toml".into());
-        assert!(
-            resolve_error(Flags { access, ..Default::default() }).contains("--access requires")
-        );
+        let local = Flags { access, insecure: Some(true), ..Default::default() };
+        assert!(Config::resolve(local.clone()).is_ok());
+        let remote = Flags { listen: Some("10.0.0.1:7400".parse().unwrap()), ..local };
+        assert!(resolve_error(remote).contains("--access requires"));
         let age = Some("off".parse().unwrap());
         assert!(
             resolve_error(Flags { connection_age: age, ..Default::default() })

@@ -13,3 +13,4 @@ mod dev;
 pub mod health;
 mod server;
 pub mod simulation;
+mod token;

@@ -20,7 +20,6 @@ use kvd_maintenance::repair::merkle_tree::MerkleTree;
 use kvd_maintenance::repair::scheduler::RepairScheduler;
 use kvd_maintenance::repair::scrub::Scrubber;
 use kvd_maintenance::repair::{lease_expiry, partitions, ttl_purge};
-use kvd_net::access::Access;
 use kvd_net::access::audit::Caller;
 use kvd_net::listener::browser::BrowserPolicy;
 use kvd_net::listener::memory::{ClientMemory, MemoryLayer};
@@ -90,8 +89,8 @@ type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Load the TLS and access files first, so that errors in them are reported before anything is
     // opened.
-    let tls = config.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
-    let access = config.access.as_deref().map(Access::load).transpose()?.unwrap_or_default();
+    let (tls, access) = config.load_security_files()?;
+    let tls = tls.map(Arc::new);
     raise_open_file_limit(config.limits.connections);
     // Bind the port before opening the data directory, so that nothing on disk changes if the port
     // is in use.
@@ -399,8 +398,8 @@ fn warn_if_over_memory_limit(config: &Config) {
     }
 }
 
-/// Logs the TLS status at startup. Logs a warning if the node listens on a non-loopback address
-/// without TLS.
+/// Logs the TLS status at startup. Logs a warning if TLS is disabled and the node either listens
+/// on a non-loopback address or has an access file.
 fn log_security_status(config: &Config, tls: Option<&Tls>) {
     match tls {
         Some(tls) => {
@@ -411,6 +410,11 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
         None if !config.listen.ip().is_loopback() => tracing::warn!(
             "INSECURE: anyone who can reach {} can read and write data and take over this node; \
              enable TLS with --tls-cert, --tls-key and --tls-ca",
+            config.listen
+        ),
+        None if config.access.is_some() => tracing::warn!(
+            "access control does not cover the node-to-node API, because nodes cannot authenticate \
+             each other without TLS; enable TLS unless every process that can reach {} is trusted",
             config.listen
         ),
         None => {}

@@ -1,8 +1,8 @@
 //! The admin gRPC service, which kvctl and kvtop call.
 
 use super::caller::{
-    check_admin, check_keyspace_right, check_session_status_access, check_status_access,
-    get_session,
+    check_admin, check_keyspace_right, check_status_access, get_credentials, identify_for_audit,
+    retain_credentials,
 };
 use super::daemon::Daemon;
 use super::reply::{respond, respond_to_read};
@@ -22,9 +22,7 @@ use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, vi
 use kvd_maintenance::change::{ops, plans};
 use kvd_maintenance::repair::partitions;
 use kvd_net::access::Permission;
-use kvd_net::access::audit::Caller;
 use kvd_net::errors::{self, Failure};
-use kvd_net::listener::session::Session;
 use kvd_net::listener::timeout::effective_timeout_ms;
 use prost::Message;
 use proto::token::Token;
@@ -84,28 +82,23 @@ impl AdminService {
         let (daemon, action) = (Arc::clone(&self.daemon), action.to_owned());
         let work = self.daemon.node.run(async move {
             let node = &daemon.node;
-            let session = get_session(request.extensions()).cloned();
-            let outcome = match check_admin(node, &request) {
-                Ok(()) => respond(handler(Arc::clone(&daemon), request.into_inner()).await),
+            // The request may reload the access file and revoke its own token, so the audit entry
+            // uses the rules that authorized it.
+            let access = node.security.access.load_full();
+            let (_, extensions, message) = request.into_parts();
+            let outcome = match check_admin(&access, &extensions) {
+                Ok(()) => respond(handler(Arc::clone(&daemon), message).await),
                 Err(refused) => Err(refused),
             };
             let target = match &outcome {
                 Ok(reply) => format!("{target} {}", describe_result(reply.get_ref())),
                 Err(_) => target,
             };
-            let name = session.as_ref().and_then(|session| session.name());
-            // Rejections of unknown clients are not logged, because they could flood the audit log.
-            if outcome.is_ok() || node.security.access.load().can_view_status(name) {
+            if let Some(caller) = identify_for_audit(&access, &extensions) {
                 let result = outcome.as_ref().map(|_| ());
                 // Writing the audit log blocks on disk I/O.
                 kvd_runtime::blocking::run_in_place(|| {
-                    let from = session.as_ref().map(|session| session.from);
-                    node.security.audit.record(
-                        Caller { name, from },
-                        &action,
-                        target.trim(),
-                        result,
-                    );
+                    node.security.audit.record(caller, &action, target.trim(), result);
                 });
             }
             outcome
@@ -161,7 +154,7 @@ impl Admin for AdminService {
             true => rollcall::poll_cluster_view(node, events_since).await,
             false => rollcall::detailed_cluster_view(node, events_since).await,
         };
-        respond_to_read(Ok(redact_for_caller(node, get_session(request.extensions()), view)))
+        respond_to_read(Ok(redact_for_caller(node, &request, view)))
     }
 
     type WatchClusterStream = Pin<Box<dyn Stream<Item = Result<ClusterView, Status>> + Send>>;
@@ -175,9 +168,7 @@ impl Admin for AdminService {
             let failure = errors::node_overloaded("too many open cluster watch streams");
             return Err(proto::error::status(&errors::into_read_failure(failure)));
         };
-        let session = get_session(request.extensions()).cloned();
-        let request = request.into_inner();
-        let interval = match request.interval_ms {
+        let interval = match request.get_ref().interval_ms {
             0 => 1000,
             ms => ms.clamp(250, 60_000),
         };
@@ -187,7 +178,7 @@ impl Admin for AdminService {
         let node = Arc::clone(&self.daemon.node);
         let period = Duration::from_millis(interval.into());
         self.daemon.node.spawn_on_current(async move {
-            stream_cluster_views(node, views, period, (request.events_since, session)).await;
+            stream_cluster_views(node, views, period, request).await;
             drop(permit);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -377,15 +368,11 @@ impl Admin for AdminService {
 }
 
 /// Removes the hot-key statistics of every keyspace that the caller is not allowed to read.
-fn redact_for_caller(
-    node: &Node,
-    session: Option<&Arc<Session>>,
-    mut view: ClusterView,
-) -> ClusterView {
-    let (access, name) = (node.security.access.load(), session.and_then(|session| session.name()));
+fn redact_for_caller<T>(node: &Node, request: &Request<T>, mut view: ClusterView) -> ClusterView {
+    let (access, client) = (node.security.access.load(), get_credentials(request.extensions()));
     let stats = view.nodes.iter_mut().filter_map(|node| node.stats.as_mut());
     for hot in stats.filter_map(|stats| stats.hot.as_mut()) {
-        hot.groups.retain(|group| access.check(name, Permission::Read, &group.keyspace).is_ok());
+        hot.groups.retain(|group| access.check(client, Permission::Read, &group.keyspace).is_ok());
     }
     view
 }
@@ -394,8 +381,10 @@ async fn stream_cluster_views(
     node: Arc<Node>,
     views: mpsc::Sender<Result<ClusterView, Status>>,
     period: Duration,
-    (mut seen, session): (u64, Option<Arc<Session>>),
+    request: Request<WatchClusterRequest>,
 ) {
+    let mut seen = request.get_ref().events_since;
+    let request = retain_credentials(request);
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -404,12 +393,12 @@ async fn stream_cluster_views(
             () = views.closed() => return, // the client disconnected; release its permit promptly
         }
         // The client's access may have been revoked since the stream was opened.
-        if let Err(refused) = check_session_status_access(&node, session.as_deref()) {
+        if let Err(refused) = check_status_access(&node, &request) {
             let _ = views.send(Err(refused)).await; // the client may have disconnected
             return;
         }
         let view = rollcall::detailed_cluster_view(&node, seen).await;
-        let view = redact_for_caller(&node, session.as_ref(), view);
+        let view = redact_for_caller(&node, &request, view);
         seen = view.events.last().map_or(seen, |event| event.seq);
         if views.send(Ok(view)).await.is_err() {
             return; // the client disconnected

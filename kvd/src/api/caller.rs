@@ -1,7 +1,9 @@
 //! Identifies the client that sent a request and checks its access rights.
 
 use kvd_cluster::node::Node;
-use kvd_net::access::Permission;
+use kvd_net::access::audit::Caller;
+use kvd_net::access::token::PresentedToken;
+use kvd_net::access::{Access, Credentials, Permission};
 use kvd_net::errors::Failure;
 use kvd_net::listener::session::Session;
 use std::sync::Arc;
@@ -12,8 +14,36 @@ pub(super) fn get_session(extensions: &Extensions) -> Option<&Arc<Session>> {
     extensions.get::<Arc<Session>>()
 }
 
-fn get_client_name<T>(request: &Request<T>) -> Option<&str> {
-    get_session(request.extensions()).and_then(|session| session.name())
+/// Returns the credentials that were presented with a request.
+pub(super) fn get_credentials(extensions: &Extensions) -> Credentials<'_> {
+    let certificate = get_session(extensions).and_then(|session| session.name());
+    Credentials { certificate, token: extensions.get().copied() }
+}
+
+/// Reduces a request to its credentials. A long-lived stream keeps them to detect revoked access,
+/// but must release the request's other resources, such as its lease on client memory.
+pub(super) fn retain_credentials<T>(request: Request<T>) -> Request<()> {
+    let mut retained = Request::new(());
+    if let Some(session) = get_session(request.extensions()) {
+        retained.extensions_mut().insert(Arc::clone(session));
+    }
+    if let Some(token) = request.extensions().get::<PresentedToken>() {
+        retained.extensions_mut().insert(*token);
+    }
+    retained
+}
+
+/// Returns the entry for the client in the audit log, or `None` if the client has no permissions at
+/// all. Requests from such clients are not logged, because they could flood the audit log.
+pub(super) fn identify_for_audit<'a>(
+    access: &'a Access,
+    extensions: &'a Extensions,
+) -> Option<Caller<'a>> {
+    let credentials = get_credentials(extensions);
+    access.check_status_access(credentials).ok()?;
+    let (name, method) =
+        access.authenticate(credentials).ok().map(|it| (it.name, it.method)).unzip();
+    Some(Caller { name, method, from: get_session(extensions).map(|session| session.from) })
 }
 
 fn failure_to_status(failure: Failure) -> Status {
@@ -30,7 +60,7 @@ pub(super) fn check_keyspace_right<T>(
     node.security
         .access
         .load()
-        .check(get_client_name(request), right, keyspace)
+        .check(get_credentials(request.extensions()), right, keyspace)
         .map_err(failure_to_status)
 }
 
@@ -41,26 +71,16 @@ pub(super) fn check_http_right(
     right: Permission,
     keyspace: &str,
 ) -> Result<(), Failure> {
-    let name = get_session(extensions).and_then(|session| session.name());
-    node.security.access.load().check(name, right, keyspace)
+    node.security.access.load().check(get_credentials(extensions), right, keyspace)
 }
 
 /// Checks that the client has admin rights, which are required to modify the cluster.
-pub(super) fn check_admin<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
-    node.security.access.load().check_admin(get_client_name(request)).map_err(failure_to_status)
+pub(super) fn check_admin(access: &Access, extensions: &Extensions) -> Result<(), Status> {
+    access.check_admin(get_credentials(extensions)).map_err(failure_to_status)
 }
 
 /// Checks that the client is allowed to view cluster status.
 pub(super) fn check_status_access<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
-    check_session_status_access(node, get_session(request.extensions()).map(|session| &**session))
-}
-
-/// Checks that the session's client is allowed to view cluster status. Long-lived streams repeat
-/// this check to detect revoked access.
-pub(super) fn check_session_status_access(
-    node: &Node,
-    session: Option<&Session>,
-) -> Result<(), Status> {
-    let name = session.and_then(Session::name);
-    node.security.access.load().check_status_access(name).map_err(failure_to_status)
+    let credentials = get_credentials(request.extensions());
+    node.security.access.load().check_status_access(credentials).map_err(failure_to_status)
 }

@@ -4,7 +4,7 @@
 //! Each request future is boxed once to keep the enclosing futures small. If they were stored
 //! inline, every request would use as much memory as the largest request type.
 
-use super::caller::get_session;
+use super::caller::{get_credentials, get_session};
 use super::daemon::Daemon;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -253,8 +253,7 @@ fn check_right(
     right: Permission,
     keyspace: &str,
 ) -> Result<(), Failure> {
-    let name = get_session(extensions).and_then(|session| session.name());
-    node.security.access.load().check(name, right, keyspace)
+    node.security.access.load().check(get_credentials(extensions), right, keyspace)
 }
 
 /// Checks the client's rights and applies admission control. An admitted request may then wait

@@ -5,8 +5,6 @@ use super::{Cli, Config, ConfigCommand, ConfigFile, Flags};
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
-use kvd_net::access::Access;
-use kvd_net::tls::Tls;
 use kvd_runtime::platform;
 use std::fmt::Write;
 use std::path::Path;
@@ -33,8 +31,7 @@ pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
 
 /// Checks that the TLS files and the access control file named in the configuration can be loaded.
 fn check_referenced_files(config: &Config) -> anyhow::Result<()> {
-    config.tls.clone().map(Tls::load).transpose()?;
-    config.access.as_deref().map(Access::load).transpose()?;
+    config.load_security_files()?;
     println!("configuration is valid");
     Ok(())
 }

@@ -212,16 +212,21 @@ fn docs_have_no_broken_links() {
 
 #[test]
 fn documented_kvd_flags_match_the_help() {
-    let help: BTreeSet<String> = [&["--help"][..], &["dev", "--help"], &["certs", "dev", "--help"]]
-        .into_iter()
-        .flat_map(|args| {
-            let output = Command::new(binary_path("kvd")).args(args).output().unwrap();
-            assert!(output.status.success(), "kvd {args:?} fails");
-            let text = String::from_utf8(output.stdout).unwrap();
-            let words = text.split_whitespace().filter_map(extract_flag).map(str::to_owned);
-            words.collect::<Vec<_>>()
-        })
-        .collect();
+    let help: BTreeSet<String> = [
+        &["--help"][..],
+        &["dev", "--help"],
+        &["certs", "dev", "--help"],
+        &["token", "create", "--help"],
+    ]
+    .into_iter()
+    .flat_map(|args| {
+        let output = Command::new(binary_path("kvd")).args(args).output().unwrap();
+        assert!(output.status.success(), "kvd {args:?} fails");
+        let text = String::from_utf8(output.stdout).unwrap();
+        let words = text.split_whitespace().filter_map(extract_flag).map(str::to_owned);
+        words.collect::<Vec<_>>()
+    })
+    .collect();
     let text = read_workspace_file("docs/reference/configuration.md");
     let named: BTreeSet<String> = extract_code_spans(&text)
         .into_iter()

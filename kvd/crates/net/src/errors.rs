@@ -787,15 +787,43 @@ pub fn node_certificate_required(sender: &str) -> Failure {
     ))
 }
 
-/// Returns the error for a client that presented no certificate although access control is enabled.
-pub fn certificate_required() -> Failure {
-    let reason = "this cluster requires a client certificate, and none was presented";
+/// Returns the error for a client that presented no credentials although access control is enabled.
+pub fn credentials_required(accepts_tokens: bool) -> Failure {
+    let (reason, advice) = match accepts_tokens {
+        true => (
+            "this cluster requires a client certificate or a kvd bearer token, and neither was \
+             presented",
+            "kvctl --token-file FILE status\nkvctl --tls-cert FILE --tls-key FILE status",
+        ),
+        false => (
+            "this cluster requires a client certificate, and none was presented",
+            "kvctl --tls-cert FILE --tls-key FILE status",
+        ),
+    };
     let mut requested = new_failure(ErrorCode::CertificateWanted, "permission denied", reason);
-    requested.advice = "kvctl --tls-cert FILE --tls-key FILE status".into();
+    requested.advice = advice.into();
     mark_not_applied(requested)
 }
 
-/// Returns the error for a client whose certificate lacks the required permission.
+/// Returns the error for a well-formed bearer token that is not in the access file.
+pub fn token_not_listed() -> Failure {
+    let reason = "the token is not listed in this node's access file; it may have been revoked";
+    let mut unknown = new_failure(ErrorCode::TokenInvalid, "authentication failed", reason);
+    unknown.advice =
+        "use a current token, or add this one to the access file on each node and reload the file"
+            .into();
+    mark_not_applied(unknown)
+}
+
+/// Returns the error for a request with a malformed bearer token or with several tokens.
+pub fn token_malformed() -> Failure {
+    let reason = "the token is malformed, or the request contains more than one token";
+    let mut malformed = new_failure(ErrorCode::TokenInvalid, "authentication failed", reason);
+    malformed.advice = "send one token, exactly as it appears in its token file".into();
+    mark_not_applied(malformed)
+}
+
+/// Returns the error for a client that lacks the required permission.
 pub fn permission_denied(name: &str, right: &str, keyspace: Option<&str>) -> Failure {
     let reason = match keyspace {
         Some(keyspace) => format!("{name} does not have {right} permission in keyspace {keyspace}"),
@@ -804,7 +832,8 @@ pub fn permission_denied(name: &str, right: &str, keyspace: Option<&str>) -> Fai
     };
     let mut rejection = new_failure(ErrorCode::NotPermitted, "permission denied", reason);
     rejection.advice =
-        "use a certificate that has this permission, or grant it in the access file on each node"
+        "use a certificate or token that has this permission, or grant it in the access file on \
+         each node"
             .into();
     mark_not_applied(rejection)
 }

@@ -7,7 +7,7 @@ mod kv;
 mod metrics;
 mod query;
 
-use super::caller::get_session;
+use super::caller::get_credentials;
 use super::daemon::Daemon;
 use crate::health;
 use futures_util::future::{BoxFuture, Either};
@@ -123,8 +123,7 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
 /// Checks that the client is allowed to read metrics. This requires the same permission as viewing
 /// cluster status.
 fn check_metrics_access(daemon: &Daemon, request: &Request<Body>) -> Result<(), Failure> {
-    let name = get_session(request.extensions()).and_then(|session| session.name());
-    daemon.node.security.access.load().check_status_access(name)
+    daemon.node.security.access.load().check_status_access(get_credentials(request.extensions()))
 }
 
 fn build_text_response(content_type: &'static str, text: impl Into<String>) -> Response<Body> {

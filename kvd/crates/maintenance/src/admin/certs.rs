@@ -90,7 +90,9 @@ pub fn reload(node: &Node) -> Result<(), String> {
 fn try_reload(node: &Node) -> Result<String, String> {
     let security = &node.security;
     let access = match &security.access_file {
-        Some(file) => Some(Access::load(file).map_err(|error| error.to_string())?),
+        Some(file) => {
+            Some(Access::load(file, security.tls.is_some()).map_err(|error| error.to_string())?)
+        }
         None => None,
     };
     let mut description = Vec::new();

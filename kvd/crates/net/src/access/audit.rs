@@ -1,6 +1,7 @@
 //! The audit log: an append-only file with one JSON line per administrative action and its outcome.
 //! It is stored in the data directory of the node that received the request.
 
+use super::AuthMethod;
 use kvd_runtime::clock;
 use kvd_runtime::permissions::private_file_options;
 use proto::error::{code_name, detail};
@@ -26,8 +27,10 @@ const TEXT_MAX: usize = 256;
 /// The identity of the client that requested an administrative action.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Caller<'a> {
-    /// The common name in the client's certificate.
+    /// The name of the client's token, or the common name in its certificate.
     pub name: Option<&'a str>,
+    /// The kind of credential that `name` comes from.
+    pub method: Option<AuthMethod>,
     /// The client's socket address.
     pub from: Option<SocketAddr>,
 }
@@ -42,6 +45,7 @@ pub struct AuditLog {
 struct AuditEntry<'a> {
     at_ms: u64,
     who: &'a str,
+    auth: Option<AuthMethod>,
     from: String,
     what: &'a str,
     /// The target of the action: a plan, an operation, a node or a keyspace.
@@ -77,6 +81,7 @@ impl AuditLog {
         let line = AuditEntry {
             at_ms: clock::now_ms(),
             who: caller.name.unwrap_or("anybody"),
+            auth: caller.method,
             from: caller.from.map(|from| from.to_string()).unwrap_or_default(),
             what: action,
             on: &truncate(target),

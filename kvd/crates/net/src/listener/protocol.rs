@@ -4,7 +4,7 @@ use super::failures;
 use crate::errors::Failure;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, EXPECT, RETRY_AFTER};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, EXPECT, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use proto::context;
 use proto::error::{code_name, http_status};
@@ -118,6 +118,10 @@ fn build_http_error_response(failure: &Failure) -> Response<Body> {
     let headers = response.headers_mut();
     if status == 429 || status == 503 {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    if status == 401 {
+        let challenge = HeaderValue::from_static("Bearer realm=\"kvd\", error=\"invalid_token\"");
+        headers.insert(WWW_AUTHENTICATE, challenge);
     }
     if !failure.request_id.is_empty() {
         for (name, text) in build_retry_headers(failure) {

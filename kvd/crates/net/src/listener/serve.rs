@@ -7,6 +7,7 @@
 use super::IncomingConnection;
 use super::browser::BrowserPolicy;
 use super::request::{self, Handler};
+use crate::access::token::PresentedToken;
 use futures_util::{FutureExt, Stream, StreamExt};
 use http::Request;
 use hyper::service::service_fn;
@@ -72,6 +73,9 @@ impl<H: Handler> Server<H> {
             session.record_headers_received();
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(Arc::clone(&session));
+            if let Some(token) = PresentedToken::take_from(request.headers_mut()) {
+                request.extensions_mut().insert(token);
+            }
             request::handle_request(handler.clone(), Arc::clone(&browsers), request)
                 .map(Ok::<_, Infallible>)
                 .boxed()
