@@ -52,12 +52,14 @@ fn add_global_flags(command: &str, global_args: &GlobalArgs) -> String {
     let ca = global_args.tls_ca.iter().map(|path| ("--tls-ca", file(path)));
     let cert = global_args.tls_cert.iter().map(|path| ("--tls-cert", file(path)));
     let key = global_args.tls_key.iter().map(|path| ("--tls-key", file(path)));
+    let token = global_args.token_file.iter().map(|path| ("--token-file", file(path)));
     let uses_keyspace = KEYSPACE_COMMANDS.contains(&words[0])
         && !has("--keyspace")
         && !words.iter().any(|word| word.starts_with("-k"));
     let keyspace =
         global_args.keyspace.iter().filter(|_| uses_keyspace).map(|it| ("-k", it.clone()));
-    let flags = profile.chain(endpoints).chain(ca).chain(cert).chain(key).chain(keyspace);
+    let flags =
+        profile.chain(endpoints).chain(ca).chain(cert).chain(key).chain(token).chain(keyspace);
     let needed = flags.filter(|(flag, _)| !has(flag));
     let arguments: String =
         needed.map(|(flag, value)| format!("{flag} {} ", quoted(&value))).collect();
@@ -82,6 +84,8 @@ mod tests {
         );
         let elsewhere = add_global_flags("kvctl --endpoint HOST:PORT status", &flags);
         assert_eq!(elsewhere, "kvctl --tls-ca ca.pem --endpoint HOST:PORT status");
+        let token = global_args("kvctl get k --token-file ci.token");
+        assert_eq!(add_global_flags("kvctl status", &token), "kvctl --token-file ci.token status");
         let none = global_args("kvctl get k --timeout 3s -o json");
         assert_eq!(add_global_flags("kvctl ops list", &none), "kvctl ops list");
         assert_eq!(

@@ -9,6 +9,7 @@ use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use crate::region::Locality;
 use clap::ValueEnum;
+use proto::bearer::{BearerToken, TokenSettings, TokenSource, redact};
 use proto::env::filled;
 use proto::profile::{Profiles, config_path, read_config, tls_files, with_port};
 use proto::tls::{ClientFiles, ClientTls};
@@ -69,6 +70,8 @@ pub(crate) struct Settings {
     pub tls: Option<ClientTls>,
     /// The files that the TLS configuration was loaded from.
     pub tls_files: ClientFiles,
+    /// The bearer token to send with every request.
+    pub token: Option<BearerToken>,
     pub interrupt_notice: InterruptNotice,
 }
 
@@ -132,6 +135,9 @@ struct ConfigFile {
     color: Option<String>,
     #[serde(flatten)]
     profiles: Profiles,
+    /// Parsed separately, because it overlaps with `profiles`.
+    #[serde(skip)]
+    tokens: TokenSettings,
 }
 
 /// The `protected` flag of each profile in the config file.
@@ -174,6 +180,15 @@ impl Settings {
                  requires a client certificate",
             )
         })?;
+        let configured = file.tokens.token_file(named.as_deref(), folder.as_deref());
+        let token = TokenSource::resolve(flags.token_file.clone(), &env, configured)
+            .and_then(|source| source.map(|source| source.load()).transpose())
+            .map_err(|error| {
+                Failure::new(Exit::Usage, "CONFIG", error.to_string()).advice(
+                    "pass the path of a file that `kvd token create` wrote in --token-file or \
+                     KVCTL_TOKEN_FILE, or its contents in KVCTL_TOKEN",
+                )
+            })?;
 
         let endpoints = none_if_empty(flags.endpoint.clone())
             .or_else(|| {
@@ -232,6 +247,7 @@ impl Settings {
                 .map(|dir| dir.join("seeds")),
             tls,
             tls_files: files,
+            token,
             interrupt_notice: InterruptNotice::default(),
         })
     }
@@ -251,8 +267,9 @@ fn read_config_file(
         return Ok(Default::default());
     };
     let text = read_config(&path, must_exist).map_err(|reason| config_error(&path, &reason))?;
-    let unusable = |error: toml::de::Error| config_error(&path, &error.to_string());
-    let file = toml::from_str(&text).map_err(unusable)?;
+    let unusable = |error: toml::de::Error| config_error(&path, &redact(&error.to_string()));
+    let tokens = toml::from_str(&text).map_err(unusable)?;
+    let file = ConfigFile { tokens, ..toml::from_str(&text).map_err(unusable)? };
     let guards = toml::from_str(&text).map_err(unusable)?;
     Ok((file, guards, path.parent().map(Path::to_owned)))
 }

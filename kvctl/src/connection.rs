@@ -361,8 +361,8 @@ impl Connection {
             }
             Err(DialError::from(reason))
         };
-        let reached =
-            Client::connect_where(&dial, candidates, self.connect_timeout(), accept).await;
+        let (token, timeout) = (self.settings.token.as_ref(), self.connect_timeout());
+        let reached = Client::connect_with_token(&dial, token, candidates, timeout, accept).await;
         reached
             .map_err(|nodes| ConnectFailure { nodes, rejection: found.into_inner().ok().flatten() })
     }
@@ -558,7 +558,7 @@ fn suggest_tls_fix(reason: &str) -> &'static str {
         "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
          --tls-cert"
     } else if reason.contains("requires TLS") || reason.contains("speaks TLS") {
-        // The first phrase comes from the dialer, and the second from a node's listener.
+        // The first phrase comes from the client library, and the second from a node's listener.
         "kvctl --tls-ca FILE status"
     } else if reason.contains("our certificate") || reason.contains("client certificate") {
         "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\

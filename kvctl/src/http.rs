@@ -4,10 +4,11 @@ use crate::config::Settings;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use proto::MESSAGE_BYTES_MAX;
+use proto::bearer::{BearerToken, check_transport};
 use proto::tls::{ClientFiles, certificates, client_config, key_for, roots};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,17 +21,21 @@ use tokio_rustls::rustls::pki_types::ServerName;
 /// A short error description that is displayed after the node's address.
 type ErrorText = String;
 
+type Sender = SendRequest<Full<Bytes>>;
+
 /// Settings for opening HTTP/1.1 connections.
 #[derive(Clone)]
 pub(crate) struct HttpDialer {
     tls: Option<Arc<ClientConfig>>,
+    authorization: Option<HeaderValue>,
     timeout: Duration,
 }
 
 /// A persistent HTTP/1.1 connection to one node.
 pub(crate) struct Connection {
-    sender: SendRequest<Full<Bytes>>,
+    sender: Sender,
     address: String,
+    authorization: Option<HeaderValue>,
 }
 
 /// An HTTP response whose body has been read into memory.
@@ -44,7 +49,8 @@ impl HttpDialer {
     pub(crate) fn new(settings: &Settings) -> Result<Self, ErrorText> {
         let tls =
             settings.tls.as_ref().map(|_| build_tls_config(&settings.tls_files)).transpose()?;
-        Ok(Self { tls, timeout: settings.connect_timeout })
+        let authorization = settings.token.as_ref().map(BearerToken::to_header);
+        Ok(Self { tls, authorization, timeout: settings.connect_timeout })
     }
 
     /// Returns the timeout for connecting and for requests that are not part of a benchmark
@@ -54,21 +60,28 @@ impl HttpDialer {
     }
 
     pub(crate) async fn connect(&self, address: &str) -> Result<Connection, ErrorText> {
-        let connected = tokio::time::timeout(self.timeout, self.establish(address)).await;
-        connected.unwrap_or_else(|_| {
-            Err(format!("did not respond within {} ms", self.timeout.as_millis()))
+        if self.authorization.is_some() {
+            check_transport(address, self.tls.is_some())?;
+        }
+        let sender = tokio::time::timeout(self.timeout, self.establish(address))
+            .await
+            .map_err(|_| format!("did not respond within {} ms", self.timeout.as_millis()))??;
+        Ok(Connection {
+            sender,
+            address: address.to_owned(),
+            authorization: self.authorization.clone(),
         })
     }
 
-    async fn establish(&self, address: &str) -> Result<Connection, ErrorText> {
+    async fn establish(&self, address: &str) -> Result<Sender, ErrorText> {
         let tcp = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         tcp.set_nodelay(true).map_err(|error| error.to_string())?;
-        let Some(tls) = &self.tls else { return perform_http_handshake(tcp, address).await };
+        let Some(tls) = &self.tls else { return perform_http_handshake(tcp).await };
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
         let secured = TlsConnector::from(Arc::clone(tls)).connect(name, tcp).await;
-        perform_http_handshake(secured.map_err(|error| error.to_string())?, address).await
+        perform_http_handshake(secured.map_err(|error| error.to_string())?).await
     }
 }
 
@@ -84,6 +97,9 @@ impl Connection {
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/octet-stream");
         }
+        if let Some(authorization) = &self.authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -98,7 +114,7 @@ impl Connection {
     }
 }
 
-async fn perform_http_handshake<S>(stream: S, address: &str) -> Result<Connection, ErrorText>
+async fn perform_http_handshake<S>(stream: S) -> Result<Sender, ErrorText>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -106,7 +122,7 @@ where
     let (sender, connection) = result.map_err(|error| error.to_string())?;
     // The task ends when the sender is dropped. The next request reports any connection error.
     tokio::spawn(connection);
-    Ok(Connection { sender, address: address.to_owned() })
+    Ok(sender)
 }
 
 /// Builds the TLS configuration for HTTP/1.1 from the same files that gRPC uses.

@@ -5,6 +5,7 @@ use crate::app::{INTERVAL_MAX, INTERVAL_MIN, Permissions, Screen};
 use crate::state::Millis;
 use crate::view::theme::{Background, Palette, Theme};
 use clap::{Parser, ValueEnum};
+use proto::bearer::{TokenSettings, TokenSource, redact};
 use proto::env::filled;
 use proto::profile::{Profiles, config_path, read_config, tls_files, with_port};
 use proto::tls::{ClientFiles, ClientTls};
@@ -41,6 +42,11 @@ pub struct Args {
     /// Private key for the client certificate (PEM)
     #[arg(long, value_name = "FILE", env = "KVCTL_TLS_KEY")]
     pub tls_key: Option<PathBuf>,
+
+    /// Authenticate with the bearer token in this file [env: KVCTL_TOKEN_FILE, or KVCTL_TOKEN for
+    /// the token itself]
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
 
     /// Interval between samples of the cluster state, from 0.25s to 60s
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
@@ -168,6 +174,9 @@ pub struct ConnectOptions {
     /// The paths of the TLS files. The files are reloaded for every connection, because a dashboard
     /// can stay open for longer than a certificate is valid.
     pub tls: ClientFiles,
+    /// The source of the bearer token. Like the TLS files, a token file is reloaded for every
+    /// connection.
+    pub token: Option<TokenSource>,
     /// Name of the profile in use, if there is one.
     pub profile: Option<String>,
     /// Whether the user must type the profile name to confirm a change.
@@ -196,6 +205,7 @@ impl ConnectOptions {
         Self {
             endpoints,
             tls: ClientFiles::default(),
+            token: None,
             profile: None,
             protected: false,
             cluster_id: String::new(),
@@ -213,7 +223,8 @@ impl Args {
     ///
     /// # Errors
     ///
-    /// Returns a message if the configuration file, the profile or the TLS files are unusable.
+    /// Returns a message if the configuration file, the profile, the TLS files or the token are
+    /// unusable.
     pub fn resolve_connect_options(
         &self,
         variable: impl Fn(&str) -> Option<String>,
@@ -221,12 +232,15 @@ impl Args {
         let variable = filled(variable);
         let mut profiles = Profiles::default();
         let mut guards = ProfileProtections::default();
+        let mut tokens = TokenSettings::default();
         let mut folder = None;
         if let Some((path, must_exist)) = config_path(&variable) {
-            let config_error = |reason: String| format!("config file {}: {reason}", path.display());
+            let config_error =
+                |reason: String| format!("config file {}: {}", path.display(), redact(&reason));
             let text = read_config(&path, must_exist).map_err(config_error)?;
             profiles = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
             guards = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
+            tokens = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
             folder = path.parent().map(Path::to_owned);
         }
         let profile = profiles.get(self.profile.as_deref())?;
@@ -245,11 +259,15 @@ impl Args {
         let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1".to_owned()]);
         let endpoints = endpoints.iter().map(|it| with_port(it)).collect();
         let name = self.profile.clone().or_else(|| profiles.profile.clone());
+        let configured = tokens.token_file(name.as_deref(), folder.as_deref());
+        let token = TokenSource::resolve(self.token_file.clone(), &variable, configured)
+            .map_err(|error| error.to_string())?;
+        token.as_ref().map(TokenSource::load).transpose().map_err(|error| error.to_string())?;
         let guard = name.as_ref().and_then(|name| guards.profiles.get(name));
         let protected = guard.is_some_and(|guard| guard.protected);
         let cluster_id = profile.cluster_id.or_else(|| defaults.cluster_id.clone());
         let cluster_id = cluster_id.unwrap_or_default();
-        Ok(ConnectOptions { endpoints, tls, profile: name, protected, cluster_id })
+        Ok(ConnectOptions { endpoints, tls, token, profile: name, protected, cluster_id })
     }
 
     /// Returns the permissions that determine which kvctl commands the user may run from kvtop.

@@ -17,6 +17,7 @@ use crate::event::{Event, FeedEvent};
 use crate::state::{DetailQuery, HISTORY_SPAN, Millis};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use proto::bearer::TokenSource;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::tls::{ClientFiles, ClientTls};
@@ -100,6 +101,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
     let follower = ClusterWatcher {
         configured: options.endpoints,
         tls: options.tls,
+        token: options.token,
         discovered: Vec::new(),
         cluster: None,
         interval: paced,
@@ -114,6 +116,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
 struct ClusterWatcher {
     configured: Vec<String>,
     tls: ClientFiles,
+    token: Option<TokenSource>,
     /// The addresses of all cluster members. Nodes that are up are listed first.
     discovered: Vec<String>,
     /// ID of the monitored cluster.
@@ -183,7 +186,7 @@ impl ClusterWatcher {
                         total,
                     })
                     .await;
-                    racing.push(connect_to_node(endpoint, &self.tls));
+                    racing.push(connect_to_node(endpoint, &self.tls, self.token.as_ref()));
                 }
                 None if racing.is_empty() => return foreign_node,
                 None => {}
@@ -222,6 +225,7 @@ impl ClusterWatcher {
             let interval = *self.interval.borrow_and_update();
             let request =
                 WatchClusterRequest { interval_ms: interval as u32, events_since: last_event };
+            let request = found.client.request(request);
             let mut stream = match timeout(RESPONSE_TIMEOUT, admin.watch_cluster(request)).await {
                 Ok(Ok(reply)) => reply.into_inner(),
                 Ok(Err(status)) => return (samples, status.message().to_owned()),
@@ -305,6 +309,7 @@ fn choose_events_start_time(view: &ClusterView) -> events::StartTime {
 async fn connect_to_node(
     endpoint: String,
     tls: &ClientFiles,
+    token: Option<&TokenSource>,
 ) -> Result<NodeConnection, (String, String)> {
     let dial = match ClientTls::load(tls) {
         Ok(tls) => Dial { tls, from: None },
@@ -315,8 +320,18 @@ async fn connect_to_node(
             ));
         }
     };
-    let at = std::slice::from_ref(&endpoint);
-    let client = match Client::connect_by(&dial, at, RESPONSE_TIMEOUT).await {
+    let token = match token.map(TokenSource::load).transpose() {
+        Ok(token) => token,
+        Err(error) => {
+            return Err((
+                endpoint,
+                format!("was skipped because the token failed to load: {error}"),
+            ));
+        }
+    };
+    let (at, any) = (std::slice::from_ref(&endpoint), |_| std::future::ready(Ok(())));
+    let connected = Client::connect_with_token(&dial, token.as_ref(), at, RESPONSE_TIMEOUT, any);
+    let client = match connected.await {
         Ok(client) => client,
         Err(unreachable) => {
             let reason =
@@ -350,6 +365,7 @@ mod tests {
         ClusterWatcher {
             configured: vec!["a:1".into(), "seed:9".into()],
             tls: ClientFiles::default(),
+            token: None,
             discovered: Vec::new(),
             cluster: None,
             interval: watch::channel(1_000).1,

@@ -3,6 +3,7 @@
 
 use crate::args::ConnectOptions;
 use crate::event::Event;
+use proto::bearer::TokenSource;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -36,6 +37,7 @@ pub struct CommandRunner {
     sender: mpsc::Sender<Event>,
     /// Environment variables that point kvctl at the monitored cluster.
     variables: Vec<(&'static str, String)>,
+    token: Option<TokenSource>,
     configured_endpoints: Vec<String>,
     running: Option<JoinHandle<()>>,
 }
@@ -54,7 +56,8 @@ impl CommandRunner {
         ];
         let variables = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let (variables, given) = (variables.collect(), options.endpoints.clone());
-        Self { events, sender, variables, configured_endpoints: given, running: None }
+        let token = options.token.clone();
+        Self { events, sender, variables, token, configured_endpoints: given, running: None }
     }
 
     /// Runs kvctl with the arguments `words`, and tags its events with `run_id`. `discovered` lists
@@ -109,6 +112,9 @@ impl CommandRunner {
         endpoints.truncate(ENDPOINTS_MAX);
         command.env("KVCTL_ENDPOINTS", endpoints.join(","));
         command.env_remove("CLICOLOR_FORCE").envs(self.variables.iter().map(|(n, v)| (n, v)));
+        if let Some(token) = &self.token {
+            token.pass_to(command.as_std_mut());
+        }
         // A separate process group puts the command in the background, so neither it nor its
         // children can read from this terminal or change its settings.
         command.process_group(0).kill_on_drop(true);

@@ -97,6 +97,10 @@ pub(crate) struct GlobalArgs {
     /// Private key for the client certificate (PEM) [env: KVCTL_TLS_KEY]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
+    /// Authenticate with the bearer token in this file [env: KVCTL_TOKEN_FILE, or KVCTL_TOKEN for
+    /// the token itself]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
     /// Timeout for establishing a connection
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub connect_timeout: Option<Duration>,

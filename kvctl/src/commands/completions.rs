@@ -134,6 +134,7 @@ fn parse_connection_flags(words: &[String]) -> GlobalArgs {
         tls_ca: last("--tls-ca").map(Into::into),
         tls_cert: last("--tls-cert").map(Into::into),
         tls_key: last("--tls-key").map(Into::into),
+        token_file: last("--token-file").map(Into::into),
         ..GlobalArgs::default()
     }
 }

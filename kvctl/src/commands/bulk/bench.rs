@@ -265,6 +265,7 @@ fn prepare_run(
         nodes: nodes.iter().map(|node| node.name.clone()).collect(),
         addresses: nodes.iter().map(|node| node.address.clone()).collect(),
         dial: Dial { tls: settings.tls.clone(), from: None },
+        token: settings.token.clone(),
         connect_timeout: settings.connect_timeout,
         http: http.map_err(Failure::usage)?,
     })

@@ -10,6 +10,7 @@ use crate::output::{self, Envelope};
 use bytes::Bytes;
 use clap::Parser;
 use hyper::Method;
+use proto::bearer::TokenSource;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -129,6 +130,9 @@ async fn run_command(
     }
     let run = std::env::current_exe().map(|kvctl| {
         let mut kvctl = Command::new(kvctl);
+        if let Some(token) = &settings.token {
+            TokenSource::Value(token.clone()).pass_to(kvctl.as_std_mut());
+        }
         kvctl.args(args).stdin(Stdio::null()).kill_on_drop(true).output()
     });
     let output = match run {

@@ -11,6 +11,7 @@ use crate::exit::Exit;
 use crate::http;
 use futures_util::StreamExt;
 use futures_util::stream::iter;
+use proto::bearer::BearerToken;
 use proto::client;
 use proto::dial::Dial;
 use std::future::Future;
@@ -45,6 +46,7 @@ pub(super) struct BenchRun {
     pub nodes: Vec<String>,
     pub addresses: Vec<String>,
     pub dial: Dial,
+    pub token: Option<BearerToken>,
     pub connect_timeout: Duration,
     /// HTTP connection settings, or `None` if the benchmark does not use HTTP.
     pub http: Option<http::HttpDialer>,
@@ -84,7 +86,10 @@ impl BenchRun {
                 .map_err(|reason| connection_lost_error(&format!("{address} {reason}")));
         }
         let addresses = std::slice::from_ref(address);
-        let client = client::Client::connect_by(&self.dial, addresses, self.connect_timeout).await;
+        let (token, timeout) = (self.token.as_ref(), self.connect_timeout);
+        let any = |_| std::future::ready(Ok(()));
+        let client =
+            client::Client::connect_with_token(&self.dial, token, addresses, timeout, any).await;
         client.map(Transport::Grpc).map_err(|error| connection_lost_error(&error.to_string()))
     }
 }
