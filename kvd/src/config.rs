@@ -233,6 +233,11 @@ pub struct Flags {
     /// use TLS or access control.
     #[arg(long, env = "KVD_METRICS_LISTEN", value_name = "IP:PORT")]
     pub metrics_listen: Option<ListenAddress>,
+    /// Time after which a restarted node reports itself as ready even if it has not rejoined its
+    /// cluster, such as 5m. Set this to off to wait indefinitely, which stops a rolling update at a
+    /// node that its peers cannot reach. Default: off.
+    #[arg(long, env = "KVD_REJOIN_TIMEOUT", value_name = "TIME")]
+    pub rejoin_timeout: Option<Interval>,
     /// Data directory, created if it does not exist. Default: kvd-data.
     #[arg(long, env = "KVD_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -356,6 +361,7 @@ struct ConfigFile {
     listen: Option<ListenAddress>,
     advertise: Option<AdvertisedAddress>,
     metrics_listen: Option<ListenAddress>,
+    rejoin_timeout: Option<Interval>,
     data_dir: Option<PathBuf>,
     #[serde(default, deserialize_with = "deserialize_cache_mib")]
     cache_mib: Option<u32>,
@@ -407,6 +413,9 @@ pub struct Config {
     pub advertise: Option<String>,
     /// An optional second listen address that serves metrics without TLS or access control.
     pub metrics_listen: Option<SocketAddr>,
+    /// The time after which a restarted node is ready even if it has not rejoined its cluster, or
+    /// `None` to wait indefinitely.
+    pub rejoin_timeout: Option<Duration>,
     /// The data directory.
     pub data_dir: PathBuf,
     /// Size of the database page cache, in bytes.
@@ -531,6 +540,7 @@ impl Config {
             listen,
             advertise,
             metrics_listen: flags.metrics_listen.or(file.metrics_listen).map(|listen| listen.0),
+            rejoin_timeout: flags.rejoin_timeout.or(file.rejoin_timeout).and_then(|it| it.0),
             tls,
             access,
             allowed_origins: flags.allowed_origins.or(file.allowed_origins).unwrap_or_default(),

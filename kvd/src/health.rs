@@ -14,11 +14,12 @@ use tonic_health::server::{HealthReporter, health_reporter};
 /// empty name stands for the whole server.
 const CLIENT_SERVICES: [&str; 2] = ["", kv_server::SERVICE_NAME];
 
-/// Checks that the node is ready to accept client requests. If it is not, the error gives the
-/// reason.
+/// Checks that the node is ready for client traffic. If it is not, the error gives the reason. A node
+/// that has not rejoined is not ready, but still serves the requests that reach it.
 pub fn check_ready(node: &Node) -> Result<(), Failure> {
     node.cluster()?;
-    node.admission.check_accepting()
+    node.admission.check_accepting()?;
+    node.rejoin.check()
 }
 
 /// A publisher that reports a node's readiness through the gRPC health service.

@@ -8,7 +8,7 @@ use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{exchange, levels, own_address, propagation, witness};
-use kvd_cluster::node::{Node, Security};
+use kvd_cluster::node::{Node, Security, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
 use kvd_maintenance::admin::{certs, compact, disk, status};
@@ -263,6 +263,7 @@ pub(crate) async fn start_services(
     source: ConnectionSource,
     client_threads: &Handle,
 ) -> anyhow::Result<Services> {
+    rejoin::start(node, config.rejoin_timeout);
     let daemon = start_subsystems(node, config);
     let (health, health_service) = HealthPublisher::new(Arc::clone(node)).await;
     node.spawn(Arc::clone(&health).publish_changes());

@@ -8,6 +8,7 @@ mod incarnation;
 mod large_cluster;
 mod operations;
 mod partition_transfer;
+mod readiness;
 mod rebalancing;
 mod regions;
 mod replication;

@@ -54,6 +54,27 @@ pub fn node_not_initialized() -> Failure {
     mark_not_applied(blank)
 }
 
+/// Returns the readiness error for a restarted node that is connected to too few peers.
+pub fn node_not_rejoined(reason: &str) -> Failure {
+    let message = "this node has not rejoined its cluster since it started";
+    let mut waiting = new_failure(ErrorCode::NodeUnreachable, message, reason);
+    waiting.advice = "start the other nodes, and check that they can reach this node's advertised \
+                      address\nkvctl nodes list"
+        .into();
+    waiting
+}
+
+/// Returns the readiness error for a restarted node that is recovering lost data.
+pub fn node_recovering() -> Failure {
+    let mut recovering = new_failure(
+        ErrorCode::QuorumUnmet,
+        "this node has not rejoined its cluster since it started",
+        "it lost data and does not count toward read quorums until it is in sync",
+    );
+    recovering.advice = "kvctl repair status".into();
+    recovering
+}
+
 /// Returns the error for a node that is shutting down.
 pub fn node_shutting_down() -> Failure {
     let mut draining = new_failure(ErrorCode::Draining, "this node is shutting down", "");

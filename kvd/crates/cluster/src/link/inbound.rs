@@ -281,6 +281,7 @@ impl InboundConnection {
             && let Some(peer) = self.node.cluster().ok()?.peers.get(&self.from)
         {
             peer.notify_reachable();
+            self.node.rejoin.record_inbound_link(self.from);
         }
         while let Some(request) = next {
             let cluster = self.node.cluster().ok()?;

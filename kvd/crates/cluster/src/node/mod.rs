@@ -15,6 +15,7 @@ pub mod liveness;
 pub mod peer;
 pub mod presence;
 mod read_eligibility;
+pub mod rejoin;
 mod security;
 pub mod survey;
 pub mod wire;
@@ -40,6 +41,7 @@ use kvd_storage::identity::DataDirectory;
 use leases::Leases;
 use liveness::LivenessTable;
 use proto::v1::{NodeStats, Stamp};
+use rejoin::Rejoin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -73,6 +75,8 @@ pub struct Node {
     pub features: Features,
     /// The liveness state of each peer, as seen by this node.
     pub liveness: LivenessTable,
+    /// Whether this node has rejoined its cluster since it started.
+    pub rejoin: Rejoin,
     /// The TLS configuration, access control list and audit log.
     pub security: Security,
     /// Admission control for client requests.
@@ -128,6 +132,7 @@ impl Node {
             store,
             layouts: Layouts::default(),
             liveness: LivenessTable::default(),
+            rejoin: Rejoin::default(),
             security,
             admission: Arc::default(),
             stats: Arc::default(),

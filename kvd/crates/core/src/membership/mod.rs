@@ -9,6 +9,7 @@
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
 //! | [`starvation`] | Longer timeouts on a node that lacks CPU time |
 //! | [`read_eligibility`] | Readmission to read quorums after data loss |
+//! | [`rejoin`] | Readiness of a restarted node |
 //! | [`feature`] | Protocol levels and feature gates |
 
 pub mod feature;
@@ -17,6 +18,7 @@ pub mod liveness;
 pub mod overlay;
 pub mod peer_clock;
 pub mod read_eligibility;
+pub mod rejoin;
 pub mod round_trip;
 pub mod start;
 pub mod starvation;
