@@ -219,7 +219,7 @@ impl Connection {
             let (at, view) =
                 (client.endpoint().to_owned(), send_view_request(client, budget, probe));
             view.map(move |view| match view {
-                Ok(view) if view.id.is_empty() => Err(blank_node_status(&at)),
+                Ok(view) if view.id.is_empty() => Err(blank_node_status(&at, &view)),
                 other => other,
             })
             .boxed()
@@ -441,7 +441,7 @@ impl ConnectFailure {
                 "BLANK",
                 "none of the reachable nodes belongs to a cluster yet",
             )
-            .advice(shell::INIT),
+            .advice(shell::advise_blank_node()),
             None if self.nodes.is_tls => Failure::new(
                 Exit::NotPermitted,
                 "TLS",
@@ -484,11 +484,16 @@ pub(crate) fn server_timeout_ms(budget: Duration) -> u32 {
 const NO_CLUSTER: &str = "does not belong to a cluster yet";
 
 /// Returns the error for a node that does not belong to a cluster.
-fn blank_node_status(at: &str) -> Status {
+fn blank_node_status(at: &str, view: &ClusterView) -> Status {
+    // A node that has lost its data directory suggests the command that replaces it.
+    let emptied = view.verdict.clone().filter(|verdict| verdict.next.contains(" nodes replace "));
+    let (why, advice) = emptied
+        .map_or_else(|| (String::new(), shell::advise_blank_node()), |it| (it.headline, it.next));
     proto::error::status(&ErrorDetail {
         code: ErrorCode::Blank.into(),
         what: format!("the node at {at} {NO_CLUSTER}"),
-        advice: shell::INIT.to_owned(),
+        why,
+        advice,
         ..Default::default()
     })
 }

@@ -153,8 +153,9 @@ impl Failure {
         words.outcome = outcome;
         (words.acks, words.needed) = (detail.acks, detail.needed);
         words.replicas = detail.replicas;
-        if words.code == "BLANK" {
-            words.advice = proto::shell::INIT.to_owned();
+        // Earlier releases do not mention replacing a node that lost its data directory.
+        if words.code == "BLANK" && !words.advice.contains(" nodes replace ") {
+            words.advice = proto::shell::advise_blank_node();
         }
         if let Some(force_flag) = words.advice.split(' ').find(|word| word.starts_with("--force="))
         {

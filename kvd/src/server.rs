@@ -239,8 +239,10 @@ pub(crate) fn restore_node(
         ),
         Err(_) => {
             tracing::info!(
-                "node is blank and waiting to join a cluster; to create a new cluster, run: {}",
-                proto::shell::INIT
+                "node is blank and waiting to join a cluster; to create a new cluster, run: {}; \
+                 if this node lost its data directory, run instead: {}",
+                proto::shell::INIT,
+                proto::shell::REPLACE_DEAD,
             );
         }
     }

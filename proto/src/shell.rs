@@ -8,6 +8,19 @@ const PROGRAMS: [&str; 3] = ["kvctl ", "kvd ", "kvtop "];
 /// The command that creates a cluster, with placeholders for the cluster name and nodes.
 pub const INIT: &str = "kvctl cluster init --name NAME NODE=HOST:PORT";
 
+/// The command that replaces a member whose data directory was lost, with placeholders for the
+/// address of another member and for the lost member.
+pub const REPLACE_DEAD: &str =
+    "kvctl --endpoint MEMBER:PORT nodes replace NODE --dead --with NODE=HOST:PORT";
+
+/// Returns the advice for a node that does not belong to a cluster, if it is unknown whether the node
+/// is new or has lost its data directory.
+pub fn advise_blank_node() -> String {
+    let choice =
+        "create a cluster if this node is new, or replace it if it lost its data directory";
+    format!("{choice}\n{INIT}\n{REPLACE_DEAD}")
+}
+
 /// Returns whether `line`, taken from the hint in an error message, is a runnable command rather
 /// than prose.
 pub fn is_command(line: &str) -> bool {

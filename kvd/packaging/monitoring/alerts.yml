@@ -9,6 +9,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down or cannot be scraped"
           description: "kvctl status"
+      - alert: KvdNodeEmpty
+        expr: kvd_needs_replacement == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} restarted with an empty data directory and no longer holds its replicas"
+          description: "Restore its volume, or run: kvctl nodes replace NODE --dead --with NODE=HOST:PORT"
+      - alert: KvdNodeNotReady
+        expr: kvd_ready == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is running but not ready"
+          description: "GET /readyz on the node returns the reason."
       - alert: KvdRequestsCannotBeServed
         expr: max(kvd_cluster_level) >= 3
         for: 1m

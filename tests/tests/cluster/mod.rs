@@ -3,6 +3,7 @@
 mod anti_entropy;
 mod background_traffic;
 mod data_loss;
+mod empty_volume;
 mod hinted_handoff;
 mod incarnation;
 mod large_cluster;

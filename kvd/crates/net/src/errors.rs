@@ -50,7 +50,22 @@ pub fn node_not_initialized() -> Failure {
         "a new node must be explicitly initialized or added to a cluster; this prevents a node \
          that lost its disk from forming a new cluster by accident",
     );
-    blank.advice = shell::INIT.into();
+    blank.advice = shell::advise_blank_node();
+    mark_not_applied(blank)
+}
+
+/// Returns the error for a blank node at the address of the member `name`. `replace` is the command
+/// that replaces the member with this node.
+pub fn node_lost_its_data(name: &str, cluster: &str, replace: String) -> Failure {
+    let mut blank = new_failure(
+        ErrorCode::Blank,
+        format!("this node has lost the data directory of {name}"),
+        format!(
+            "cluster {cluster} expects {name} at this address, but the node started with an empty \
+             data directory; restart it with the original volume, or replace {name}"
+        ),
+    );
+    blank.advice = replace;
     mark_not_applied(blank)
 }
 

@@ -107,7 +107,12 @@ impl MetricsCollector {
             in_flight,
         )?;
         let ready = f64::from(u8::from(health::check_ready(node).is_ok()));
-        writer.write_gauge("kvd_ready", "Whether the node accepts client requests", ready)?;
+        writer.write_gauge("kvd_ready", "Whether the node passes its readiness check", ready)?;
+        writer.write_gauge(
+            "kvd_needs_replacement",
+            "Whether the node started with an empty data directory at a cluster member's address",
+            f64::from(u8::from(node.check_not_emptied().is_err())),
+        )?;
         writer.write_counter(
             "kvd_read_repairs",
             "Read repairs sent to stale replicas",

@@ -40,9 +40,10 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     if let Ok(cluster) = node.cluster() {
         let message =
             format!("this node already belongs to cluster {}", cluster.layout.cluster_name());
-        return Err(errors::node_already_in_cluster(message));
+        return Err(suggest_replacement(node, errors::node_already_in_cluster(message)));
     }
-    let members = identify_candidates(node, &request.members).await?;
+    let members = identify_candidates(node, &request.members).await;
+    let members = members.map_err(|failure| suggest_replacement(node, failure))?;
     let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
     if request.members.iter().any(|member| !member.region.is_empty()) {
         if let Some(unplaced) = request.members.iter().find(|member| member.region.is_empty()) {
@@ -81,6 +82,23 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     drop(changing);
     // Each link will find that its peer is blank and invite it.
     wait_for_links(&cluster).await
+}
+
+/// Changes the advice for an attempt to create a cluster from nodes that already belong to one. The
+/// operator may be trying to recover a member that lost its data directory, in which case the usual
+/// advice to use empty data directories would destroy the remaining replicas.
+fn suggest_replacement(node: &Node, mut failure: Failure) -> Failure {
+    if failure.code() == ErrorCode::ClusterExists {
+        failure.advice = match node.check_not_emptied() {
+            Err(emptied) => emptied.advice,
+            Ok(()) => format!(
+                "a new cluster needs new nodes; if a member lost its data directory, replace that \
+                 member instead\n{}",
+                proto::shell::REPLACE_DEAD
+            ),
+        };
+    }
+    failure
 }
 
 async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
@@ -207,7 +225,7 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
             let (name, address) = (cluster.name_of(peer.uid), &peer.address);
             format!(
                 "the node at {address} is blank, so the data of {name} has been lost; try kvctl \
-                 nodes replace {name} --dead --with {name}-new={address}"
+                 nodes replace {name} --dead --with {name}={address}"
             )
         }
         _ => status.message().to_owned(),
@@ -232,6 +250,11 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
     };
     let is_member = history.members().iter().any(|member| member.uid == node.uid);
     if request.expected_uid[..] != node.uid.to_bytes() || !is_member {
+        let expected = Uid::from_slice(&request.expected_uid).filter(|_| node.cluster().is_err());
+        if let Some(error) = expected.and_then(|uid| node.predecessor.record(&history, uid)) {
+            let message = format!("{}: {}; try {}", error.what, error.why, error.advice);
+            node.events.add(Level::Critical, message);
+        }
         return Err(errors::sender_not_a_member(
             "node ID mismatch: the join request is for another node",
         ));

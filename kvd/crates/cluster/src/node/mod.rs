@@ -13,6 +13,7 @@ mod latency;
 mod leases;
 pub mod liveness;
 pub mod peer;
+mod predecessor;
 pub mod presence;
 mod read_eligibility;
 pub mod rejoin;
@@ -40,6 +41,7 @@ use kvd_storage::Store;
 use kvd_storage::identity::DataDirectory;
 use leases::Leases;
 use liveness::LivenessTable;
+use predecessor::Predecessor;
 use proto::v1::{NodeStats, Stamp};
 use rejoin::Rejoin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -77,6 +79,8 @@ pub struct Node {
     pub liveness: LivenessTable,
     /// Whether this node has rejoined its cluster since it started.
     pub rejoin: Rejoin,
+    /// The lost member that this node must replace, if the node is blank.
+    pub(crate) predecessor: Predecessor,
     /// The TLS configuration, access control list and audit log.
     pub security: Security,
     /// Admission control for client requests.
@@ -133,6 +137,7 @@ impl Node {
             layouts: Layouts::default(),
             liveness: LivenessTable::default(),
             rejoin: Rejoin::default(),
+            predecessor: Predecessor::default(),
             security,
             admission: Arc::default(),
             stats: Arc::default(),
@@ -154,7 +159,14 @@ impl Node {
     /// Returns the current cluster snapshot, or an error if the node does not belong to a cluster
     /// yet.
     pub fn cluster(&self) -> Result<Arc<Cluster>, Failure> {
-        self.layouts.cluster().ok_or_else(errors::node_not_initialized)
+        let blank = || self.predecessor.error().unwrap_or_else(errors::node_not_initialized);
+        self.layouts.cluster().ok_or_else(blank)
+    }
+
+    /// Returns an error if the node is blank although a cluster expects a member at its address,
+    /// which means that the member's data directory was lost.
+    pub fn check_not_emptied(&self) -> Result<(), Failure> {
+        self.predecessor.error().filter(|_| self.layouts.cluster().is_none()).map_or(Ok(()), Err)
     }
 
     /// Returns the node's name in the cluster, or its address if it does not belong to a cluster

@@ -140,14 +140,18 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
 }
 
 fn build_blank_node_view(node: &Node, events_since: u64) -> ClusterView {
+    let (headline, next) = match node.check_not_emptied() {
+        Ok(()) => ("this node does not belong to a cluster yet".into(), proto::shell::INIT.into()),
+        Err(emptied) => (emptied.what, emptied.advice),
+    };
     ClusterView {
         viewpoint: node.address.clone(),
         observed_at_ms: clock::now_ms(),
         verdict: Some(Verdict {
             level: v1::Level::Degraded.into(),
-            headline: "this node does not belong to a cluster yet".into(),
+            headline,
             impact: "it cannot serve client requests".into(),
-            next: proto::shell::INIT.into(),
+            next,
         }),
         events: node.events.since(events_since),
         version: kvd_version(),
