@@ -1,7 +1,7 @@
 //! The entry point of the `kvd` command, which either runs a subcommand or starts a node.
 
 use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, TokenCommand, inspect};
-use crate::{certs, dev, server, token};
+use crate::{certs, dev, exit, server, token};
 use kvd_runtime::threads::worker_count;
 use kvd_runtime::{logging, preemption, stderr};
 use std::process::ExitCode;
@@ -18,24 +18,27 @@ pub fn run() -> ExitCode {
         }
         Some(Command::Token { what: TokenCommand::Create(flags) }) => match flags.rights() {
             Ok(rights) => report_outcome(token::run(&flags, rights)),
-            Err(error) => report_error(&error, 2),
+            Err(error) => report_error(&error, exit::CONFIGURATION),
         },
         Some(Command::Config { what }) => match inspect::run(what) {
-            Err(error) if error.is::<ConfigError>() => report_error(&error, 2),
+            Err(error) if error.is::<ConfigError>() => report_error(&error, exit::CONFIGURATION),
             outcome => report_outcome(outcome),
         },
         None => match Config::resolve(cli.flags) {
             Ok(config) => run_node(config),
-            Err(error) => report_error(&error, 2),
+            Err(error) => report_error(&error, exit::CONFIGURATION),
         },
     }
 }
 
 fn run_node(config: Config) -> ExitCode {
     if let Err(error) = logging::start(config.log_format, &config.log) {
-        return report_error(&error, 2);
+        return report_error(&error, exit::CONFIGURATION);
     }
-    report_outcome(block_on(server::run(config)))
+    match block_on(server::run(config)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => report_error(&format!("{error:#}"), exit::classify(&error)),
+    }
 }
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
@@ -52,7 +55,7 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
 fn report_outcome(outcome: anyhow::Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => report_error(&format!("{error:#}"), 1),
+        Err(error) => report_error(&format!("{error:#}"), exit::FAILURE),
     }
 }
 

@@ -472,6 +472,19 @@ pub enum ConfigError {
     /// A setting or a combination of settings is not allowed.
     #[error("{0}")]
     Combination(&'static str),
+    /// The data directory has activated a higher protocol level than the configuration allows.
+    #[error(
+        "data directory {data_dir} uses protocol level {active}, but --protocol-level-max is \
+         {supported}; an active level cannot be lowered, so increase or unset --protocol-level-max"
+    )]
+    ProtocolLevel {
+        /// The path of the data directory.
+        data_dir: PathBuf,
+        /// The level that is active in the data directory.
+        active: Level,
+        /// The highest level that the configuration allows.
+        supported: Level,
+    },
 }
 
 impl Config {
@@ -487,6 +500,12 @@ impl Config {
             return Err(ConfigError::Combination(
                 "listening on a wildcard address requires --advertise HOST:PORT, the address \
                  that other nodes use to reach this node",
+            ));
+        }
+        let metrics_listen = flags.metrics_listen.or(file.metrics_listen).map(|listen| listen.0);
+        if metrics_listen == Some(listen) && listen.port() != 0 {
+            return Err(ConfigError::Combination(
+                "--metrics-listen must differ from --listen; the main port already serves /metrics",
             ));
         }
         let tls = resolve_tls_files(
@@ -539,7 +558,7 @@ impl Config {
         Ok(Self {
             listen,
             advertise,
-            metrics_listen: flags.metrics_listen.or(file.metrics_listen).map(|listen| listen.0),
+            metrics_listen,
             rejoin_timeout: flags.rejoin_timeout.or(file.rejoin_timeout).and_then(|it| it.0),
             tls,
             access,

@@ -10,6 +10,7 @@ pub mod certs;
 pub mod command;
 pub mod config;
 mod dev;
+mod exit;
 pub mod health;
 mod server;
 pub mod simulation;

@@ -1,7 +1,7 @@
 //! Node lifecycle: wires the components together, serves requests, drains and shuts down.
 
 use crate::api::{AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService};
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::health::HealthPublisher;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
@@ -175,7 +175,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             "storage stopped during shutdown; the node will use a new incarnation when it restarts"
         ));
     };
-    node.identity.lock_directory().record_clean_shutdown(mark)?;
+    // The error is converted to text because a disk that fails now is not a configuration error.
+    let recorded = node.identity.lock_directory().record_clean_shutdown(mark);
+    recorded.map_err(|error| anyhow!("{:#}", anyhow::Error::from(error)))?;
     tracing::info!("stopped");
     Ok(())
 }
@@ -188,13 +190,10 @@ pub(crate) fn open_store(
 ) -> anyhow::Result<(DataDirectory, Store)> {
     let mut directory = DataDirectory::open(&config.data_dir)?;
     let (active, supported) = (directory.protocol_level(), config.protocol_level);
-    anyhow::ensure!(
-        active.admits(supported),
-        "data directory {} uses protocol level {active}, but --protocol-level-max is \
-         {supported}; an active level cannot be lowered, so increase or unset \
-         --protocol-level-max",
-        config.data_dir.display(),
-    );
+    if !active.admits(supported) {
+        let data_dir = config.data_dir.clone();
+        return Err(ConfigError::ProtocolLevel { data_dir, active, supported }.into());
+    }
     let options = StoreOptions {
         cache_bytes: config.cache_bytes,
         write_buffer_bytes: config.write_buffer_bytes,

@@ -7,6 +7,7 @@ use proto::client::Client;
 use proto::v1::{ClusterView, GetClusterRequest};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -142,6 +143,40 @@ fn config_error_includes_file_line_and_key() {
 }
 
 #[test]
+fn unusable_file_or_path_in_the_configuration_is_a_configuration_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    assert!(
+        build_kvd_command(&["certs", "dev", "--out", &path("")]).output().unwrap().status.success()
+    );
+    fs::write(path("text"), "not PEM or TOML").unwrap();
+    let (_held, address) = reserve_port();
+    for (flag, value, expected) in [
+        ("--tls-cert", path("missing"), "cannot read"),
+        ("--tls-cert", path("text"), "contains no PEM certificate"),
+        ("--tls-key", path("n2-key.pem"), "does not match"),
+        ("--tls-ca", path("missing"), "cannot read"),
+        ("--tls-client-ca", path("missing"), "cannot read"),
+        ("--access", path("missing"), "failed to read access file"),
+        ("--access", path("text"), "invalid access file"),
+        ("--data-dir", path("text"), "text"),
+        ("--data-dir", path("text/data"), "text/data"),
+        ("--metrics-listen", address.clone(), "must differ from --listen"),
+    ] {
+        let mut flags = BTreeMap::from([
+            ("--listen", address.clone()),
+            ("--data-dir", path("data")),
+            ("--tls-ca", path("ca.pem")),
+            ("--tls-cert", path("n1.pem")),
+            ("--tls-key", path("n1-key.pem")),
+        ]);
+        flags.insert(flag, value);
+        let args: Vec<&str> = flags.iter().flat_map(|(flag, value)| [*flag, value]).collect();
+        assert_kvd_fails(&args, 2, &[expected]);
+    }
+}
+
+#[test]
 fn port_in_use_is_reported_and_no_data_directory_is_created() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -158,7 +193,7 @@ fn directory_with_unrelated_files_is_rejected() {
     fs::write(dir.path().join("photo.jpg"), "holiday").unwrap();
     let (_held, address) = reserve_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    assert_kvd_fails(&args, 1, &["is not a kvd data directory", "photo.jpg"]);
+    assert_kvd_fails(&args, 2, &["is not a kvd data directory", "photo.jpg"]);
     assert_eq!(fs::read_to_string(dir.path().join("photo.jpg")).unwrap(), "holiday");
 }
 

@@ -321,7 +321,7 @@ fn node_with_an_invalid_certificate_fails_to_start_with_a_reason() {
             .output()
             .unwrap();
         let message = to_string_lossy(&refused.stderr);
-        assert_eq!(refused.status.code(), Some(1), "{message}");
+        assert_eq!(refused.status.code(), Some(2), "{message}");
         assert!(
             message.contains(expected_text) && message.contains(&format!("{file}.pem")),
             "{file}: {message}"
