@@ -49,6 +49,9 @@ bash -c '. /usr/share/bash-completion/completions/kvctl; complete -p kvctl'
 
 start cluster init --name packaged n1=127.0.0.1:7400 --yes
 kvctl put cart apples
+rm -f /bin/kill /usr/bin/kill   # procps is not a dependency
+MAINPID=$! sh -c "$(sed -n 's/^ExecReload=//p' $unit)"
+until grep -q 'reload certs by SIGHUP' /var/lib/kvd/audit.jsonl; do test $SECONDS -lt 300; sleep 0.1; done
 stop
 echo 'log = "warn"' >>/etc/kvd/kvd.toml
 
