@@ -4,14 +4,16 @@
 name: kvd
 
 x-node: &node
-  image: kvd
-  build: { context: ../../.., dockerfile: kvd/packaging/containers/Dockerfile }
+  image: &image kvd:0.5.0
+  pull_policy: never
   restart: on-failure
   stop_grace_period: 1m
 
 services:
   n1:
     <<: *node
+    # Only this service builds the image, which all services share.
+    build: { context: ../../.., dockerfile: kvd/packaging/containers/Dockerfile }
     environment: { KVD_ADVERTISE: "n1:7400", KVD_INSECURE: "true" }
     volumes: ["n1:/data"]
     ports: ["127.0.0.1:7400:7400"]
@@ -26,7 +28,8 @@ services:
 
   # Creates the cluster on the first run, and exits without changes if it already exists.
   init:
-    image: kvd
+    image: *image
+    pull_policy: never
     depends_on: [n1, n2, n3]
     restart: on-failure
     environment: { KVCTL_ENDPOINTS: "n1:7400" }

@@ -1,4 +1,5 @@
 # Runs three nodes, each with its own volume: kubectl apply -f kvd/packaging/containers/kubernetes.yaml
+# Push the image to your registry first, and add the name of the registry to both image references.
 # TLS is disabled, so any client that can reach port 7400 of a pod has full access.
 apiVersion: v1
 kind: Service
@@ -31,16 +32,26 @@ metadata: { name: kvd }
 spec:
   serviceName: kvd
   replicas: 3
+  # A node needs a peer to become ready, so starting the pods one by one would never finish.
   podManagementPolicy: Parallel
+  # Gives a restarted node time to receive its hints before a rollout stops the next one.
+  minReadySeconds: 30
   selector: { matchLabels: { app: kvd } }
   template:
     metadata: { labels: { app: kvd } }
     spec:
       terminationGracePeriodSeconds: 60
       securityContext: { runAsUser: 7400, runAsNonRoot: true, fsGroup: 7400 }
+      # Two replicas on one machine would fail together. Remove this rule to try kvd on one machine.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: { matchLabels: { app: kvd } }
       containers:
         - name: kvd
-          image: kvd
+          image: kvd:0.5.0
+          imagePullPolicy: IfNotPresent
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: KVD_ADVERTISE, value: "$(POD).kvd:7400" }
@@ -63,12 +74,15 @@ apiVersion: batch/v1
 kind: Job
 metadata: { name: kvd-init }
 spec:
+  # A job's template is immutable, so a finished job would block applying a new image tag.
+  ttlSecondsAfterFinished: 600
   template:
     spec:
       restartPolicy: OnFailure
       containers:
         - name: kvctl
-          image: kvd
+          image: kvd:0.5.0
+          imagePullPolicy: IfNotPresent
           env: [{ name: KVCTL_ENDPOINTS, value: "kvd-0.kvd:7400" }]
           command: ["sh", "-c"]
           args:

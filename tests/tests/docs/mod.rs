@@ -1,5 +1,6 @@
-//! Tests of the documentation examples, the `--help` examples and the Debian packages.
+//! Tests of the documentation examples, the `--help` examples and the packaging.
 
+mod containers;
 mod debian;
 mod examples;
 mod help;
