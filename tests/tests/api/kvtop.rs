@@ -1,5 +1,6 @@
 //! Runs kvtop in a real terminal while nodes fail and join the cluster.
 
+use super::tokens::Tokens;
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -92,6 +93,32 @@ impl Drop for Terminal {
         // This kills only the tmux server on this test's socket.
         let _ = Command::new("tmux").arg("-S").arg(&self.socket).arg("kill-server").output();
     }
+}
+
+#[test(needs(TMUX))]
+fn kvtop_passes_its_token_to_kvctl_and_does_not_record_it() {
+    let tokens = Tokens::create();
+    let cluster = Cluster::start_tls_with(1, |node| tokens.configure(node));
+    run_ok(cluster.kvctl(&["put", "k", "stored-value"]));
+    let recording = cluster.dir().join("recording");
+    let args = format!(
+        "--endpoint {} --tls-ca {} --token-file {} --record {}",
+        cluster.nodes[0].address,
+        cluster.files.ca.as_ref().unwrap().display(),
+        tokens.path("app").display(),
+        recording.display(),
+    );
+    let terminal = Terminal::start(cluster.dir(), &args);
+    terminal.wait_for_text(&["the only node is up"]);
+    terminal.type_text(":get k");
+    terminal.press_keys(&["Enter"]);
+    terminal.wait_for_text(&["stored-value"]);
+    // The second sample comes from the watch stream, which needs the token too.
+    let recorded = eventually("several samples to be recorded", || {
+        let recorded = to_string_lossy(&std::fs::read(&recording).unwrap());
+        (recorded.matches("the only node is up").count() > 2).then_some(recorded)
+    });
+    assert!(!recorded.contains("permission denied") && !recorded.contains(&tokens.secret("app")));
 }
 
 #[test(needs(TMUX))]

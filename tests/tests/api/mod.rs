@@ -25,3 +25,4 @@ mod request_tracing;
 mod retries;
 mod sets;
 mod tls;
+mod tokens;
