@@ -11,7 +11,7 @@ use tests::topology::{apply_changes, make_quorum_change, make_remove_change, wai
 use tests::{eventually, try_three_times};
 
 /// Returns a distinctive value that can be located in a data file.
-fn make_marker_value(i: usize) -> String {
+pub(super) fn make_marker_value(i: usize) -> String {
     format!("needle-{i:04}-{}", "hay".repeat(50))
 }
 
@@ -24,7 +24,7 @@ fn has_records(path: &Path) -> bool {
 
 /// Flips one bit of value `i` in every file in `dir` that contains it, and returns the number of
 /// files changed.
-fn corrupt_value(dir: &Path, i: usize) -> usize {
+pub(super) fn corrupt_value(dir: &Path, i: usize) -> usize {
     let needle = make_marker_value(i).into_bytes();
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let damage_in = |path: &Path| {

@@ -1,5 +1,6 @@
 //! System tests that inject node, network, disk and clock faults.
 
+mod alerts;
 mod checkers;
 mod data_directory;
 mod failure_detector;

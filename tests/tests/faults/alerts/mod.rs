@@ -1,0 +1,190 @@
+//! Causes the failure behind each supplied alert, while a real Prometheus server evaluates the
+//! unmodified rules. Every test first checks that a healthy cluster raises no alert.
+
+mod prometheus;
+
+use super::data_directory::{corrupt_value, make_marker_value};
+use futures_util::future::join_all;
+use prometheus::{Disk, PROMETHEUS, Prometheus, RULES};
+use proto::v1::PutRequest;
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::process::Signal;
+use std::fs;
+use std::time::Duration;
+use tests::faults::{Mount, Shim};
+use tests::http::send_request;
+use tests::pki::{Ca, CertSpec};
+use tests::process::{Cluster, Node, reserve_address, run_ok};
+use tests::sources::read_workspace_file;
+use tests::topology::{
+    make_remove_change, put_all, request_plan, try_apply_plan, wait_until_all_up,
+};
+
+#[test]
+fn every_alert_has_a_test() {
+    let rules = read_workspace_file(RULES);
+    let alerts = Vec::from_iter(rules.lines().filter_map(|it| it.trim().strip_prefix("- alert: ")));
+    assert!(!alerts.is_empty());
+    for alert in alerts {
+        assert!(include_str!("mod.rs").contains(&format!("(\"{alert}\", ")), "{alert} has no test");
+    }
+}
+
+#[test(needs(PROMETHEUS))]
+fn node_with_an_empty_volume_raises_alerts_until_it_is_replaced() {
+    let mut cluster = Cluster::start(3);
+    let prometheus = Prometheus::watch(&cluster);
+    cluster.nodes[2].kill();
+    fs::remove_dir_all(&cluster.nodes[2].data_dir).unwrap();
+    cluster.nodes[2].start();
+    let n3 = &cluster.nodes[2].address;
+    prometheus.expect(&[("KvdNodeEmpty", n3), ("KvdNodeNotReady", n3)]);
+    (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
+    let with = format!("n3={n3}");
+    let replace =
+        ["nodes", "replace", "n3", "--dead", "--with", &with, "--force=data-loss", "--yes"];
+    run_ok(cluster.kvctl(&replace));
+    prometheus.wait_until_quiet();
+}
+
+#[test(needs(PROMETHEUS))]
+fn lost_quorum_raises_alerts() {
+    let mut cluster = Cluster::start(2);
+    let prometheus = Prometheus::watch(&cluster);
+    cluster.nodes[1].kill();
+    let expected = [
+        ("KvdNodeDown", cluster.nodes[1].address.as_str()),
+        ("KvdRequestsCannotBeServed", "too few live replicas"),
+        ("KvdRequestsFail", "100% of client requests"),
+    ];
+    prometheus.expect_during(&expected, || {
+        let put = send_request(&cluster.nodes[0].address, ("PUT", "/v1/kv/default/k"), &[], b"v");
+        assert!(put.status >= 500, "{put:?}");
+    });
+}
+
+#[test(needs(PROMETHEUS))]
+fn stalling_replica_under_load_raises_alerts() {
+    let cluster = Cluster::start(2);
+    let prometheus = Prometheus::watch(&cluster);
+    let clients: Vec<_> = (0..8).map(|_| cluster.client(0)).collect();
+    let expected = [("KvdSlow", "put requests"), ("KvdOverloaded", &cluster.nodes[0].address)];
+    prometheus.expect_during(&expected, || {
+        let puts = (0..2000).map(|number| {
+            let (key, value) = (format!("k{number}").into(), "v".into());
+            let request = PutRequest { key, value, replace: true, ..Default::default() };
+            clients[number % clients.len()].call(request, Some(Duration::from_secs(10)))
+        });
+        // Every put needs n2, so requests accumulate on n1 for the duration of the stall.
+        cluster.nodes[1].signal(Signal::STOP);
+        cluster.block_on(async {
+            let stall = async {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                cluster.nodes[1].signal(Signal::CONT);
+            };
+            tokio::join!(join_all(puts), stall)
+        });
+    });
+}
+
+#[test(needs(PROMETHEUS, TMPFS))]
+fn full_disk_raises_alerts_until_space_is_freed() {
+    let disk = Mount::tmpfs(256);
+    let cluster = Cluster::start_with(1, |node| {
+        node.data_dir = disk.path().join("data");
+        node.disk_full_percent = 95; // the default
+    });
+    let n1 = &cluster.nodes[0].address;
+    let prometheus = Prometheus::watch_targets(std::slice::from_ref(n1), Disk::Private);
+    let (ballast, space) = (disk.path().join("ballast"), statvfs(disk.path()).unwrap());
+    let bytes = space.f_bfree * space.f_frsize - (6 << 20);
+    fallocate(fs::File::create(&ballast).unwrap(), FallocateFlags::empty(), 0, bytes).unwrap();
+    prometheus.expect(&[("KvdDiskFillsUp", n1), ("KvdDiskFull", n1)]);
+    fs::remove_file(ballast).unwrap();
+    prometheus.wait_until_quiet();
+}
+
+#[test(needs(PROMETHEUS, PRELOAD))]
+fn region_outage_and_its_backlog_raise_alerts() {
+    let dir = tempfile::tempdir().unwrap();
+    let past = Shim::build(dir.path()).clock_offset_seconds_env(-20 * 60);
+    let mut cluster = Cluster::start_in_regions(&["eu", "us"], |node| {
+        node.env = past.clone();
+        node.env.push(("KVD_REPAIR_EVERY", "off".into()));
+    });
+    let prometheus = Prometheus::watch(&cluster);
+    cluster.nodes[1].kill();
+    cluster.wait_until_up(0, &["n1"]);
+    run_ok(cluster.kvctl_via(0, &["put", "k", "v"]));
+    tests::eventually("n1 to store a hint", || {
+        let metrics = send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"");
+        String::from_utf8_lossy(&metrics.body)
+            .contains("kvd_hint_keys{peer=\"n2\"} 1")
+            .then_some(())
+    });
+    // Restarting with the real clock makes the outage 20 minutes old.
+    assert!(cluster.nodes[0].stop().success());
+    cluster.nodes.iter_mut().for_each(|node| node.env.retain(|it| !past.contains(it)));
+    cluster.nodes[0].start();
+    prometheus.expect(&[("KvdRegionUnreachable", "region us"), ("KvdRegionBehind", "Region us")]);
+
+    run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
+    cluster.nodes[1].start();
+    prometheus.expect(&[("KvdBehind", &cluster.nodes[1].address)]);
+    run_ok(cluster.kvctl_via(0, &["hints", "resume"]));
+    prometheus.wait_until_quiet();
+}
+
+#[test(needs(PROMETHEUS))]
+fn wiped_database_that_cannot_recover_raises_an_alert() {
+    let mut cluster = Cluster::start(3);
+    let prometheus = Prometheus::watch(&cluster);
+    // Recovery needs every other replica.
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    fs::remove_dir_all(cluster.nodes[1].data_dir.join("store")).unwrap();
+    cluster.nodes[1].start();
+    prometheus.expect(&[("KvdLostData", &cluster.nodes[1].address)]);
+    cluster.nodes[2].start();
+    prometheus.wait_until_quiet();
+}
+
+#[test(needs(PROMETHEUS))]
+fn corrupt_record_raises_an_alert() {
+    let mut cluster = Cluster::start(2);
+    run_ok(cluster.kvctl(&["put", "k", &make_marker_value(0)]));
+    let prometheus = Prometheus::watch(&cluster);
+    assert!(cluster.nodes[1].stop().success());
+    assert!(corrupt_value(&cluster.nodes[1].data_dir.join("store"), 0) > 0);
+    cluster.nodes[1].start();
+    wait_until_all_up(&cluster);
+    run_ok(cluster.kvctl(&["scrub", "start"]));
+    prometheus.expect(&[("KvdDamagedRecords", &cluster.nodes[1].address)]);
+}
+
+#[test(needs(PROMETHEUS))]
+fn expiring_certificate_raises_an_alert() {
+    let metrics = reserve_address();
+    let cluster =
+        Cluster::start_tls_with(1, |node| node.env.push(("KVD_METRICS_LISTEN", metrics.clone())));
+    let prometheus = Prometheus::watch_targets(std::slice::from_ref(&metrics), Disk::Shared);
+    let (ca, certs) = (Ca::new("short-lived"), cluster.dir().join("certs"));
+    fs::write(certs.join("ca.pem"), ca.pem()).unwrap();
+    ca.issue_certificate(&certs, "n1", &CertSpec::node("n1"));
+    cluster.nodes[0].signal(Signal::HUP);
+    prometheus.expect(&[("KvdCertificateEnds", &metrics)]);
+}
+
+#[test(needs(PROMETHEUS))]
+#[ignore = "a node reports a stall only after a minute; .ci/release runs this test"]
+fn stalled_rebalancing_raises_an_alert() {
+    let mut cluster = Cluster::start(4);
+    put_all(&cluster, &cluster.client(0), "default", 50, "v");
+    let prometheus = Prometheus::watch(&cluster);
+    // n4 cannot finish leaving while a node that takes over its partitions is down.
+    cluster.nodes[2].kill();
+    cluster.wait_until_up(0, &["n1", "n2", "n4"]);
+    let client = cluster.client(0);
+    let plan = request_plan(&cluster, &client, vec![make_remove_change("n4", false)]);
+    try_apply_plan(&cluster, &client, &plan, &[]).unwrap();
+    prometheus.expect(&[("KvdMovesStuck", "Rebalancing is stalled")]);
+}
