@@ -237,7 +237,7 @@ impl Connection {
             let (at, view) =
                 (client.endpoint().to_owned(), send_view_request(client, budget, probe));
             view.map(move |view| match view {
-                Ok(view) if view.id.is_empty() => Err(blank_node_status(&at)),
+                Ok(view) if view.id.is_empty() => Err(blank_node_status(&at, &view)),
                 other => other,
             })
             .boxed()
@@ -379,8 +379,8 @@ impl Connection {
             }
             Err(DialError::from(reason))
         };
-        let reached =
-            Client::connect_where(&dial, candidates, self.connect_timeout(), accept).await;
+        let (token, timeout) = (self.settings.token.as_ref(), self.connect_timeout());
+        let reached = Client::connect_with_token(&dial, token, candidates, timeout, accept).await;
         reached
             .map_err(|nodes| ConnectFailure { nodes, rejection: found.into_inner().ok().flatten() })
     }
@@ -459,7 +459,7 @@ impl ConnectFailure {
                 "BLANK",
                 "none of the reachable nodes belongs to a cluster yet",
             )
-            .advice(shell::INIT),
+            .advice(shell::advise_blank_node()),
             None if self.nodes.is_tls => Failure::new(
                 Exit::NotPermitted,
                 "TLS",
@@ -502,11 +502,16 @@ pub(crate) fn server_timeout_ms(budget: Duration) -> u32 {
 const NO_CLUSTER: &str = "does not belong to a cluster yet";
 
 /// Returns the error for a node that does not belong to a cluster.
-fn blank_node_status(at: &str) -> Status {
+fn blank_node_status(at: &str, view: &ClusterView) -> Status {
+    // A node that has lost its data directory suggests the command that replaces it.
+    let emptied = view.verdict.clone().filter(|verdict| verdict.next.contains(" nodes replace "));
+    let (why, advice) = emptied
+        .map_or_else(|| (String::new(), shell::advise_blank_node()), |it| (it.headline, it.next));
     proto::error::status(&ErrorDetail {
         code: ErrorCode::Blank.into(),
         what: format!("the node at {at} {NO_CLUSTER}"),
-        advice: shell::INIT.to_owned(),
+        why,
+        advice,
         ..Default::default()
     })
 }
@@ -576,7 +581,7 @@ fn suggest_tls_fix(reason: &str) -> &'static str {
         "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
          --tls-cert"
     } else if reason.contains("requires TLS") || reason.contains("speaks TLS") {
-        // The first phrase comes from the dialer, and the second from a node's listener.
+        // The first phrase comes from the client library, and the second from a node's listener.
         "kvctl --tls-ca FILE status"
     } else if reason.contains("our certificate") || reason.contains("client certificate") {
         "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\

@@ -3,14 +3,14 @@
 use crate::api::{
     AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService, UsageService,
 };
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::health::HealthPublisher;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{exchange, levels, own_address, propagation, witness};
-use kvd_cluster::node::{Node, Security};
+use kvd_cluster::node::{Node, Security, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
 use kvd_maintenance::admin::usage::UsageTracker;
@@ -23,7 +23,6 @@ use kvd_maintenance::repair::merkle_tree::MerkleTree;
 use kvd_maintenance::repair::scheduler::RepairScheduler;
 use kvd_maintenance::repair::scrub::Scrubber;
 use kvd_maintenance::repair::{lease_expiry, partitions, ttl_purge};
-use kvd_net::access::Access;
 use kvd_net::access::audit::Caller;
 use kvd_net::listener::browser::BrowserPolicy;
 use kvd_net::listener::memory::{ClientMemory, MemoryLayer};
@@ -94,8 +93,8 @@ type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Load the TLS and access files first, so that errors in them are reported before anything is
     // opened.
-    let tls = config.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
-    let access = config.access.as_deref().map(Access::load).transpose()?.unwrap_or_default();
+    let (tls, access) = config.load_security_files()?;
+    let tls = tls.map(Arc::new);
     raise_open_file_limit(config.limits.connections);
     // Bind the port before opening the data directory, so that nothing on disk changes if the port
     // is in use.
@@ -180,7 +179,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             "storage stopped during shutdown; the node will use a new incarnation when it restarts"
         ));
     };
-    node.identity.lock_directory().record_clean_shutdown(mark)?;
+    // The error is converted to text because a disk that fails now is not a configuration error.
+    let recorded = node.identity.lock_directory().record_clean_shutdown(mark);
+    recorded.map_err(|error| anyhow!("{:#}", anyhow::Error::from(error)))?;
     tracing::info!("stopped");
     Ok(())
 }
@@ -193,13 +194,10 @@ pub(crate) fn open_store(
 ) -> anyhow::Result<(DataDirectory, Store)> {
     let mut directory = DataDirectory::open(&config.data_dir)?;
     let (active, supported) = (directory.protocol_level(), config.protocol_level);
-    anyhow::ensure!(
-        active.admits(supported),
-        "data directory {} uses protocol level {active}, but --protocol-level-max is \
-         {supported}; an active level cannot be lowered, so increase or unset \
-         --protocol-level-max",
-        config.data_dir.display(),
-    );
+    if !active.admits(supported) {
+        let data_dir = config.data_dir.clone();
+        return Err(ConfigError::ProtocolLevel { data_dir, active, supported }.into());
+    }
     let options = StoreOptions {
         cache_bytes: config.cache_bytes,
         write_buffer_bytes: config.write_buffer_bytes,
@@ -244,8 +242,10 @@ pub(crate) fn restore_node(
         ),
         Err(_) => {
             tracing::info!(
-                "node is blank and waiting to join a cluster; to create a new cluster, run: {}",
-                proto::shell::INIT
+                "node is blank and waiting to join a cluster; to create a new cluster, run: {}; \
+                 if this node lost its data directory, run instead: {}",
+                proto::shell::INIT,
+                proto::shell::REPLACE_DEAD,
             );
         }
     }
@@ -268,6 +268,7 @@ pub(crate) async fn start_services(
     source: ConnectionSource,
     client_threads: &Handle,
 ) -> anyhow::Result<Services> {
+    rejoin::start(node, config.rejoin_timeout);
     let daemon = start_subsystems(node, config);
     let (health, health_service) = HealthPublisher::new(Arc::clone(node)).await;
     node.spawn(Arc::clone(&health).publish_changes());
@@ -406,8 +407,8 @@ fn warn_if_over_memory_limit(config: &Config) {
     }
 }
 
-/// Logs the TLS status at startup. Logs a warning if the node listens on a non-loopback address
-/// without TLS.
+/// Logs the TLS status at startup. Logs a warning if TLS is disabled and the node either listens
+/// on a non-loopback address or has an access file.
 fn log_security_status(config: &Config, tls: Option<&Tls>) {
     match tls {
         Some(tls) => {
@@ -418,6 +419,11 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
         None if !config.listen.ip().is_loopback() => tracing::warn!(
             "INSECURE: anyone who can reach {} can read and write data and take over this node; \
              enable TLS with --tls-cert, --tls-key and --tls-ca",
+            config.listen
+        ),
+        None if config.access.is_some() => tracing::warn!(
+            "access control does not cover the node-to-node API, because nodes cannot authenticate \
+             each other without TLS; enable TLS unless every process that can reach {} is trusted",
             config.listen
         ),
         None => {}

@@ -28,3 +28,4 @@ mod request_tracing;
 mod retries;
 mod sets;
 mod tls;
+mod tokens;

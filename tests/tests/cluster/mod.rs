@@ -3,11 +3,13 @@
 mod anti_entropy;
 mod background_traffic;
 mod data_loss;
+mod empty_volume;
 mod hinted_handoff;
 mod incarnation;
 mod large_cluster;
 mod operations;
 mod partition_transfer;
+mod readiness;
 mod rebalancing;
 mod regions;
 mod replication;
