@@ -500,6 +500,12 @@ impl Kvctl {
         self
     }
 
+    /// Sets an environment variable for the command.
+    pub fn with_env(mut self, name: &str, value: &str) -> Self {
+        self.command.env(name, value);
+        self
+    }
+
     /// Sets the command's standard input.
     pub fn stdin(mut self, bytes: &[u8]) -> Self {
         self.stdin = bytes.to_vec();

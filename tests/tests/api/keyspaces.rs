@@ -2,8 +2,9 @@
 //! files.
 
 use serde_json::{Value, json};
+use std::process::Command;
 use tests::eventually;
-use tests::process::{Cluster, Kvctl, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, Kvctl, binary_path, run, run_ok, to_string_lossy};
 use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
 
 fn kvctl(cluster: &Cluster, command: &str) -> Kvctl {
@@ -57,6 +58,11 @@ fn usage_counts_live_keys_and_marks_estimates() {
     let table = to_string_lossy(&run_ok(kvctl(&cluster, "keyspaces list -o wide")));
     let is_marked = |name| table.lines().any(|line| line.starts_with(name) && line.contains('~'));
     assert!(table.contains("LIVE KEYS") && is_marked("large") && !is_marked("default"), "{table}");
+    let mut kvtop = Command::new(binary_path("kvtop"));
+    kvtop.env("HOME", cluster.dir()).args(["--endpoint", &cluster.nodes[0].address]);
+    let frame = kvtop.args(["--once", "--view", "keyspaces", "--size", "120x30"]).output().unwrap();
+    let frame = to_string_lossy(&frame.stdout);
+    assert!(frame.contains('~') && frame.contains("reads see latest write"), "{frame}");
 
     cluster.nodes[3].kill();
     assert_eq!(wait_for_keys(&cluster, "large", 20_000, 2_000)["estimated"], true);

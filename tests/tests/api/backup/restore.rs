@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 use tests::eventually;
-use tests::process::{Cluster, to_string_lossy};
+use tests::process::{Cluster, run, to_string_lossy};
 use tests::topology::{assert_exit_code, parse_json_output};
 
 fn run_all(cluster: &Cluster, commands: &str) {
@@ -50,6 +50,21 @@ fn mark_incomplete(backup: &Path) {
         fs::write(backup.join(name), text.replace("\"complete\": true", "\"complete\": false"))
             .unwrap();
     }
+}
+
+#[test]
+fn exact_restore_ignores_backup_names_and_needs_an_explicit_keyspace() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run_kvctl_ok(&cluster, "put k old");
+    fs::rename(create_backup(&cluster, dir.path(), &[]), dir.path().join("pinned")).unwrap();
+    run_kvctl_ok(&cluster, "put k new");
+    create_backup(&cluster, dir.path(), &[]);
+    run_kvctl_ok(&cluster, "put surplus 1");
+    let restore = ["backup", "restore", dir.path().to_str().unwrap(), "--exact", "--yes"];
+    assert_exit_code(&run(cluster.kvctl(&restore).with_env("KVCTL_KEYSPACE", "other")), 2);
+    assert_eq!(describe_keyspace(&cluster, "default"), "k=new surplus=1");
+    assert_exit_code(&run(cluster.kvctl(&restore)), 0);
+    assert_eq!(describe_keyspace(&cluster, "default"), "k=new");
 }
 
 #[test]

@@ -120,12 +120,17 @@ impl Catalog {
         for name in self.storage.list_directories()? {
             // Checking the name ensures that a backup is still recognized after losing its
             // manifest. Otherwise, a restore would skip it and silently use an older backup.
-            if is_backup_id(&name) || self.has_manifest(&name)? {
-                ids.push(name);
+            if is_backup_id(&name) {
+                ids.push((name.clone(), name));
+            } else if self.has_manifest(&name)? {
+                // The name of a renamed backup says nothing about its age.
+                let created =
+                    self.try_read(&name)?.map(|it| format_backup_id(it.manifest.made_at_ms));
+                ids.push((created.unwrap_or_else(|_| name.clone()), name));
             }
         }
         ids.sort();
-        Ok(ids)
+        Ok(ids.into_iter().map(|(_, name)| name).collect())
     }
 
     pub(super) fn read(&self, id: &str) -> Result<StoredBackup, Failure> {

@@ -18,7 +18,7 @@ use super::verify;
 use crate::args::{OnConflict, RestoreArgs};
 use crate::commands::bulk::load::{self, Items, LoadOptions, Source, TargetKeyspace};
 use crate::commands::topology::keyspaces;
-use crate::config::Settings;
+use crate::config::{DEFAULT_KEYSPACE, Settings};
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -147,6 +147,14 @@ fn validate_args(settings: &Settings, args: &RestoreArgs) -> Result<(), Failure>
         Some((flag, _)) if !settings.has_keyspace_flag => {
             Failure::usage(format!("{flag} requires --keyspace"))
                 .why("--keyspace selects which keyspace of the backup to restore")
+        }
+        _ if args.exact && !settings.has_keyspace_flag && settings.keyspace != DEFAULT_KEYSPACE => {
+            Failure::usage("--exact requires --keyspace if a default keyspace is configured")
+                .why(format!(
+                    "without the flag, the restore covers all keyspaces, not only {}",
+                    settings.keyspace
+                ))
+                .advice("add --keyspace, or unset KVCTL_KEYSPACE and the profile's keyspace")
         }
         _ if args.exact && args.which.force.is_some() => {
             Failure::usage("--exact cannot be combined with --force=incomplete")

@@ -289,13 +289,16 @@ impl<R: BufRead> RowReader<R> {
         Ok(())
     }
 
-    /// Enables the padding filter if the header has a space after a separator, as in `name, id`.
+    /// Enables the padding filter if the header has a space after every separator, as in `name, id`.
     fn detect_padding(&mut self) -> io::Result<()> {
         while self.text[self.used..].trim_ascii().is_empty() && self.read_next_line()? {}
         let mut filter = PaddingFilter::new(self.separator);
         let mut header = self.text[self.used..].to_vec();
         filter.apply(&mut header);
-        if self.used + header.len() < self.text.len() {
+        // An isolated space is more likely a typo than a convention that the rows follow.
+        let mut names = self.text[self.used..].split(|byte| *byte == self.separator).skip(1);
+        let is_uniform = names.all(|name| name.starts_with(b" ") && !name.trim_ascii().is_empty());
+        if is_uniform && self.used + header.len() < self.text.len() {
             (self.text, self.used, self.padding) = (header, 0, Some(filter));
         }
         Ok(())
@@ -467,6 +470,7 @@ mod tests {
     fn spaces_after_separators_are_skipped_if_the_header_has_them() {
         for (text, key, name) in [
             ("name, id\nAnn, u1\n", "u1", "Ann"),
+            ("id,name, notes\nu1,  Ann,\n", "u1", "  Ann"),
             ("sep=;\nid;  name\r\nu1;   Ann B\r\n", "u1", "Ann B"),
             ("\"id\", \"name\"\nu1, \" a, \"\"b\"\", \n c\"\n", "u1", " a, \"b\", \n c"),
             ("name,id\n Ann, u1\n", " u1", " Ann"),

@@ -10,10 +10,11 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::progress::{Progress, ProgressTotals};
-use crate::{key, output, value};
+use crate::{key, output, region, value};
 use bytes::Bytes;
 use proto::format::{counted, size};
 use proto::shell::quoted;
+use proto::v1::Consistency;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -65,6 +66,12 @@ pub(super) async fn run(
     if !args.dry_run {
         // The listing can take long, so fail first if its result could not be confirmed.
         require_confirmable(settings, &action)?;
+    }
+    if settings.locality.consistency == Consistency::Unspecified
+        && region::find_regional(&connection.fetch_view().await?, &settings.keyspace).is_some()
+    {
+        let warning = "warning: keys that have not reached this region are not deleted; to include them, add --consistency each";
+        output::print_note(settings, warning);
     }
     let scan = FullScan::new(connection);
     let list = list_keys(settings, &scan, &prefix).await?;

@@ -82,6 +82,11 @@ async fn delete_key(
                 _ => Err(failure.advice("stop all writers, and repeat the restore")),
             }
         }
+        Ok(reply) if reply.siblings > 0 => {
+            let message = "a value was written during the restore, and was not deleted";
+            Err(Failure::new(Exit::Conflict, "CONDITION_FAILED", message)
+                .advice("stop all writers, and repeat the restore"))
+        }
         outcome => outcome.map(drop),
     };
     (key, outcome)
