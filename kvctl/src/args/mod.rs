@@ -163,7 +163,7 @@ pub(crate) enum Command {
     Load(LoadArgs),
     /// Export a keyspace as JSON or as a directory tree
     Dump(DumpArgs),
-    /// Create, verify and restore backups
+    /// Create, list, verify, restore and prune backups
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Run a benchmark and report throughput and latency
@@ -218,7 +218,7 @@ pub(crate) enum Command {
     /// Compact data files to reclaim disk space
     #[command(subcommand)]
     Compact(CompactCommand),
-    /// List and reload node certificates
+    /// List certificates, or reload them and the access file
     #[command(subcommand)]
     Certs(CertsCommand),
     /// Run anti-entropy repair to synchronize replicas

@@ -102,6 +102,8 @@ const COMMANDS: &str = "
     nodes set n5 --weight 2 --yes
     rebalance
     nodes remove n5 --yes
+    keyspaces set logs --ttl 1h --yes
+    keyspaces truncate logs --yes --force=data-loss
     keyspaces delete logs --dry-run
     regions rename default eu --yes
     nodes add n6=$n6 --region us --yes

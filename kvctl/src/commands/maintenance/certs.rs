@@ -98,6 +98,8 @@ fn build_cert_table(nodes: &[CertsView], now: i64) -> Table {
             false => Cell::from("none (TLS disabled)").with_tsv_text("none: not secured"),
         };
         let access = match view.access {
+            // A node that did not respond reports no access file.
+            false if !view.error.is_empty() => Cell::from("?"),
             true => Cell::from("access file").with_tsv_text("by file"),
             false => Cell::from("unrestricted").with_tsv_text("everybody"),
         };

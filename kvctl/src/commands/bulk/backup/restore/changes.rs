@@ -150,7 +150,7 @@ impl Changes {
             let handed_back = "any lock among them returns to its previous holder, even if another \
                                client holds it now";
             warn(&[Change::Overwrite, Change::Recreate], "reverts", handed_back);
-            let released = "any lock among them is released without its holder's knowledge";
+            let released = "deleting a lock releases it without notifying its holder";
             warn(&[Change::Delete], "deletes", released);
         }
         warn(&[Change::Unknown], "cannot read", "it may recreate them or overwrite newer values");
