@@ -231,7 +231,7 @@ fn storage_errors_are_not_reported_as_corruption_and_hide_secrets() {
 #[test(needs(SEAWEEDFS))]
 fn exact_restore_handles_writes_and_expiry_after_the_comparison() {
     let s3 = Fixture::start();
-    for (name, flags, exit) in [("siblings", "", 0), ("locks", " --mode linearizable", 12)] {
+    for (name, flags) in [("siblings", ""), ("locks", " --mode linearizable")] {
         run_kvctl_ok(&s3.cluster, &format!("keyspaces create {name} --n 1{flags}"));
         run_kvctl_ok(&s3.cluster, &format!("-k {name} put permanent old"));
         run_kvctl_ok(&s3.cluster, &format!("-k {name} put brief old --ttl 4s"));
@@ -254,7 +254,7 @@ fn exact_restore_handles_writes_and_expiry_after_the_comparison() {
             }
             Action::Forward
         });
-        s3.run(&format!("restore {URL} -k {name} --exact --yes"), exit);
+        s3.run(&format!("restore {URL} -k {name} --exact --yes"), 12);
         assert_stored_values(&s3.cluster, name, "rewritten", &[("late", 0)]);
         for key in ["brief", "added"] {
             assert_eq!(read_stored_values(&s3.cluster, name, key), [], "{key} in {name}");
