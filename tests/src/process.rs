@@ -7,7 +7,7 @@ use proto::dial::Dial;
 use proto::error::detail;
 use proto::tls::{ClientFiles, ClientTls};
 use proto::v1::{ErrorCode, GetClusterRequest, NodeState, ReadCopyReply, ReadCopyRequest};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
@@ -169,10 +169,16 @@ impl Node {
         })
     }
 
-    /// Sends a signal.
+    /// Sends a signal. For SIGSTOP, waits until the process has stopped, because its threads can
+    /// serve further requests before the signal takes effect.
     pub fn signal(&self, signal: Signal) {
         let child = self.child.as_ref().expect("the node is not running");
         kill_process(Pid::from_child(child), signal).expect("failed to signal the node");
+        if signal == Signal::STOP {
+            let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            let wait = || waitid(WaitId::Pid(Pid::from_child(child)), options);
+            rustix::io::retry_on_intr(wait).expect("failed to wait for the node to stop");
+        }
     }
 
     /// Returns the exit status if the process has exited.

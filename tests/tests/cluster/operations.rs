@@ -128,7 +128,12 @@ fn suggested_commands_run_without_modification() {
     };
     let done = |command: &str| follow(&format!("kvctl --endpoint {at} {command}"));
 
-    refused("get k", 8, 1); // the suggestion creates the cluster
+    // A blank node suggests two alternatives. `cluster::empty_volume` tests the replacement.
+    let blank = run_shell(dir, &format!("kvctl --endpoint {at} get k"));
+    assert_exit_code(&blank, 8);
+    let [init, replace] = extract_suggested_commands(&blank).try_into().unwrap();
+    assert!(replace.contains("nodes replace"), "{replace}");
+    follow(&init);
     refused("put k v -k logs", 3, 1);
     refused("put k v -k 'no name'", 3, 1);
     refused("keyspaces create strict --mode strict --compression lz4", 2, 1);
