@@ -428,7 +428,7 @@ impl Daemon {
                 };
                 link.spawn_call(id, timeout, work).await;
             }
-            None => {
+            None | Some(call::Body::Subscribe(_) | call::Body::Notify(_)) => {
                 link.respond(
                     id,
                     Err(errors::invalid_argument(

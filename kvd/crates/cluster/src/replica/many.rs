@@ -87,7 +87,7 @@ pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Bod
             None => (0, Bytes::new()),
         })
     });
-    Ok(answer::Body::ReadMany(ReadManyAnswer { objects: objects.await? }))
+    Ok(answer::Body::ReadMany(ReadManyAnswer { objects: objects.await?, is_outline: Vec::new() }))
 }
 
 /// Reads a batch of keys from the local store for a request that this node coordinates.

@@ -268,6 +268,7 @@ pub async fn read_many_remote(
         keyspace: keys.first().map_or(0, |key| key.keyspace().0),
         keys: keys.iter().map(|key| key.bytes().clone()).collect(),
         layout_id: layout_id_to_wire(Some(cluster.layout.id())),
+        outline: Vec::new(),
     });
     let bytes = keys.iter().map(|key| key.bytes().len()).sum();
     let peer = cluster

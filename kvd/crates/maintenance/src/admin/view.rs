@@ -136,6 +136,7 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
         keyspaces: layout.keyspaces().values().map(|it| keyspace_to_wire(it, layout)).collect(),
         tables: layout.tables().keys().map(table).collect(),
         spread: layout.spread().into(),
+        redis_databases: Vec::new(),
     }
 }
 

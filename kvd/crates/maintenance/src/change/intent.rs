@@ -185,6 +185,9 @@ async fn resolve_change(
         change::Change::ConfigureKeyspace(requested) => {
             keyspaces::resolve_value_settings(node, cluster, requested, intent)?
         }
+        change::Change::MapRedisDatabase(_) => {
+            return Err(errors::invalid_argument("cannot map the Redis database", "not supported"));
+        }
         change::Change::TruncateKeyspace(name) => {
             keyspaces::resolve_truncation(node, cluster, name, intent)?
         }
