@@ -8,10 +8,11 @@ use bytes::Bytes;
 use kvd_core::id::LayoutId;
 use kvd_core::key::Key;
 use kvd_core::placement::history::{ConfigCoverage, History};
-use kvd_core::version::object::Object;
+use kvd_core::quorum::read_many::BatchCopy;
+use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
-use kvd_storage::StoreError;
+use kvd_storage::{EncodedCopy, StoreError};
 use proto::v1::{MergeManyAnswer, MergeManyCall, ReadManyAnswer, ReadManyCall, answer};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,6 +20,10 @@ use std::sync::atomic::Ordering;
 /// Maximum total size, in bytes, of the objects in one response. The response may exceed this limit
 /// if it contains only one object.
 const RESPONSE_BYTES_MAX: usize = 3 * 1024 * 1024;
+
+/// The largest batch that is read on the calling thread, like a single key. Switching to a blocking
+/// thread costs more than reading this many cached records.
+const INLINE_KEYS_MAX: usize = 8;
 
 /// Returns whether `check` accepts the sender's `layout` for every key.
 fn is_layout_current(
@@ -80,28 +85,50 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
 pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Body, Failure> {
     let keys = request.keys.into_iter().map(|key| key_from_peer(request.keyspace, key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
-    let objects = read_copies(node, keys, parse_layout_id(&request.layout_id), |node, key| {
-        Ok(match node.store.read_encoded(key)? {
-            Some(copy) if copy.is_partial => return Err(StoreError::BadRecord),
-            Some(copy) => (copy.object.len(), copy.object),
-            None => (0, Bytes::new()),
-        })
+    let layout = parse_layout_id(&request.layout_id);
+    let copies = read_copies(node, (keys, request.outline), layout, |node, key, as_outline| {
+        let copy = match as_outline {
+            true => node.store.read_outline_or_full(key)?,
+            false => node.store.read_encoded(key)?.map(EncodedCopy::Full),
+        };
+        let (bytes, is_outline) = match copy {
+            Some(EncodedCopy::Full(copy)) if copy.is_partial => return Err(StoreError::BadRecord),
+            Some(EncodedCopy::Full(copy)) => (copy.object, false),
+            Some(EncodedCopy::Outline(outline)) => (outline, true),
+            None => (Bytes::new(), false),
+        };
+        Ok((bytes.len(), (bytes, is_outline)))
     });
-    Ok(answer::Body::ReadMany(ReadManyAnswer { objects: objects.await?, is_outline: Vec::new() }))
+    let (objects, is_outline) = copies.await?.into_iter().unzip();
+    Ok(answer::Body::ReadMany(ReadManyAnswer { objects, is_outline }))
 }
 
-/// Reads a batch of keys from the local store for a request that this node coordinates.
+/// Reads a batch of keys from the local store for a request that this node coordinates. `outline`
+/// specifies, for each key, whether the values may be omitted.
 pub async fn read_local(
     node: &Arc<Node>,
-    keys: Vec<Key>,
+    (keys, outline): (Vec<Key>, Vec<bool>),
     layout: LayoutId,
-) -> Result<Vec<Object>, Failure> {
-    read_copies(node, keys, Some(layout), |node, key| {
-        Ok(match node.store.read(key)? {
-            Some(copy) if copy.is_partial() => return Err(StoreError::BadRecord),
-            Some(copy) => (copy.encoded_len(), copy),
-            None => (0, Object::default()),
-        })
+) -> Result<Vec<BatchCopy>, Failure> {
+    read_copies(node, (keys, outline), Some(layout), |node, key, as_outline| {
+        let object = match as_outline {
+            false => node.store.read(key)?.unwrap_or_default(),
+            true => match node.store.read_outline_or_full(key)? {
+                Some(EncodedCopy::Outline(bytes)) => {
+                    let length = bytes.len();
+                    let outline = Outline::decode(bytes).map_err(|_| StoreError::BadRecord)?;
+                    return Ok((length, BatchCopy::Outline(outline)));
+                }
+                Some(EncodedCopy::Full(copy)) => Object::decode(copy.object)
+                    .map_err(|_| StoreError::BadRecord)?
+                    .with_partial(copy.is_partial),
+                None => Object::default(),
+            },
+        };
+        match object.is_partial() {
+            true => Err(StoreError::BadRecord),
+            false => Ok((object.encoded_len(), BatchCopy::Full(object))),
+        }
     })
     .await
 }
@@ -110,17 +137,16 @@ pub async fn read_local(
 /// node is excluded from read quorums or no longer serves reads of the keys under `layout`.
 async fn read_copies<T: Send + 'static>(
     node: &Arc<Node>,
-    keys: Vec<Key>,
+    (keys, outline): (Vec<Key>, Vec<bool>),
     layout: Option<LayoutId>,
-    read: impl Fn(&Node, &Key) -> Result<(usize, T), StoreError> + Send + 'static,
+    read: impl Fn(&Node, &Key, bool) -> Result<(usize, T), StoreError> + Send + 'static,
 ) -> Result<Vec<T>, Failure> {
     let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the reads
-    let this = Arc::clone(node);
-    // Use a blocking thread, because this may read hundreds of uncached records.
-    let walk = blocking::spawn(move || {
+    let (this, is_inline) = (Arc::clone(node), keys.len() <= INLINE_KEYS_MAX);
+    let read_all = move || {
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-        for key in &keys {
-            let (length, copy) = read(&this, key)?;
+        for (index, key) in keys.iter().enumerate() {
+            let (length, copy) = read(&this, key, outline.get(index) == Some(&true))?;
             bytes += length;
             if bytes > RESPONSE_BYTES_MAX && !found.is_empty() {
                 break;
@@ -128,9 +154,14 @@ async fn read_copies<T: Send + 'static>(
             found.push(copy);
         }
         Ok((found, keys))
-    });
-    let found =
-        walk.await.map_err(|_| errors::internal_error("the batch read task was aborted"))?;
+    };
+    let found = match is_inline {
+        true => read_all(),
+        // Use a blocking thread, because this may read hundreds of uncached records.
+        false => blocking::spawn(read_all)
+            .await
+            .map_err(|_| errors::internal_error("the batch read task was aborted"))?,
+    };
     let (found, keys) = found.map_err(|error: StoreError| store_error_to_failure(&error))?;
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.

@@ -26,6 +26,7 @@ use kvd_core::key::Key;
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::preference;
 use kvd_core::placement::preference::WriteSet;
+use kvd_core::quorum::read_many::BatchCopy;
 use kvd_core::version::object::{DecodeError, Object, Outline, Rank};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -258,17 +259,18 @@ pub fn build_merge_many_call(
 
 /// Reads several keys from a remote replica in one RPC. Fails if a partition is in transition or
 /// the peer is excluded from read quorums. The response may cover only the first few entries of `keys`.
+/// `outline` specifies, for each key, whether the peer may omit the values.
 pub async fn read_many_remote(
     cluster: &Cluster,
     target: Uid,
-    keys: &[Key],
+    (keys, outline): (&[Key], Vec<bool>),
     deadline: Instant,
-) -> Result<Vec<Object>, CallError> {
+) -> Result<Vec<BatchCopy>, CallError> {
     let body = call::Body::ReadMany(ReadManyCall {
         keyspace: keys.first().map_or(0, |key| key.keyspace().0),
         keys: keys.iter().map(|key| key.bytes().clone()).collect(),
         layout_id: layout_id_to_wire(Some(cluster.layout.id())),
-        outline: Vec::new(),
+        outline,
     });
     let bytes = keys.iter().map(|key| key.bytes().len()).sum();
     let peer = cluster
@@ -276,7 +278,15 @@ pub async fn read_many_remote(
         .get(&target)
         .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     match peer.call(body, bytes, deadline).await? {
-        answer::Body::ReadMany(read) => read.objects.into_iter().map(decode_object).collect(),
+        answer::Body::ReadMany(read) => {
+            let decode = |(index, bytes)| match read.is_outline.get(index) {
+                Some(true) => Outline::decode(bytes)
+                    .map(BatchCopy::Outline)
+                    .map_err(decode_error_to_call_error),
+                _ => decode_object(bytes).map(BatchCopy::Full),
+            };
+            read.objects.into_iter().enumerate().map(decode).collect()
+        }
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }

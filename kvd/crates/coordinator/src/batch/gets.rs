@@ -15,7 +15,7 @@ use kvd_core::key::Key;
 use kvd_core::placement::layout::{Keyspace, Mode};
 use kvd_core::placement::preference;
 use kvd_core::placement::region::Consistency;
-use kvd_core::quorum::read_many::{KeyRequests, KeyResult, ReadMany};
+use kvd_core::quorum::read_many::{BatchCopy, KeyRequests, KeyResult, Needed, ReadMany};
 use kvd_core::quorum::route::{self, BatchReaders};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::version::object::Object;
@@ -48,7 +48,7 @@ type IndexedOutcome = (usize, GetOutcome);
 
 /// A replica's response to a batched read, as `(replica UID, batch indexes of the requested keys,
 /// objects)`. The objects are `None` if the RPC failed.
-type ReplicaResponse = (Uid, Vec<usize>, Option<Vec<Object>>);
+type ReplicaResponse = (Uid, Vec<usize>, Option<Vec<BatchCopy>>);
 
 /// A reader that fetches many keys from one keyspace, with the same semantics as individual gets.
 struct BatchReader {
@@ -167,18 +167,24 @@ impl BatchReader {
         let readers =
             BTreeSet::from_iter(reader_sets.iter().flat_map(|it| it.order.iter().copied()));
         let late_after = self.hedge_delay_for(requested.len(), &Vec::from_iter(readers));
-        let (mut read, first) = ReadMany::start(reader_sets);
-        let key = |index: &usize| requested[*index].1.clone();
-        let ask = |asks: KeyRequests| {
+        let needed = match self.purpose {
+            ReadPurpose::ReturnValues => Needed::Values,
+            ReadPurpose::Replace => Needed::Context,
+        };
+        let (mut read, first) = ReadMany::start(needed, reader_sets);
+        let ask = |read: &ReadMany, asks: KeyRequests| {
             let parts = |(target, indexes): (&Uid, &Vec<usize>)| {
+                let key = |index: &usize| {
+                    (requested[*index].1.clone(), read.accepts_outline(*target, *index))
+                };
                 let part = |indexes: &[usize]| {
-                    self.request_copies(*target, indexes.iter().map(key).collect(), indexes)
+                    self.request_copies(*target, indexes.iter().map(key).unzip(), indexes)
                 };
                 indexes.chunks(CALL_KEYS_MAX).map(part).collect::<Vec<_>>()
             };
             asks.iter().flat_map(parts).collect::<Vec<_>>()
         };
-        let mut calls = FuturesUnordered::from_iter(ask(first));
+        let mut calls = FuturesUnordered::from_iter(ask(&read, first));
         let late = tokio::time::sleep(late_after);
         tokio::pin!(late);
         while !read.is_finished() {
@@ -191,7 +197,8 @@ impl BatchReader {
                 () = &mut late => {
                     late.as_mut().reset(clock::now() + late_after);
                     mark_late(&self.cluster, read.waiting());
-                    calls.extend(ask(read.hedge()));
+                    let hedges = read.hedge();
+                    calls.extend(ask(&read, hedges));
                 }
             }
         }
@@ -203,15 +210,21 @@ impl BatchReader {
         let now_ms = clock::now_ms();
         let (mut found, mut individual) = (Vec::with_capacity(requested.len()), Vec::new());
         for ((at, key), one) in requested.into_iter().zip(read.into_results()) {
-            let (object, held_by) = match one {
-                KeyResult::Agreed(object, held_by) => (object, held_by),
+            let (reply, held_by) = match one {
+                KeyResult::Agreed(object, held_by) => {
+                    (self.build_reply(&key, &object, now_ms), held_by)
+                }
+                KeyResult::Context(context) => {
+                    let context = self.cluster.sealer.seal_context(&key, &context);
+                    (Ok(GetReply { context, ..GetReply::default() }), 0)
+                }
                 KeyResult::Deferred => continue, // the client will request this key again
                 KeyResult::NeedsSingleGet => {
                     individual.push((at, key));
                     continue;
                 }
             };
-            let outcome = match self.build_reply(&key, &object, now_ms) {
+            let outcome = match reply {
                 Ok(found) => {
                     self.node.stats.gets.increment();
                     self.node.stats.get_latency.record(self.started.elapsed());
@@ -236,12 +249,13 @@ impl BatchReader {
         compute_hedge_delay(&self.cluster, readers, usual_us)
     }
 
-    /// Requests the objects for `keys` from one replica. `indexes` holds the position of each key
-    /// in the batch. The response may cover only the first few keys.
+    /// Requests the objects for `keys` from one replica. For each key, `outline` specifies whether
+    /// the values may be omitted, and `indexes` holds its position in the batch. The response may
+    /// cover only the first few keys.
     fn request_copies(
         &self,
         target: Uid,
-        keys: Vec<Key>,
+        (keys, outline): (Vec<Key>, Vec<bool>),
         indexes: &[usize],
     ) -> BoxFuture<'static, ReplicaResponse> {
         let (node, cluster, until) =
@@ -249,8 +263,8 @@ impl BatchReader {
         let indexes = indexes.to_vec();
         Box::pin(async move {
             let copies = match target == node.uid {
-                true => many::read_local(&node, keys, cluster.layout.id()).await.ok(),
-                false => read_many_remote(&cluster, target, &keys, until).await.ok(),
+                true => many::read_local(&node, (keys, outline), cluster.layout.id()).await.ok(),
+                false => read_many_remote(&cluster, target, (&keys, outline), until).await.ok(),
             };
             (target, indexes, copies)
         })

@@ -5,8 +5,8 @@
 use super::encoding::{self, DecodeError, OptionalFields};
 use super::metadata::NO_EXPIRY;
 use super::{
-    ForwardingId, LocalActor, Metadata, Object, Rank, Record, ShardPosition, WriteAction,
-    WriteIntent,
+    CausalContext, ContextScope, ForwardingId, LocalActor, Metadata, Object, Rank, Record,
+    ShardPosition, WriteAction, WriteIntent,
 };
 use crate::id::RequestId;
 use crate::small_map::SmallMap;
@@ -195,6 +195,20 @@ impl Outline {
         Some(self.to_object(siblings))
     }
 
+    /// Returns whether the outline's object [agrees with](Object::agrees_with) `other`.
+    pub fn agrees_with(&self, other: &Object) -> bool {
+        self.clock == other.clock
+            && self.dots().eq(other.siblings.keys())
+            && self.metadata == other.metadata
+    }
+
+    /// Returns a causal context that covers every version of the object. Returns `None` for a
+    /// counter, whose context can become stale before the write is applied.
+    pub fn context_for_overwrite(&self) -> Option<CausalContext> {
+        let context = || self.to_object_with_empty_values().context(ContextScope::Everything);
+        (!self.metadata.has_counter()).then(context)
+    }
+
     /// Returns whether both outlines have the same siblings. Their version vectors and metadata may
     /// still differ.
     pub fn has_same_siblings(&self, other: &Self) -> bool {
@@ -216,7 +230,7 @@ impl Outline {
     }
 
     /// Converts the outline to an object with empty placeholder values. Use the result only for
-    /// merging, which never reads value bytes.
+    /// merging and for contexts, which never read value bytes.
     fn to_object_with_empty_values(&self) -> Object {
         self.to_object(self.siblings.iter().map(|(dot, it)| {
             let value = it.has_value.then(|| Value::Plain(Bytes::new()));
