@@ -148,6 +148,38 @@ fn informed_replicas_reject_a_coordinator_that_missed_the_truncation() {
 }
 
 #[test]
+fn proposal_that_was_accepted_before_a_truncation_has_an_unknown_outcome() {
+    let simulation = start(3, make_keyspace(KEYSPACE, Mode::Linearizable));
+    let stale = simulation.running_nodes().remove(2);
+    // After this write, n3 can skip the prepare phase of the key's next write.
+    let mut keys = (0..100).map(|number| format!("key{number}"));
+    let key = keys.find(|key| put(&simulation, 2, key).unwrap().coordinator == "n3").unwrap();
+    let keyspace = stale.cluster().unwrap().keyspace(KEYSPACE).unwrap().id();
+    let stored_key = Key::new(keyspace, key.clone().into()).unwrap();
+    let read_dots = || stale.store.read(&stored_key).unwrap().unwrap().siblings().clone();
+    let before = read_dots();
+    let guard = simulation.block_on(stale.layouts.changing.lock());
+    truncate(&simulation);
+
+    let (keyspace, key) = (KEYSPACE.into(), key.into());
+    let request = PutRequest { keyspace, key, value: "new".into(), ..Default::default() };
+    let mut kv = simulation.client(2).kv();
+    let install_layout_after_accept = async {
+        while read_dots() == before {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        drop(guard);
+    };
+    let (result, accepted) = simulation.block_on(async {
+        let accepted = tokio::time::timeout(Duration::from_secs(10), install_layout_after_accept);
+        tokio::join!(kv.put(request), accepted)
+    });
+    accepted.expect("n3 did not accept its own proposal");
+    let failure = proto::error::detail(&result.unwrap_err()).unwrap();
+    assert_eq!(failure.outcome(), proto::v1::Outcome::Unknown, "{failure:?}");
+}
+
+#[test]
 fn write_is_not_forwarded_into_the_old_generation() {
     let simulation = start(5, make_keyspace(KEYSPACE, Mode::Sloppy));
     let stale = simulation.running_nodes().remove(4);

@@ -85,11 +85,15 @@ pub async fn decide(
     let (mut above, mut backoff) = (Ballot::default(), Duration::from_millis(1));
     let mut sent = None;
     loop {
-        let cluster = node.cluster()?;
+        // An acceptor may already hold the proposal of an earlier round.
+        let is_in_doubt = sent.is_some() && !change.is_read();
+        let qualify =
+            |failure| if is_in_doubt { errors::mark_outcome_unknown(failure) } else { failure };
+        let cluster = node.cluster().map_err(qualify)?;
         let (keyspace, token) = (key.keyspace(), key.token());
         let replica_sets =
             preference::compute_replica_sets(&cluster.history, keyspace, token, required.quorum());
-        let replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
+        let replica_sets = replica_sets.ok_or_else(|| qualify(errors::keyspace_dropped()))?;
         let known =
             KnownLayouts { newest: cluster.layout.id(), sets: replica_sets.origins.clone().into() };
         let last = guard.take().filter(|last| last.key == *key && last.known == known);
