@@ -22,8 +22,7 @@ fn has_records(path: &Path) -> bool {
     name.starts_with("log-") || name.ends_with(".redb")
 }
 
-/// Flips one bit of value `i` in every file in `dir` that contains it, and returns the number of
-/// files changed.
+/// Flips one bit in every copy of value `i` in `dir`, and returns the number of files changed.
 pub(super) fn corrupt_value(dir: &Path, i: usize) -> usize {
     let needle = make_marker_value(i).into_bytes();
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
@@ -35,10 +34,10 @@ pub(super) fn corrupt_value(dir: &Path, i: usize) -> usize {
         let Ok(mut file) = File::options().read(true).write(true).open(path) else { return false };
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
-        let at = bytes.windows(needle.len()).position(|window| window == needle);
-        let Some(at) = at else { return false };
-        file.write_all_at(&[bytes[at + 20] ^ 4], at as u64 + 20).unwrap();
-        true
+        // After several checkpoints, a database file also has obsolete copies in freed pages.
+        let copies = bytes.windows(needle.len()).enumerate().filter(|(_, it)| *it == needle);
+        let corrupt = |at: usize| file.write_all_at(&[bytes[at + 20] ^ 4], at as u64 + 20).unwrap();
+        copies.map(|(at, _)| at).inspect(|at| corrupt(*at)).count() > 0
     };
     files.filter(|path| damage_in(path)).count()
 }
