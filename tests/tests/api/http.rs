@@ -97,6 +97,37 @@ fn put_get_conflict_resolution_and_delete_work_over_http() {
 }
 
 #[test]
+fn ring_describes_the_placement_and_is_sent_only_after_a_change() {
+    let cluster = Cluster::start_blank(4);
+    assert_eq!(send_get(&cluster.nodes[0], "/v1/ring").json()["code"], "BLANK");
+    let cluster = cluster.init();
+    tests::topology::wait_until_protocol_level_active(&cluster);
+    let node = &cluster.nodes[0];
+    let first = send_get(node, "/v1/ring");
+    let (ring, tag) = (first.json(), first.header("etag"));
+    let layout = tests::topology::fetch_layout_view(&cluster, &cluster.client(0)).unwrap();
+    assert_eq!(ring["cluster_id"], proto::format::hex(&layout.cluster_id));
+    assert_eq!(ring["cluster_id"], first.header("kvd-cluster-id"));
+    assert_eq!(ring["nodes"][3]["address"], layout.members[3].address);
+    assert_eq!(ring["tables"][0]["slots"], json!(layout.tables[0].slots));
+    let default = json!({ "name": "default", "kind": "siblings", "group_by": "", "table": 0 });
+    assert_eq!(ring["keyspaces"], json!([default]));
+
+    let tags = format!("\"other\", W/{tag}");
+    let refresh = |node: &Node| {
+        send_checked_request(node, "GET", "/v1/ring", &[("if-none-match", &tags)], b"")
+    };
+    let unchanged = refresh(&cluster.nodes[1]);
+    assert_eq!((unchanged.status, unchanged.body.len()), (304, 0));
+    assert_eq!(ring["cluster_id"], unchanged.header("kvd-cluster-id"));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "events", "--group-by", "/"]));
+    let changed = refresh(node).json();
+    assert!(changed["version"].as_u64() > ring["version"].as_u64(), "{}", changed["version"]);
+    assert_eq!(send_get(node, "/v1/ring?keyspace=events").status, 400);
+    assert_eq!(send_request(&node.address, ("POST", "/v1/ring"), &[], b"").status, 405);
+}
+
+#[test]
 fn batch_request_returns_an_outcome_per_key() {
     let cluster = Cluster::start(3);
     let [a, b, _] = &cluster.nodes[..] else { panic!("expected three nodes") };

@@ -7,6 +7,7 @@ mod headers;
 mod kv;
 mod metrics;
 mod query;
+mod ring;
 
 use super::caller::get_credentials;
 use super::daemon::Daemon;
@@ -25,7 +26,7 @@ use tower::{Layer, Service};
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The list of available endpoints, included in 404 responses.
-const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /healthz, /readyz, /metrics, /openapi.json";
+const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /v1/ring, /healthz, /readyz, /metrics, /openapi.json";
 
 /// A tower layer that handles plain HTTP requests and passes gRPC requests to the inner service.
 #[derive(Clone)]
@@ -109,6 +110,9 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
             Err(refused) if serves_all => Protocol::Http.error_response(&refused),
             _ => build_text_response(metrics::CONTENT_TYPE, metrics::render_metrics(daemon)),
         },
+        "/v1/ring" if serves_all && !is_read => build_method_not_allowed_response("GET, HEAD"),
+        "/v1/ring" if serves_all => ring::handle_ring_request(&daemon.node, &request)
+            .unwrap_or_else(|it| Protocol::Http.error_response(&errors::into_read_failure(it))),
         "/openapi.json" if serves_all => build_text_response("application/json", OPENAPI),
         _ if serves_all && is_grpc_path(path) => match *request.method() {
             Method::POST => build_unsupported_media_type_response(path),
