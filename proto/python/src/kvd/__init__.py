@@ -1,0 +1,51 @@
+"""Client library for the kvd key-value store. The guide is docs/guides/python.md."""
+
+from ._batch import Delete, Get, Put
+from ._client import Client
+from ._errors import (
+    AccessDenied,
+    BatchError,
+    ConditionFailed,
+    Conflict,
+    Error,
+    InvalidRequest,
+    LockLost,
+    LockTimeout,
+    NotFound,
+    Outcome,
+    OutcomeUnknown,
+    SiblingsError,
+    Unavailable,
+    Unsupported,
+)
+from ._keyspace import Keyspace
+from ._lock import Lock
+from ._results import Entry, Sibling, Written
+from ._watch import Watch
+
+__all__ = [
+    "AccessDenied",
+    "BatchError",
+    "Client",
+    "ConditionFailed",
+    "Conflict",
+    "Delete",
+    "Entry",
+    "Error",
+    "Get",
+    "InvalidRequest",
+    "Keyspace",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "NotFound",
+    "Outcome",
+    "OutcomeUnknown",
+    "Put",
+    "Sibling",
+    "SiblingsError",
+    "Unavailable",
+    "Unsupported",
+    "Watch",
+    "Written",
+]

@@ -1,0 +1,271 @@
+"""Runs one request with failover and the retry rules of docs/guides/retries.md."""
+
+import contextlib
+import random
+import ssl
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from ._cluster import Cluster, Route, WrongCluster
+from ._connection import NETWORK_ERRORS, Interrupt, Response
+from ._encoding import MALFORMED, Parameters, format_duration, format_query, quote_segment
+from ._errors import (
+    AccessDenied,
+    Error,
+    Outcome,
+    OutcomeUnknown,
+    Unavailable,
+    Unsupported,
+    mark_unknown,
+    parse_error,
+)
+from ._node import Node
+
+T = TypeVar("T")
+
+UNKNOWN_ATTEMPTS_MAX = 8
+"""A node that cannot determine the outcome of a retry gives the same response every time."""
+
+_BACKOFF_MIN_S = 0.02
+_BACKOFF_MAX_S = 1.0
+_SERVER_TIMEOUT_SHARE = 0.8
+"""The node gives up before the client does, so that it can still report the outcome."""
+
+_NODE_FAILURES = frozenset(["DRAINING", "BLANK", "REMOVED", "STORAGE_FAILED"])
+_RECORDED_REJECTIONS = frozenset(["CONDITION_FAILED", "NOT_A_NUMBER"])
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """A keyspace and the options for every request to it."""
+
+    cluster: Cluster
+    keyspace: str
+    timeout: float
+    consistency: str | None = None
+    interrupt: Interrupt | None = None
+    """Set for the requests of a watch or a lock, which bypass the connection limit. Otherwise long
+    polls could exhaust the pool, and a busy pool could cost a lock its lease."""
+
+    def path(self, key: bytes | None, endpoint: str = "kv") -> str:
+        path = f"/v1/{endpoint}/{quote_segment(self.keyspace)}"
+        return path if key is None else f"{path}/{quote_segment(key)}"
+
+
+@dataclass(slots=True)
+class Request:
+    method: str
+    path: str
+    parameters: Parameters = field(default_factory=dict)
+    headers: dict[str, str] = field(default_factory=dict)
+    body: bytes = b""
+    is_write: bool = False
+    is_increment: bool = False
+    wait: float | None = None
+    """The duration of a long poll."""
+
+
+class Backoff:
+    """Exponential backoff with jitter, up to a deadline."""
+
+    def __init__(self, deadline: float, interrupt: Interrupt | None = None) -> None:
+        self.deadline = deadline
+        self._interrupt = interrupt
+        self._limit = _BACKOFF_MIN_S
+
+    def pause(self) -> bool:
+        """Sleeps before the next attempt. Returns False if there must be no further attempt."""
+        delay = self._limit * random.uniform(0.25, 1)
+        self._limit = min(self._limit * 2, _BACKOFF_MAX_S)
+        if time.monotonic() + delay >= self.deadline:
+            return False
+        if self._interrupt is not None:
+            return not self._interrupt.event.wait(delay)
+        time.sleep(delay)
+        return True
+
+
+class Call:
+    """The attempts of one request, which share a deadline.
+
+    Attributes:
+        unknown_attempts: The number of attempts of a write that may have been applied.
+    """
+
+    def __init__(self, scope: Scope, key: bytes | None, wait: float = 0) -> None:
+        self.unknown_attempts = 0
+        self.backoff = Backoff(time.monotonic() + scope.timeout + wait, scope.interrupt)
+        self._scope = scope
+        self._route = Route(scope.keyspace, key)
+        self._tried: set[Node] = set()
+        # Stays true while every node of a round fails in a way that waiting does not fix.
+        self._is_misconfigured = True
+
+    def send(self, request: Request, parse: Callable[[Response], T | None]) -> T:
+        """Returns the first result of `parse`, which returns None for an error response."""
+        error: Error | None = None
+        for node in self._iterate_nodes():
+            try:
+                return self._attempt(node, request, parse)
+            except Error as failure:
+                is_retryable = isinstance(failure, Unavailable | OutcomeUnknown | Unsupported)
+                is_retryable |= isinstance(failure.__cause__, NETWORK_ERRORS)
+                # A node's explanation is more useful than a later connection failure.
+                if error is None or failure.code or not error.code or not is_retryable:
+                    error = failure
+                if failure.outcome is Outcome.UNKNOWN:
+                    is_retryable = self._prepare_retry(request, failure)
+                if not is_retryable or failure.outcome is Outcome.APPLIED:
+                    break
+        error = error or _fail_locally(Unavailable, "no node could be tried in time", request)
+        raise self.settle(error, is_in_doubt=self.unknown_attempts > 0)
+
+    def settle(self, error: Error, *, is_in_doubt: bool) -> Error:
+        """Returns the error to report, given whether an earlier attempt had an unknown outcome."""
+        # With a request history, a rejection is the result of the request and not of one attempt.
+        is_final = error.code in _RECORDED_REJECTIONS and self._has_request_history()
+        return mark_unknown(error) if is_in_doubt and not is_final else error
+
+    def _has_request_history(self) -> bool:
+        return self._scope.cluster.has_request_history(self._scope.keyspace)
+
+    def _is_interrupted(self) -> bool:
+        return self._scope.interrupt is not None and self._scope.interrupt.event.is_set()
+
+    def _iterate_nodes(self) -> Iterator[Node]:
+        """Yields each candidate once, and repeats that after a backoff until the deadline."""
+        cluster = self._scope.cluster
+        while time.monotonic() < self.backoff.deadline and not self._is_interrupted():
+            candidates = cluster.choose_nodes(self._route)
+            node = next((node for node in candidates if node not in self._tried), None)
+            if node is not None:
+                self._tried.add(node)
+                yield node
+            elif self._is_misconfigured or not self.backoff.pause():
+                return
+            else:
+                self._tried.clear()
+                self._is_misconfigured = True
+
+    def _prepare_retry(self, request: Request, failure: Error) -> bool:
+        """Records an attempt with an unknown outcome. Returns whether a retry is safe."""
+        self.unknown_attempts += 1
+        if request.is_increment and not self._has_request_history():
+            return False  # another replica, or the same one after a restart, would count it again
+        if "Kvd-Request-Id" in request.headers:
+            request.headers["Kvd-Retry"] = "true"
+        # The retry must replace only the values that the first attempt replaced.
+        context = failure.details.get("context")
+        is_context = isinstance(context, str) and context.isascii() and context.isprintable()
+        if is_context and request.method in ("PUT", "DELETE"):
+            request.headers.setdefault("Kvd-Context", str(context))
+        return self.unknown_attempts < UNKNOWN_ATTEMPTS_MAX
+
+    def _attempt(self, node: Node, request: Request, parse: Callable[[Response], T | None]) -> T:
+        cluster = self._scope.cluster
+        if cluster.is_closed:
+            raise _fail_locally(Error, "the client is closed", request)
+        response = self._exchange(node, request)
+        try:
+            result = parse(response)
+        except MALFORMED as cause:
+            self._is_misconfigured = False
+            raise _fail_after_sending(
+                f"{node.address} sent a malformed response", request
+            ) from cause
+        if result is not None:
+            self._is_misconfigured = False
+            node.mark_up()
+            return result
+        error = parse_error(response.error_document(), response.status, is_write=request.is_write)
+        self._is_misconfigured &= isinstance(error, Unsupported)
+        if error.code in _NODE_FAILURES:
+            cluster.mark_down(node, error)
+        elif error.code is not None:
+            node.mark_up()
+        raise error
+
+    def _exchange(self, node: Node, request: Request) -> Response:
+        cluster, interrupt = self._scope.cluster, self._scope.interrupt
+        with contextlib.ExitStack() as stack:
+            slots = node.slots
+            if interrupt is None:
+                if not slots.acquire(timeout=self._attempt_timeout()):
+                    self._is_misconfigured = False
+                    message = f"all connections to {node.address} are busy; see max_connections"
+                    raise _fail_locally(Unavailable, message, request)
+                stack.callback(slots.release)
+            connection = node.take_idle_connection()
+            is_reused = connection is not None
+            try:
+                deadline = time.monotonic() + self._attempt_timeout()
+                connection = connection or cluster.open_connection(node, deadline, interrupt)
+                stack.callback(node.return_connection, connection)
+                if interrupt is not None:
+                    stack.enter_context(interrupt.covering(connection.socket))
+            except NETWORK_ERRORS as cause:
+                is_rejected = _is_tls_rejection(cause)
+                self._is_misconfigured &= is_rejected or isinstance(cause, WrongCluster)
+                if not self._is_interrupted():
+                    cluster.mark_down(node, cause)
+                kind = AccessDenied if is_rejected else Unavailable
+                message = f"cannot connect to {node.address}: {cause}"
+                raise _fail_locally(kind, message, request) from cause
+
+            timeout = self._attempt_timeout()
+            try:
+                return connection.exchange(
+                    request.method,
+                    self._format_target(request, timeout),
+                    request.headers,
+                    request.body,
+                    stall_timeout=timeout + (request.wait or 0),
+                    deadline=self.backoff.deadline,
+                )
+            except NETWORK_ERRORS as cause:
+                self._is_misconfigured = False
+                if is_reused and not isinstance(cause, TimeoutError):
+                    node.drop_idle_connections()  # the node may only have closed idle connections
+                elif not self._is_interrupted():
+                    cluster.mark_down(node, cause)
+                message = f"no response from {node.address}: {cause}"
+                raise _fail_after_sending(message, request) from cause
+
+    def _attempt_timeout(self) -> float:
+        """Returns a third of the timeout, which leaves time to get past two frozen nodes."""
+        return max(0.0, min(self._scope.timeout / 3, self.backoff.deadline - time.monotonic()))
+
+    def _format_target(self, request: Request, timeout: float) -> str:
+        parameters = {
+            **request.parameters,
+            "consistency": self._scope.consistency,
+            "region": self._scope.cluster.configured_region,
+        }
+        if request.wait is None:
+            parameters["timeout"] = format_duration(timeout * _SERVER_TIMEOUT_SHARE)
+        else:
+            left = self.backoff.deadline - time.monotonic() - self._scope.timeout
+            parameters["wait"] = format_duration(min(request.wait, left))
+        return request.path + format_query(parameters)
+
+
+def _is_tls_rejection(error: Exception) -> bool:
+    """Returns whether one side rejected the other's TLS settings, as opposed to disconnecting."""
+    disconnects = ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
+    return isinstance(error, ssl.SSLError) and not isinstance(error, disconnects)
+
+
+def _fail_locally(kind: type[Error], message: str, request: Request) -> Error:
+    if request.is_write:
+        return kind(f"{message}; this attempt was not applied", outcome=Outcome.NOT_APPLIED)
+    return kind(message)
+
+
+def _fail_after_sending(message: str, request: Request) -> Error:
+    if request.is_write:
+        return OutcomeUnknown(
+            f"{message}; the write may have been applied", outcome=Outcome.UNKNOWN
+        )
+    return Unavailable(message)

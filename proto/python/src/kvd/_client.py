@@ -1,0 +1,103 @@
+"""The entry point of the library."""
+
+import ssl
+from collections.abc import Iterable
+
+from ._call import Scope
+from ._cluster import Cluster
+from ._encoding import Duration, to_seconds
+from ._keyspace import Consistency, Keyspace
+from ._security import Credentials, FilePath, create_tls_context, parse_address
+
+
+class Client(Keyspace):
+    """A client for one cluster, which is also the handle for one of its keyspaces.
+
+    Create one client and share it. It is safe for threads and across fork(), and connects when it
+    is first used.
+
+    Args:
+        seeds: Addresses of nodes or proxies, as `HOST[:PORT]` or URLs. A string can list several,
+            separated by commas.
+        keyspace: The keyspace of this handle. `keyspace()` returns handles for others.
+        timeout: The deadline of an operation, including its retries. An attempt that makes no
+            progress for a third of this time is abandoned.
+        consistency: The consistency level in a regional keyspace.
+        region: The region whose replicas serve the requests. By default, the client prefers the
+            region of the first seed that responds, and leaves it only if none of its nodes is up.
+        direct: Whether to connect to discovered nodes. If False, only the seeds are contacted.
+        max_connections: The maximum number of concurrent requests to one address. Each watch and
+            each lock can use one more.
+        ca_file: The CA certificates to trust, instead of the system's. Enables TLS, as do an
+            `https://` seed and the next three arguments.
+        cert_file: The client certificate.
+        key_file: The private key, unless `cert_file` contains it.
+        ssl_context: Complete TLS settings, as an alternative to the three files.
+        token: A bearer token. Without TLS, it is sent only to loopback addresses.
+        token_file: A file that contains the token. Changes take effect within a second.
+    """
+
+    def __init__(
+        self,
+        seeds: str | Iterable[str] = "127.0.0.1:7400",
+        keyspace: str = "default",
+        *,
+        timeout: Duration = 10,
+        consistency: Consistency | None = None,
+        region: str | None = None,
+        direct: bool = True,
+        max_connections: int = 16,
+        ca_file: FilePath | None = None,
+        cert_file: FilePath | None = None,
+        key_file: FilePath | None = None,
+        ssl_context: ssl.SSLContext | None = None,
+        token: str | None = None,
+        token_file: FilePath | None = None,
+    ) -> None:
+        parsed = [
+            parse_address(it) for it in (seeds.split(",") if isinstance(seeds, str) else seeds)
+        ]
+        if not parsed:
+            raise ValueError("seeds is empty; pass the address of at least one node")
+        if max_connections < 1:
+            raise ValueError(f"max_connections must be at least 1, but is {max_connections}")
+        schemes, addresses = {scheme for scheme, _ in parsed}, [address for _, address in parsed]
+        has_files = any(file is not None for file in (ca_file, cert_file, key_file))
+        if ssl_context is not None and has_files:
+            raise ValueError("ssl_context cannot be combined with ca_file, cert_file or key_file")
+        if ssl_context is None and (has_files or "https" in schemes):
+            ssl_context = create_tls_context(ca_file, cert_file, key_file)
+        if ssl_context is not None and "http" in schemes:
+            raise ValueError("a seed starts with http://, but TLS is enabled; use https://")
+        credentials = Credentials(ssl_context, token, token_file)
+        for address in addresses:
+            if not credentials.may_contact(address):
+                raise ValueError(
+                    f"sending a token to the non-loopback address {address} requires TLS"
+                )
+        cluster = Cluster(
+            addresses,
+            credentials,
+            region=region or None,
+            is_direct=direct,
+            connections_max=max_connections,
+        )
+        super().__init__(Scope(cluster, keyspace, to_seconds(timeout, "timeout"), consistency))
+
+    def discover(self) -> list[str]:
+        """Refreshes the ring, checks every node, and returns the addresses that are up.
+
+        Calling this is optional. Otherwise the same happens in the background, while the first
+        requests go through a seed.
+        """
+        return self._scope.cluster.probe_all(self._scope.timeout)
+
+    def close(self) -> None:
+        """Closes the connections. Later operations on any handle fail, and held locks are lost."""
+        self._scope.cluster.close()
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()

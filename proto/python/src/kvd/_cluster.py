@@ -1,0 +1,299 @@
+"""Discovery, health checks and the choice of a node for each request.
+
+Every new connection starts with a conditional `GET /v1/ring`. That request proves that the peer is
+responsive and belongs to the expected cluster before any write is sent, and it refreshes the ring.
+A discovered node receives requests only after a background probe has reached it, so addresses that
+are unreachable from the client's network do not delay requests.
+"""
+
+import contextlib
+import json
+import logging
+import os
+import random
+import threading
+import time
+import weakref
+import zlib
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+from ._connection import NETWORK_ERRORS, Connection, Interrupt, Response
+from ._encoding import MALFORMED
+from ._node import Node
+from ._ring import Ring
+from ._security import Address, Credentials, parse_address
+
+REFRESH_INTERVAL_S = 10.0
+_EARLY_REFRESH_INTERVAL_S = 1.0
+_PROBE_TIMEOUT_S = 3.0
+_PROBES_MAX = 8
+_SPARE_NODES = 2
+
+_log = logging.getLogger("kvd")
+
+
+class WrongCluster(ConnectionError):
+    """The peer belongs to another cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The subject of a request. `key` is None if any node serves the request equally well."""
+
+    keyspace: str
+    key: bytes | None
+
+
+class Cluster:
+    """The state that all handles of a client share. It is safe for threads and across fork()."""
+
+    def __init__(
+        self,
+        seeds: Sequence[Address],
+        credentials: Credentials,
+        *,
+        region: str | None,
+        is_direct: bool,
+        connections_max: int,
+    ) -> None:
+        self.ring: Ring | None = None
+        self.configured_region = region
+        self.is_closed = False
+        self._region = region
+        self._credentials = credentials
+        self._is_direct = is_direct
+        self._connections_max = connections_max
+        self._seeds = [Node(it, connections_max, is_seed=True) for it in dict.fromkeys(seeds)]
+        self._members: dict[str, Node] = {}
+        self._cluster_id: str | None = None
+        self._refreshed_at: float | None = None
+        self._is_refresh_urgent = False
+        self._mutex = threading.Lock()
+        self._probing: set[Node] = set()
+        _clusters.add(self)
+
+    def choose_nodes(self, route: Route) -> Iterator[Node]:
+        """Yields the nodes for one round of attempts, best first. A node can occur repeatedly."""
+        ring, region, members = self.ring, self._region, self._members
+        # The same key goes to the same node, and different keys are spread over all candidates.
+        spread = random.getrandbits(30) if route.key is None else zlib.crc32(route.key)
+        replicas = []
+        if ring is not None and route.key is not None:
+            found = ring.find_replicas(route.keyspace, route.key, region or "")
+            replicas = [members[it.address] for it in found if it.address in members]
+        if ring is not None and route.keyspace not in ring:
+            self._is_refresh_urgent = True
+        self._start_due_probes(replicas)
+        yield from (node for node in _rotate(replicas, spread) if node.is_up)
+
+        local = [it for it in self._seeds if it.is_up and it.region in (None, region)]
+        yield from _rotate(local, spread)
+        others = [it for it in _rotate(list(members.values()), spread) if not it.is_seed]
+        spare = [it for it in others if it.is_up and it.region == region and it not in replicas]
+        yield from spare[:_SPARE_NODES]
+        yield from (it for it in self._seeds if it.region in (None, region) and not it.has_failed)
+        if any(node.is_up for node in (*replicas, *local, *spare)):
+            return
+
+        # Nothing is known to work in the client's region, so leave it or try nodes that were down.
+        for node in self._find_spares_to_probe():
+            self._start_probe(node)
+        others = [node for node in others if node.was_ever_up]
+        others.sort(key=lambda node: (not node.is_up, node.region != region, node.probe_at))
+        yield from sorted([*self._seeds, *others[:_SPARE_NODES]], key=lambda node: not node.is_up)
+
+    def open_connection(
+        self, node: Node, deadline: float, interrupt: Interrupt | None = None
+    ) -> Connection:
+        """Opens a connection and checks the peer. Raises one of NETWORK_ERRORS."""
+        connection = Connection(node.address, self._credentials, deadline)
+        try:
+            with interrupt.covering(connection.socket) if interrupt else contextlib.nullcontext():
+                self._fetch_ring(node, connection, deadline)
+        except BaseException:
+            connection.close()
+            raise
+        if connection.is_reusable:
+            return connection
+        connection.close()  # a proxy without keep-alive
+        return Connection(node.address, self._credentials, deadline)
+
+    def mark_down(self, node: Node, reason: object) -> None:
+        _log.log(
+            logging.INFO if node.is_up else logging.DEBUG, "%s is down: %s", node.address, reason
+        )
+        self._is_refresh_urgent |= node.is_up
+        node.mark_down()
+
+    def has_request_history(self, keyspace: str) -> bool:
+        return self.ring is not None and self.ring.has_request_history(keyspace)
+
+    def probe_all(self, timeout: float) -> list[str]:
+        """Probes the seeds and the region's nodes, and returns the addresses that are up."""
+        deadline = time.monotonic() + timeout
+
+        def probe(node: Node) -> None:
+            if time.monotonic() < deadline:
+                self._probe(node, min(deadline, time.monotonic() + _PROBE_TIMEOUT_S))
+
+        # The first seed that responds determines the client's region.
+        for seed in self._seeds:
+            probe(seed)
+            if seed.is_up:
+                break
+        nodes = sorted(self._list_nodes(), key=lambda node: node.region != self._region)
+        with ThreadPoolExecutor(_PROBES_MAX) as executor:
+            list(executor.map(probe, nodes))
+        return [str(node.address) for node in nodes if node.is_up]
+
+    def close(self) -> None:
+        self.is_closed = True
+        for node in self._list_nodes():
+            node.close()
+
+    def reset_after_fork(self) -> None:
+        self._mutex = threading.Lock()
+        self._probing = set()
+        for node in self._list_nodes():
+            node.reset_after_fork()
+
+    def _list_nodes(self) -> list[Node]:
+        return list(dict.fromkeys([*self._seeds, *self._members.values()]))
+
+    def _start_due_probes(self, replicas: list[Node]) -> None:
+        if self._refreshed_at is None:
+            return  # the first request tries the seeds in order
+        now = time.monotonic()
+        due = [it for it in (*replicas, *self._seeds) if not it.is_up and it.probe_at <= now]
+        interval = _EARLY_REFRESH_INTERVAL_S if self._is_refresh_urgent else REFRESH_INTERVAL_S
+        if now - self._refreshed_at >= interval:
+            self._refreshed_at, self._is_refresh_urgent = now, False
+            up = [node for node in self._list_nodes() if node.is_up]
+            sources = [node for node in up if node.region == self._region] or up
+            due[:0] = random.sample(sources, min(1, len(sources)))
+            due += self._find_spares_to_probe()
+        for node in due:
+            self._start_probe(node)
+
+    def _find_spares_to_probe(self) -> list[Node]:
+        """Returns a few nodes of the client's region, so that the client outlives its seeds."""
+        now = time.monotonic()
+        local = [node for node in self._members.values() if node.region == self._region]
+        due = [node for node in local if not node.is_up and node.probe_at <= now]
+        return random.sample(due, min(_SPARE_NODES, len(due)))
+
+    def _start_probe(self, node: Node) -> None:
+        with self._mutex:
+            if node in self._probing or len(self._probing) >= _PROBES_MAX or self.is_closed:
+                return
+            self._probing.add(node)
+
+        def run() -> None:
+            try:
+                self._probe(node, time.monotonic() + _PROBE_TIMEOUT_S)
+            finally:
+                self._probing.discard(node)
+
+        try:
+            threading.Thread(target=run, name="kvd-probe", daemon=True).start()
+        except RuntimeError:  # the interpreter is exiting, or the process has no threads left
+            self._probing.discard(node)
+
+    def _probe(self, node: Node, deadline: float) -> None:
+        connection = None
+        try:
+            connection = node.take_idle_connection()
+            if connection is not None:
+                self._fetch_ring(node, connection, deadline)
+                if not connection.is_reusable:
+                    return
+            connection = connection or self.open_connection(node, deadline)
+            status = _get(connection, "/readyz", {}, deadline).status
+            # A proxy may not pass /readyz on.
+            if status == 200 or (node.is_seed and status < 500):
+                node.mark_up()
+            else:
+                self.mark_down(node, f"its readiness check returned status {status}")
+        except NETWORK_ERRORS as error:
+            self.mark_down(node, error)
+        finally:
+            if connection is not None:
+                node.return_connection(connection)
+
+    def _fetch_ring(self, node: Node, connection: Connection, deadline: float) -> None:
+        known = self.ring
+        headers = {"If-None-Match": known.etag} if known and known.etag else {}
+        response = _get(connection, "/v1/ring", headers, deadline)
+        cluster_id, region = (response.headers.get(it) for it in ("kvd-cluster-id", "kvd-region"))
+        ring = _parse_ring(response) if cluster_id and response.status == 200 else None
+        with self._mutex:
+            self._cluster_id = self._cluster_id or cluster_id
+            if cluster_id is not None and cluster_id != self._cluster_id:
+                connection.is_reusable = False
+                raise WrongCluster(f"belongs to cluster {cluster_id} instead of {self._cluster_id}")
+            if cluster_id is None and not node.is_seed:
+                connection.is_reusable = False
+                raise ConnectionError(f"did not identify its cluster (status {response.status})")
+            self._refreshed_at = self._refreshed_at or time.monotonic()
+            if cluster_id is not None:
+                node.region = region or ""
+            if ring is None or (self.ring is not None and ring.version < self.ring.version):
+                return
+            self._adopt(ring, region or "")
+        for spare in self._find_spares_to_probe():
+            self._start_probe(spare)
+
+    def _adopt(self, ring: Ring, source_region: str) -> None:
+        regions = {member.region for member in ring.members}
+        if self.configured_region is None and self._region not in regions:
+            self._region = source_region
+        known = {node.address: node for node in self._list_nodes()}
+        members = {}
+        for member in ring.members if self._is_direct else ():
+            try:
+                address = parse_address(member.address)[1]
+            except ValueError:
+                continue
+            if self._credentials.may_contact(address):
+                node = known.pop(address, None) or Node(
+                    address, self._connections_max, is_seed=False
+                )
+                node.region = member.region
+                members[member.address] = node
+        self._members, self.ring = members, ring
+        for node in known.values():
+            if not node.is_seed:
+                node.close()
+
+
+def _rotate(nodes: list[Node], spread: int) -> list[Node]:
+    first = spread % len(nodes) if nodes else 0
+    return nodes[first:] + nodes[:first]
+
+
+def _get(connection: Connection, path: str, headers: dict[str, str], deadline: float) -> Response:
+    timeout = deadline - time.monotonic()
+    return connection.exchange("GET", path, headers, b"", stall_timeout=timeout, deadline=deadline)
+
+
+def _parse_ring(response: Response) -> Ring | None:
+    etag = response.headers.get("etag", "")
+    try:
+        return Ring(json.loads(response.body), etag if etag.isprintable() else "")
+    except MALFORMED as error:
+        _log.warning("ignoring a malformed ring: %r", error)
+        return None
+
+
+_clusters: weakref.WeakSet[Cluster] = weakref.WeakSet()
+
+
+def _reset_after_fork() -> None:
+    for cluster in _clusters:
+        cluster.reset_after_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_after_fork)

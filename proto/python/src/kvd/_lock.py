@@ -1,0 +1,308 @@
+"""A lock with a lease, following the protocol in docs/guides/locks.md."""
+
+import dataclasses
+import logging
+import math
+import os
+import random
+import socket
+import threading
+import time
+from collections.abc import Callable
+
+from . import _operations
+from ._call import Backoff, Scope
+from ._connection import Interrupt
+from ._encoding import Duration, to_seconds
+from ._errors import (
+    ConditionFailed,
+    Error,
+    LockLost,
+    LockTimeout,
+    Outcome,
+    OutcomeUnknown,
+    Unavailable,
+    Unsupported,
+    mark_unknown,
+)
+from ._watch import WAIT_S, Watch
+
+_LEASE_SHARE = 0.9
+"""The part of the TTL that the holder relies on. The rest allows for clock drift and scheduling."""
+
+_RENEWAL_SHARE = 1 / 3
+_OWNER_BYTES_MAX = 512
+"""A failed condition reports the current value only if it is at most 1 KiB."""
+
+_UNRESOLVED_ATTEMPTS_MAX = 3
+_POLL_INTERVAL_S = 0.25
+
+_log = logging.getLogger("kvd")
+
+
+def _now() -> float:
+    """Reads a monotonic clock that, on Linux, also advances while the machine is suspended."""
+    clock = getattr(time, "CLOCK_BOOTTIME", None)
+    return time.monotonic() if clock is None else time.clock_gettime(clock)
+
+
+class _Lease:
+    """One acquisition of a lock, with the threads that renew it and that report its loss."""
+
+    def __init__(
+        self, scope: Scope, key: bytes, value: bytes, ttl: float, report_loss: Callable[[], None]
+    ) -> None:
+        self.token = 0
+        self.pid = os.getpid()
+        self._scope, self._key, self._value, self._ttl = scope, key, value, ttl
+        self._report_loss = report_loss
+        self._context: str | None = None
+        self._renew_at = self._valid_until = self._expires_at = -math.inf
+        self._is_released = False
+        self._mutex = threading.RLock()
+        self._stop = Interrupt()
+        self._renewer = threading.Thread(target=self._renew, name="kvd-lock-renewal", daemon=True)
+
+    def try_acquire(self) -> bool:
+        """Returns False if another client holds the lock."""
+        unknown: Error | None = None
+        for _ in range(_UNRESOLVED_ATTEMPTS_MAX):
+            sent_at = _now()
+            try:
+                revision = self._put(dataclasses.replace(self._scope, interrupt=self._stop))
+            except ConditionFailed as error:
+                was_takeover = self._context is not None
+                if not self._adopt_own_value(error):
+                    self._context = None
+                    if not was_takeover:
+                        return False
+            except OutcomeUnknown as error:
+                unknown = error  # the next attempt finds this client's value if it was applied
+            except Error as error:
+                raise (error if unknown is None else mark_unknown(error)) from None
+            else:
+                # Without a revision, the key has been written again. After a slow response, too
+                # little of the lease is left. The next attempt resolves both cases.
+                if revision is not None and _now() < sent_at + self._ttl / 2:
+                    self.token = revision
+                    self._extend(sent_at)
+                    return True
+        raise OutcomeUnknown(
+            f"could not confirm lock {self._key!r} within half of its TTL; if the key was written,"
+            " it expires after the TTL",
+            outcome=Outcome.UNKNOWN,
+        ) from unknown
+
+    def start(self) -> None:
+        # The loss is reported by a separate thread, which a blocked request cannot delay.
+        threading.Thread(target=self._monitor, name="kvd-lock-monitor", daemon=True).start()
+        self._renewer.start()
+
+    def is_valid(self) -> bool:
+        if self.pid != os.getpid():
+            return False
+        with self._mutex:
+            return _now() < self._valid_until
+
+    def release(self) -> bool:
+        """Deletes the key if it has this lease's value. Returns whether the lease was intact."""
+        with self._mutex:
+            was_valid, self._valid_until = self.is_valid(), -math.inf
+            self._is_released = was_valid
+        self._stop.trigger()
+        if not was_valid:
+            return False
+        self._renewer.join(self._ttl)
+        scope = dataclasses.replace(self._scope, interrupt=Interrupt())
+        for _ in range(_UNRESOLVED_ATTEMPTS_MAX):
+            try:
+                _operations.write(scope, self._key, None, if_match=self._context)
+            except ConditionFailed as error:
+                if self._adopt_own_value(error):
+                    continue
+                # The key was overwritten or deleted, unless it expired during a slow release.
+                return _now() >= self._expires_at
+            except Error as error:
+                _log.warning("failed to release lock %r, which will expire: %s", self._key, error)
+            break
+        return True
+
+    def _put(self, scope: Scope) -> int | None:
+        written = _operations.write(
+            scope,
+            self._key,
+            self._value,
+            ttl=self._ttl,
+            if_absent=self._context is None,
+            if_match=self._context,
+        )
+        self._context = written.context
+        return written.revision
+
+    def _adopt_own_value(self, error: ConditionFailed) -> bool:
+        """Recognizes an earlier put of this lease that was applied without being acknowledged."""
+        is_own = error.value == self._value and error.context is not None
+        if is_own:
+            self._context = error.context
+        return is_own
+
+    def _extend(self, sent_at: float) -> None:
+        # The server starts the TTL after the first attempt was sent, and never expires it early.
+        self._expires_at = sent_at + self._ttl
+        self._valid_until = sent_at + self._ttl * _LEASE_SHARE
+        self._renew_at = sent_at + self._ttl * _RENEWAL_SHARE
+
+    def _renew(self) -> None:
+        backoff = Backoff(math.inf, self._stop)
+        while not self._stop.event.wait(max(0.0, self._renew_at - _now())) and self.is_valid():
+            sent_at = _now()
+            timeout = min(self._scope.timeout, self._valid_until - sent_at)
+            try:
+                revision = self._put(
+                    dataclasses.replace(self._scope, timeout=timeout, interrupt=self._stop)
+                )
+            except ConditionFailed as error:
+                if not self._adopt_own_value(error):
+                    break
+            except Error as error:
+                _log.info("failed to renew lock %r: %s", self._key, error)
+                backoff.pause()
+            else:
+                backoff = Backoff(math.inf, self._stop)
+                with self._mutex:
+                    # A lease that was reported as lost must stay lost.
+                    if revision is not None and self.is_valid():
+                        self._extend(sent_at)
+        with self._mutex:
+            self._valid_until = -math.inf
+        self._stop.trigger()
+
+    def _monitor(self) -> None:
+        while self.is_valid():
+            # Short waits, because the timeout of an event does not count time spent suspended.
+            self._stop.event.wait(min(1.0, max(0.0, self._valid_until - _now())))
+        self._stop.trigger()
+        if not self._is_released:
+            self._report_loss()
+
+
+class Lock:
+    """A distributed lock, which is renewed in the background until it is released or lost.
+
+    The lock is not reentrant, and each thread needs its own object. A child process does not hold
+    its parent's locks.
+
+    Attributes:
+        lost: An event that is set if the lock is lost. Unless the process is paused, it is set
+            before the lease can expire on the server. Each acquisition clears it.
+    """
+
+    def __init__(
+        self,
+        scope: Scope,
+        key: bytes,
+        ttl: Duration,
+        wait: Duration | None,
+        owner: str | None,
+        on_lost: Callable[[], object] | None,
+    ) -> None:
+        if owner is not None and len(owner.encode()) > _OWNER_BYTES_MAX:
+            raise ValueError(f"owner must be at most {_OWNER_BYTES_MAX} bytes long")
+        self.lost = threading.Event()
+        self._scope, self._key, self._owner, self._on_lost = scope, key, owner, on_lost
+        self._ttl = to_seconds(ttl, "ttl")
+        self._wait = math.inf if wait is None else to_seconds(wait, "wait", allow_zero=True)
+        self._lease: _Lease | None = None
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder."""
+        if self._lease is None:
+            raise RuntimeError("the lock has no token because it is not acquired")
+        return self._lease.token
+
+    @property
+    def held(self) -> bool:
+        """Whether the lease is valid. This reads the clock, so it is correct after a pause."""
+        return self._lease is not None and self._lease.is_valid()
+
+    def check(self) -> None:
+        """Raises LockLost unless the lock is held."""
+        if not self.held:
+            raise LockLost(f"lock {self._key!r} is not held; another client may have acquired it")
+
+    def acquire(self, wait: Duration | None = None) -> bool:
+        """Waits for the lock. Returns False if another client still holds it after `wait`.
+
+        `wait` defaults to the value that the lock was created with. If the cluster is unavailable
+        for longer than the client's timeout, the error is raised.
+        """
+        if self._lease is not None and self._lease.pid == os.getpid():
+            raise RuntimeError("the lock is already acquired; release it first")
+        seconds = self._wait if wait is None else to_seconds(wait, "wait", allow_zero=True)
+        deadline = time.monotonic() + seconds
+        owner = self._owner or f"{socket.gethostname()}:{os.getpid()}"
+        value = f"{owner} {os.urandom(16).hex()}".encode()
+        lease = _Lease(self._scope, self._key, value, self._ttl, lambda: self._report_loss(lease))
+        while not lease.try_acquire():
+            if not self._wait_until_free(value, deadline):
+                return False
+        self.lost.clear()
+        self._lease = lease
+        lease.start()
+        return True
+
+    def release(self) -> None:
+        """Releases the lock. Raises LockLost if it was lost while it was acquired.
+
+        If the cluster is unavailable, the failure is logged and the lock expires after its TTL.
+        """
+        lease, self._lease = self._lease, None
+        if lease is None:
+            raise RuntimeError("the lock is not acquired")
+        if lease.pid == os.getpid() and not lease.release():
+            self.lost.set()
+            raise LockLost(f"lock {self._key!r} was lost before it was released")
+
+    def __enter__(self) -> "Lock":
+        if not self.acquire():
+            message = f"lock {self._key!r} is still held by another client after {self._wait} s"
+            raise LockTimeout(message, outcome=Outcome.NOT_APPLIED)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
+        try:
+            self.release()
+        except LockLost:
+            if kind is None:
+                raise
+
+    def _report_loss(self, lease: _Lease) -> None:
+        if self._lease is lease:
+            self.lost.set()
+        _log.warning("lost lock %r", self._key)
+        if self._on_lost is not None:
+            self._on_lost()
+
+    def _wait_until_free(self, own_value: bytes, deadline: float) -> bool:
+        """Returns False if the deadline passes first."""
+        # A new watch starts with the current state. An earlier cursor might describe a free lock,
+        # and would then miss another client's acquisition and release.
+        with Watch(self._scope, self._key, is_group=False) as watch:
+            can_watch = True
+            while (remaining := deadline - time.monotonic()) > 0:
+                if can_watch:
+                    try:
+                        entries = watch.poll(min(remaining, WAIT_S))
+                    except Unsupported:
+                        can_watch = False
+                        continue
+                    except Unavailable:
+                        # A node can be at its limit of watchers and still serve reads.
+                        entries = [_operations.read(self._scope, self._key)]
+                else:
+                    time.sleep(min(remaining, _POLL_INTERVAL_S * random.uniform(0.5, 1.5)))
+                    entries = [_operations.read(self._scope, self._key)]
+                if entries and entries[-1].values in ([], [own_value]):
+                    return True
+        return False

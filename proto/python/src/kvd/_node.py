@@ -1,0 +1,85 @@
+"""The client's state for one address: its health and its bounded connection pool."""
+
+import random
+import threading
+import time
+
+from ._connection import Connection
+from ._security import Address
+
+IDLE_MAX_S = 30.0
+"""Proxies and NAT gateways drop idle connections, often without notice."""
+
+_PROBE_DELAY_MIN_S = 0.1
+_PROBE_DELAY_MAX_S = 5.0
+_UNREACHED_PROBE_DELAY_MAX_S = 60.0
+
+
+class Node:
+    """A seed or a discovered node. It receives requests in preference to others only while up."""
+
+    def __init__(self, address: Address, connections_max: int, *, is_seed: bool) -> None:
+        self.address = address
+        self.is_seed = is_seed
+        self.region: str | None = None
+        self.is_up = False
+        self.probe_at = 0.0
+        self.was_ever_up = False
+        self._failures = 0
+        self._connections_max = connections_max
+        self._is_closed = False
+        self._idle: list[Connection] = []
+        self.reset_after_fork()
+
+    def reset_after_fork(self) -> None:
+        """Forgets the parent's connections, and any lock that one of its threads held."""
+        self._mutex = threading.Lock()
+        self.slots = threading.BoundedSemaphore(self._connections_max)
+        self.drop_idle_connections()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the node is down because it failed, and not because it is untested."""
+        return self._failures > 0
+
+    def mark_up(self) -> None:
+        self.is_up = self.was_ever_up = True
+        self._failures = 0
+
+    def mark_down(self) -> None:
+        self.is_up = False
+        self._failures = min(self._failures + 1, 20)
+        is_expected_back = self.was_ever_up or self.is_seed
+        limit = _PROBE_DELAY_MAX_S if is_expected_back else _UNREACHED_PROBE_DELAY_MAX_S
+        delay = min(_PROBE_DELAY_MIN_S * 2**self._failures, limit)
+        self.probe_at = time.monotonic() + delay * random.uniform(0.5, 1)
+        self.drop_idle_connections()
+
+    def take_idle_connection(self) -> Connection | None:
+        """Returns the most recently used connection that is still open."""
+        while True:
+            with self._mutex:
+                if not self._idle:
+                    return None
+                connection = self._idle.pop()
+            if time.monotonic() - connection.last_used < IDLE_MAX_S and not connection.is_stale():
+                return connection
+            connection.close()
+
+    def return_connection(self, connection: Connection) -> None:
+        with self._mutex:
+            has_room = not self._is_closed and len(self._idle) < self._connections_max
+            if has_room and connection.is_reusable:
+                self._idle.append(connection)
+                return
+        connection.close()
+
+    def drop_idle_connections(self) -> None:
+        with self._mutex:
+            idle, self._idle = self._idle, []
+        for connection in idle:
+            connection.close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.drop_idle_connections()

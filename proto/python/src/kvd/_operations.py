@@ -1,0 +1,119 @@
+"""The HTTP requests for single keys and listing pages."""
+
+import json
+from dataclasses import dataclass
+
+from ._call import Call, Request, Scope
+from ._connection import Response
+from ._encoding import Duration, Json, Parameters, check_context, format_ttl, optional_int
+from ._errors import NotFound
+from ._request_ids import borrow_request_id
+from ._results import Entry, Sibling, Written, parse_entry, parse_siblings
+
+
+def read(scope: Scope, key: bytes, r: int | None = None) -> Entry:
+    def parse(response: Response) -> Entry | None:
+        headers = response.headers
+        siblings: tuple[Sibling, ...] = ()
+        if response.status == 200:
+            expires_at_ms = optional_int(headers.get("kvd-expires-at-ms"))
+            revision = optional_int(headers.get("kvd-revision"))
+            siblings = (Sibling(response.body, expires_at_ms, revision),)
+        elif (document := response.error_document()).get("code") == "SEVERAL_VALUES":
+            siblings = parse_siblings(document)
+        elif document.get("code") != "NOT_FOUND":
+            return None
+        return Entry(key, siblings, headers["kvd-context"])
+
+    return Call(scope, key).send(Request("GET", scope.path(key), {"r": r}), parse)
+
+
+def write(
+    scope: Scope,
+    key: bytes,
+    value: bytes | None,
+    *,
+    ttl: Duration | None = None,
+    context: str | None = None,
+    if_absent: bool = False,
+    if_present: bool = False,
+    if_match: str | None = None,
+    w: int | None = None,
+    strict: bool | None = None,
+) -> Written:
+    """Puts `value`, or deletes the key if `value` is None."""
+    if sum([context is not None, if_absent, if_present, if_match is not None]) > 1:
+        raise ValueError("pass at most one of context, if_absent, if_present and if_match")
+    headers = _ttl_header(ttl)
+    if context is not None:
+        headers["Kvd-Context"] = check_context(context)
+    elif if_absent:
+        headers["If-None-Match"] = "*"
+    elif if_present:
+        headers["If-Match"] = "*"
+    elif if_match is not None:
+        headers["If-Match"] = f'"{check_context(if_match)}"'
+    method, parameters = "DELETE" if value is None else "PUT", {"w": w, "strict": strict}
+    request = Request(method, scope.path(key), parameters, headers, value or b"", is_write=True)
+    call = Call(scope, key)
+
+    def parse(response: Response) -> Written | None:
+        if response.status != 204:
+            return None
+        return Written(
+            response.headers["kvd-context"],
+            optional_int(response.headers.get("kvd-revision")),
+            int(response.headers.get("kvd-values", 1)),
+            was_retried=call.unknown_attempts > 0,
+        )
+
+    with borrow_request_id() as headers["Kvd-Request-Id"]:
+        return call.send(request, parse)
+
+
+def increment(scope: Scope, key: bytes, by: int, ttl: Duration | None) -> int:
+    if not isinstance(by, int):
+        raise TypeError(f"an increment must be an int, not {type(by).__name__}")
+    headers = _ttl_header(ttl)
+    request = Request(
+        "POST", scope.path(key), {"add": by}, headers, is_write=True, is_increment=True
+    )
+    with borrow_request_id() as headers["Kvd-Request-Id"]:
+        return Call(scope, key).send(request, lambda it: int(it.body) if it.status == 200 else None)
+
+
+def touch(scope: Scope, key: bytes, ttl: Duration) -> bool:
+    request = Request("PATCH", scope.path(key), headers={"Kvd-Ttl": format_ttl(ttl)}, is_write=True)
+    try:
+        return Call(scope, key).send(request, lambda it: it.status == 204 or None)
+    except NotFound as error:
+        if error.code != "KEY_UNKNOWN":
+            raise
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    entries: list[Entry]
+    cursor: str | None
+    missing: list[str]
+
+
+def list_page(scope: Scope, prefix: bytes, parameters: Parameters) -> Page:
+    def parse(response: Response) -> Page | None:
+        if response.status != 200:
+            return None
+        missing = response.headers.get("kvd-missing", "").replace(",", " ").split()
+        entries = [parse_entry(line) for line in parse_lines(response.body)]
+        return Page(entries, response.headers.get("kvd-next"), missing)
+
+    request = Request("GET", scope.path(None), {"prefix": prefix or None, **parameters})
+    return Call(scope, prefix or None).send(request, parse)
+
+
+def parse_lines(body: bytes) -> list[Json]:
+    return [json.loads(line) for line in body.splitlines()]
+
+
+def _ttl_header(ttl: Duration | None) -> dict[str, str]:
+    return {} if ttl is None else {"Kvd-Ttl": format_ttl(ttl)}

@@ -1,0 +1,89 @@
+"""The placement of keys, as `GET /v1/ring` describes it. This module performs no I/O."""
+
+import hashlib
+from array import array
+from dataclasses import dataclass
+
+from ._encoding import Json
+
+_REQUEST_HISTORY_LEVEL = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    address: str
+    region: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Table:
+    n: int
+    slots: "array[int]"
+    columns: dict[str, slice]
+    """The part of a row that holds each region's replicas. The first region comes first."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Placement:
+    is_linearizable: bool
+    separator: bytes
+    table: _Table
+
+
+class Ring:
+    """An immutable layout. The constructor raises one of MALFORMED for an invalid document."""
+
+    def __init__(self, document: Json, etag: str) -> None:
+        self.etag = etag
+        self.version = int(document["version"])
+        self.members = [Member(str(it["address"]), str(it["region"])) for it in document["nodes"]]
+        self._level = int(document["protocol_level"])
+        self._bits = int(document["partition_bits"])
+        if not 1 <= self._bits <= 20:
+            raise ValueError("the number of partitions is out of range")
+        tables = [self._parse_table(table) for table in document["tables"]]
+        self._placements = {
+            it["name"]: _Placement(
+                it["kind"] == "linearizable", it["group_by"].encode(), tables[it["table"]]
+            )
+            for it in document["keyspaces"]
+        }
+
+    def __contains__(self, keyspace: str) -> bool:
+        return keyspace in self._placements
+
+    def find_replicas(self, keyspace: str, key: bytes, region: str) -> list[Member]:
+        """Returns the key's replicas in `region`, or in the keyspace's first region if it has none.
+
+        `key` can also be a prefix. The result is empty if the key has no definite position.
+        """
+        placement = self._placements.get(keyspace)
+        if placement is None:
+            return []
+        if placement.separator:
+            group, separator, _ = key.partition(placement.separator)
+            if not separator:
+                return []
+            key = group + separator
+        token = hashlib.md5(key, usedforsecurity=False).digest()
+        partition = int.from_bytes(token[:4], "big") >> (32 - self._bits)
+        table = placement.table
+        row = table.slots[partition * table.n : (partition + 1) * table.n]
+        columns = table.columns.get(region) or next(iter(table.columns.values()))
+        return [self.members[slot] for slot in row[columns]]
+
+    def has_request_history(self, keyspace: str) -> bool:
+        """Returns whether a retry takes effect at most once and returns the original result."""
+        placement = self._placements.get(keyspace)
+        is_linearizable = placement is not None and placement.is_linearizable
+        return is_linearizable and self._level >= _REQUEST_HISTORY_LEVEL
+
+    def _parse_table(self, document: Json) -> _Table:
+        n, slots = int(document["n"]), array("H", document["slots"])
+        if n < 1 or len(slots) != n << self._bits or max(slots) >= len(self.members):
+            raise ValueError("a placement table does not match the ring")
+        columns, start = {}, 0
+        for region in document["regions"]:
+            columns[region["region"]] = slice(start, start + int(region["n"]))
+            start += int(region["n"])
+        return _Table(n, slots, columns or {"": slice(n)})

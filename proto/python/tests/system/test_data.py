@@ -1,0 +1,77 @@
+"""Reads and writes. The conformance test covers the combinations of their options."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import kvd
+from cluster import ClusterTest
+
+
+class DataTest(ClusterTest):
+    def test_any_key_and_value_round_trip(self):
+        client = self.connect()
+        keys = [b".", b"..", b"../a", b"a//b/", b"a?b=c#d", b"100%", b"%2F", b"a+b c", b"\r\n"]
+        keys += ["é\u2028".encode(), bytes(range(256)), b"\xff" * 4096]
+        for key in keys:
+            client.put(key, key)
+            self.assertEqual(client.get(key), key)
+            self.assertIn((key, key), [(it.key, it.value) for it in client.scan(key)])
+        self.assertEqual([entry.value for entry in client.get_many(keys)], keys)
+        client.put(keys[0], b"")
+        self.assertEqual(client.get(keys[0]), b"")
+        self.assertEqual(client.delete_many(keys), len(keys))
+        self.assertEqual({client.get(key) for key in keys}, {None})
+
+    def test_errors_are_typed(self):
+        client = self.connect()
+        client.put("text", "a")
+        for kind, write in [
+            (kvd.InvalidRequest, lambda: client.put("", "v")),
+            (kvd.InvalidRequest, lambda: client.put("k", bytes(9 << 20))),
+            (kvd.InvalidRequest, lambda: client.lock("k").acquire()),
+            (kvd.NotFound, lambda: client.keyspace("missing").touch("k", 1)),
+            (kvd.Conflict, lambda: client.incr("text")),
+            (kvd.BatchError, lambda: client.keyspace("groups").put_many({"no-group": "v"})),
+        ]:
+            with self.assertRaises(kind) as raised:
+                write()
+            self.assertEqual(raised.exception.outcome, kvd.Outcome.NOT_APPLIED)
+
+    def test_update_merges_siblings(self):
+        client = self.connect()
+        empty = client.read("cart").context
+        for value in ["apples", "pears"]:
+            client.put("cart", value, context=empty, w=3)
+        self.assertRaises(kvd.SiblingsError, client.get, "cart")
+        self.assertEqual(client.get("cart", sorted), [b"apples", b"pears"])
+        client.update("cart", lambda values: b",".join(sorted(values)))
+        self.assertEqual(client.get("cart"), b"apples,pears")
+        client.update("cart", lambda _: None)
+        self.assertIsNone(client.get("cart"))
+
+    def test_concurrent_linearizable_updates_are_all_applied(self):
+        client = self.connect(keyspace="locks")
+
+        def add_one(_):
+            client.update("sum", lambda values: str(sum(map(int, values)) + 1))
+
+        with ThreadPoolExecutor(4) as executor:
+            list(executor.map(add_one, range(20)))
+        self.assertEqual(client.incr("sum", -1), 19)
+
+    def test_batch_exceeds_every_limit_of_a_request(self):
+        client = self.connect(keyspace="newest")
+        rows = {f"small{number}": str(number).encode() for number in range(2100)}
+        rows |= {f"large{number}": bytes([number]) * (2 << 20) for number in range(7)}
+        self.assertEqual(client.put_many(rows, ttl=3600), len(rows))
+        entries = client.get_many(rows)
+        self.assertTrue([entry.value for entry in entries] == list(rows.values()))
+        self.assertTrue(all(entry.siblings[0].expires_at_ms for entry in entries))
+        self.assertEqual(sum(1 for _ in client.scan("small", keys_only=True)), 2100)
+
+    def test_range_of_a_group_spans_pages(self):
+        client = self.connect(keyspace="groups")
+        client.put_many((f"days/{day}", "") for day in range(9))
+        entries = client.scan("days/", start="2", end="8", reverse=True, limit=5, page_size=2)
+        self.assertEqual(
+            [entry.key for entry in entries], [b"days/%d" % it for it in range(7, 2, -1)]
+        )

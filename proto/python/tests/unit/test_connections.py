@@ -1,0 +1,148 @@
+"""Discovery, fallback to the seeds, and connection pooling."""
+
+import os
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import kvd
+from fake_node import FOUND, STORED, FakeClusterTest, eventually, failure, make_ring
+
+KEYS = [f"key{number}" for number in range(30)]
+
+
+def put_all(client):
+    for key in KEYS:
+        client.put(key, "v")
+
+
+class DiscoveryTest(FakeClusterTest):
+    def start_separate_nodes(self, count):
+        nodes = self.start_nodes(count)
+        for node in nodes:
+            node.requests = []
+        return nodes
+
+    def test_client_finds_replicas_in_the_background_and_outlives_its_seed(self):
+        seed, other = self.start_separate_nodes(2)
+        client = self.connect([seed])
+        eventually(lambda: put_all(client) or other.requests)
+        seed.stop()
+        other.requests.clear()
+        put_all(client)
+        self.assertEqual(len(other.requests), len(KEYS))
+
+    def test_unreachable_addresses_are_never_tried_by_a_request(self):
+        seed, *hidden = self.start_separate_nodes(3)
+        seed.ring = make_ring(hidden)
+        for node in hidden:
+            node.is_frozen = True
+        # An attempt on a frozen node would block this test for 20 minutes.
+        client = self.connect([seed], timeout=3600)
+        eventually(lambda: put_all(client) or all(node.connections for node in hidden))
+        seed.requests.clear()
+        put_all(client)
+        self.assertEqual(len(seed.requests), len(KEYS))
+
+    def test_node_of_another_cluster_or_an_older_release_receives_no_request(self):
+        seed, foreign, old = self.start_separate_nodes(3)
+        foreign.cluster_id, old.ring = "theirs", None
+        client = self.connect([seed])
+        self.assertEqual(client.discover(), [seed.address])
+        put_all(client)
+        self.assertEqual(len(seed.requests), len(KEYS))
+
+    def test_cluster_is_checked_again_on_every_new_connection(self):
+        seed, other = self.start_separate_nodes(2)
+        client = self.connect([seed])
+        eventually(lambda: len(client.discover()) == 2)
+        other.cluster_id = "theirs"
+        other.close_connections()
+        put_all(client)
+        self.assertEqual(other.requests, [])
+
+    def test_requests_are_spread_over_seeds_without_a_ring(self):
+        seeds = self.start_separate_nodes(2)
+        for seed in seeds:
+            seed.ring = None
+        client = self.connect(seeds)
+        eventually(lambda: put_all(client) or all(seed.requests for seed in seeds))
+
+    def test_indirect_client_contacts_only_seeds(self):
+        seed, other = self.start_separate_nodes(2)
+        client = self.connect([seed], direct=False)
+        self.assertEqual(client.discover(), [seed.address])
+        put_all(client)
+        self.assertEqual(other.connections, [])
+
+    @mock.patch("kvd._cluster.REFRESH_INTERVAL_S", 0.01)
+    def test_ring_is_refreshed_and_never_goes_back(self):
+        seed, added = self.start_separate_nodes(2)
+        seed.ring = added.ring = first = make_ring([seed])
+        client = self.connect([seed])
+        put_all(client)
+        seed.ring = added.ring = make_ring([seed, added], version=2)
+        eventually(lambda: put_all(client) or added.requests)
+        seed.ring = added.ring = first
+        self.assertIn(added.address, client.discover())
+
+    def test_draining_node_is_avoided(self):
+        draining, other = self.start_separate_nodes(2)
+        draining.reply = lambda request: failure(503, "DRAINING", "not_applied")
+        put_all(self.connect([draining, other]))
+        self.assertEqual(len(other.requests), len(KEYS))
+
+
+class PoolTest(FakeClusterTest):
+    def test_closed_idle_connection_does_not_put_an_increment_in_doubt(self):
+        [node] = self.start_nodes(1, (200, {}, b"1"))
+        client = self.connect([node], direct=False)
+        client.incr("k")
+        node.close_connections()
+        self.assertEqual(client.incr("k"), 1)
+
+    def test_proxy_without_keep_alive_works(self):
+        [node] = self.start_nodes(1)
+        node.reply = lambda _: (200, {**FOUND[1], "Connection": "close"}, b"value")
+        client = self.connect([node])
+        self.assertEqual([client.get("k"), client.get("k")], [b"value"] * 2)
+
+    def test_threads_share_a_bounded_pool(self):
+        together, peers = threading.Barrier(3, timeout=60), set()
+
+        def reply(_request):
+            peers.add(threading.get_ident())
+            together.wait()
+            return STORED
+
+        [node] = self.start_nodes(1)
+        client = self.connect([node], max_connections=3, timeout=120, direct=False)
+        client.put("k", "v")
+        self.script[:] = [reply]
+        with ThreadPoolExecutor(12) as executor:
+            list(executor.map(lambda key: client.put(key, "v"), KEYS[:12]))
+        self.assertEqual((len(peers), len(node.connections)), (3, 3))
+
+    def test_child_process_uses_its_own_connections_and_request_ids(self):
+        [node] = self.start_nodes(1)
+        client = self.connect([node], direct=False)
+        client.put("k", "v")
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # the fake node has threads
+            child = os.fork()
+        if child == 0:
+            try:
+                client.put("k", "v")
+                os._exit(0)
+            finally:
+                os._exit(1)
+        self.assertEqual(os.waitpid(child, 0)[1], 0)
+        client.put("k", "v")
+        self.assertEqual(len(node.connections), 2)
+        self.assertEqual(len(set(self.sent("Kvd-Request-Id"))), 3)
+
+    def test_closed_client_fails(self):
+        client = self.scripted_client()
+        client.close()
+        self.assert_fails(kvd.Error, kvd.Outcome.NOT_APPLIED, client.put, "k", "v")

@@ -1,0 +1,77 @@
+//! Runs the tests of the Python client library, which are in `proto/python/tests`.
+
+use super::tokens::Tokens;
+use std::process::Command;
+use tests::process::{Cluster, binary_path, run_ok, to_string_lossy};
+use tests::requirements::{PYTHON, python_interpreter};
+use tests::sources::workspace_root;
+use tests::topology::{wait_until_all_up, wait_until_protocol_level_active};
+
+/// Returns a Python command that imports the library from the source tree.
+pub(crate) fn python_command() -> Command {
+    PYTHON.assert_declared();
+    let mut command = Command::new(python_interpreter());
+    command.env("PYTHONPATH", workspace_root().join("proto/python/src"));
+    command.env("PYTHONDONTWRITEBYTECODE", "1");
+    command
+}
+
+/// Returns a command that runs the test files in `folder` whose names match `pattern`.
+fn unittest_command(folder: &str, pattern: &str) -> Command {
+    let mut command = python_command();
+    command.args(["-m", "unittest", "discover", "-v", "-s", folder, "-p", pattern]);
+    command.current_dir(workspace_root().join("proto/python/tests"));
+    command
+}
+
+/// Returns a command that runs the system tests that match `pattern` against `cluster`.
+fn system_test_command(cluster: &Cluster, pattern: &str) -> Command {
+    let mut command = unittest_command("system", pattern);
+    let nodes = Vec::from_iter(cluster.nodes.iter().map(|node| node.address.clone()));
+    let pids = Vec::from_iter(cluster.nodes.iter().map(|node| node.pid().to_string()));
+    command.env("TEST_NODES", nodes.join(",")).env("TEST_PIDS", pids.join(","));
+    command.env("TEST_KVCTL", binary_path("kvctl")).env("HOME", cluster.dir());
+    command
+}
+
+fn assert_tests_pass(command: &mut Command) {
+    let output = command.output().unwrap();
+    let report = to_string_lossy(&output.stderr);
+    eprintln!("{report}");
+    // A run with skipped tests ends with "OK (skipped=1)".
+    assert!(output.status.success() && report.contains("\nOK\n"), "the Python tests failed");
+    assert!(!report.contains("Ran 0 tests"), "no Python tests were found");
+}
+
+#[test(needs(PYTHON))]
+fn python_unit_tests_pass() {
+    assert_tests_pass(&mut unittest_command("unit", "test_*.py"));
+}
+
+#[test(long, needs(PYTHON, PROCFS))]
+fn python_library_works_in_a_cluster_with_regions() {
+    let cluster = Cluster::start_in_regions(&["eu", "eu", "eu", "eu", "us", "us"], |_| {});
+    for args in [
+        &["plain", "--regions", "eu=3,us=1"][..],
+        &["groups", "--regions", "eu=2,us=1", "--group-by", "/"],
+        &["remote", "--regions", "us=1", "--r", "1", "--w", "1"],
+        &["newest", "--regions", "eu=3", "--conflicts", "newest", "--compression", "lz4"],
+        &["locks", "--regions", "eu=3", "--mode", "linearizable"],
+    ] {
+        run_ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
+    }
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    wait_until_all_up(&cluster);
+    wait_until_protocol_level_active(&cluster);
+    assert_tests_pass(&mut system_test_command(&cluster, "test_*.py"));
+}
+
+#[test(needs(PYTHON))]
+fn python_library_authenticates_with_certificates_and_tokens() {
+    let tokens = Tokens::create();
+    let cluster = Cluster::start_tls_with(3, |node| tokens.configure(node));
+    wait_until_all_up(&cluster);
+    let mut command = system_test_command(&cluster, "tls_test.py");
+    command.env("TEST_CERTS", cluster.dir().join("certs")).env("TEST_TOKEN", tokens.path("app"));
+    assert_tests_pass(&mut command);
+}
