@@ -12,6 +12,7 @@ mod coverage;
 mod faults;
 mod generator;
 mod model;
+mod python;
 mod request;
 mod runner;
 mod sequential;

@@ -4,6 +4,7 @@
 mod grpc;
 mod http;
 mod kvctl;
+pub(crate) mod python;
 
 use super::request::{Request, Response, Status, format_key_name};
 use super::step::{KEYS, Keyspace, KeyspaceKind, Transport, TtlPolicy};
@@ -43,6 +44,8 @@ const ERRORS: [(&str, u16, Code, i32); 9] = [
 
 /// One worker's gRPC and HTTP connections to all nodes.
 pub(crate) struct Clients {
+    /// If set, the Python library sends the HTTP requests that it can express.
+    pub(crate) python: Option<python::PythonDriver>,
     addresses: Vec<String>,
     grpc: Vec<Client>,
     http: Vec<Connection>,
@@ -71,12 +74,24 @@ impl Clients {
             http.push(connection);
         }
         let (addresses, dir) = (addresses.to_vec(), TempDir::new().unwrap());
-        Self { addresses, grpc, http, runtime, dir, last_output: Bytes::new(), foreign_context }
+        Self {
+            python: None,
+            addresses,
+            grpc,
+            http,
+            runtime,
+            dir,
+            last_output: Bytes::new(),
+            foreign_context,
+        }
     }
 
     /// Sends a request and returns one response per item. Returns an error message if a response is
     /// malformed.
     pub(crate) fn send(&mut self, request: &Request) -> Result<Vec<Response>, String> {
+        if let Some(responses) = self.python.as_mut().and_then(|python| python.send(request)) {
+            return responses;
+        }
         let node = request.node;
         match request.transport {
             Transport::Http => self.runtime.block_on(http::send(&mut self.http[node], request)),

@@ -8,6 +8,7 @@
 
 mod convergent;
 mod prefixes;
+mod python;
 
 use proto::v1::{ErrorCode, ErrorDetail};
 use rustix::process::Signal;
@@ -93,13 +94,15 @@ struct Client<'a> {
     /// The client ID, which forms the first half of each request ID.
     id: u64,
     sequence: u64,
+    /// If set, the Python library sends and retries the requests.
+    python: Option<super::client::python::PythonDriver>,
 }
 
 impl<'a> Client<'a> {
     fn new(shared: &'a SharedState, seed: u64) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let mut rng = Rng::new(seed);
-        Self { shared, id: rng.next_u64(), rng, runtime, sequence: 0 }
+        Self { shared, id: rng.next_u64(), rng, runtime, sequence: 0, python: None }
     }
 
     /// Returns the index of the key for the next request, or `None` when the run is over.
@@ -115,6 +118,9 @@ impl<'a> Client<'a> {
         header: Option<(&str, &str)>,
         body: &str,
     ) -> RequestRecord {
+        if let Some(driver) = &mut self.python {
+            return python::send(driver, self.shared.began, (method, path), header, body);
+        }
         self.sequence += 1;
         let id = match self.rng.percent_chance(50) {
             true => format!("{:016x}{:016x}", self.id, self.sequence),
