@@ -7,6 +7,7 @@ import importlib
 import os
 import sys
 import tempfile
+from pathlib import Path
 
 import grpc
 from grpc_tools import protoc
@@ -22,10 +23,13 @@ def generate_modules(proto_dir):
     return importlib.import_module("kv_pb2"), importlib.import_module("kv_pb2_grpc")
 
 
+def read(path):
+    return Path(path).read_bytes()
+
+
 def main():
     proto_dir, address, ca, cert, key = sys.argv[1:]
     kv, services = generate_modules(proto_dir)
-    read = lambda path: open(path, "rb").read()
     secured = grpc.ssl_channel_credentials(read(ca), read(key), read(cert))
     with grpc.secure_channel(address, secured) as channel:
         client = services.KvStub(channel)
