@@ -1,5 +1,6 @@
 //! Runs the examples in the documentation against `kvd dev`, and tests `kvd dev` itself.
 
+use crate::api::python_library::python_command;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -110,14 +111,15 @@ fn go_example_prints_the_documented_output() {
     check_example_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
 }
 
-/// Runs the guides' example HTTP clients that are written in `language`, and checks their output.
+/// Runs the guides' example programs that are written in `language`, and checks their output.
 fn check_example_programs(
     language: &str,
     file: &str,
     run: &[&str],
     (print, comment): (&str, &str),
 ) {
-    let text = read_page("docs/guides/retries.md") + &read_page("docs/guides/examples.md");
+    let pages = ["python", "applications", "retries", "locks", "examples"];
+    let text = pages.map(|name| read_page(&format!("{GUIDES}{name}.md"))).concat();
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_base_port();
     let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
@@ -135,21 +137,19 @@ fn check_example_programs(
             source = source.replace(&format!("127.0.0.1:740{at}"), &format!("127.0.0.1:{here}"));
         }
         fs::write(dir.path().join(file), source).unwrap();
-        if ran == 0 {
-            fs::copy(dir.path().join(file), dir.path().join("kvd.py")).unwrap(); // later programs import it
-        }
-        // The last program runs twice, and a node is killed in between.
+        // The example applications come last. They run twice, and a node is killed in between.
         for node_to_die in [Some("n2"), None] {
-            let output = Command::new(run[0]).args(&run[1..]).arg(file).current_dir(&dir).output();
+            let mut command =
+                if language == "python" { python_command() } else { Command::new(run[0]) };
+            let output = command.args(&run[1..]).arg(file).current_dir(&dir).output();
             let output = output.unwrap();
             let printed = String::from_utf8_lossy(&output.stdout);
             let error = String::from_utf8_lossy(&output.stderr);
             let expected = extract_expected_output(&program, print, comment);
             assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
+            assert!(output.status.success(), "{error}");
             ran += 1;
-            match node_to_die
-                .filter(|_| program.iter().any(|line| line.starts_with("from kvd import")))
-            {
+            match node_to_die.filter(|_| program.iter().any(|line| *line == "# Session store")) {
                 Some(node) => {
                     _ = run_shell(
                         dir.path(),
