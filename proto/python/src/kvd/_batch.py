@@ -27,8 +27,8 @@ from ._request_ids import borrow_request_id
 from ._results import Entry, Written, parse_entry
 
 REQUEST_ITEMS_MAX = 512
-REQUEST_BYTES_MAX = 2 << 20
-"""The last item can exceed this size. With the largest value, a body stays below 16 MiB."""
+REQUEST_BYTES_MAX = 512 << 10
+"""The last item can exceed this size. Proxies commonly reject bodies larger than 1 MiB."""
 
 _WINDOW_ITEMS_MAX = 8192
 _WINDOW_BYTES_MAX = 32 << 20

@@ -36,6 +36,8 @@ _OWNER_BYTES_MAX = 512
 
 _UNRESOLVED_ATTEMPTS_MAX = 3
 _POLL_INTERVAL_S = 0.25
+_CONTENTION_DELAY_S = 0.02
+"""Limits the rate of attempts on a lock that is free again as soon as an attempt has failed."""
 
 _log = logging.getLogger("kvd")
 
@@ -165,8 +167,8 @@ class _Lease:
                 if not self._adopt_own_value(error):
                     break
             except Error as error:
-                _log.info("failed to renew lock %r: %s", self._key, error)
-                backoff.pause()
+                if backoff.pause():
+                    _log.info("failed to renew lock %r: %s", self._key, error)
             else:
                 backoff = Backoff(math.inf, self._stop)
                 with self._mutex:
@@ -289,7 +291,7 @@ class Lock:
         # A new watch starts with the current state. An earlier cursor might describe a free lock,
         # and would then miss another client's acquisition and release.
         with Watch(self._scope, self._key, is_group=False) as watch:
-            can_watch = True
+            can_watch, has_waited = True, False
             while (remaining := deadline - time.monotonic()) > 0:
                 if can_watch:
                     try:
@@ -304,5 +306,8 @@ class Lock:
                     time.sleep(min(remaining, _POLL_INTERVAL_S * random.uniform(0.5, 1.5)))
                     entries = [_operations.read(self._scope, self._key)]
                 if entries and entries[-1].values in ([], [own_value]):
+                    if not has_waited:
+                        time.sleep(random.uniform(0, _CONTENTION_DELAY_S))
                     return True
+                has_waited = True
         return False
