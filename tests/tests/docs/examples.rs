@@ -149,7 +149,7 @@ fn check_example_programs(
             assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
             assert!(output.status.success(), "{error}");
             ran += 1;
-            match node_to_die.filter(|_| program.iter().any(|line| *line == "# Session store")) {
+            match node_to_die.filter(|_| program.contains(&"# Session store")) {
                 Some(node) => {
                     _ = run_shell(
                         dir.path(),

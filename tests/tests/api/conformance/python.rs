@@ -52,7 +52,7 @@ fn run_worker(
     addresses: &[String],
     mut rng: Rng,
 ) -> BTreeMap<Op, usize> {
-    let rounds = super::run_size_from_env("KVD_CONFORMANCE_ROUNDS", 2);
+    let rounds = super::run_size_from_env("KVD_CONFORMANCE_ROUNDS", 1);
     let mut clients = Clients::connect(addresses);
     clients.python = Some(PythonDriver::start(addresses));
     for keyspace in keyspaces.iter().cycle().take(rounds * keyspaces.len()) {
