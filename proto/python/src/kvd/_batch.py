@@ -28,7 +28,8 @@ from ._results import Entry, Written, parse_entry
 
 REQUEST_ITEMS_MAX = 512
 REQUEST_BYTES_MAX = 512 << 10
-"""The last item can exceed this size. Proxies commonly reject bodies larger than 1 MiB."""
+"""A request can exceed this size by 50%, or by more if it has only one item. Proxies commonly
+reject bodies larger than 1 MiB."""
 
 _WINDOW_ITEMS_MAX = 8192
 _WINDOW_BYTES_MAX = 32 << 20
@@ -134,7 +135,7 @@ class Batch:
                 seen[item.key] += 1
         for stage in [*stages.values(), [item for item in items if not item.is_write]]:
             for group in self._group_by_node(stage):
-                for chunk in _split(group, REQUEST_ITEMS_MAX, REQUEST_BYTES_MAX):
+                for chunk in _split_into_requests(group):
                     self._run_chunk(chunk)
 
     def _group_by_node(self, items: list[_Item]) -> list[list[_Item]]:
@@ -234,6 +235,13 @@ def _record(item: _Item, result: Result, call: Call) -> bool:
 
 def _is_retryable(error: Error) -> bool:
     return isinstance(error, Unavailable | OutcomeUnknown) and error.outcome is not Outcome.APPLIED
+
+
+def _split_into_requests(items: list[_Item]) -> Iterator[list[_Item]]:
+    """Isolates large items, because a request that is too large fails as a whole."""
+    for part in _split(items, REQUEST_ITEMS_MAX, REQUEST_BYTES_MAX):
+        is_last_large = len(part) > 1 and part[-1].size > REQUEST_BYTES_MAX // 2
+        yield from [part[:-1], part[-1:]] if is_last_large else [part]
 
 
 def _split(items: Iterable[_Item], count_max: int, bytes_max: int) -> Iterator[list[_Item]]:

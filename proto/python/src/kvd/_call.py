@@ -31,7 +31,7 @@ UNKNOWN_ATTEMPTS_MAX = 8
 _BACKOFF_MIN_S = 0.02
 _BACKOFF_MAX_S = 1.0
 _SERVER_TIMEOUT_SHARE = 0.8
-"""The node gives up before the client does, so that it can still report the outcome."""
+"""The node times out before the client does, so that it can still report the outcome."""
 
 _NODE_FAILURES = frozenset(["DRAINING", "BLANK", "REMOVED", "STORAGE_FAILED"])
 _RECORDED_REJECTIONS = frozenset(["CONDITION_FAILED", "NOT_A_NUMBER"])
@@ -119,7 +119,9 @@ class Call:
                     is_retryable = self._prepare_retry(request, failure)
                 if not is_retryable or failure.outcome is Outcome.APPLIED:
                     break
-        error = error or _fail_locally(Unavailable, "no node could be tried in time", request)
+        error = error or _fail_locally(
+            Unavailable, "the timeout elapsed before any attempt", request
+        )
         raise self.settle(error, is_in_doubt=self.unknown_attempts > 0)
 
     def settle(self, error: Error, *, is_in_doubt: bool) -> Error:
@@ -234,7 +236,7 @@ class Call:
                 raise _fail_after_sending(message, request) from cause
 
     def _attempt_timeout(self) -> float:
-        """Returns a third of the timeout, which leaves time to get past two frozen nodes."""
+        """Returns a third of the timeout, which leaves time to fail over from two frozen nodes."""
         return max(0.0, min(self._scope.timeout / 3, self.backoff.deadline - time.monotonic()))
 
     def _format_target(self, request: Request, timeout: float) -> str:

@@ -1,6 +1,6 @@
 """Discovery, health checks and the choice of a node for each request.
 
-Every new connection starts with a conditional `GET /v1/ring`. That request proves that the peer is
+Every new connection starts with a conditional `GET /v1/ring`. It verifies that the peer is
 responsive and belongs to the expected cluster before any write is sent, and it refreshes the ring.
 A discovered node receives requests only after a background probe has reached it, so addresses that
 are unreachable from the client's network do not delay requests.
@@ -97,7 +97,7 @@ class Cluster:
         if any(node.is_up for node in (*replicas, *local, *spare)):
             return
 
-        # Nothing is known to work in the client's region, so leave it or try nodes that were down.
+        # No node in the client's region is up, so try other regions and nodes that were down.
         for node in self._find_spares_to_probe():
             self._start_probe(node)
         others = [node for node in others if node.was_ever_up]
@@ -178,7 +178,7 @@ class Cluster:
             self._start_probe(node)
 
     def _find_spares_to_probe(self) -> list[Node]:
-        """Returns a few nodes of the client's region, so that the client outlives its seeds."""
+        """Returns a few nodes of the client's region, for failover if all seeds fail."""
         now = time.monotonic()
         local = [node for node in self._members.values() if node.region == self._region]
         due = [node for node in local if not node.is_up and node.probe_at <= now]
@@ -211,7 +211,7 @@ class Cluster:
                     return
             connection = connection or self.open_connection(node, deadline)
             status = _get(connection, "/readyz", {}, deadline).status
-            # A proxy may not pass /readyz on.
+            # A proxy may not forward /readyz.
             if status == 200 or (node.is_seed and status < 500):
                 node.mark_up()
             else:

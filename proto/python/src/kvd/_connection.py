@@ -11,6 +11,8 @@ import json
 import select
 import socket
 import ssl
+import struct
+import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -25,6 +27,8 @@ RESPONSE_BYTES_MAX = 256 << 20
 
 NETWORK_ERRORS = (OSError, UnicodeError, http.client.HTTPException)
 """The exceptions of a failed connection or exchange. An invalid host name is a UnicodeError."""
+
+_RESET_ON_CLOSE = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 
 
 @dataclass(slots=True)
@@ -131,6 +135,25 @@ class Connection:
     ) -> Response:
         """Sends a request. Fails at `deadline`, or after `stall_timeout` without progress."""
         self.is_reusable = False
+        try:
+            self._send(method, target, headers, body, stall_timeout, deadline)
+            return self._receive(method, stall_timeout, deadline)
+        except BaseException:
+            # After a normal close, the kernel keeps retransmitting the request. An abandoned write
+            # could then arrive when a network partition heals, and replace a later write.
+            with contextlib.suppress(OSError):
+                self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            raise
+
+    def _send(
+        self,
+        method: str,
+        target: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        stall_timeout: float,
+        deadline: float,
+    ) -> None:
         lines = [f"{method} {target} HTTP/1.1", f"Host: {self._address}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
         if token := self._credentials.get_token():
@@ -142,6 +165,7 @@ class Connection:
             _limit_to(self.socket, min(deadline, time.monotonic() + stall_timeout))
             unsent = unsent[self.socket.send(unsent[: 256 << 10]) :]
 
+    def _receive(self, method: str, stall_timeout: float, deadline: float) -> Response:
         reader = cast(socket.socket, _Reader(self.socket, stall_timeout, deadline))
         with http.client.HTTPResponse(reader, method=method) as response:
             response.begin()

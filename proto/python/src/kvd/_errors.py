@@ -114,7 +114,7 @@ class LockTimeout(Error):
 
 
 class LockLost(Error):
-    """The lock is not held any more, so another client may have acquired it."""
+    """The lock is no longer held, so another client may have acquired it."""
 
 
 _CODES: dict[type[Error], str] = {
@@ -151,11 +151,15 @@ def parse_error(document: Json, status: int | None, *, is_write: bool) -> Error:
     elif status == 404 and code == "ARGUMENT_INVALID":
         kind = Unsupported
         message = f"the node does not support this operation, so upgrade it: {parts[0]}"
+    elif status == 400 and "unknown field `delete`" in message:
+        # Releases without batch deletes have no error code for this, and their wording is fixed.
+        kind = Unsupported
+        message = "the node does not support deletes in a batch, so upgrade it"
     outcome = None
     if is_write:
         outcome = next((it for it in Outcome if it.value == document.get("outcome")), None)
         if outcome is None:
-            # A proxy can report a server error after it has passed the request on.
+            # A proxy can report a server error after it has forwarded the request.
             is_rejection = 400 <= status < 500 if status else kind not in (Error, Unavailable)
             outcome = Outcome.NOT_APPLIED if is_rejection else Outcome.UNKNOWN
     if outcome is Outcome.UNKNOWN:

@@ -9,7 +9,7 @@ from . import _operations
 from ._batch import Batch, Delete, Get, Operation, Put, Result
 from ._call import Backoff, Scope
 from ._encoding import Data, Duration, to_bytes, to_seconds
-from ._errors import ConditionFailed, Error
+from ._errors import ConditionFailed, Error, Outcome
 from ._lock import Lock
 from ._results import Entry, Written
 from ._watch import Watch
@@ -151,7 +151,11 @@ class Keyspace:
         """
         key, backoff = to_bytes(key), Backoff(time.monotonic() + self._scope.timeout)
         while True:
-            entry = self.read(key, r=r)
+            try:
+                entry = self.read(key, r=r)
+            except Error as error:
+                error.outcome = Outcome.NOT_APPLIED
+                raise
             changed = change(entry.values)
             value = None if changed is None else to_bytes(changed)
             try:
@@ -168,7 +172,7 @@ class Keyspace:
     def incr(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> int:
         """Adds to a counter and returns its new value. `ttl` applies only to a new counter.
 
-        An increment is never counted twice. Where a retry cannot guarantee that, an attempt
+        An increment is never counted twice. If a retry cannot guarantee that, an attempt
         without a definite result raises OutcomeUnknown.
         """
         return _operations.increment(self._scope, to_bytes(key), by, ttl)
@@ -237,7 +241,8 @@ class Keyspace:
         """Iterates over the keys that start with `prefix`, fetching pages as they are needed.
 
         A single key group is sorted, and supports `reverse` and the range from `prefix + start` up
-        to but excluding `prefix + end`. With `keys_only`, the entries have no values.
+        to but excluding `prefix + end`. With `keys_only`, the entries have no values, and their
+        context is empty, so a delete with that context removes nothing.
 
         If too few replicas respond, Unavailable is raised. With `on_missing`, the listing continues
         instead, and the function receives the names of the nodes that a page lacks.
@@ -286,7 +291,7 @@ class Keyspace:
         Args:
             ttl: How long the lock outlives a holder that has crashed.
             wait: How long to wait for the lock. None waits indefinitely, and 0 tries once.
-            owner: The start of the key's value. Defaults to the host name and process ID.
+            owner: The prefix of the key's value. Defaults to the host name and process ID.
             on_lost: A function that a background thread calls if the lock is lost.
         """
         return Lock(self._scope, to_bytes(key), ttl, wait, owner, on_lost)

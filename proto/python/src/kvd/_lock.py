@@ -76,7 +76,8 @@ class _Lease:
                 was_takeover = self._context is not None
                 if not self._adopt_own_value(error):
                     self._context = None
-                    if not was_takeover:
+                    # A takeover also fails if this client's value has expired.
+                    if not was_takeover or error.value is not None:
                         return False
             except OutcomeUnknown as error:
                 unknown = error  # the next attempt finds this client's value if it was applied
@@ -101,7 +102,7 @@ class _Lease:
         self._renewer.start()
 
     def is_valid(self) -> bool:
-        if self.pid != os.getpid():
+        if self.pid != os.getpid() or self._scope.cluster.is_closed:
             return False
         with self._mutex:
             return _now() < self._valid_until

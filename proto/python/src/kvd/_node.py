@@ -68,8 +68,8 @@ class Node:
 
     def return_connection(self, connection: Connection) -> None:
         with self._mutex:
-            has_room = not self._is_closed and len(self._idle) < self._connections_max
-            if has_room and connection.is_reusable:
+            has_capacity = not self._is_closed and len(self._idle) < self._connections_max
+            if has_capacity and connection.is_reusable:
                 self._idle.append(connection)
                 return
         connection.close()

@@ -1,4 +1,4 @@
-"""A scripted HTTP server that stands in for a node."""
+"""A scripted HTTP server that simulates a node."""
 
 import contextlib
 import json

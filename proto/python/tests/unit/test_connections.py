@@ -1,13 +1,18 @@
 """Discovery, fallback to the seeds, and connection pooling."""
 
+import contextlib
 import os
+import socket
 import threading
+import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import kvd
 from fake_node import FOUND, STORED, FakeClusterTest, eventually, failure, make_ring
+from kvd._connection import Connection
+from kvd._security import Address, Credentials
 
 KEYS = [f"key{number}" for number in range(30)]
 
@@ -101,6 +106,25 @@ class PoolTest(FakeClusterTest):
         client.incr("k")
         node.close_connections()
         self.assertEqual(client.incr("k"), 1)
+
+    def test_abandoned_request_is_not_delivered_later(self):
+        # A full receive buffer holds back the rest of the request, as a network partition would.
+        listener = socket.socket()
+        self.addCleanup(listener.close)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        credentials, deadline = Credentials(None, None, None), time.monotonic() + 60
+        connection = Connection(Address(*listener.getsockname()), credentials, deadline)
+        with self.assertRaises(TimeoutError):
+            body = bytes(8192) + b"end"
+            connection.exchange("PUT", "/", {}, body, stall_timeout=0.1, deadline=deadline)
+        connection.close()
+        received = b""
+        with listener.accept()[0] as peer, contextlib.suppress(ConnectionResetError):
+            while data := peer.recv(65536):
+                received += data
+        self.assertFalse(received.endswith(b"end"))
 
     def test_proxy_without_keep_alive_works(self):
         [node] = self.start_nodes(1)

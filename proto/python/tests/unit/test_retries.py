@@ -80,6 +80,10 @@ class SingleWriteTest(FakeClusterTest):
         )
         self.assertEqual(calls, [[b"value"]])
 
+    def test_update_whose_read_fails_is_not_applied(self):
+        client = self.scripted_client(failure(503, "QUORUM_UNMET"), timeout=0.2)
+        self.assert_fails(kvd.Unavailable, NOT_APPLIED, client.update, "k", lambda _: "new")
+
 
 class BatchTest(FakeClusterTest):
     def bodies(self):
@@ -105,6 +109,25 @@ class BatchTest(FakeClusterTest):
         client = self.scripted_client(lines({"error": REFUSED[2]}), lines(WRITTEN))
         client.batch([kvd.Put("k", "v"), kvd.Delete("k")])
         self.assertEqual(["delete" in body[0] for body in self.bodies()], [False, False, True])
+
+    def test_delete_skips_older_nodes_and_fails_if_there_are_only_those(self):
+        older = failure(400, "ARGUMENT_INVALID", "not_applied", why="unknown field `delete`, ...")
+        client = self.scripted_client(older, lines(WRITTEN), older)
+        self.assertEqual(client.delete_many(["k"]), 1)
+        [error] = client.batch([kvd.Delete("k")])
+        self.assertEqual((type(error), error.outcome), (kvd.Unsupported, NOT_APPLIED))
+
+    def test_oversized_value_does_not_fail_other_items(self):
+        def reply(request):
+            if len(request.body) > 1 << 20:
+                return failure(413, "ARGUMENT_INVALID", "not_applied")
+            return lines(*[WRITTEN] * len(request.body.splitlines()))
+
+        rows = {"a": "1", "large": bytes(1 << 20), "b": "2"}
+        error = self.assert_fails(
+            kvd.BatchError, UNKNOWN, self.scripted_client(reply).put_many, rows
+        )
+        self.assertEqual([key for key, _ in error.failures], [b"large"])
 
     def test_outage_stops_an_endless_stream(self):
         client = self.scripted_client(REFUSED, timeout=1)

@@ -77,6 +77,19 @@ class LockTest(FakeClusterTest):
             self.assertEqual(lock.token, 5)
         self.assertEqual(self.sent("If-Match")[3], '"kvc1.own"')
 
+    def test_failed_takeovers_end_with_the_other_holder(self):
+        lock = self.scripted_client(held_by_sender, held_by_sender, HELD).lock("k", 600)
+        self.assertFalse(lock.acquire(wait=0))
+
+    def test_loss_is_reported_when_the_client_is_closed(self):
+        client = self.scripted_client(granted(1))
+        lock = client.lock("k", 600)
+        lock.acquire()
+        with self.assertLogs("kvd", "WARNING"):
+            client.close()
+            self.assertRaises(kvd.LockLost, lock.check)
+            self.assertTrue(lock.lost.wait(60))
+
     def test_acquisition_that_was_overwritten_is_not_held(self):
         lock = self.scripted_client(DISCONNECT, STORED, HELD).lock("k", 600)
         self.assertFalse(lock.acquire(wait=0))
