@@ -20,7 +20,9 @@ fn module_dependencies_are_acyclic() {
     // Between crates, the compiler enforces this.
     let daemon = ["cluster", "coordinator", "core", "maintenance", "net", "runtime", "storage"]
         .map(|name| format!("kvd/crates/{name}"));
-    for member in daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto"]) {
+    for member in
+        daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto", "proto/client"])
+    {
         let dependencies = collect_module_dependencies(
             &read_sources_under(&format!("{member}/src")),
             &format!("{member}/src/"),

@@ -1,0 +1,158 @@
+//! Connects to a cluster.
+
+use crate::cluster::{
+    CONNECTIONS_DEFAULT, CallError, Cause, Cluster, Config, Dialer, Persistence, Rejection, Route,
+    SeedSource,
+};
+use crate::error::Error;
+use crate::keyspace::Keyspace;
+use futures_util::future::BoxFuture;
+use proto::bearer::BearerToken;
+use proto::dial::Dial;
+use proto::tls::ClientTls;
+use std::sync::Arc;
+use std::time::Duration;
+
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
+
+/// A client for one cluster. Clones share their connections, so an application needs only one.
+#[derive(Clone, Debug)]
+pub struct Client {
+    cluster: Cluster,
+    timeout: Duration,
+}
+
+/// The settings of a [`Client`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct ClientBuilder {
+    seeds: Vec<String>,
+    dialer: Dialer,
+    timeout: Duration,
+    region: Option<String>,
+    connections_max: usize,
+    discovers: bool,
+}
+
+struct FixedSeeds(Vec<String>);
+
+impl Client {
+    /// Connects with the default settings. Each seed is the `host:port` of a node or a proxy.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientBuilder::connect`].
+    pub async fn connect(seeds: impl IntoIterator<Item: Into<String>>) -> Result<Self, Error> {
+        Self::builder(seeds).connect().await
+    }
+
+    /// Returns a builder with the default settings.
+    pub fn builder(seeds: impl IntoIterator<Item: Into<String>>) -> ClientBuilder {
+        ClientBuilder {
+            seeds: seeds.into_iter().map(Into::into).collect(),
+            dialer: Dialer { dial: Dial::default(), token: None, timeout: CONNECT_TIMEOUT_DEFAULT },
+            timeout: TIMEOUT_DEFAULT,
+            region: None,
+            connections_max: CONNECTIONS_DEFAULT,
+            discovers: true,
+        }
+    }
+
+    /// Returns a handle for a keyspace, without checking that it exists.
+    pub fn keyspace(&self, name: impl Into<String>) -> Keyspace {
+        Keyspace::new(self.cluster.clone(), name.into(), self.timeout)
+    }
+
+    /// Returns the connections, for gRPC calls that [`Keyspace`] does not offer.
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl ClientBuilder {
+    /// Uses TLS for all connections.
+    pub fn tls(mut self, tls: ClientTls) -> Self {
+        self.dialer.dial.tls = Some(tls);
+        self
+    }
+
+    /// Sends a bearer token with every request. Requires TLS unless the nodes are on loopback.
+    pub fn token(mut self, token: BearerToken) -> Self {
+        self.dialer.token = Some(token);
+        self
+    }
+
+    /// Sets the time limit of an operation, including its retries. The default is 10 seconds.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Sets the time limit of one connection attempt. The default is 2 seconds.
+    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.dialer.timeout = timeout;
+        self
+    }
+
+    /// Sends requests to the replicas in `region`. The default is the region of the first seed that
+    /// responds.
+    pub fn region(self, region: impl Into<String>) -> Self {
+        Self { region: Some(region.into()), ..self }
+    }
+
+    /// Limits the number of connections to discovered nodes. The default is 256. A request whose
+    /// replicas do not fit is forwarded by another node.
+    pub fn connections_max(self, connections_max: usize) -> Self {
+        Self { connections_max, ..self }
+    }
+
+    /// Sends all requests to the seeds, and never contacts the advertised addresses.
+    pub fn without_discovery(self) -> Self {
+        Self { discovers: false, ..self }
+    }
+
+    /// Connects to a seed and fetches the ring. If the seed does not supply the ring, the client
+    /// sends its requests to the seeds until a later attempt succeeds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no seed is reachable, or if the region does not exist or cannot be confirmed.
+    pub async fn connect(self) -> Result<Client, Error> {
+        if self.seeds.is_empty() {
+            return Err(Error::invalid("at least one seed is required"));
+        }
+        if self.region.is_some() && !self.discovers {
+            return Err(Error::invalid("a region requires discovery"));
+        }
+        let cluster = Cluster::new(Config {
+            seeds: Arc::new(FixedSeeds(self.seeds)),
+            dialer: self.dialer,
+            persistence: Persistence::UntilDeadline,
+            region: self.region.clone(),
+            connections_max: self.connections_max,
+        });
+        cluster.select(Route::Any).await.map_err(|failure| CallError {
+            cause: Cause::Unreachable(failure),
+            unusable: Vec::new(),
+            is_in_doubt: false,
+        })?;
+        let discovered = if self.discovers { cluster.discover().await } else { Ok(()) };
+        if let Some(region) = self.region {
+            discovered?;
+            if cluster.ring().is_none_or(|ring| ring.region() != region) {
+                return Err(Error::invalid(format!("the cluster has no nodes in region {region}")));
+            }
+        }
+        Ok(Client { cluster, timeout: self.timeout })
+    }
+}
+
+impl SeedSource for FixedSeeds {
+    fn endpoints(&self) -> Vec<String> {
+        self.0.clone()
+    }
+
+    fn check<'a>(&'a self, _: &'a proto::client::Client) -> BoxFuture<'a, Result<(), Rejection>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}

@@ -1,0 +1,297 @@
+//! Runs one call: selects a node for each attempt, and applies the decisions of [`Retries`].
+
+use super::link::Link;
+use super::seed::{ConnectFailure, SeedSource};
+use super::{Cluster, REFRESH_INTERVAL_MIN};
+use crate::retry::{Decision, Fault, Persistence, Retries, RetryPolicy, backoff, classify};
+use crate::ring::Route;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use proto::v1::{ErrorCode, Outcome};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Status;
+
+/// The bounds of the silence after which a node is probed. Within them, the interval is 1/8 of the
+/// call's timeout.
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// The minimum age at which a transient error replaces the connection to a seed. It limits the rate
+/// of reconnections while the whole cluster is overloaded.
+const SEED_AGE_MIN: Duration = Duration::from_millis(250);
+
+/// The options of one call.
+#[derive(Clone, Copy, Debug)]
+pub struct Call<'a> {
+    /// The data that the call accesses.
+    pub route: Route<'a>,
+    /// Whether the call may be repeated.
+    pub policy: RetryPolicy,
+    /// The time limit for all attempts together.
+    pub timeout: Duration,
+}
+
+/// The information needed to build the request for one attempt.
+#[derive(Clone, Debug)]
+pub struct Attempt {
+    /// The time that the node may spend on this attempt.
+    pub budget: Duration,
+    /// Whether an earlier attempt may have taken effect.
+    pub is_retry: bool,
+    /// The causal context that the first attempt with an unknown outcome reported having used.
+    pub context: Option<Bytes>,
+}
+
+/// A call that failed on every node that it tried.
+#[derive(Clone, Debug)]
+pub struct CallError {
+    /// The most informative error.
+    pub cause: Cause,
+    /// Each endpoint with the reason why it was unusable, if no node accepted requests.
+    pub unusable: Vec<(String, String)>,
+    /// Whether any attempt may have taken effect.
+    pub is_in_doubt: bool,
+}
+
+/// The error that ended a call.
+#[derive(Clone, Debug)]
+pub enum Cause {
+    /// An attempt failed.
+    Status(Status),
+    /// No connection could be established.
+    Unreachable(ConnectFailure),
+}
+
+/// Starts one attempt on the given connection.
+pub type StartAttempt<'a, T> =
+    &'a (dyn Fn(&Arc<Link>, &Attempt) -> BoxFuture<'static, Result<T, Status>> + Sync);
+
+/// The state of a call between its attempts.
+pub(super) struct Runner<'a> {
+    cluster: &'a Cluster,
+    call: Call<'a>,
+    deadline: Instant,
+    persists: bool,
+    retries: Retries,
+    failures: u32,
+    context: Option<Bytes>,
+    /// The endpoint of each failed attempt.
+    tried: Vec<String>,
+    /// The index in `tried` at which the current pass over the replicas began.
+    pass_start: usize,
+    skips_replicas: bool,
+    /// The nodes that reject all requests, with their states.
+    rejecting: Vec<(String, String)>,
+    /// The error to report if all nodes reject requests.
+    rejection: Option<Status>,
+    /// The seed that rejected the previous attempt.
+    rejected_by: Option<String>,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) fn new(cluster: &'a Cluster, call: Call<'a>) -> Self {
+        let persistence = cluster.config().persistence;
+        Self {
+            cluster,
+            call,
+            deadline: deadline_after(call.timeout),
+            persists: persistence == Persistence::UntilDeadline,
+            retries: Retries::new(call.policy, persistence),
+            failures: 0,
+            context: None,
+            tried: Vec::new(),
+            pass_start: 0,
+            skips_replicas: false,
+            rejecting: Vec::new(),
+            rejection: None,
+            rejected_by: None,
+        }
+    }
+
+    pub(super) async fn run<T>(mut self, start: StartAttempt<'_, T>) -> Result<T, CallError> {
+        let mut previous = None;
+        let cause = loop {
+            let selected = match self.persists {
+                true => timeout_at(self.deadline, self.select_link()).await.ok(),
+                false => Some(self.select_link().await),
+            };
+            let (cause, may_retry) = match selected {
+                Some(Ok(link)) if Instant::now() < self.deadline => {
+                    match self.attempt(&link, start).await {
+                        Ok(reply) => return Ok(reply),
+                        Err(status) => {
+                            let may_retry = self.record_failure(&link, &status);
+                            (Cause::Status(status), may_retry)
+                        }
+                    }
+                }
+                Some(Err(failure)) => {
+                    // A retry cannot fix a certificate.
+                    let may_retry = self.persists && !failure.nodes.is_tls;
+                    (self.explain_unreachable(failure), may_retry)
+                }
+                _ => break previous.unwrap_or_else(|| Cause::Status(timed_out())),
+            };
+            if !may_retry || !self.back_off().await {
+                break cause;
+            }
+            previous = Some(cause);
+        };
+        // The list is complete only if `explain_unreachable` took the rejection.
+        let unusable = if self.rejection.is_none() { self.rejecting } else { Vec::new() };
+        Err(CallError { cause, unusable, is_in_doubt: self.retries.is_in_doubt() })
+    }
+
+    async fn select_link(&mut self) -> Result<Arc<Link>, ConnectFailure> {
+        if !self.skips_replicas {
+            let tried = &self.tried[self.pass_start..];
+            if let Some(link) = self.cluster.select_replica(self.call.route, tried).await {
+                return Ok(link);
+            }
+        }
+        if self.persists {
+            (self.pass_start, self.skips_replicas) = (self.tried.len(), false);
+        }
+        let candidates = || {
+            let mut endpoints = self.cluster.endpoints();
+            endpoints.retain(|it| self.rejecting.iter().all(|(rejecting, _)| rejecting != it));
+            endpoints.sort_by_key(|it| self.tried.iter().filter(|tried| *tried == it).count());
+            endpoints
+        };
+        let failure = match self.cluster.connect_seed(&candidates).await {
+            Ok(link) => return Ok(link),
+            Err(failure) => failure,
+        };
+        // A different node may be serving the same address by now.
+        if let Some(endpoint) = self.rejected_by.clone()
+            && self.retries.try_reconnect()
+            && let Ok(link) = self.cluster.connect_seed(&|| vec![endpoint.clone()]).await
+        {
+            return Ok(link);
+        }
+        Err(failure)
+    }
+
+    async fn attempt<T>(&self, link: &Arc<Link>, start: StartAttempt<'_, T>) -> Result<T, Status> {
+        let may_repeat = self.call.policy != RetryPolicy::Once;
+        let mut budget = self.deadline.saturating_duration_since(Instant::now());
+        // A node that is cut off from its peers must leave time for another node.
+        if self.persists && may_repeat && self.failures == 0 {
+            budget /= 2;
+        }
+        let (is_retry, context) = (self.retries.is_in_doubt(), self.context.clone());
+        let reply = timeout_at(self.deadline, start(link, &Attempt { budget, is_retry, context }));
+        let interval = (self.call.timeout / 8).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
+        let frozen = async {
+            link.wait_until_frozen(interval).await;
+            // Other calls now avoid the node, but only its response can resolve this one.
+            if !may_repeat {
+                std::future::pending::<()>().await;
+            }
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = reply => reply.unwrap_or_else(|_| Err(timed_out())),
+            () = frozen, if self.persists || link.is_routed() => {
+                Err(Status::unavailable(format!("{} stopped responding", link.endpoint())))
+            }
+        };
+        if reply.is_ok() {
+            link.record_response();
+        }
+        reply
+    }
+
+    /// Records a failed attempt, and returns whether the call may continue.
+    fn record_failure(&mut self, link: &Link, status: &Status) -> bool {
+        let ((fault, is_unknown), endpoint) = (classify(status), link.endpoint().to_owned());
+        let detail = proto::error::detail(status);
+        if let Some(detail) = &detail {
+            link.record_response();
+            if detail.outcome() == Outcome::Unknown && !detail.request_id.is_empty() {
+                self.context.get_or_insert_with(|| detail.context.clone());
+            }
+        }
+        let is_unusable = match fault {
+            Fault::Lost | Fault::Rejecting(_) => true,
+            // With a short timeout, the call ends before a probe can detect a frozen node.
+            Fault::TimedOut => {
+                (self.persists || link.is_routed()) && link.silence() >= self.call.timeout / 2
+            }
+            Fault::Transient => self.persists && !link.is_routed() && link.age() > SEED_AGE_MIN,
+            Fault::Outdated | Fault::Permanent => false,
+        };
+        if is_unusable {
+            link.mark_failed();
+        }
+        if fault != Fault::Permanent {
+            self.cluster.refresh_if_older(REFRESH_INTERVAL_MIN);
+        }
+        self.rejected_by = None;
+        if let Fault::Rejecting(state) = fault
+            && !link.is_routed()
+        {
+            self.rejecting.retain(|(other, _)| *other != endpoint);
+            self.rejecting.push((endpoint.clone(), state.to_owned()));
+            if self.rejection.as_ref().is_none_or(|it| rank_rejection(it) < rank_rejection(status))
+            {
+                self.rejection = Some(status.clone());
+            }
+            self.rejected_by = Some(endpoint.clone());
+        }
+        self.tried.push(endpoint);
+        let decision = self.retries.record(fault, is_unknown, link.is_routed());
+        self.skips_replicas |= decision == Decision::Seed;
+        decision != Decision::Fail
+    }
+
+    /// Returns the error for a call that found no further node to try.
+    fn explain_unreachable(&mut self, failure: ConnectFailure) -> Cause {
+        let rejection = self.rejection.take().filter(|_| self.rejected_by.take().is_some());
+        if self.persists || rejection.is_none() {
+            // The nodes may have recovered by the next pass.
+            self.rejecting.clear();
+        } else {
+            self.rejecting.extend(failure.nodes.tried.iter().cloned());
+        }
+        rejection.map_or(Cause::Unreachable(failure), Cause::Status)
+    }
+
+    /// Pauses before the next attempt. Returns false if too little time is left for one.
+    async fn back_off(&mut self) -> bool {
+        self.failures += 1;
+        if !self.persists {
+            return Instant::now() < self.deadline;
+        }
+        let pause = backoff(self.failures, crate::random::number());
+        // An attempt that is likely to time out would turn a known outcome into an unknown one.
+        if Instant::now() + pause + (self.call.timeout / 10).min(PROBE_INTERVAL_MAX)
+            >= self.deadline
+        {
+            return false;
+        }
+        sleep(pause).await;
+        true
+    }
+}
+
+/// Returns the time at which `timeout` elapses. A timeout of more than a year counts as a year.
+fn deadline_after(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(Duration::from_secs(365 * 86_400))
+}
+
+fn timed_out() -> Status {
+    Status::deadline_exceeded("request timed out")
+}
+
+/// Ranks a node's reason for rejecting requests, so that the reported error does not depend on the
+/// order of the nodes. A draining node ranks highest because it may recover soon.
+fn rank_rejection(status: &Status) -> u8 {
+    match proto::error::detail(status).map(|detail| detail.code()) {
+        Some(ErrorCode::Draining) => 2,
+        Some(ErrorCode::Removed) => 1,
+        _ => 0,
+    }
+}

@@ -1,0 +1,239 @@
+//! The bounded pool of connections to discovered nodes.
+//!
+//! Connections are opened in the background. A request waits only briefly for a new connection, and
+//! never for a node that has failed before, so an unreachable address does not delay requests.
+
+use super::link::Link;
+use crate::retry::{double, jitter};
+use crate::ring::Node;
+use futures_util::future::BoxFuture;
+use proto::client::Client;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+/// How long after the start of a connection attempt requests still wait for it.
+const CONNECT_WAIT: Duration = Duration::from_millis(250);
+
+/// The time after which an unused connection may be evicted. It is also verified before its next
+/// use, because the transport reconnects silently and the address may have been reassigned.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
+/// The pause before the first reconnection to a failed node. It doubles with each failure.
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// Opens a verified connection to an address, or verifies an existing connection again.
+pub(super) type Open<'a> =
+    &'a (dyn Fn(&str, Option<Client>) -> BoxFuture<'static, Option<Client>> + Sync);
+
+pub(super) struct Pool {
+    slots: Mutex<HashMap<Arc<str>, Slot>>,
+    slots_max: usize,
+    /// Whether a wait has timed out since the last successful connection. Behind a firewall, the
+    /// first request to each node would otherwise wait.
+    is_slow: AtomicBool,
+}
+
+struct Slot {
+    state: State,
+    region: Arc<str>,
+    /// The number of consecutive failures.
+    failures: u32,
+}
+
+enum State {
+    /// A connection attempt is in progress. The channel closes when it ends.
+    Connecting(watch::Receiver<()>, Instant),
+    Ready(Arc<Link>),
+    /// The node is avoided until the given time.
+    Down(Instant),
+}
+
+enum Checkout {
+    Ready(Arc<Link>),
+    /// The caller may wait for the channel to close until the given time.
+    Pending(watch::Receiver<()>, Instant),
+    Unavailable,
+    Full,
+}
+
+impl Pool {
+    pub(super) fn new(slots_max: usize) -> Arc<Self> {
+        Arc::new(Self { slots: Mutex::default(), slots_max, is_slow: AtomicBool::new(false) })
+    }
+
+    /// Returns a connection to the first usable node of `nodes`. If the pool has no room for any of
+    /// them, returns a connection to another node in their region.
+    pub(super) async fn select(
+        self: &Arc<Self>,
+        nodes: &[&Node],
+        open: Open<'_>,
+    ) -> Option<Arc<Link>> {
+        let mut is_full = false;
+        for node in nodes {
+            let mut checkout = self.check_out(node, open);
+            if let Checkout::Pending(done, until) = &mut checkout
+                && !self.is_slow.load(Relaxed)
+                && Instant::now() < *until
+            {
+                match timeout_at(*until, done.changed()).await {
+                    Ok(_) => checkout = self.check_out(node, open),
+                    Err(_) => self.is_slow.store(true, Relaxed),
+                }
+            }
+            match checkout {
+                Checkout::Ready(link) => return Some(link),
+                Checkout::Full => is_full = true,
+                Checkout::Pending(..) | Checkout::Unavailable => {}
+            }
+        }
+        self.select_substitute(nodes.first().filter(|_| is_full)?)
+    }
+
+    /// Connects to `node`, and waits for the result of the attempt.
+    pub(super) async fn connect(self: &Arc<Self>, node: &Node, open: Open<'_>) -> bool {
+        if let Checkout::Pending(mut done, _) = self.check_out(node, open) {
+            let _ = done.changed().await;
+        }
+        matches!(self.check_out(node, open), Checkout::Ready(_) | Checkout::Full)
+    }
+
+    /// Returns whether `node` is known to be unusable, and starts a reconnection if one is due.
+    pub(super) fn is_down(self: &Arc<Self>, node: &Node, open: Open<'_>) -> bool {
+        matches!(self.check_out(node, open), Checkout::Unavailable)
+    }
+
+    fn check_out(self: &Arc<Self>, node: &Node, open: Open<'_>) -> Checkout {
+        let (mut slots, now) = (self.lock(), Instant::now());
+        let (mut idle, mut failures) = (None, 0);
+        if let Some(slot) = slots.get_mut(&node.address) {
+            match &slot.state {
+                State::Ready(link) if link.is_failed() => {
+                    // A draining node accepts connections, so only a lasting one proves recovery.
+                    if link.age() > RECONNECT_DELAY_MAX {
+                        slot.failures = 0;
+                    }
+                    slot.record_failure();
+                    return Checkout::Unavailable;
+                }
+                State::Ready(link) if link.silence() < IDLE_AFTER => {
+                    return Checkout::Ready(Arc::clone(link));
+                }
+                State::Ready(link) => idle = Some(link.client().clone()),
+                State::Connecting(done, until) if slot.failures == 0 => {
+                    return Checkout::Pending(done.clone(), *until);
+                }
+                State::Down(until) if *until <= now => failures = slot.failures,
+                State::Connecting(..) | State::Down(_) => return Checkout::Unavailable,
+            }
+        } else if slots.len() >= self.slots_max {
+            // Evicting a busy connection would make a large cluster cost a handshake per request.
+            let unused = slots.iter().find(|(_, slot)| slot.is_evictable(now));
+            let Some(address) = unused.map(|(address, _)| Arc::clone(address)) else {
+                return Checkout::Full;
+            };
+            slots.remove(&address);
+        }
+        let ((sender, done), until) = (watch::channel(()), now + CONNECT_WAIT);
+        let (state, region) = (State::Connecting(done.clone(), until), Arc::clone(&node.region));
+        slots.insert(Arc::clone(&node.address), Slot { state, region, failures });
+        drop(slots);
+        let (pool, address) = (Arc::clone(self), Arc::clone(&node.address));
+        let opening = open(&address, idle);
+        tokio::spawn(async move {
+            pool.finish_connecting(&address, opening.await);
+            drop(sender);
+        });
+        if failures == 0 { Checkout::Pending(done, until) } else { Checkout::Unavailable }
+    }
+
+    fn finish_connecting(&self, address: &str, client: Option<Client>) {
+        let mut slots = self.lock();
+        let Some(slot) = slots.get_mut(address) else { return };
+        match client {
+            Some(client) => {
+                slot.state = State::Ready(Link::new(client, true));
+                self.is_slow.store(false, Relaxed);
+            }
+            None => slot.record_failure(),
+        }
+    }
+
+    /// Returns a random open connection in the region of `node`, so that the seed does not have to
+    /// forward all requests for which the pool has no room.
+    fn select_substitute(&self, node: &Node) -> Option<Arc<Link>> {
+        let slots = self.lock();
+        let local = slots.values().filter(|slot| slot.region == node.region);
+        let links = Vec::from_iter(local.filter_map(|slot| match &slot.state {
+            State::Ready(link) if !link.is_failed() && link.silence() < IDLE_AFTER => Some(link),
+            _ => None,
+        }));
+        let index = (crate::random::number() as usize).checked_rem(links.len())?;
+        Some(Arc::clone(links[index]))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, Slot>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Slot {
+    fn record_failure(&mut self) {
+        let delay = double(RECONNECT_DELAY_MIN, self.failures).min(RECONNECT_DELAY_MAX);
+        self.state = State::Down(Instant::now() + jitter(delay, crate::random::number()));
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    fn is_evictable(&self, now: Instant) -> bool {
+        match &self.state {
+            State::Connecting(..) => false,
+            State::Ready(link) => link.silence() >= IDLE_AFTER,
+            State::Down(until) => *until + IDLE_AFTER <= now,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use std::sync::atomic::AtomicUsize;
+
+    fn make_node(number: usize) -> Node {
+        Node { address: number.to_string().into(), region: "".into() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn thousands_of_silent_addresses_cost_one_wait_and_few_sockets() {
+        let (pool, start, opened) = (Pool::new(16), Instant::now(), AtomicUsize::new(0));
+        let open = |_: &str, _| {
+            opened.fetch_add(1, Relaxed);
+            std::future::pending().boxed()
+        };
+        for number in 0..4_000 {
+            assert!(pool.select(&[&make_node(number)], &open).await.is_none());
+        }
+        assert_eq!((start.elapsed(), opened.into_inner()), (CONNECT_WAIT, 16));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_node_is_tried_again_after_a_delay() {
+        let (pool, node, opened) = (Pool::new(16), make_node(0), AtomicUsize::new(0));
+        let open = |_: &str, _| {
+            opened.fetch_add(1, Relaxed);
+            std::future::ready(None).boxed()
+        };
+        for expected in [1, 2] {
+            for _ in 0..10 {
+                assert!(pool.select(&[&node], &open).await.is_none());
+            }
+            assert!(pool.is_down(&node, &open));
+            assert_eq!(opened.load(Relaxed), expected);
+            tokio::time::sleep(RECONNECT_DELAY_MIN).await;
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The handle for a keyspace, and its single-key operations.
+
+use crate::cluster::{Attempt, Call, Cluster, RetryPolicy, Route, server_timeout_ms};
+use crate::entry::Entry;
+use crate::error::{Error, ErrorKind, Outcome};
+use crate::retry::backoff;
+use crate::write::{PreparedWrite, Write, Written, ttl_to_ms};
+use bytes::Bytes;
+use proto::v1::{AddRequest, Consistency, GetRequest, PutRequest, TouchRequest};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The operations on one keyspace. A handle is cheap to clone, and its `with_` methods return a
+/// handle with different options.
+///
+/// Every operation fails with an [`Error`] if a node rejects it, or if it does not succeed on any
+/// node within the timeout.
+#[derive(Clone, Debug)]
+pub struct Keyspace {
+    pub(crate) cluster: Cluster,
+    pub(crate) name: String,
+    pub(crate) timeout: Duration,
+    pub(crate) consistency: Consistency,
+    pub(crate) region: String,
+    pub(crate) r: Option<u32>,
+    w: Option<u32>,
+    strict: Option<bool>,
+    ttl_ms: Option<u64>,
+}
+
+impl Keyspace {
+    /// Creates a handle that uses the connections of `cluster`. Applications normally call
+    /// [`Client::keyspace`](crate::Client::keyspace) instead.
+    pub fn new(cluster: Cluster, name: String, timeout: Duration) -> Self {
+        let (consistency, region, r, w, strict, ttl_ms) = Default::default();
+        Self { cluster, name, timeout, consistency, region, r, w, strict, ttl_ms }
+    }
+
+    /// Sets the time limit of each operation, including its retries. For a batch or listing, the
+    /// limit applies to each request.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Sets the TTL of puts, updates and new counters. Zero means no expiry.
+    #[must_use]
+    pub fn with_ttl(&self, ttl: Duration) -> Self {
+        Self { ttl_ms: Some(ttl_to_ms(ttl)), ..self.clone() }
+    }
+
+    /// Sets the regions whose quorums requests wait for.
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self { consistency, ..self.clone() }
+    }
+
+    /// Sets the region that a local quorum refers to, whichever node receives the request.
+    #[must_use]
+    pub fn with_local_region(&self, region: impl Into<String>) -> Self {
+        Self { region: region.into(), ..self.clone() }
+    }
+
+    /// Overrides R for gets. Listings and watches reject this option.
+    #[must_use]
+    pub fn with_r(&self, r: u32) -> Self {
+        Self { r: Some(r), ..self.clone() }
+    }
+
+    /// Overrides W for puts and deletes. Increments and touches reject this option.
+    #[must_use]
+    pub fn with_w(&self, w: u32) -> Self {
+        Self { w: Some(w), ..self.clone() }
+    }
+
+    /// Selects a strict or sloppy quorum for puts and deletes. Increments and touches reject this
+    /// option.
+    #[must_use]
+    pub fn with_strict(&self, strict: bool) -> Self {
+        Self { strict: Some(strict), ..self.clone() }
+    }
+
+    /// Reads a key. A key that does not exist is an entry without values.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Entry, Error> {
+        self.read(Bytes::copy_from_slice(key.as_ref()), true).await
+    }
+
+    /// Reads a key's metadata. The values in the entry are empty.
+    pub async fn head(&self, key: impl AsRef<[u8]>) -> Result<Entry, Error> {
+        self.read(Bytes::copy_from_slice(key.as_ref()), false).await
+    }
+
+    /// Replaces the current values of a key.
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+    ) -> Result<Written, Error> {
+        self.write(Write::put(key, value)).await
+    }
+
+    /// Deletes the current values of a key. Deleting a key that does not exist succeeds.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Written, Error> {
+        self.write(Write::delete(key)).await
+    }
+
+    /// Performs a put or delete with a context, a condition or a TTL.
+    pub async fn write(&self, write: Write) -> Result<Written, Error> {
+        self.send_write(&self.prepare(write)?).await
+    }
+
+    /// Reads a key, passes its values to `change`, and replaces them with the result. A result of
+    /// `None` deletes the key. Returns the value that was written.
+    ///
+    /// - In a siblings keyspace, `change` must merge all values that it receives. Concurrent
+    ///   updates become siblings, which the next update merges.
+    /// - In a linearizable keyspace, the update is atomic. If another client writes first, `change`
+    ///   is called again with the new value.
+    /// - In a last-write-wins keyspace, one of two concurrent updates is lost.
+    ///
+    /// The new value does not inherit the TTL of the old one; see [`Self::with_ttl`].
+    pub async fn update<V: Into<Bytes>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        mut change: impl FnMut(&[Bytes]) -> Option<V>,
+    ) -> Result<Option<Bytes>, Error> {
+        let (started, mut conflicts) = (Instant::now(), 0);
+        let remaining = || self.timeout.saturating_sub(started.elapsed());
+        loop {
+            let entry = self.with_timeout(remaining()).get(key.as_ref()).await?;
+            let value = change(&entry.values()).map(Into::into);
+            let write = match &value {
+                Some(value) => Write::put(&entry.key, value.clone()),
+                None if entry.exists() => Write::delete(&entry.key),
+                None => return Ok(None),
+            };
+            // Older releases return no context for a missing linearizable key.
+            let write = match entry.context.is_empty() && self.is_linearizable() {
+                true => write.if_absent(),
+                false => write.context(entry.context),
+            };
+            let error = match self.with_timeout(remaining()).write(write).await {
+                Ok(_) => return Ok(value),
+                Err(error) => error,
+            };
+            conflicts += 1;
+            let pause = backoff(conflicts, crate::random::number());
+            if (error.kind(), error.outcome()) != (ErrorKind::ConditionFailed, Outcome::NotApplied)
+                || remaining() < pause + self.timeout / 10
+            {
+                return Err(error);
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Adds `by` to a counter and returns the sum. A missing key counts as 0.
+    ///
+    /// An attempt with an unknown outcome is retried only in a linearizable keyspace. In a siblings
+    /// keyspace another replica could count it again, so the error is returned instead.
+    pub async fn incr(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
+        self.reject_write_quorum("an increment")?;
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let request_id = Bytes::copy_from_slice(&crate::random::uuid()?);
+        let request = |attempt: &Attempt| AddRequest {
+            keyspace: self.name.clone(),
+            key: key.clone(),
+            by,
+            timeout_ms: server_timeout_ms(attempt.budget),
+            request_id: request_id.clone(),
+            retry: attempt.is_retry,
+            ttl_ms: self.ttl_ms,
+            consistency: self.consistency.into(),
+            region: self.region.clone(),
+        };
+        let policy = if self.is_linearizable() { RetryPolicy::Write } else { RetryPolicy::Once };
+        Ok(self.cluster.call(self.call(&key, policy), request).await?.number)
+    }
+
+    /// Makes a key's value expire `ttl` from now. Zero means no expiry. Fails with
+    /// [`ErrorKind::NotFound`] if the key has no value.
+    pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Written, Error> {
+        self.reject_write_quorum("a touch")?;
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let request = |attempt: &Attempt| TouchRequest {
+            keyspace: self.name.clone(),
+            key: key.clone(),
+            ttl_ms: Some(ttl_to_ms(ttl)),
+            timeout_ms: server_timeout_ms(attempt.budget),
+            consistency: self.consistency.into(),
+            region: self.region.clone(),
+        };
+        Ok(self.cluster.call(self.call(&key, RetryPolicy::Write), request).await?.into())
+    }
+
+    pub(crate) async fn read(&self, key: Bytes, has_values: bool) -> Result<Entry, Error> {
+        let request = |attempt: &Attempt| GetRequest {
+            keyspace: self.name.clone(),
+            key: key.clone(),
+            r: self.r,
+            timeout_ms: server_timeout_ms(attempt.budget),
+            explain: false,
+            without_values: !has_values,
+            consistency: self.consistency.into(),
+            region: self.region.clone(),
+        };
+        let reply = self.cluster.call(self.call(&key, RetryPolicy::Read), request).await?;
+        Entry::from_reply(key, reply, has_values)
+    }
+
+    pub(crate) fn prepare(&self, write: Write) -> Result<PreparedWrite, Error> {
+        write.prepare(PutRequest {
+            keyspace: self.name.clone(),
+            w: self.w,
+            strict: self.strict,
+            ttl_ms: self.ttl_ms,
+            consistency: self.consistency.into(),
+            region: self.region.clone(),
+            ..PutRequest::default()
+        })
+    }
+
+    pub(crate) async fn send_write(&self, write: &PreparedWrite) -> Result<Written, Error> {
+        let call = self.call(write.key(), RetryPolicy::Write);
+        let reply = match write.is_delete {
+            true => self.cluster.call(call, |attempt| write.to_delete(attempt)).await,
+            false => self.cluster.call(call, |attempt| write.to_put(attempt)).await,
+        };
+        reply.map(Written::from).map_err(|it| Error::from(it).in_doubt_if(write.is_in_doubt()))
+    }
+
+    pub(crate) fn call<'a>(&'a self, key: &'a [u8], policy: RetryPolicy) -> Call<'a> {
+        Call { route: Route::Key { keyspace: &self.name, key }, policy, timeout: self.timeout }
+    }
+
+    pub(crate) fn reject_read_quorum(&self, operation: &str) -> Result<(), Error> {
+        match self.r {
+            Some(_) => Err(Error::invalid(format!("{operation} cannot override R"))),
+            None => Ok(()),
+        }
+    }
+
+    fn reject_write_quorum(&self, operation: &str) -> Result<(), Error> {
+        match self.w.is_some() || self.strict.is_some() {
+            true => Err(Error::invalid(format!("{operation} cannot override the write quorum"))),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether the keyspace is known to be linearizable.
+    fn is_linearizable(&self) -> bool {
+        let ring = self.cluster.ring();
+        ring.is_some_and(|ring| ring.placement(&self.name).is_some_and(|it| it.is_linearizable()))
+    }
+}

@@ -1,0 +1,45 @@
+//! The Rust client library for kvd.
+//!
+//! A [`Client`] discovers the cluster from any seed and sends each request straight to a replica of
+//! its key. It pools connections, fails over between nodes and retries requests where that is safe.
+//! The operations are methods of [`Keyspace`]. A failed write reports its [`Outcome`].
+//!
+//! All methods must be called within a tokio runtime.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), kvd_client::Error> {
+//! let client = kvd_client::Client::connect(["127.0.0.1:7400"]).await?;
+//! let carts = client.keyspace("default");
+//! carts.put("ann", "apples").await?;
+//! assert!(carts.get("ann").await?.exists());
+//! # Ok(())
+//! # }
+//! ```
+
+mod batch;
+mod client;
+pub mod cluster;
+mod entry;
+mod error;
+mod keyspace;
+mod list;
+mod lock;
+mod paging;
+mod random;
+mod retry;
+mod ring;
+mod watch;
+mod write;
+
+pub use bytes::Bytes;
+pub use client::{Client, ClientBuilder};
+pub use entry::Entry;
+pub use error::{Error, ErrorKind, Outcome};
+pub use keyspace::Keyspace;
+pub use list::{ListOptions, Listing};
+pub use lock::Lock;
+pub use proto::bearer::BearerToken;
+pub use proto::tls::{ClientFiles, ClientTls};
+pub use proto::v1::{Consistency, ErrorCode, ErrorDetail, Sibling};
+pub use watch::{Watch, WatchEvent, WatchOptions};
+pub use write::{Write, Written};

@@ -1,0 +1,287 @@
+//! A lock in a linearizable keyspace, with renewal, a fencing token and notice of loss.
+//!
+//! The lock is a key with a TTL, as `docs/guides/locks.md` specifies. Its value is a random owner
+//! ID, so that the holder can resolve a write with an unknown outcome by reading the key.
+
+use crate::error::{Error, ErrorKind, Outcome};
+use crate::keyspace::Keyspace;
+use crate::retry::{backoff, jitter};
+use crate::watch::WatchOptions;
+use crate::write::Write;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+const TTL_RANGE: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
+
+/// The interval between a waiter's attempts if the nodes cannot serve a watch.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum number of deletes per release. A delete fails if a delayed renewal precedes it.
+const RELEASE_ATTEMPTS_MAX: usize = 3;
+
+/// A held lock. A background task renews it three times per TTL.
+///
+/// Dropping the lock releases it in the background. If the process exits first, the lock expires.
+#[derive(Debug)]
+#[must_use = "the lock is released when it is dropped"]
+pub struct Lock {
+    fencing_token: u64,
+    /// The time until which the lock is certainly held. Once it has passed, it is never extended.
+    held_until: watch::Receiver<Instant>,
+    /// Dropping this sender makes the task release the lock.
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), Error>>,
+}
+
+/// One client's attempt to hold a lock.
+struct Claim {
+    keyspace: Keyspace,
+    key: Bytes,
+    owner: Bytes,
+    ttl: Duration,
+}
+
+/// A successful put of the lock's key.
+struct Lease {
+    /// The time before the put was first sent. The cluster starts the TTL later than this.
+    sent_at: Instant,
+    context: Bytes,
+    revision: u64,
+}
+
+impl Keyspace {
+    /// Acquires a lock, and waits for as long as another client holds it. Requires a linearizable
+    /// keyspace. `ttl` is how long a holder that has crashed blocks the others, and must be at least
+    /// 100 ms. Waiters are not served in order.
+    ///
+    /// To limit the wait, use [`tokio::time::timeout`]. If the future is dropped or fails just as
+    /// it acquires the lock, the lock stays taken until `ttl` has elapsed.
+    pub async fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Lock, Error> {
+        let claim = Claim::new(self, key.as_ref(), ttl)?;
+        loop {
+            if let Some(lease) = claim.acquire().await? {
+                return Ok(claim.hold(lease));
+            }
+            // The timeout guards against a watch that stalls.
+            let _ = timeout(ttl.max(self.timeout), claim.wait_until_free()).await;
+        }
+    }
+
+    /// Acquires a lock like [`Self::lock`], but returns `None` if another client holds it.
+    pub async fn try_lock(
+        &self,
+        key: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Option<Lock>, Error> {
+        let claim = Claim::new(self, key.as_ref(), ttl)?;
+        Ok(claim.acquire().await?.map(|lease| claim.hold(lease)))
+    }
+}
+
+impl Lock {
+    /// Returns a number that is greater than the token of every earlier holder. Send it to the
+    /// systems that the lock protects, so that they can reject a holder that has stalled.
+    pub fn fencing_token(&self) -> u64 {
+        self.fencing_token
+    }
+
+    /// Returns whether the lock is still held. The result turns false permanently when 90% of the
+    /// TTL has elapsed since the last successful renewal was sent, which is before the cluster can
+    /// give the lock to another client, or when a renewal finds that the key was deleted or replaced.
+    pub fn is_held(&self) -> bool {
+        let held_until = self.held_until.borrow();
+        Instant::now() < *held_until
+    }
+
+    /// Completes when [`Self::is_held`] turns false. Use it in `tokio::select!` to stop the work
+    /// that the lock protects.
+    pub async fn lost(&self) {
+        let mut held_until = self.held_until.clone();
+        while self.is_held() {
+            let until = *held_until.borrow_and_update();
+            if let Ok(Err(_)) = timeout_at(until, held_until.changed()).await {
+                sleep_until(until).await;
+            }
+        }
+    }
+
+    /// Releases the lock. It never deletes the key of another holder.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`ErrorKind::LockLost`] if the lock was lost before this call. After any other
+    /// error, the lock expires when its TTL has elapsed.
+    pub async fn release(self) -> Result<(), Error> {
+        let was_held = self.is_held();
+        drop(self.stop);
+        let released = self.task.await;
+        if !was_held {
+            return Err(Error::new(ErrorKind::LockLost, "the lock was lost before its release"));
+        }
+        released.map_err(|it| Error::new(ErrorKind::Internal, it.to_string()).in_doubt_if(true))?
+    }
+}
+
+impl Claim {
+    fn new(keyspace: &Keyspace, key: &[u8], ttl: Duration) -> Result<Self, Error> {
+        if !TTL_RANGE.contains(&ttl) {
+            let message = format!("a lock's TTL must be between 100 ms and 365 days, not {ttl:?}");
+            return Err(Error::invalid(message));
+        }
+        let owner = proto::format::hex(&crate::random::uuid()?).into();
+        Ok(Self { keyspace: keyspace.clone(), key: Bytes::copy_from_slice(key), owner, ttl })
+    }
+
+    /// Tries to take the lock. Returns `None` if another client holds it.
+    async fn acquire(&self) -> Result<Option<Lease>, Error> {
+        let lease = match self.put(&self.keyspace, Write::if_absent).await {
+            Ok(Some(lease)) if lease.sent_at.elapsed() < self.ttl / 2 => return Ok(Some(lease)),
+            Err(error) if error.outcome() == Outcome::NotApplied => {
+                if error.kind() != ErrorKind::ConditionFailed {
+                    return Err(error);
+                }
+                let current = error.detail().and_then(|detail| detail.current.as_ref());
+                if current.is_none_or(|current| current.value != self.owner) {
+                    return Ok(None);
+                }
+                self.renew(&self.keyspace, None).await?
+            }
+            // The key may be this claim's, with little or an unknown part of its TTL left.
+            _ => self.renew(&self.keyspace, None).await.map_err(|it| it.in_doubt_if(true))?,
+        };
+        match lease {
+            Some(lease) if Instant::now() >= self.safe_until(&lease) => {
+                let message =
+                    format!("acquiring the lock took longer than its TTL of {:?}", self.ttl);
+                Err(Error::new(ErrorKind::TimedOut, message).in_doubt_if(true))
+            }
+            lease => Ok(lease),
+        }
+    }
+
+    /// Restarts the TTL. Returns `None` if the key no longer belongs to this claim. Without a
+    /// `context`, reads the key first.
+    async fn renew(
+        &self,
+        keyspace: &Keyspace,
+        context: Option<Bytes>,
+    ) -> Result<Option<Lease>, Error> {
+        let Some(context) = self.resolve_context(keyspace, context).await? else { return Ok(None) };
+        self.put(keyspace, |write| write.if_unchanged(context)).await
+    }
+
+    /// Returns `None` if the put succeeded, but the key has been written again since.
+    async fn put(
+        &self,
+        keyspace: &Keyspace,
+        condition: impl FnOnce(Write) -> Write,
+    ) -> Result<Option<Lease>, Error> {
+        let (write, sent_at) = (Write::put(&self.key, self.owner.clone()), Instant::now());
+        let written = keyspace.write(condition(write.ttl(self.ttl))).await?;
+        let lease = Lease { sent_at, context: written.context, revision: written.revision };
+        Ok((lease.revision > 0).then_some(lease))
+    }
+
+    /// Returns `known`, or else the key's current context if the key belongs to this claim.
+    async fn resolve_context(
+        &self,
+        keyspace: &Keyspace,
+        known: Option<Bytes>,
+    ) -> Result<Option<Bytes>, Error> {
+        if known.is_some() {
+            return Ok(known);
+        }
+        let entry = keyspace.get(&self.key).await?;
+        Ok((entry.value()? == Some(&self.owner)).then_some(entry.context))
+    }
+
+    /// Waits until the key may be absent. Each wait needs its own watch, because a watch may skip
+    /// a change that is undone.
+    async fn wait_until_free(&self) {
+        let mut events = self.keyspace.watch_with(WatchOptions::key(&self.key).without_values());
+        while let Some(Ok(event)) = events.next().await {
+            if !event.entries.iter().any(|entry| entry.exists()) {
+                return;
+            }
+        }
+        sleep(jitter(POLL_INTERVAL, crate::random::number())).await;
+    }
+
+    /// Returns when the holder must stop. The margin allows for clock drift and late timers.
+    fn safe_until(&self, lease: &Lease) -> Instant {
+        lease.sent_at + self.ttl - self.ttl / 10
+    }
+
+    fn hold(self, lease: Lease) -> Lock {
+        let (sender, held_until) = watch::channel(self.safe_until(&lease));
+        let ((stop, stopped), fencing_token) = (oneshot::channel(), lease.revision);
+        let task = tokio::spawn(async move {
+            let context = self.keep_renewed(lease, &sender, stopped).await;
+            self.release(context).await
+        });
+        Lock { fencing_token, held_until, stop, task }
+    }
+
+    /// Renews the lease until `stopped` completes. Returns the key's context if it is known.
+    async fn keep_renewed(
+        &self,
+        lease: Lease,
+        held_until: &watch::Sender<Instant>,
+        mut stopped: oneshot::Receiver<()>,
+    ) -> Option<Bytes> {
+        let (mut due, mut context) = (lease.sent_at + self.ttl / 3, Some(lease.context));
+        let mut failures = 0;
+        while timeout_at(due, &mut stopped).await.is_err() {
+            let remaining = held_until.borrow().saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                // The holder may still be stopping its work, so the key is not deleted yet.
+                let _ = stopped.await;
+                break;
+            }
+            let keyspace = self.keyspace.with_timeout(remaining.min(self.keyspace.timeout));
+            let until = match self.renew(&keyspace, context.take()).await {
+                Ok(Some(lease)) => {
+                    let until = self.safe_until(&lease);
+                    (due, context, failures) =
+                        (lease.sent_at + self.ttl / 3, Some(lease.context), 0);
+                    until
+                }
+                Ok(None) => Instant::now(),
+                // The next attempt reads the key to find out who holds it.
+                Err(_) => {
+                    failures += 1;
+                    due = Instant::now()
+                        + backoff(failures, crate::random::number()).min(self.ttl / 10);
+                    continue;
+                }
+            };
+            held_until.send_modify(|held_until| {
+                if Instant::now() < *held_until {
+                    *held_until = until;
+                }
+            });
+        }
+        context
+    }
+
+    async fn release(&self, mut known: Option<Bytes>) -> Result<(), Error> {
+        let mut result = Ok(());
+        for _ in 0..RELEASE_ATTEMPTS_MAX {
+            let Some(context) = self.resolve_context(&self.keyspace, known.take()).await? else {
+                return Ok(());
+            };
+            result =
+                self.keyspace.write(Write::delete(&self.key).if_unchanged(context)).await.map(drop);
+            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConditionFailed) {
+                break;
+            }
+        }
+        result
+    }
+}

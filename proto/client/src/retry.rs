@@ -1,0 +1,251 @@
+//! Decides whether and where a failed call is retried. This module performs no I/O.
+
+use proto::dial::DialError;
+use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use std::error::Error;
+use std::time::Duration;
+use tonic::{Code, Status, TimeoutExpired};
+
+/// The upper bound of the first backoff. The bound doubles with each further failure.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+
+/// The maximum backoff between two attempts of a call.
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// Whether a call may be sent again after an attempt with an unknown outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryPolicy {
+    /// The call has no effect, and can always be retried.
+    Read,
+    /// The call can be retried, because the cluster deduplicates it or it is idempotent.
+    Write,
+    /// The call is retried only while it is certain that no attempt has taken effect.
+    Once,
+}
+
+/// How long a call keeps trying.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Persistence {
+    /// Skip nodes that reject all requests, and reconnect once if the connection is lost. Any other
+    /// error from a seed is returned immediately, which suits interactive tools.
+    Failover,
+    /// Retry every transient error with backoff until the deadline.
+    UntilDeadline,
+}
+
+/// The classification of a failed attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// The connection failed, or the node stopped responding.
+    Lost,
+    /// The node rejects all requests. Contains a description of its state.
+    Rejecting(&'static str),
+    /// The request may succeed later or on another node.
+    Transient,
+    /// The node may not have received a recent configuration change.
+    Outdated,
+    /// The attempt ran out of time.
+    TimedOut,
+    /// Repeating the request would give the same result.
+    Permanent,
+}
+
+/// The next step after a failed attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Decision {
+    Fail,
+    /// Try the next replica, or a seed if no replica is left.
+    NextNode,
+    /// Skip the remaining replicas.
+    Seed,
+}
+
+/// The retry state of one call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Retries {
+    policy: RetryPolicy,
+    persistence: Persistence,
+    is_in_doubt: bool,
+    has_reconnected: bool,
+}
+
+impl Retries {
+    pub(crate) fn new(policy: RetryPolicy, persistence: Persistence) -> Self {
+        Self { policy, persistence, is_in_doubt: false, has_reconnected: false }
+    }
+
+    /// Returns whether any attempt so far may have taken effect. A later rejection does not change
+    /// the result, because it describes only its own attempt.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt
+    }
+
+    /// Records an attempt that failed at a seed or, if `is_routed` is set, at a replica.
+    pub(crate) fn record(&mut self, fault: Fault, is_unknown: bool, is_routed: bool) -> Decision {
+        self.is_in_doubt |= is_unknown && self.policy != RetryPolicy::Read;
+        let persists = self.persistence == Persistence::UntilDeadline;
+        match fault {
+            _ if self.is_in_doubt && self.policy == RetryPolicy::Once => Decision::Fail,
+            Fault::Rejecting(_) => Decision::NextNode,
+            Fault::Lost | Fault::Transient | Fault::TimedOut if persists => Decision::NextNode,
+            Fault::Outdated if persists && is_routed => Decision::NextNode,
+            Fault::Lost if is_routed || self.try_reconnect() => Decision::NextNode,
+            // Routing must not fail a request that the seed would have served.
+            Fault::Transient | Fault::Outdated if is_routed => Decision::Seed,
+            _ => Decision::Fail,
+        }
+    }
+
+    /// Uses the call's single reconnection. Returns false if it was already used.
+    pub(crate) fn try_reconnect(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_reconnected, true)
+    }
+}
+
+/// Classifies a failed attempt. Also returns whether the attempt may have taken effect.
+pub(crate) fn classify(status: &Status) -> (Fault, bool) {
+    if let Some(detail) = proto::error::detail(status) {
+        return (classify_detail(&detail), detail.outcome() == Outcome::Unknown);
+    }
+    let causes = || std::iter::successors(status.source(), |&it| it.source());
+    let is_timer = status.source().is_none() || causes().any(|it| it.is::<TimeoutExpired>());
+    match status.code() {
+        Code::DeadlineExceeded => (Fault::TimedOut, true),
+        // tonic reports both a timeout and a closed connection as `Cancelled`.
+        Code::Cancelled if is_timer => (Fault::TimedOut, true),
+        Code::PermissionDenied | Code::Unauthenticated => (Fault::Permanent, false),
+        // A status with a source came from the transport rather than from the server.
+        code if code == Code::Unavailable || status.source().is_some() => {
+            (Fault::Lost, !causes().any(|cause| cause.is::<DialError>()))
+        }
+        Code::Unimplemented => (Fault::Outdated, false),
+        // The server's transport rejected the message, for example because of its size.
+        Code::OutOfRange | Code::InvalidArgument => (Fault::Permanent, false),
+        _ => (Fault::Permanent, true),
+    }
+}
+
+pub(crate) fn classify_detail(detail: &ErrorDetail) -> Fault {
+    match detail.code() {
+        ErrorCode::Blank => Fault::Rejecting("does not belong to a cluster yet"),
+        ErrorCode::Draining => Fault::Rejecting("is not accepting requests"),
+        ErrorCode::Removed => Fault::Rejecting("was removed from its cluster"),
+        ErrorCode::KeyspaceUnknown | ErrorCode::TokenInvalid | ErrorCode::NotPermitted => {
+            Fault::Outdated
+        }
+        // These are the errors that the manual describes as safe to retry.
+        _ if matches!(proto::error::http_status(detail), 429 | 503 | 504) => Fault::Transient,
+        _ => Fault::Permanent,
+    }
+}
+
+/// Returns whether an item of a batch that failed with `detail` may succeed on another node.
+pub fn may_succeed_elsewhere(detail: &ErrorDetail) -> bool {
+    classify_detail(detail) != Fault::Permanent
+}
+
+/// Returns the pause after `failures` consecutive failures. The first retry is immediate, because
+/// it goes to another node.
+pub(crate) fn backoff(failures: u32, random: u32) -> Duration {
+    match failures {
+        0 | 1 => Duration::ZERO,
+        _ => jitter(double(BACKOFF_MIN, failures - 2).min(BACKOFF_MAX), random),
+    }
+}
+
+/// Doubles `duration` the given number of times.
+pub(crate) fn double(duration: Duration, times: u32) -> Duration {
+    duration.saturating_mul(1 << times.min(20))
+}
+
+/// Returns between 50% and 100% of `duration`, so that clients do not retry in step.
+pub(crate) fn jitter(duration: Duration, random: u32) -> Duration {
+    duration.mul_f64(0.5 + f64::from(random) / f64::from(u32::MAX) / 2.0)
+}
+
+/// Returns the timeout to send to the server, in milliseconds. It is slightly shorter than the
+/// client's timeout, so that the server's error arrives before the client times out.
+pub fn server_timeout_ms(budget: Duration) -> u32 {
+    let ms = u32::try_from(budget.as_millis()).unwrap_or(u32::MAX);
+    (ms - (ms / 20).clamp(1.min(ms), 250)).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Decision::{Fail, NextNode, Seed};
+    use Persistence::{Failover, UntilDeadline};
+
+    fn make_status(code: ErrorCode, outcome: Outcome) -> Status {
+        let (code, outcome) = (code.into(), outcome.into());
+        proto::error::status(&ErrorDetail { code, outcome, ..ErrorDetail::default() })
+    }
+
+    #[test]
+    fn server_timeout_is_shorter_than_the_client_timeout() {
+        for (ms, expected) in [(10_000, 9_750), (1_000, 950), (10, 9), (1, 1)] {
+            assert_eq!(server_timeout_ms(Duration::from_millis(ms)), expected);
+        }
+    }
+
+    #[test]
+    fn only_attempts_that_may_have_been_received_are_in_doubt() {
+        let mut refused = Status::unavailable("x");
+        refused.set_source(std::sync::Arc::new(DialError::from("Connection refused".to_owned())));
+        for (status, expected) in [
+            (refused, (Fault::Lost, false)),
+            (Status::unavailable("x"), (Fault::Lost, true)),
+            (Status::deadline_exceeded("x"), (Fault::TimedOut, true)),
+            (Status::internal("x"), (Fault::Permanent, true)),
+            (Status::unimplemented("x"), (Fault::Outdated, false)),
+            (make_status(ErrorCode::QuorumUnmet, Outcome::NotApplied), (Fault::Transient, false)),
+            (make_status(ErrorCode::QuorumUnmet, Outcome::Unknown), (Fault::Transient, true)),
+            (make_status(ErrorCode::NotANumber, Outcome::NotApplied), (Fault::Permanent, false)),
+        ] {
+            assert_eq!(classify(&status), expected, "{status:?}");
+        }
+        for code in [ErrorCode::Draining, ErrorCode::Removed, ErrorCode::Blank] {
+            let status = make_status(code, Outcome::NotApplied);
+            assert!(matches!(classify(&status), (Fault::Rejecting(_), false)));
+        }
+    }
+
+    #[test]
+    fn unknown_outcome_persists_across_attempts() {
+        let mut write = Retries::new(RetryPolicy::Write, UntilDeadline);
+        assert_eq!(write.record(Fault::Lost, true, true), NextNode);
+        assert_eq!(write.record(Fault::Permanent, false, true), Fail);
+        assert!(write.is_in_doubt());
+        let mut read = Retries::new(RetryPolicy::Read, UntilDeadline);
+        assert_eq!(read.record(Fault::Lost, true, true), NextNode);
+        assert!(!read.is_in_doubt());
+    }
+
+    #[test]
+    fn call_that_must_not_repeat_stops_once_it_is_in_doubt() {
+        for fault in [Fault::Lost, Fault::Transient, Fault::Rejecting(""), Fault::TimedOut] {
+            let mut once = Retries::new(RetryPolicy::Once, UntilDeadline);
+            assert_eq!(once.record(fault, false, true), NextNode);
+            assert_eq!(once.record(fault, true, true), Fail);
+        }
+    }
+
+    #[test]
+    fn failover_reconnects_once_and_returns_the_error_of_a_seed() {
+        let mut write = Retries::new(RetryPolicy::Write, Failover);
+        assert_eq!(write.record(Fault::Lost, true, true), NextNode);
+        assert_eq!(write.record(Fault::Transient, false, true), Seed);
+        assert_eq!(write.record(Fault::Rejecting(""), false, false), NextNode);
+        assert_eq!(write.record(Fault::Lost, true, false), NextNode);
+        for fault in [Fault::Lost, Fault::Transient, Fault::Outdated, Fault::TimedOut] {
+            assert_eq!(write.record(fault, false, false), Fail);
+        }
+    }
+
+    #[test]
+    fn backoff_grows_to_its_maximum_and_has_jitter() {
+        let longest = [1, 2, 3, u32::MAX].map(|failures| backoff(failures, u32::MAX));
+        assert_eq!(longest, [Duration::ZERO, BACKOFF_MIN, BACKOFF_MIN * 2, BACKOFF_MAX]);
+        assert_eq!(backoff(100, 0), BACKOFF_MAX / 2);
+    }
+}

@@ -1,0 +1,239 @@
+//! Puts and deletes with their options, and the request that each attempt sends.
+
+use crate::cluster::{Attempt, server_timeout_ms};
+use crate::error::Error;
+use bytes::Bytes;
+use proto::v1::{DeleteRequest, OnlyIf, PutRequest, WriteReply};
+use std::time::Duration;
+
+/// A put or delete. By default, it replaces all current values of the key.
+#[derive(Clone, Debug)]
+#[must_use = "a write has no effect until it is passed to Keyspace::write"]
+pub struct Write {
+    key: Bytes,
+    /// `None` for a delete.
+    value: Option<Bytes>,
+    context: Option<Bytes>,
+    only_if: OnlyIf,
+    ttl: Option<Duration>,
+    request_id: Option<[u8; 16]>,
+    is_retry: bool,
+}
+
+/// The result of a successful write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Written {
+    /// A causal context that covers this write, but no concurrent value.
+    pub context: Bytes,
+    /// The number of values that the key has after the write.
+    pub siblings: u32,
+    /// In a linearizable keyspace, a number that is greater than every earlier revision of the key.
+    /// It is 0 in other keyspaces, and if the key was written again before a retry succeeded.
+    pub revision: u64,
+}
+
+/// A validated write with its request ID.
+#[derive(Clone, Debug)]
+pub(crate) struct PreparedWrite {
+    /// The request. A delete uses the fields that it shares with a put.
+    put: PutRequest,
+    pub is_delete: bool,
+}
+
+impl Write {
+    /// Creates a put.
+    pub fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        Self { value: Some(value.into()), ..Self::delete(key) }
+    }
+
+    /// Creates a delete.
+    pub fn delete(key: impl AsRef<[u8]>) -> Self {
+        Self {
+            key: Bytes::copy_from_slice(key.as_ref()),
+            value: None,
+            context: None,
+            only_if: OnlyIf::Unspecified,
+            ttl: None,
+            request_id: None,
+            is_retry: false,
+        }
+    }
+
+    /// Replaces only the values that `context` covers. In a linearizable keyspace, the write fails
+    /// if the key has changed since the context was issued.
+    pub fn context(self, context: Bytes) -> Self {
+        Self { context: Some(context), ..self }
+    }
+
+    /// Sets the time to live of a put. Zero means no expiry.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: Some(ttl), ..self }
+    }
+
+    /// Writes only if the key has no value. Requires a linearizable keyspace.
+    pub fn if_absent(self) -> Self {
+        Self { only_if: OnlyIf::Absent, ..self }
+    }
+
+    /// Writes only if the key has a value. Requires a linearizable keyspace.
+    pub fn if_present(self) -> Self {
+        Self { only_if: OnlyIf::Present, ..self }
+    }
+
+    /// Writes only if the key has not changed since `context` was issued. Requires a linearizable
+    /// keyspace.
+    pub fn if_unchanged(self, context: Bytes) -> Self {
+        Self { only_if: OnlyIf::Unchanged, context: Some(context), ..self }
+    }
+
+    /// Sets the request ID, so that the application can repeat the write after an error. Set
+    /// `is_retry` if an earlier call with this ID had an unknown outcome.
+    pub fn request_id(self, id: [u8; 16], is_retry: bool) -> Self {
+        Self { request_id: Some(id), is_retry, ..self }
+    }
+
+    pub(crate) fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// Combines the write with the keyspace's options in `defaults`.
+    pub(crate) fn prepare(self, defaults: PutRequest) -> Result<PreparedWrite, Error> {
+        let is_delete = self.value.is_none();
+        if is_delete && self.ttl.is_some() {
+            return Err(Error::invalid("a delete cannot have a TTL"));
+        }
+        let value = self.value.unwrap_or_default();
+        // A request beyond the transport's limit would fail every write in its batch.
+        if self.key.len() > proto::KEY_BYTES_MAX || value.len() > proto::VALUE_BYTES_MAX as usize {
+            return Err(Error::invalid(format!(
+                "cannot write a key of {} bytes with a value of {} bytes: the limits are {} and {}",
+                self.key.len(),
+                value.len(),
+                proto::KEY_BYTES_MAX,
+                proto::VALUE_BYTES_MAX
+            )));
+        }
+        let request_id = self.request_id.map_or_else(crate::random::uuid, Ok)?;
+        let put = PutRequest {
+            key: self.key,
+            value,
+            replace: self.context.is_none(),
+            context: self.context.unwrap_or_default(),
+            only_if: self.only_if.into(),
+            ttl_ms: self.ttl.map(ttl_to_ms).or(defaults.ttl_ms),
+            request_id: Bytes::copy_from_slice(&request_id),
+            retry: self.is_retry,
+            ..defaults
+        };
+        Ok(PreparedWrite { put, is_delete })
+    }
+}
+
+impl PreparedWrite {
+    pub(crate) fn key(&self) -> &Bytes {
+        &self.put.key
+    }
+
+    pub(crate) fn size(&self) -> usize {
+        self.put.key.len() + self.put.value.len() + self.put.context.len()
+    }
+
+    /// Returns whether an attempt before the current call may have taken effect.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.put.retry
+    }
+
+    /// Records an attempt with an unknown outcome, and the context that it reported having used.
+    ///
+    /// Later attempts keep that context. If they read the key again, they would also replace the
+    /// values that other clients have written since the first attempt.
+    pub(crate) fn record_doubt(&mut self, context: Option<&Bytes>) {
+        self.put.retry = true;
+        // A delete with an empty context would remove whatever its coordinator stores.
+        if let Some(context) = context.filter(|it| !(self.is_delete && it.is_empty()))
+            && self.put.replace
+            && self.put.only_if() == OnlyIf::Unspecified
+        {
+            (self.put.context, self.put.replace) = (context.clone(), false);
+        }
+    }
+
+    pub(crate) fn to_put(&self, attempt: &Attempt) -> PutRequest {
+        let mut write = self.clone();
+        if attempt.is_retry {
+            write.record_doubt(attempt.context.as_ref());
+        }
+        PutRequest { timeout_ms: server_timeout_ms(attempt.budget), ..write.put }
+    }
+
+    pub(crate) fn to_delete(&self, attempt: &Attempt) -> DeleteRequest {
+        let put = self.to_put(attempt);
+        DeleteRequest {
+            keyspace: put.keyspace,
+            key: put.key,
+            context: put.context,
+            w: put.w,
+            strict: put.strict,
+            timeout_ms: put.timeout_ms,
+            request_id: put.request_id,
+            explain: false,
+            replace: put.replace,
+            only_if: put.only_if,
+            retry: put.retry,
+            consistency: put.consistency,
+            region: put.region,
+        }
+    }
+}
+
+impl From<WriteReply> for Written {
+    fn from(reply: WriteReply) -> Self {
+        Self { context: reply.context, siblings: reply.siblings, revision: reply.revision }
+    }
+}
+
+/// Converts a TTL to milliseconds. It rounds up, because 0 means no expiry.
+pub(crate) fn ttl_to_ms(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn make_attempt(is_retry: bool, context: Option<&'static str>) -> Attempt {
+        Attempt { budget: Duration::from_secs(1), is_retry, context: context.map(Bytes::from) }
+    }
+
+    #[test]
+    fn retry_keeps_the_request_id_and_pins_the_reported_context() {
+        let write = Write::put("k", "v").prepare(PutRequest::default()).unwrap();
+        let first = write.to_put(&make_attempt(false, None));
+        assert!(first.replace && !first.retry);
+        assert_eq!((first.request_id[6] >> 4, first.request_id[8] >> 6), (4, 2), "a UUID");
+        assert_eq!(
+            write.to_put(&make_attempt(true, None)),
+            PutRequest { retry: true, ..first.clone() }
+        );
+        let pinned = PutRequest { retry: true, replace: false, context: "c".into(), ..first };
+        assert_eq!(write.to_put(&make_attempt(true, Some("c"))), pinned);
+    }
+
+    #[test]
+    fn retry_never_changes_an_explicit_context_or_makes_a_delete_blind() {
+        let retry = |write: Write, context| {
+            let write = write.prepare(PutRequest::default()).unwrap();
+            let put = write.to_put(&make_attempt(true, Some(context)));
+            (put.context, put.replace)
+        };
+        assert_eq!(retry(Write::put("k", "v").context("a".into()), "c"), ("a".into(), false));
+        assert_eq!(retry(Write::put("k", "v").if_absent(), "c"), ("".into(), true));
+        assert_eq!(retry(Write::delete("k"), ""), ("".into(), true));
+    }
+
+    #[test]
+    fn short_ttl_does_not_become_permanent() {
+        assert_eq!([0, 1, 1_000_001].map(Duration::from_nanos).map(ttl_to_ms), [0, 1, 2]);
+    }
+}
