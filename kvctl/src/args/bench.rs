@@ -51,9 +51,12 @@ pub(crate) struct BenchArgs {
     /// Use HTTP/1.1 instead of gRPC
     #[arg(long)]
     pub http: bool,
-    /// Send requests only to these nodes [default: all nodes that are up]
+    /// Send requests only to these nodes [default: a replica of each key]
     #[arg(long, value_name = "NODE,…", value_delimiter = ',')]
     pub via: Vec<String>,
+    /// Send requests only to the addresses given with --endpoint
+    #[arg(long, conflicts_with = "via")]
+    pub no_routing: bool,
     /// Read quorum for gets, overriding the keyspace's R
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
@@ -67,7 +70,7 @@ pub(crate) struct BenchArgs {
     #[arg(long)]
     pub keep: bool,
     /// Delete the keys left by earlier benchmark runs, without running a benchmark
-    #[arg(long, conflicts_with_all = ["verify", "keep", "rate", "via", "http"])]
+    #[arg(long, conflicts_with_all = ["verify", "keep", "rate", "via", "no_routing", "http"])]
     pub clean: bool,
 }
 

@@ -379,9 +379,9 @@ pub(crate) struct LoadArgs {
     /// Prefix to prepend to each key (requires --tree)
     #[arg(long, value_name = "TEXT", requires = "tree", conflicts_with = "file")]
     pub prefix: Option<OsString>,
-    /// Maximum number of keys to write concurrently
-    #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    pub parallel: u16,
+    /// Maximum number of keys to write concurrently [default: 1024 per node, up to 32768]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=32768))]
+    pub parallel: Option<u16>,
     /// Action to take if a key already has a value
     #[arg(long, value_enum, value_name = "ACTION", default_value_t = OnConflict::Replace)]
     pub on_conflict: OnConflict,

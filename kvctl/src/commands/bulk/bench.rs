@@ -7,9 +7,11 @@ mod live;
 mod records;
 mod report;
 mod rng;
+mod router;
 mod schedule;
 mod servers;
 mod stats;
+mod targets;
 mod transport;
 mod workload;
 
@@ -29,7 +31,7 @@ use ledger::{ADDED_MAX, Ledger};
 use live::LiveProgress;
 use proto::VALUE_BYTES_MAX;
 use proto::dial::Dial;
-use proto::v1::{ClusterView, Keyspace, NodeState, NodeView};
+use proto::v1::{ClusterView, Keyspace, NodeState};
 use records::{NUMBER_BYTES, PREFIX, RecordGenerator};
 use report::{BenchResults, VerificationResult};
 use schedule::Schedule;
@@ -40,6 +42,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use targets::Targets;
 use transport::RequestOptions;
 use workload::Workload;
 
@@ -66,9 +69,9 @@ pub(crate) async fn run(
     let view = connection.fetch_view().await?;
     let keyspace = find_keyspace(&view, &settings.keyspace)?;
     check_limits(&args, &view, &keyspace)?;
-    let nodes = select_target_nodes(&view, &args.via)?;
+    let targets = Targets::select(settings, &args, &view).await?;
     confirm_if_protected(settings, "running a benchmark").await?;
-    let run = Arc::new(prepare_run(settings, &args, &nodes)?);
+    let run = Arc::new(prepare_run(settings, &args, targets)?);
     let prefix = run.options.records.prefix();
     print_note(
         settings,
@@ -239,7 +242,7 @@ async fn await_with_progress<T>(
 fn prepare_run(
     settings: &Settings,
     args: &args::BenchArgs,
-    nodes: &[NodeView],
+    Targets { nodes, addresses, routers }: Targets,
 ) -> Result<BenchRun, Failure> {
     let mut id = [0; 4];
     getrandom::fill(&mut id).map_err(|error| Failure::internal(error.to_string()))?;
@@ -262,8 +265,9 @@ fn prepare_run(
         stats: ShardedStats::new(),
         verify: args.verify,
         suspect_keys: Mutex::default(),
-        nodes: nodes.iter().map(|node| node.name.clone()).collect(),
-        addresses: nodes.iter().map(|node| node.address.clone()).collect(),
+        nodes,
+        addresses,
+        routers,
         dial: Dial { tls: settings.tls.clone(), from: None },
         token: settings.token.clone(),
         connect_timeout: settings.connect_timeout,
@@ -277,26 +281,6 @@ fn find_keyspace(view: &ClusterView, name: &str) -> Result<Keyspace, Failure> {
         Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("keyspace {name} does not exist"))
             .advice("kvctl keyspaces list")
     })
-}
-
-/// Returns the nodes to send requests to: the named nodes, or all nodes that are up and not
-/// draining.
-fn select_target_nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure> {
-    let named =
-        named.iter().map(|name| crate::commands::cluster::nodes::find_node(view, name).cloned());
-    let named = named.collect::<Result<Vec<NodeView>, Failure>>()?;
-    if !named.is_empty() {
-        return Ok(named);
-    }
-    let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up && !node.draining);
-    let up: Vec<NodeView> = up.cloned().collect();
-    match up.is_empty() {
-        true => {
-            Err(Failure::new(Exit::Unreachable, "UNREACHABLE", "no node is accepting requests")
-                .advice("kvctl status"))
-        }
-        false => Ok(up),
-    }
 }
 
 /// Returns an error if the benchmark options exceed the limits of the cluster or of the local

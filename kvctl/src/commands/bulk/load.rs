@@ -7,6 +7,7 @@ mod json;
 mod padding;
 mod preview;
 mod puts;
+mod queues;
 mod source;
 mod table;
 mod target;
@@ -51,6 +52,13 @@ const BUDGET_KIB: u32 = 256 * 1024;
 
 /// Maximum number of items that the reader thread buffers for the loader.
 const READ_AHEAD_MAX: usize = 1024;
+
+/// Default number of keys in flight for each node that receives batches, which is enough to fill a
+/// batch for every node.
+const PARALLEL_PER_NODE: usize = 1024;
+
+/// The upper bound of the default number of keys in flight.
+const PARALLEL_MAX: usize = 32 * 1024;
 
 /// Maximum number of concurrent unbatched requests.
 const UNBATCHED_MAX: usize = 64;
@@ -154,7 +162,7 @@ pub(crate) async fn run(
     let opened = tokio::task::spawn_blocking(move || source::open_source(&asked)).await;
     let source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
     let options = LoadOptions {
-        parallel: args.parallel.into(),
+        parallel: args.parallel.map(usize::from),
         on_conflict: args.on_conflict,
         cap_ttl: args.cap_ttl,
         integers: args.integers,
@@ -166,8 +174,8 @@ pub(crate) async fn run(
 
 /// Options that control how values are stored.
 pub(crate) struct LoadOptions {
-    /// Maximum number of keys in flight.
-    pub parallel: usize,
+    /// Maximum number of keys in flight. The default depends on the size of the cluster.
+    pub parallel: Option<usize>,
     pub on_conflict: OnConflict,
     /// Whether to reduce a TTL that exceeds the keyspace's maximum to that maximum. If false, the
     /// key is rejected.
@@ -230,6 +238,7 @@ pub(crate) async fn load_source(
 ) -> Result<Exit, Failure> {
     let target = &TargetKeyspace::fetch(connection, &settings.keyspace).await?;
     options.validate_quorum(&target.keyspace)?;
+    connection.enable_routing().await.map_err(|it| it.state("nothing was loaded"))?;
     // The cluster may serve the load from any of the keyspace's regions, including the smallest.
     let regions = target
         .keyspace
@@ -295,7 +304,7 @@ impl Loader<'_> {
         mut items: mpsc::Receiver<Result<BudgetedItem, Failure>>,
         mut progress: Progress,
     ) -> Result<Exit, Failure> {
-        let parallel = self.options.parallel;
+        let parallel = self.options.parallel.unwrap_or_else(|| self.default_parallelism());
         let (mut queues, mut loading) = (KeyQueues::default(), FuturesUnordered::new());
         let (mut totals, mut stopped, mut at_end) = (LoadTotals::default(), None, false);
         let mut reported_fields = BTreeSet::new();
@@ -335,6 +344,13 @@ impl Loader<'_> {
         }
         drop(loading);
         self.finish(&totals, stopped, &progress)
+    }
+
+    fn default_parallelism(&self) -> usize {
+        // Each linearizable key needs its own consensus round, however large its batch is.
+        let ring = self.connection.cluster().ring().filter(|_| !self.target.is_linearizable());
+        let nodes = ring.and_then(|it| Some(it.placement(&self.settings.keyspace)?.nodes().len()));
+        (PARALLEL_PER_NODE * nodes.unwrap_or(1)).clamp(PARALLEL_PER_NODE, PARALLEL_MAX)
     }
 
     /// Prints one warning for each distinct unknown JSON field. Unknown fields are ignored, so the
@@ -495,6 +511,8 @@ impl Loader<'_> {
                 true => OnlyIf::Absent,
                 false => OnlyIf::Unspecified,
             };
+            // The memory budget does not cover the old values.
+            drop(found);
             let mut siblings = 0;
             for put in puts {
                 siblings = match self.put(key, put, only_if).await {
@@ -602,7 +620,8 @@ impl Loader<'_> {
             let _permit = self.unbatched_permits.acquire().await;
             let write = PutParams::new(key, (value, context), self.target.ttl_ms(expiry))?;
             let write = PutParams { request_id, only_if, retry, ..write };
-            Box::pin(send_put(settings, self.connection, write, quorum)).await
+            let reply = Box::pin(send_put(settings, self.connection, write, quorum)).await;
+            reply.map_err(|failure| if retry { failure.with_unknown_outcome() } else { failure })
         };
         let reply = match (put(context).await, instead) {
             (Err(failure), Some(seen)) if is_sibling_limit_error(&failure) => put(seen).await?,

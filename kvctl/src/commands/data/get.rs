@@ -5,7 +5,7 @@ use super::participants::{QuorumJson, build_explain_table};
 use crate::args::format::Format;
 use crate::args::{GetArgs, SiblingChoice};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output;
@@ -119,8 +119,9 @@ async fn send_get(
     request: GetRequest,
 ) -> Result<GetReply, Failure> {
     let action = format!("get {}", key::to_display_string(&request.key));
+    let route = Route::Key { keyspace: &settings.keyspace, key: &request.key };
     connection
-        .call(&action, RetryPolicy::Read, |budget| {
+        .call_routed(&action, RetryPolicy::Read, route, |budget| {
             let (keyspace, timeout_ms) = (settings.keyspace.clone(), server_timeout_ms(budget));
             GetRequest { keyspace, timeout_ms, ..request.clone() }
         })

@@ -3,14 +3,13 @@
 use super::put::generate_request_id;
 use crate::args::IncrArgs;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{context, key, output, value};
 use proto::v1::AddRequest;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The minimum protocol level that supports a TTL on increments.
 const TTL_LEVEL: u32 = 4;
@@ -39,21 +38,16 @@ pub(crate) async fn run(
     if args.ttl.is_some() {
         require_ttl_support(connection).await?;
     }
-    let request_id = generate_request_id()?;
-    let (action, was_sent) =
-        (format!("incr {}", key::to_display_string(&key)), AtomicBool::new(false));
-    let reply = connection
-        .call(&action, RetryPolicy::Increment, |budget| AddRequest {
-            keyspace: settings.keyspace.clone(),
-            key: key.clone(),
-            by: args.by,
-            timeout_ms: server_timeout_ms(budget),
-            request_id: request_id.clone(),
-            retry: was_sent.swap(true, Ordering::Relaxed),
-            ttl_ms: args.ttl,
-            ..Default::default()
-        })
-        .await?;
+    let action = format!("incr {}", key::to_display_string(&key));
+    let request = AddRequest {
+        keyspace: settings.keyspace.clone(),
+        key: key.clone(),
+        by: args.by,
+        request_id: generate_request_id()?,
+        ttl_ms: args.ttl,
+        ..Default::default()
+    };
+    let reply = connection.increment(&action, request).await?;
     if !settings.format.is_json() {
         output::write(format!("{}\n", reply.number).as_bytes())?;
         return Ok(Exit::Ok);

@@ -4,7 +4,7 @@ use super::get::{Dot, fetch_key, siblings_error, write_context_file};
 use super::participants::{QuorumJson, build_explain_table};
 use crate::args::{ContextOptions, KeyArg, PutArgs, WriteQuorum};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::replica::ReplicaResponse;
@@ -123,8 +123,9 @@ pub(crate) async fn send_put(
 ) -> Result<WriteReply, Failure> {
     let (action, was_sent) =
         (format!("put {}", key::to_display_string(write.key)), AtomicBool::new(write.retry));
+    let route = Route::Key { keyspace: &settings.keyspace, key: write.key };
     connection
-        .call(&action, RetryPolicy::Write, |budget| PutRequest {
+        .call_routed(&action, RetryPolicy::Write, route, |budget| PutRequest {
             keyspace: settings.keyspace.clone(),
             key: write.key.clone(),
             value: write.value.clone(),

@@ -1,12 +1,13 @@
 //! Scans a keyspace page by page, in storage order.
 
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
 use crate::poller::Poller;
 use bytes::Bytes;
+use kvd_client::cluster::PageSizer;
 use proto::v1::{ScanItem, ScanReply, ScanRequest};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -40,8 +41,10 @@ pub(crate) async fn fetch_page(
     filter: &ScanFilter,
     cursor: &Bytes,
 ) -> Result<ScanReply, Failure> {
+    let (keyspace, prefix, partition) = (&settings.keyspace, &filter.prefix, filter.partition);
+    let route = Route::Scan { keyspace, prefix, partition, cursor };
     let page = connection
-        .call("scan", RetryPolicy::Read, |budget| ScanRequest {
+        .call_routed("scan", RetryPolicy::Read, route, |budget| ScanRequest {
             keyspace: settings.keyspace.clone(),
             cursor: cursor.clone(),
             limit: filter.limit,
@@ -119,6 +122,8 @@ impl ScanResult {
 pub(crate) struct FullScan<'a> {
     connection: &'a Connection,
     waits: AtomicBool,
+    /// The key density of the current scan of the whole ring.
+    sizer: Mutex<PageSizer>,
     /// Names of the replicas that were unavailable for at least one page, or `None` if every page
     /// met the read quorum.
     missing: Mutex<Option<BTreeSet<String>>>,
@@ -126,20 +131,23 @@ pub(crate) struct FullScan<'a> {
 
 impl<'a> FullScan<'a> {
     pub(crate) fn new(connection: &'a Connection) -> Self {
-        Self { connection, waits: AtomicBool::new(true), missing: Mutex::default() }
+        let (sizer, missing) = Default::default();
+        Self { connection, waits: AtomicBool::new(true), sizer, missing }
     }
 
-    /// Fetches the page that starts after `cursor`.
+    /// Fetches the page that starts after `cursor` from a replica of its partition.
     pub(crate) async fn fetch_page(
         &self,
         settings: &Settings,
         filter: &ScanFilter,
         cursor: &Bytes,
     ) -> Result<ScanReply, Failure> {
+        self.connection.enable_routing().await?;
+        let limit = self.page_limit(settings, filter, cursor).unwrap_or(filter.limit);
         let mut poller = Poller::new(Some(settings.timeout));
         loop {
             let waits = self.waits.load(Ordering::Relaxed);
-            let filter = ScanFilter { require_complete: waits, ..filter.clone() };
+            let filter = ScanFilter { require_complete: waits, limit, ..filter.clone() };
             match fetch_page(settings, self.connection, &filter, cursor).await {
                 Err(failure) if waits && failure.code() == "QUORUM_UNMET" => {
                     if !poller.sleep_until_next_poll().await {
@@ -150,11 +158,24 @@ impl<'a> FullScan<'a> {
                     if !page.complete {
                         self.record_missing(page.missing.iter().cloned());
                     }
+                    if let Ok(mut sizer) = self.sizer.lock() {
+                        sizer.record(page.items.len());
+                    }
                     return Ok(page);
                 }
                 failed => return failed,
             }
         }
+    }
+
+    /// Returns a limit that ends the page near the end of its partition, if the scan spans several.
+    fn page_limit(&self, settings: &Settings, filter: &ScanFilter, cursor: &[u8]) -> Option<u32> {
+        let ring = self.connection.cluster().ring().filter(|_| filter.partition.is_none())?;
+        let mut sizer = self.sizer.lock().ok()?;
+        if cursor.is_empty() {
+            *sizer = PageSizer::default();
+        }
+        Some(sizer.limit(ring.placement(&settings.keyspace)?, &filter.prefix, cursor, filter.limit))
     }
 
     /// Marks the scan as incomplete and records `nodes` as unavailable.

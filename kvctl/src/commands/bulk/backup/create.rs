@@ -9,7 +9,7 @@ use super::storage::{Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
 use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -351,13 +351,18 @@ impl KeyspaceCopier<'_> {
     }
 
     async fn get_many(&self, keys: &[Bytes]) -> Result<Vec<GetOutcome>, Failure> {
+        // The keys belong to one partition.
+        let key = keys.first().map_or(&[][..], |key| key);
+        let route = Route::Key { keyspace: &self.settings.keyspace, key };
         let reply =
-            self.connection.call("get many keys", RetryPolicy::Read, |budget| GetManyRequest {
-                keyspace: self.settings.keyspace.clone(),
-                keys: keys.to_vec(),
-                r: None,
-                timeout_ms: server_timeout_ms(budget),
-                ..Default::default()
+            self.connection.call_routed("get many keys", RetryPolicy::Read, route, |budget| {
+                GetManyRequest {
+                    keyspace: self.settings.keyspace.clone(),
+                    keys: keys.to_vec(),
+                    r: None,
+                    timeout_ms: server_timeout_ms(budget),
+                    ..Default::default()
+                }
             });
         reply.await.map(|reply| reply.outcomes)
     }

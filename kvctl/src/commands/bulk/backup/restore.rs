@@ -38,9 +38,6 @@ use std::time::Duration;
 
 pub(crate) use changes::RestorePreview;
 
-/// Maximum number of keys that are restored concurrently.
-const PARALLEL: usize = 1024;
-
 /// A validated restore of one backup.
 struct Restore<'a> {
     settings: &'a Settings,
@@ -82,7 +79,7 @@ pub(super) async fn run(
     let stored = select_backup(settings, connection, &args).await?;
     let RestoreArgs { into, on_conflict, cap_ttl, integers, quorum, exact, dry_run, at, .. } = args;
     let options = LoadOptions {
-        parallel: PARALLEL,
+        parallel: None,
         on_conflict,
         cap_ttl,
         integers,

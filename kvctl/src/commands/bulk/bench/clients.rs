@@ -1,7 +1,8 @@
-//! Benchmark clients. Each has its own connection and one request in flight.
+//! Benchmark clients. Each has one request in flight.
 
 use super::ledger::{Ledger, ReadViolation, check_read};
 use super::rng::Rng;
+use super::router::Router;
 use super::schedule::Schedule;
 use super::stats::ShardedStats;
 use super::transport::{RequestOptions, StoredValues, Transport, connection_lost_error};
@@ -45,6 +46,8 @@ pub(super) struct BenchRun {
     /// Names of the target nodes, in the same order as `addresses`.
     pub nodes: Vec<String>,
     pub addresses: Vec<String>,
+    /// The routers that the clients share. If empty, each client connects to one of `addresses`.
+    pub routers: Vec<Arc<Router>>,
     pub dial: Dial,
     pub token: Option<BearerToken>,
     pub connect_timeout: Duration,
@@ -96,6 +99,10 @@ impl BenchRun {
 
 impl Client {
     async fn connect(run: Arc<BenchRun>, number: usize) -> Result<Self, Failure> {
+        if let Some(index) = number.checked_rem(run.routers.len()) {
+            let transport = Transport::Routed(Arc::clone(&run.routers[index]));
+            return Ok(Self { run, number, node: 0, transport });
+        }
         let nodes = run.addresses.len();
         let mut failure = connection_lost_error("no node to connect to");
         for node in (0..nodes).map(|more| (number + more) % nodes) {
@@ -186,7 +193,9 @@ impl Client {
     /// fails over to the next node, as an application would.
     async fn back_off_and_fail_over(&mut self, failure: &Failure) {
         tokio::time::sleep(FAILURE_BACKOFF).await;
-        if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) {
+        // A router fails over automatically.
+        if self.run.routers.is_empty() && matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
+        {
             let next = (self.node + 1) % self.run.addresses.len();
             if let Ok(transport) = self.run.open_transport(next).await {
                 self.transport = transport;

@@ -1,7 +1,8 @@
 //! Sends one benchmark client's gets, puts and deletes over gRPC or HTTP.
 
 use super::records::RecordGenerator;
-use crate::connection::server_timeout_ms;
+use super::router::Router;
+use crate::connection::{RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
@@ -15,6 +16,8 @@ use proto::rpc::Rpc;
 use proto::v1::{DeleteRequest, ErrorCode, GetRequest, PutRequest};
 use serde_json::Value;
 use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tonic::Status;
 
@@ -39,10 +42,19 @@ pub(super) struct RequestOptions {
     pub records: RecordGenerator,
 }
 
-/// A connection to a node.
+/// A connection to one node, or a router that selects a node for each request.
 pub(super) enum Transport {
     Grpc(Client),
     Http(http::Connection),
+    Routed(Arc<Router>),
+}
+
+/// The parts of an HTTP request.
+struct HttpRequest<'a> {
+    method: Method,
+    path: String,
+    headers: &'a [(&'static str, &'a str)],
+    body: Bytes,
 }
 
 impl Transport {
@@ -52,26 +64,22 @@ impl Transport {
         key: u64,
     ) -> Result<StoredValues, Failure> {
         let key = options.records.key(key);
-        match self {
-            Self::Grpc(client) => {
-                let request = GetRequest {
-                    keyspace: options.keyspace.clone(),
-                    key,
-                    r: options.r,
-                    timeout_ms: server_timeout_ms(options.timeout),
-                    explain: false,
-                    ..Default::default()
-                };
-                let reply = call_grpc(options, "get", client, request).await?;
-                let values = reply.siblings.into_iter().map(|sibling| sibling.value);
-                Ok(StoredValues { values: values.collect(), context: reply.context })
-            }
-            Self::Http(connection) => {
-                let path = options.build_http_path(&key, "r", options.r);
-                let response = connection.send(Method::GET, &path, &[], Bytes::new());
-                parse_stored_values(await_http_response(options, response).await?)
-            }
+        let route = Route::Key { keyspace: &options.keyspace, key: &key };
+        if let Some(grpc) = self.as_grpc() {
+            let request = |budget| GetRequest {
+                keyspace: options.keyspace.clone(),
+                key: key.clone(),
+                r: options.r,
+                timeout_ms: server_timeout_ms(budget),
+                ..Default::default()
+            };
+            let reply = grpc.call(options, ("get", RetryPolicy::Read), route, request).await?;
+            let values = reply.siblings.into_iter().map(|sibling| sibling.value);
+            return Ok(StoredValues { values: values.collect(), context: reply.context });
         }
+        let path = options.build_http_path(&key, "r", options.r);
+        let request = HttpRequest { method: Method::GET, path, headers: &[], body: Bytes::new() };
+        parse_stored_values(self.send_http(options, route, request).await?)
     }
 
     /// Writes the benchmark value generated from a key index and a put sequence number. The write
@@ -85,30 +93,28 @@ impl Transport {
     ) -> Result<(), Failure> {
         let (key, value) =
             (options.records.key(number), options.records.generate_value(number, put));
-        match self {
-            Self::Grpc(client) => {
-                let request = PutRequest {
-                    keyspace: options.keyspace.clone(),
-                    key,
-                    value,
-                    w: options.w,
-                    timeout_ms: server_timeout_ms(options.timeout),
-                    replace: context.is_none(),
-                    context: context.unwrap_or_default(),
-                    request_id: options.records.request_id(number, put),
-                    ..Default::default()
-                };
-                call_grpc(options, "put", client, request).await.map(drop)
-            }
-            Self::Http(connection) => {
-                let context = context.map(|context| context::to_text(&context));
-                let header = context.as_deref().map(|context| (CONTEXT, context));
-                let (path, headers) =
-                    (options.build_http_path(&key, "w", options.w), header.as_slice());
-                let response = connection.send(Method::PUT, &path, headers, value);
-                check_success(&await_http_response(options, response).await?)
-            }
+        let route = Route::Key { keyspace: &options.keyspace, key: &key };
+        if let Some(grpc) = self.as_grpc() {
+            let was_sent = AtomicBool::new(false);
+            let request = |budget| PutRequest {
+                keyspace: options.keyspace.clone(),
+                key: key.clone(),
+                value: value.clone(),
+                w: options.w,
+                timeout_ms: server_timeout_ms(budget),
+                replace: context.is_none(),
+                context: context.clone().unwrap_or_default(),
+                request_id: options.records.request_id(number, put),
+                retry: was_sent.swap(true, Relaxed),
+                ..Default::default()
+            };
+            return grpc.call(options, ("put", RetryPolicy::Write), route, request).await.map(drop);
         }
+        let context = context.map(|context| context::to_text(&context));
+        let header = context.as_deref().map(|context| (CONTEXT, context));
+        let (path, headers) = (options.build_http_path(&key, "w", options.w), header.as_slice());
+        let request = HttpRequest { method: Method::PUT, path, headers, body: value };
+        check_success(&self.send_http(options, route, request).await?)
     }
 
     /// Deletes all values of a key.
@@ -117,22 +123,88 @@ impl Transport {
         options: &RequestOptions,
         key: Bytes,
     ) -> Result<(), Failure> {
+        let route = Route::Key { keyspace: &options.keyspace, key: &key };
+        if let Some(grpc) = self.as_grpc() {
+            let request = |budget| DeleteRequest {
+                keyspace: options.keyspace.clone(),
+                key: key.clone(),
+                timeout_ms: server_timeout_ms(budget),
+                replace: true,
+                ..Default::default()
+            };
+            let reply = grpc.call(options, ("delete", RetryPolicy::Write), route, request);
+            return reply.await.map(drop);
+        }
+        let path = options.build_http_path(&key, "w", None);
+        let request =
+            HttpRequest { method: Method::DELETE, path, headers: &[], body: Bytes::new() };
+        check_success(&self.send_http(options, route, request).await?)
+    }
+
+    fn as_grpc(&self) -> Option<Grpc<'_>> {
         match self {
-            Self::Grpc(client) => {
-                let request = DeleteRequest {
-                    keyspace: options.keyspace.clone(),
-                    key,
-                    timeout_ms: server_timeout_ms(options.timeout),
-                    replace: true,
-                    ..Default::default()
-                };
-                call_grpc(options, "delete", client, request).await.map(drop)
-            }
+            Self::Grpc(client) => Some(Grpc::Direct(client)),
+            Self::Routed(router) if router.http.is_none() => Some(Grpc::Routed(router)),
+            _ => None,
+        }
+    }
+
+    async fn send_http(
+        &mut self,
+        options: &RequestOptions,
+        route: Route<'_>,
+        HttpRequest { method, path, headers, body }: HttpRequest<'_>,
+    ) -> Result<http::HttpResponse, Failure> {
+        let router = match self {
             Self::Http(connection) => {
-                let path = options.build_http_path(&key, "w", None);
-                let response = connection.send(Method::DELETE, &path, &[], Bytes::new());
-                check_success(&await_http_response(options, response).await?)
+                let response = connection.send(method, &path, headers, body);
+                return await_http_response(options, response).await;
             }
+            Self::Routed(router) => Some(&**router),
+            Self::Grpc(_) => None,
+        };
+        let Some((router, dialer)) = router.and_then(|it| Some((it, it.http.as_ref()?))) else {
+            return Err(Failure::internal("the benchmark client does not use HTTP"));
+        };
+        let (link, idle) = router.check_out(route).await?;
+        let exchange = async {
+            let mut connection = match idle {
+                Some(connection) => connection,
+                None => dialer.connect(link.endpoint()).await?,
+            };
+            let response = connection.send(method, &path, headers, body).await?;
+            if response.status == StatusCode::SERVICE_UNAVAILABLE
+                && parse_error_code(&response) == "DRAINING"
+            {
+                router.discard(&link);
+            } else {
+                router.check_in(&link, connection);
+            }
+            Ok(response)
+        };
+        await_http_response(options, exchange).await.inspect_err(|_| router.discard(&link))
+    }
+}
+
+/// A transport that uses gRPC.
+enum Grpc<'a> {
+    Direct(&'a Client),
+    Routed(&'a Router),
+}
+
+impl Grpc<'_> {
+    async fn call<R: Rpc>(
+        &self,
+        options: &RequestOptions,
+        (action, policy): (&str, RetryPolicy),
+        route: Route<'_>,
+        request: impl Fn(Duration) -> R + Send + Sync,
+    ) -> Result<R::Reply, Failure> {
+        match self {
+            Self::Direct(client) => {
+                call_grpc(options, action, client, request(options.timeout)).await
+            }
+            Self::Routed(it) => it.connection.call_routed(action, policy, route, request).await,
         }
     }
 }

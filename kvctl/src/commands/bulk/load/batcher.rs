@@ -1,39 +1,57 @@
-//! Batches the gets and puts of concurrently loaded keys. If a batch fails or the node does not
-//! support batches, each request is retried individually.
+//! Batches the gets and puts of concurrently loaded keys by the replica that receives them. If a
+//! batch fails or the node does not support batches, each request is retried individually.
 
 use super::expiry::Expiry;
+use super::queues::{Batch, Queues};
 use super::target::TargetKeyspace;
 use crate::args::WriteQuorum;
 use crate::commands::data::put::strict_override;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kvd_client::cluster::{Node, may_succeed_elsewhere};
 use proto::v1::{
-    GetManyRequest, GetOutcome, OnlyIf, PutManyRequest, PutOutcome, PutRequest, get_outcome,
+    GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, get_outcome,
     put_outcome,
 };
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::coop::unconstrained;
 
-/// Maximum number of keys per batch.
+/// Maximum number of keys per batch if the requests are not routed.
 const KEYS_MAX: usize = 256;
 
-/// Maximum number of in-flight batch RPCs. The limit applies separately to gets and puts. While the
-/// limit is reached, new requests are queued for the next batch.
+/// Maximum number of batch RPCs in flight. The limit applies separately to gets and puts.
 const CALLS_MAX: usize = 4;
+
+/// Number of RPCs in flight below which a batch is sent before it is full. Otherwise its keys wait
+/// for more keys with the same destination, because every call costs the replicas an fsync.
+const PARTIAL_CALLS_MAX: usize = 2;
 
 /// Maximum size of a batched value. Larger values are sent individually.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// A request waiting to be batched, and the channel for its response.
-type PendingRequest<Q, A> = (Q, oneshot::Sender<A>);
+/// A get that is waiting to be batched.
+struct PendingGet {
+    key: Bytes,
+    caller: oneshot::Sender<GetOutcome>,
+}
+
+/// A put that is waiting to be batched. The `retry` field of the request records whether an earlier
+/// attempt may have been applied.
+struct PendingPut {
+    request: PutRequest,
+    expiry: Expiry,
+    caller: oneshot::Sender<put_outcome::Outcome>,
+}
 
 /// A handle for submitting gets and puts to be batched.
 pub(super) struct Batcher {
-    gets: mpsc::UnboundedSender<PendingRequest<Bytes, GetOutcome>>,
-    puts: mpsc::UnboundedSender<PendingRequest<(PutRequest, Expiry), PutOutcome>>,
+    gets: mpsc::UnboundedSender<PendingGet>,
+    puts: mpsc::UnboundedSender<PendingPut>,
 }
 
 /// The result of submitting a put to the batcher.
@@ -49,8 +67,16 @@ pub(super) enum BatchOutcome {
 
 /// The receiving end of a [`Batcher`], which holds the requests waiting to be sent.
 pub(super) struct BatchQueue {
-    gets: mpsc::UnboundedReceiver<PendingRequest<Bytes, GetOutcome>>,
-    puts: mpsc::UnboundedReceiver<PendingRequest<(PutRequest, Expiry), PutOutcome>>,
+    gets: mpsc::UnboundedReceiver<PendingGet>,
+    puts: mpsc::UnboundedReceiver<PendingPut>,
+}
+
+/// Sends the batches of one load. Each method returns the requests that must be queued again.
+struct Sender<'a> {
+    connection: &'a Connection,
+    target: &'a TargetKeyspace,
+    keyspace: &'a str,
+    r: u32,
 }
 
 impl Batcher {
@@ -62,9 +88,10 @@ impl Batcher {
 
     /// Reads a key as part of a batch. Returns `None` if the caller must read it individually.
     pub(super) async fn get(&self, key: &Bytes) -> Option<GetOutcome> {
-        let (responder, response) = oneshot::channel();
-        self.gets.send((key.clone(), responder)).ok()?;
-        let outcome = response.await.ok()?;
+        let (caller, response) = oneshot::channel();
+        self.gets.send(PendingGet { key: key.clone(), caller }).ok()?;
+        // Otherwise, tokio would wake all keys of a batch again after every 128 of them.
+        let outcome = unconstrained(response).await.ok()?;
         matches!(outcome.outcome, Some(get_outcome::Outcome::Found(_))).then_some(outcome)
     }
 
@@ -73,12 +100,11 @@ impl Batcher {
         if put.value.len() > VALUE_BYTES_MAX {
             return BatchOutcome::NotSent;
         }
-        let (responder, response) = oneshot::channel();
-        if self.puts.send(((put, expiry), responder)).is_err() {
+        let (caller, response) = oneshot::channel();
+        if self.puts.send(PendingPut { request: put, expiry, caller }).is_err() {
             return BatchOutcome::NotSent;
         }
-        let outcome = response.await.ok().and_then(|response| response.outcome);
-        outcome.map_or(BatchOutcome::Unknown, BatchOutcome::Done)
+        unconstrained(response).await.map_or(BatchOutcome::Unknown, BatchOutcome::Done)
     }
 }
 
@@ -92,37 +118,84 @@ impl BatchQueue {
         target: &TargetKeyspace,
         r: u32,
     ) {
-        let gets = run_batches(self.gets, |keys: Vec<Bytes>| async move {
-            let reply = connection
-                .call("get many keys", RetryPolicy::Read, |budget| GetManyRequest {
-                    keyspace: settings.keyspace.clone(),
-                    keys: keys.clone(),
-                    r: Some(r),
-                    timeout_ms: server_timeout_ms(budget),
-                    ..Default::default()
-                })
-                .await;
-            reply.map(|reply| reply.outcomes).unwrap_or_default()
-        });
-        let puts = run_batches(self.puts, |puts: Vec<(PutRequest, Expiry)>| async move {
-            let was_sent = AtomicBool::new(false);
-            let reply = connection
-                .call("put many keys", RetryPolicy::Write, |budget| {
-                    let retry = was_sent.swap(true, Ordering::Relaxed);
-                    // The TTL is computed per attempt, so that waiting does not extend the expiry.
-                    let put = |(put, expiry): &(PutRequest, Expiry)| PutRequest {
-                        ttl_ms: target.ttl_ms(*expiry),
-                        retry,
-                        ..put.clone()
-                    };
-                    let (puts, timeout_ms) =
-                        (puts.iter().map(put).collect(), server_timeout_ms(budget));
-                    PutManyRequest { puts, timeout_ms }
-                })
-                .await;
-            reply.map(|reply| reply.outcomes).unwrap_or_default()
-        });
+        let (cluster, keyspace) = (connection.cluster(), &settings.keyspace[..]);
+        let keys_max = cluster.ring().and_then(|it| Some(it.placement(keyspace)?.batch_keys_max()));
+        let keys_max = keys_max.unwrap_or(KEYS_MAX);
+        let sender = Sender { connection, target, keyspace, r };
+        let gets = run_batches(
+            self.gets,
+            Queues::new(keys_max, |get: &PendingGet| get.key.len()),
+            |get| cluster.batch_destination(keyspace, &get.key),
+            |batch| sender.send_gets(batch),
+        );
+        let puts = run_batches(
+            self.puts,
+            Queues::new(keys_max, |it: &PendingPut| it.request.key.len() + it.request.value.len()),
+            |put| cluster.batch_destination(keyspace, &put.request.key),
+            |batch| sender.send_puts(batch),
+        );
         tokio::join!(gets, puts);
+    }
+}
+
+impl Sender<'_> {
+    async fn send_gets(&self, Batch { node, items }: Batch<PendingGet>) -> Batch<PendingGet> {
+        let route = node.as_ref().map_or(Route::Any, Route::Node);
+        let request = |budget| GetManyRequest {
+            keyspace: self.keyspace.to_owned(),
+            keys: items.iter().map(|get| get.key.clone()).collect(),
+            r: Some(self.r),
+            timeout_ms: server_timeout_ms(budget),
+            ..Default::default()
+        };
+        let reply = self.connection.call_routed("get many keys", RetryPolicy::Read, route, request);
+        let outcomes = reply.await.map(|reply| reply.outcomes).unwrap_or_default();
+        if outcomes.is_empty() {
+            return Batch { node, items: Vec::new() };
+        }
+        let mut items = items.into_iter();
+        for (outcome, get) in outcomes.into_iter().zip(&mut items) {
+            let _ = get.caller.send(outcome); // the caller may have been cancelled
+        }
+        // A reply that reached its size limit covers only the first keys.
+        Batch { node, items: items.collect() }
+    }
+
+    async fn send_puts(&self, Batch { node, items }: Batch<PendingPut>) -> Batch<PendingPut> {
+        let (route, attempts) = (node.as_ref().map_or(Route::Any, Route::Node), AtomicU32::new(0));
+        let request = |budget| {
+            let was_sent = attempts.fetch_add(1, Ordering::Relaxed) > 0;
+            // The TTL is computed per attempt, so that waiting does not extend the expiry.
+            let build = |put: &PendingPut| PutRequest {
+                ttl_ms: self.target.ttl_ms(put.expiry),
+                retry: was_sent || put.request.retry,
+                ..put.request.clone()
+            };
+            let puts = items.iter().map(build).collect();
+            PutManyRequest { puts, timeout_ms: server_timeout_ms(budget) }
+        };
+        let reply =
+            self.connection.call_routed("put many keys", RetryPolicy::Write, route, request);
+        let outcomes = reply.await.map(|reply| reply.outcomes).unwrap_or_default();
+        let (was_repeated, mut again) = (attempts.into_inner() > 1, Vec::new());
+        for (mut put, outcome) in items.into_iter().zip(outcomes) {
+            let Some(mut outcome) = outcome.outcome else { continue };
+            if let put_outcome::Outcome::Failed(detail) = &mut outcome {
+                put.request.retry |= was_repeated || detail.outcome() == Outcome::Unknown;
+                // The replica may be cut off from its peers while the seed is not.
+                if node.is_some() && may_succeed_elsewhere(detail) {
+                    again.push(put);
+                    continue;
+                }
+                if put.request.retry && detail.outcome() != Outcome::Unknown {
+                    detail.set_outcome(Outcome::Unknown);
+                    detail.state =
+                        "an earlier attempt may have been stored (outcome: unknown)".into();
+                }
+            }
+            let _ = put.caller.send(outcome);
+        }
+        Batch { node: None, items: again }
     }
 }
 
@@ -147,37 +220,37 @@ pub(super) fn build_put_request(
     }
 }
 
-/// Sends queued requests in batches and delivers each response to its caller. If a request gets no
-/// response, its response channel is closed.
-async fn run_batches<Q, A, F>(
-    mut queue: mpsc::UnboundedReceiver<PendingRequest<Q, A>>,
-    send: impl Fn(Vec<Q>) -> F,
-) where
-    F: Future<Output = Vec<A>>,
-{
-    let (mut in_flight, mut waiting) = (FuturesUnordered::new(), Vec::new());
+/// Sends requests in batches until `requests` is closed. If a request gets no response, its response
+/// channel is closed.
+async fn run_batches<T, F: Future<Output = Batch<T>>>(
+    mut requests: mpsc::UnboundedReceiver<T>,
+    mut queues: Queues<T>,
+    destination: impl Fn(&T) -> Option<Node>,
+    send: impl Fn(Batch<T>) -> F,
+) {
+    let mut in_flight = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
-            Some(()) = in_flight.next() => {}
-            count = queue.recv_many(&mut waiting, KEYS_MAX), if in_flight.len() < CALLS_MAX => {
-                if count == 0 {
-                    break;
-                }
-                // Yield so that tasks about to submit a request can join this batch.
-                tokio::task::yield_now().await;
-                while waiting.len() < KEYS_MAX && let Ok(next) = queue.try_recv() {
-                    waiting.push(next);
-                }
-                let (requests, callers): (Vec<Q>, Vec<_>) = waiting.drain(..).unzip();
-                let responses = send(requests);
-                in_flight.push(async move {
-                    for (caller, response) in callers.into_iter().zip(responses.await) {
-                        let _ = caller.send(response); // the caller may have been cancelled
-                    }
-                });
+            Some(again) = in_flight.next() => {
+                let Batch { node, items } = again;
+                items.into_iter().for_each(|it| queues.push(node.clone(), it, Instant::now()));
+            }
+            request = requests.recv() => {
+                let Some(request) = request else { return };
+                queues.push(destination(&request), request, Instant::now());
             }
         }
+        // Yield so that tasks about to submit a request can join the next batch.
+        tokio::task::yield_now().await;
+        let now = Instant::now();
+        while let Ok(request) = requests.try_recv() {
+            queues.push(destination(&request), request, now);
+        }
+        while in_flight.len() < CALLS_MAX
+            && let Some(batch) = queues.pop(in_flight.len() < PARTIAL_CALLS_MAX, now)
+        {
+            in_flight.push(send(batch));
+        }
     }
-    while in_flight.next().await.is_some() {}
 }

@@ -3,23 +3,29 @@
 //! Each delete carries the causal context from the listing, so it does not remove a later write
 //! unless the keyspace ignores contexts.
 
-use super::list::{DeleteBatch, DeleteList, EXAMPLES_MAX};
+use super::list::{DeleteBatch, DeleteList, DeleteListReader, EXAMPLES_MAX};
 use super::send::BatchDeleter;
 use crate::args::WriteQuorum;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::progress::{Progress, ProgressTotals};
 use crate::{key, value};
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use kvd_client::cluster::Node;
 use proto::format::counted;
 use proto::v1::{GetRequest, WriteReply};
 use serde_json::json;
+use std::collections::BTreeMap;
 
-/// Maximum number of keys per batch.
+/// Maximum number of keys per batch if the requests are not routed.
 const BATCH_KEYS_MAX: usize = 256;
+
+/// Number of consecutive keys that are sorted into batches by destination. The list is in token
+/// order, so these keys belong to few partitions.
+const CHUNK_KEYS: usize = 16 * 1024;
 
 /// Maximum number of batches in flight.
 const BATCHES_MAX: usize = 4;
@@ -68,6 +74,7 @@ pub(crate) async fn delete_listed_keys(
     let mut progress = Progress::new(settings, "delete", Some(bytes));
     let mut totals = DeleteTotals { skipped: listed, ..DeleteTotals::default() };
     let (mut in_flight, mut is_sending, mut bytes) = (FuturesUnordered::new(), true, 0);
+    let mut batches = Vec::new();
     loop {
         settings.interrupt_notice.set(format!(
             "interrupted after deleting at least {} of {}; run the command again to delete the rest",
@@ -75,11 +82,12 @@ pub(crate) async fn delete_listed_keys(
             counted(listed, "key")
         ));
         while is_sending && in_flight.len() < BATCHES_MAX {
-            match reader.next_batch(BATCH_KEYS_MAX) {
-                Ok(Some(batch)) => {
-                    in_flight.push(delete_batch(settings, connection, &deleter, batch))
-                }
-                Ok(None) => is_sending = false,
+            if let Some((node, batch)) = batches.pop() {
+                in_flight.push(delete_batch(settings, connection, &deleter, node, batch));
+                continue;
+            }
+            match read_batches(settings, connection, &mut reader) {
+                Ok(more) => (is_sending, batches) = (!more.is_empty(), more),
                 Err(first) => {
                     totals.groups.push(FailureGroup { first, count: 0, examples: Vec::new() });
                     is_sending = false;
@@ -105,13 +113,41 @@ pub(crate) async fn delete_listed_keys(
     Ok(totals)
 }
 
+/// Reads the next keys of the list, and groups them by the replica that should receive them.
+fn read_batches(
+    settings: &Settings,
+    connection: &Connection,
+    reader: &mut DeleteListReader,
+) -> Result<Vec<(Option<Node>, DeleteBatch)>, Failure> {
+    let (cluster, keyspace) = (connection.cluster(), &settings.keyspace);
+    let keys_max = cluster.ring().and_then(|it| Some(it.placement(keyspace)?.batch_keys_max()));
+    let Some(keys_max) = keys_max else {
+        return Ok(reader.next_batch(BATCH_KEYS_MAX)?.into_iter().map(|it| (None, it)).collect());
+    };
+    let (mut open, mut full) = (BTreeMap::<Option<Node>, DeleteBatch>::new(), Vec::new());
+    for _ in 0..CHUNK_KEYS {
+        let Some(DeleteBatch { deletions, bytes }) = reader.next_batch(1)? else { break };
+        let node = cluster.batch_destination(keyspace, &deletions[0].key);
+        let batch = open.entry(node.clone()).or_default();
+        batch.deletions.extend(deletions);
+        batch.bytes += bytes;
+        if batch.deletions.len() == keys_max {
+            full.extend(open.remove_entry(&node));
+        }
+    }
+    full.extend(open);
+    Ok(full)
+}
+
 async fn delete_batch(
     settings: &Settings,
     connection: &Connection,
     deleter: &BatchDeleter<'_>,
+    node: Option<Node>,
     batch: DeleteBatch,
 ) -> (DeleteBatch, Vec<KeyOutcome>) {
-    let results = deleter.delete(&batch.deletions).await;
+    let results =
+        deleter.delete(&batch.deletions, node.as_ref().map_or(Route::Any, Route::Node)).await;
     let results = results.unwrap_or_else(|failure| vec![Err(failure); batch.deletions.len()]);
     let outcomes = batch.deletions.iter().zip(results);
     let outcomes: Vec<_> = outcomes

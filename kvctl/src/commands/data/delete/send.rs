@@ -3,11 +3,12 @@
 use crate::args::WriteQuorum;
 use crate::commands::data::put::{generate_request_id, strict_override};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use kvd_client::cluster::may_succeed_elsewhere;
 use proto::v1::{
     BatchWrite, DeleteRequest, PutOutcome, WriteManyRequest, WriteReply, batch_write, put_outcome,
 };
@@ -58,12 +59,13 @@ impl<'a> BatchDeleter<'a> {
     pub(crate) async fn delete(
         &self,
         deletions: &[Deletion],
+        route: Route<'_>,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
         let deletes = deletions.iter().map(|deletion| self.build_request(deletion));
         let deletes = deletes.collect::<Result<Vec<_>, Failure>>()?;
         let mut is_in_doubt = false;
         if self.can_batch.load(Ordering::Relaxed) {
-            match self.send_batch(&deletes).await {
+            match self.send_batch(&deletes, route).await {
                 Err(failure) if failure.is_unimplemented() => {
                     // A newer node may have received the batch before the connection failed over.
                     is_in_doubt = failure.is_outcome_unknown();
@@ -97,23 +99,58 @@ impl<'a> BatchDeleter<'a> {
     async fn send_batch(
         &self,
         deletes: &[DeleteRequest],
+        route: Route<'_>,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
+        let (outcomes, is_in_doubt) = self.call(deletes, route).await?;
+        // The replica may be cut off from its peers while the seed is not.
+        let is_routed = !matches!(route, Route::Any);
+        let is_transient = |index: &usize| match &outcomes[*index].outcome {
+            Some(put_outcome::Outcome::Failed(detail)) => may_succeed_elsewhere(detail),
+            _ => false,
+        };
+        let failed = Vec::from_iter((0..deletes.len()).filter(|it| is_routed && is_transient(it)));
+        let results = outcomes.into_iter().map(outcome_to_result);
+        let mut results = Vec::from_iter(results.map(|it| mark_unknown_if(is_in_doubt, it)));
+        if failed.is_empty() {
+            return Ok(results);
+        }
+        let again = Vec::from_iter(failed.iter().map(|&index| DeleteRequest {
+            retry: results[index].as_ref().is_err_and(Failure::is_outcome_unknown),
+            ..deletes[index].clone()
+        }));
+        let (outcomes, is_in_doubt) = match self.call(&again, Route::Any).await {
+            Ok((outcomes, is_in_doubt)) => {
+                (outcomes.into_iter().map(outcome_to_result).collect(), is_in_doubt)
+            }
+            Err(failure) => (vec![Err(failure); again.len()], false),
+        };
+        for ((index, delete), result) in failed.into_iter().zip(again).zip(outcomes) {
+            results[index] = mark_unknown_if(is_in_doubt || delete.retry, result);
+        }
+        Ok(results)
+    }
+
+    /// Returns the outcomes of the last attempt, and whether there was an earlier attempt.
+    async fn call(
+        &self,
+        deletes: &[DeleteRequest],
+        route: Route<'_>,
+    ) -> Result<(Vec<PutOutcome>, bool), Failure> {
         let attempts = AtomicU32::new(0);
         let request = |budget| {
-            let retry = attempts.fetch_add(1, Ordering::Relaxed) > 0;
-            let writes = deletes.iter().map(|delete| BatchWrite {
-                write: Some(batch_write::Write::Delete(DeleteRequest { retry, ..delete.clone() })),
+            let was_sent = attempts.fetch_add(1, Ordering::Relaxed) > 0;
+            let writes = deletes.iter().map(|delete| {
+                let delete = DeleteRequest { retry: was_sent || delete.retry, ..delete.clone() };
+                BatchWrite { write: Some(batch_write::Write::Delete(delete)) }
             });
             WriteManyRequest { writes: writes.collect(), timeout_ms: server_timeout_ms(budget) }
         };
-        let reply = self.connection.call("delete keys", RetryPolicy::Write, request).await?;
-        if reply.outcomes.len() != deletes.len() {
+        let reply = self.connection.call_routed("delete keys", RetryPolicy::Write, route, request);
+        let outcomes = reply.await?.outcomes;
+        if outcomes.len() != deletes.len() {
             return Err(missing_outcome_error());
         }
-        // An outcome describes only the last attempt.
-        let is_in_doubt = attempts.load(Ordering::Relaxed) > 1;
-        let results = reply.outcomes.into_iter().map(outcome_to_result);
-        Ok(results.map(|result| mark_unknown_if(is_in_doubt, result)).collect())
+        Ok((outcomes, attempts.load(Ordering::Relaxed) > 1))
     }
 }
 
@@ -123,8 +160,9 @@ async fn send_single(
 ) -> Result<WriteReply, Failure> {
     let action = format!("delete {}", key::to_display_string(&delete.key));
     let was_sent = AtomicBool::new(delete.retry);
+    let route = Route::Key { keyspace: &delete.keyspace, key: &delete.key };
     connection
-        .call(&action, RetryPolicy::Write, |budget| DeleteRequest {
+        .call_routed(&action, RetryPolicy::Write, route, |budget| DeleteRequest {
             timeout_ms: server_timeout_ms(budget),
             retry: was_sent.swap(true, Ordering::Relaxed),
             ..delete.clone()

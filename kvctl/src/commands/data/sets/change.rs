@@ -6,7 +6,7 @@ use crate::args::WriteQuorum;
 use crate::commands::data::delete::send::{BatchDeleter, Deletion};
 use crate::commands::data::put::{generate_request_id, strict_override};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
@@ -191,7 +191,7 @@ impl SetChange<'_> {
 
 async fn remove_members(deleter: &BatchDeleter<'_>, keys: &[Bytes]) -> BatchResult {
     let deletions = keys.iter().map(|key| Deletion { key: key.clone(), context: Bytes::new() });
-    let replies = deleter.delete(&Vec::from_iter(deletions)).await?;
+    let replies = deleter.delete(&Vec::from_iter(deletions), Route::Any).await?;
     Ok(replies.into_iter().map(|reply| reply.map(drop)).collect())
 }
 

@@ -10,7 +10,7 @@ use crate::commands::bulk::load::{
 };
 use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -190,12 +190,18 @@ impl Comparer<'_> {
         if !self.exists {
             return Ok(keys.iter().map(|_| Ok(GetReply::default())).collect());
         }
+        self.connection.enable_routing().await?;
+        // A backup is ordered by partition, so most of the keys have the same replicas.
+        let key = keys.first().map_or(&[][..], |key| key);
+        let route = Route::Key { keyspace: &self.settings.keyspace, key };
         let reply =
-            self.connection.call("get many keys", RetryPolicy::Read, |budget| GetManyRequest {
-                keyspace: self.settings.keyspace.clone(),
-                keys: keys.to_vec(),
-                timeout_ms: server_timeout_ms(budget),
-                ..Default::default()
+            self.connection.call_routed("get many keys", RetryPolicy::Read, route, |budget| {
+                GetManyRequest {
+                    keyspace: self.settings.keyspace.clone(),
+                    keys: keys.to_vec(),
+                    timeout_ms: server_timeout_ms(budget),
+                    ..Default::default()
+                }
             });
         let outcomes = match reply.await {
             Ok(reply) if reply.outcomes.is_empty() => {

@@ -30,6 +30,7 @@ pub(super) async fn delete_keys(
     deletions: DeletionList,
     now_ms: u64,
 ) -> Result<Exit, Failure> {
+    connection.enable_routing().await?;
     let (mut waiting, mut in_flight) = (deletions.read_all()?, FuturesUnordered::new());
     let mut progress = Progress::new(settings, "delete", None);
     let mut totals = ProgressTotals::default();
