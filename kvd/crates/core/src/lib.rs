@@ -21,6 +21,7 @@
 //! | [`membership`] | Gossip, liveness and feature gates |
 //! | [`repair`] | Anti-entropy, corrupt copies and tombstone collection |
 //! | [`health`] | Replica lag, availability and the health summary |
+//! | [`watch`] | Subscriptions, change lists and watch cursors |
 //! | [`admission`] | The adaptive concurrency limit |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -37,3 +38,4 @@ pub mod repair;
 pub mod small_map;
 pub mod value;
 pub mod version;
+pub mod watch;

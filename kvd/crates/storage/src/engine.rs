@@ -12,6 +12,7 @@
 mod apply;
 mod ballots;
 mod batch;
+mod changes;
 mod checkpoint;
 mod compaction;
 mod compactor;
@@ -34,6 +35,7 @@ mod usage;
 mod value_log_gc;
 mod writer;
 
+pub use changes::ChangeQueue;
 pub use compaction::CompactionProgress;
 pub use hint_totals::HintTotals;
 pub use job::{Completion, PaxosResult, PrepareResult, PreparedWrite};

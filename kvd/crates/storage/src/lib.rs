@@ -41,8 +41,8 @@ pub mod sorted_map;
 pub mod wal;
 
 pub use engine::{
-    CompactionProgress, Completion, DigestPage, EncodedCopy, HintTotals, KeyspaceSample, OpenError,
-    PaxosResult, PrepareResult, PreparedWrite, RecordState, Store, StoreMetrics, StoreOptions,
-    StoreStats, VerifiedPage,
+    ChangeQueue, CompactionProgress, Completion, DigestPage, EncodedCopy, HintTotals,
+    KeyspaceSample, OpenError, PaxosResult, PrepareResult, PreparedWrite, RecordState, Store,
+    StoreMetrics, StoreOptions, StoreStats, VerifiedPage,
 };
 pub use error::StoreError;

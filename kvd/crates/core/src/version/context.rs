@@ -129,7 +129,7 @@ impl ContextSealer {
         Ok(CausalContext { clock, counter })
     }
 
-    fn compute_mac(&self, bytes: &[u8]) -> u128 {
+    pub(crate) fn compute_mac(&self, bytes: &[u8]) -> u128 {
         let mut hasher = SipHasher24::new_with_key(&self.secret);
         hasher.write(bytes);
         hasher.finish128().as_u128()

@@ -62,6 +62,7 @@ pub(super) fn merge_object(
         copy = Register::from_object(copy).with_promise(promised).into_object();
     }
     if copy.clock().is_empty() && !is_partial {
+        batch.changed.push(stored_key.clone());
         batch.remove(stored_key);
         return Ok(());
     }
@@ -111,6 +112,7 @@ pub(super) fn apply_paxos_request(
     }
     let is_new = local.is_none();
     let register_before = Register::from_object(local.unwrap_or_default());
+    let is_promise = matches!(request, AcceptorRequest::Promise(_));
     let mut ballots = lock(&store.ballots);
     let next = match register_before.clone().handle_request(request, ballots.floor) {
         Ok(next) => next,
@@ -122,7 +124,10 @@ pub(super) fn apply_paxos_request(
         batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
     }
     let bytes = record::encode(&stored_key, next.object()).into();
-    batch.put_record(stored_key, bytes, is_new);
+    match is_promise {
+        true => batch.put_unreported(stored_key, bytes, is_new),
+        false => batch.put_record(stored_key, bytes, is_new),
+    }
     Ok(Ok(register_before))
 }
 
@@ -214,6 +219,10 @@ pub(super) fn remove_if_unchanged(
                     lock(&store.ballots).record_collected_tombstone(key, register.newest_time());
                 batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
             }
+        }
+        if only_tombstone && !summary.is_tombstone {
+            // A watch that resumes later can no longer find the expired value in a listing.
+            batch.changed.push(stored_key.clone());
         }
         batch.remove(stored_key);
     }

@@ -25,6 +25,8 @@ pub(super) struct Batch {
     pub(super) memtable: Memtable,
     /// All entries in write order, each with the offset of its value within the group.
     pub(super) written: Vec<(Entry, u64)>,
+    /// The stored keys of the records whose values may have changed, to be reported to watches.
+    pub(super) changed: Vec<Bytes>,
     /// The change in the number of records in each database shard. Negative changes are represented
     /// with wrapping arithmetic.
     pub(super) keys: [u64; SHARDS],
@@ -114,6 +116,12 @@ impl Batch {
     }
 
     pub(super) fn put_record(&mut self, key: Bytes, value: Bytes, is_new: bool) {
+        self.changed.push(key.clone());
+        self.put_unreported(key, value, is_new);
+    }
+
+    /// Writes a record whose change is invisible to clients, so that watches ignore it.
+    pub(super) fn put_unreported(&mut self, key: Bytes, value: Bytes, is_new: bool) {
         if is_new {
             let keys = &mut self.keys[shard_index(Namespace::Records, &key)];
             *keys = keys.wrapping_add(1);

@@ -233,6 +233,7 @@ impl Store {
             checkpoint_changed: Condvar::new(),
             stopped: watch::Sender::new(None),
             metrics: StoreMetrics::default(),
+            changes: Default::default(),
             keys: keys.map(AtomicU64::new),
             is_replay_counted: AtomicBool::new(frozen.is_none()),
             bad_records: AtomicU64::new(0),

@@ -67,7 +67,7 @@ pub(super) fn advance_retirement(
     if has_changed {
         add_candidate(store, key, &copy);
         let bytes = record::encode(&stored_key, &copy).into();
-        batch.put_record(stored_key, bytes, false);
+        batch.put_unreported(stored_key, bytes, false);
     }
     Ok(())
 }

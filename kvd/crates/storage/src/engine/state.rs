@@ -1,6 +1,7 @@
 //! The state shared by all handles and threads of a store, and the internal read path.
 
 use super::ballots::BallotBounds;
+use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
 use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
@@ -105,6 +106,7 @@ pub(super) struct StoreInner {
     /// The reason why the store stopped, or `None` while it is running.
     pub(super) stopped: watch::Sender<Option<String>>,
     pub(super) metrics: StoreMetrics,
+    pub(super) changes: ChangeQueue,
     /// The number of records in each database shard, including records that are still in the
     /// memtables.
     pub(super) keys: [AtomicU64; SHARDS],

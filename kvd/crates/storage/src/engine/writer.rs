@@ -320,6 +320,7 @@ impl Writer {
         let mut recent = write(&store.memtables);
         written.into_iter().for_each(|entry| recent.active.insert(entry));
         drop(recent);
+        store.changes.report(&mut batch.changed);
         for (keys, more) in store.keys.iter().zip(batch.keys) {
             keys.fetch_add(more, Ordering::Relaxed);
         }

@@ -1,0 +1,98 @@
+//! Reports the committed changes of watched records. The writer tests each changed record against a
+//! lock-free filter and queues the matches, so it never waits for a consumer.
+
+use super::store::Store;
+use crate::locks::lock;
+use crate::record;
+use bytes::Bytes;
+use kvd_core::key::Key;
+use proto_base::token::Token;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
+use tokio::sync::Notify;
+
+/// The number of counters in the filter. With 10,000 watched tokens, 2% of other writes match.
+const FILTER_COUNTERS: usize = 1 << 17;
+
+/// The maximum number of queued changes.
+const QUEUED_CHANGES_MAX: usize = 65_536;
+
+/// The changes to records with watched tokens.
+#[derive(Default)]
+pub struct ChangeQueue {
+    watched: AtomicUsize,
+    /// A counting Bloom filter of the watched tokens, allocated for the first one.
+    filter: OnceLock<Box<[AtomicU32]>>,
+    /// The stored keys of the changed records. The queue has overflowed if it exceeds its limit.
+    queued: Mutex<Vec<Bytes>>,
+    ready: Notify,
+}
+
+impl ChangeQueue {
+    /// Starts reporting changes to keys with `token`. A change that a later read does not see is
+    /// guaranteed to be reported, because that read and the commit take the same memtable lock.
+    pub fn watch(&self, token: Token) {
+        let new = || (0..FILTER_COUNTERS).map(|_| AtomicU32::new(0)).collect();
+        for counter in select_counters(self.filter.get_or_init(new), token) {
+            counter.fetch_add(1, Ordering::SeqCst);
+        }
+        self.watched.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Reverts one call to [`Self::watch`].
+    pub fn unwatch(&self, token: Token) {
+        let Some(filter) = self.filter.get() else { return };
+        for counter in select_counters(filter, token) {
+            counter.fetch_sub(1, Ordering::SeqCst);
+        }
+        self.watched.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Waits until changes may be queued.
+    pub async fn wait(&self) {
+        self.ready.notified().await;
+    }
+
+    /// Removes and returns the changed keys, which may include some that are not watched. Returns
+    /// `None` if the queue overflowed, so that any key may have changed.
+    pub fn take(&self) -> Option<Vec<Key>> {
+        let queued = std::mem::take(&mut *lock(&self.queued));
+        let to_key = |stored: &Bytes| {
+            let (_, keyspace, key) = record::parse_key(stored)?;
+            Key::new(keyspace, stored.slice_ref(key)).ok()
+        };
+        (queued.len() <= QUEUED_CHANGES_MAX).then(|| queued.iter().filter_map(to_key).collect())
+    }
+
+    /// Queues the watched records among `changed`, which must already be durable and readable.
+    pub(super) fn report(&self, changed: &mut Vec<Bytes>) {
+        if self.watched.load(Ordering::SeqCst) == 0 {
+            return;
+        }
+        let Some(filter) = self.filter.get() else { return };
+        let is_watched =
+            |token| select_counters(filter, token).iter().all(|it| it.load(Ordering::SeqCst) > 0);
+        changed.retain(|stored| {
+            record::parse_key(stored).is_some_and(|(token, ..)| is_watched(token))
+        });
+        if !changed.is_empty() {
+            let mut queued = lock(&self.queued);
+            let capacity = QUEUED_CHANGES_MAX + 1 - queued.len();
+            queued.extend(changed.drain(..).take(capacity));
+            drop(queued);
+            self.ready.notify_one();
+        }
+    }
+}
+
+/// Returns the counters of a token. A token is a hash, so its bits serve as the filter's hashes.
+fn select_counters(filter: &[AtomicU32], token: Token) -> [&AtomicU32; 2] {
+    [token.0, token.0 >> 32].map(|bits| &filter[bits as usize % FILTER_COUNTERS])
+}
+
+impl Store {
+    /// Returns the queue of changes to watched records.
+    pub fn changes(&self) -> &ChangeQueue {
+        &self.inner.changes
+    }
+}
