@@ -338,6 +338,9 @@ pub struct Flags {
     /// that would exceed the limit. Default: 256.
     #[arg(long, env = "KVD_CLIENT_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(64..=1_048_576))]
     pub client_mib: Option<u32>,
+    /// Maximum number of open watch streams and long polls. Default: 20000.
+    #[arg(long, env = "KVD_WATCHERS_MAX", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub watchers_max: Option<u32>,
     /// Log level (error, warn, info or debug), or a filter such as kvd=debug. Default: info.
     #[arg(long, env = "KVD_LOG", value_name = "FILTER")]
     pub log: Option<String>,
@@ -398,6 +401,8 @@ struct ConfigFile {
     connects_per_second_max: Option<u32>,
     #[serde(default, deserialize_with = "deserialize_client_mib")]
     client_mib: Option<u32>,
+    #[serde(default, deserialize_with = "deserialize_watchers_max")]
+    watchers_max: Option<u32>,
     log: Option<String>,
     log_format: Option<LogFormat>,
     #[serde(default, deserialize_with = "deserialize_log_slow_ms")]
@@ -449,6 +454,8 @@ pub struct Config {
     pub limits: Limits,
     /// Memory budget for client requests and responses, in bytes.
     pub client_bytes: usize,
+    /// Maximum number of open watch streams and long polls.
+    pub watchers_max: usize,
     /// The log level or filter.
     pub log: String,
     /// The log output format.
@@ -568,6 +575,7 @@ impl Config {
             client_bytes: flags.client_mib.or(file.client_mib).unwrap_or(256) as usize
                 * 1024
                 * 1024,
+            watchers_max: flags.watchers_max.or(file.watchers_max).unwrap_or(20_000) as usize,
             data_dir: flags.data_dir.or(file.data_dir).unwrap_or_else(|| "kvd-data".into()),
             cache_bytes: flags.cache_mib.or(file.cache_mib).unwrap_or(256) as usize * 1024 * 1024,
             write_buffer_bytes: flags.write_buffer_mib.or(file.write_buffer_mib).unwrap_or(32)
@@ -700,6 +708,12 @@ fn deserialize_connects_per_second_max<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
     deserialize_bounded_integer(deserializer, "connects_per_second_max", 1_000_000)
+}
+
+fn deserialize_watchers_max<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    deserialize_bounded_integer(deserializer, "watchers_max", 1_000_000)
 }
 
 fn deserialize_client_mib<'de, D: Deserializer<'de>>(

@@ -2,6 +2,7 @@
 
 use crate::api::{
     AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService, UsageService,
+    WatchService,
 };
 use crate::config::{Config, ConfigError};
 use crate::health::HealthPublisher;
@@ -13,6 +14,7 @@ use kvd_cluster::membership::{exchange, levels, own_address, propagation, witnes
 use kvd_cluster::node::{Node, Security, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
+use kvd_coordinator::watch::WatchHub;
 use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
 use kvd_maintenance::change::Planner;
@@ -162,6 +164,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Skip the drain if storage has stopped, because requests then fail with the storage error.
     if outcome.is_ok() {
         node.admission.stop();
+        daemon.watches.wake_all();
         health.publish().await;
         node.admission.wait_for_in_flight(DRAIN_TIMEOUT).await;
         witness::choose_witnesses(&node).await;
@@ -329,9 +332,13 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(certs::watch_expiry(Arc::clone(node)));
     node.spawn(Arc::clone(&node.admission).run_limit_adjustment());
     node.spawn(report_log_failures(Arc::clone(node)));
+    let scans = ScanExecutor::new(node, config.client_bytes);
+    let watches = WatchHub::new(node, &scans, config.watchers_max);
+    node.spawn(Arc::clone(&watches).run());
     Arc::new(Daemon {
         detector,
-        scans: ScanExecutor::new(node, config.client_bytes),
+        scans,
+        watches,
         batches: BatchExecutor::new(node),
         tree,
         hints,
@@ -464,6 +471,7 @@ fn build_grpc_routes(
     let mut services = Routes::builder();
     services
         .add_service(kv.max_decoding_message_size(CLIENT_REQUEST_BYTES_MAX))
+        .add_service(WatchService { daemon: daemon() })
         .add_service(AdminServer::new(AdminService::new(daemon())))
         .add_service(UsageServer::new(UsageService { daemon: daemon() }))
         .add_service(replica.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))

@@ -4,6 +4,7 @@ use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::node::Node;
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
+use kvd_coordinator::watch::WatchHub;
 use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::change::Planner;
 use kvd_maintenance::repair::gc::TombstoneCollector;
@@ -22,6 +23,8 @@ pub struct Daemon {
     pub scans: Arc<ScanExecutor>,
     /// The batch request coordinator.
     pub batches: Arc<BatchExecutor>,
+    /// The watches that this node serves, and the subscriptions that it holds as a replica.
+    pub watches: Arc<WatchHub>,
     /// The Merkle tree that peers query during anti-entropy.
     pub tree: Arc<MerkleTree>,
     /// The hinted handoff service.

@@ -10,6 +10,7 @@ mod kv;
 mod replica;
 mod reply;
 mod usage;
+mod watch;
 
 pub use admin::AdminService;
 pub use daemon::Daemon;
@@ -17,3 +18,4 @@ pub use http::{EndpointSet, HttpLayer};
 pub use kv::KvService;
 pub use replica::ReplicaService;
 pub use usage::UsageService;
+pub use watch::WatchService;

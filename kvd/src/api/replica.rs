@@ -428,7 +428,15 @@ impl Daemon {
                 };
                 link.spawn_call(id, timeout, work).await;
             }
-            None | Some(call::Body::Subscribe(_) | call::Body::Notify(_)) => {
+            Some(call::Body::Subscribe(request)) => {
+                let states = self.watches.handle_subscribe(link.from, &request);
+                link.respond(id, Ok(answer::Body::Subscribe(states))).await;
+            }
+            Some(call::Body::Notify(request)) => {
+                let received = self.watches.handle_notify(link.from, &request);
+                link.respond(id, Ok(answer::Body::Notify(received))).await;
+            }
+            None => {
                 link.respond(
                     id,
                     Err(errors::invalid_argument(

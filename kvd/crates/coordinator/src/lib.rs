@@ -12,6 +12,7 @@ mod response;
 pub mod scan;
 mod ttl;
 pub mod value;
+pub mod watch;
 mod write;
 
 use kvd_core::version::vector::Dot;

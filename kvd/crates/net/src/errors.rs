@@ -674,6 +674,24 @@ pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
     rejection
 }
 
+/// Returns the error for a watch of a prefix that is not exactly the name of a key group.
+pub fn prefix_not_a_group(prefix: &[u8], keyspace: &Keyspace) -> Failure {
+    let (reason, advice) = match keyspace.group_by.map(char::from) {
+        Some(separator) => (
+            format!("the prefix must name one key group, so it must end with its first {separator}"),
+            format!("use a prefix of the form GROUP{separator}"),
+        ),
+        None => (
+            format!("keyspace {} has no key groups", keyspace.name),
+            "watch individual keys, or use a keyspace with key groups: kvctl keyspaces create NAME --group-by /".into(),
+        ),
+    };
+    let mut rejection =
+        invalid_argument(&format!("cannot watch prefix {}", format_key(prefix)), reason);
+    rejection.advice = advice;
+    rejection
+}
+
 /// Returns the error for a forwarded write that no replica acknowledged. `sent` indicates whether
 /// any replica may have received the write.
 pub fn forward_failed(verb: &str, key: &[u8], reason: &[String], sent: bool) -> Failure {

@@ -55,6 +55,7 @@ impl Collector for MetricsCollector {
     fn encode(&self, encoder: DescriptorEncoder) -> EncodeResult {
         let mut writer = MetricWriter(encoder);
         self.encode_requests(&mut writer)?;
+        self.encode_watches(&mut writer)?;
         self.encode_storage(&mut writer)?;
         keyspaces::encode(&mut writer, &self.0)?;
         self.encode_cluster(&mut writer)?;
@@ -125,6 +126,20 @@ impl MetricsCollector {
             "Gets that returned multiple siblings",
             stats.siblings_seen.get(),
         )
+    }
+
+    fn encode_watches(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {
+        let watches = &self.0.watches;
+        let help = "Open watch streams and long polls";
+        writer.write_gauge("kvd_watchers", help, watches.watcher_count() as f64)?;
+        let help = "Keys and groups whose changes this node tracks as a replica";
+        writer.write_gauge(
+            "kvd_watch_subscriptions",
+            help,
+            watches.subscribed_target_count() as f64,
+        )?;
+        let help = "Snapshots sent because a watch could not continue from its cursor";
+        writer.write_counter("kvd_watch_resets", help, watches.resets.get())
     }
 
     fn encode_storage(&self, writer: &mut MetricWriter<'_>) -> EncodeResult {

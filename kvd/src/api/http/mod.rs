@@ -7,6 +7,7 @@ mod headers;
 mod kv;
 mod metrics;
 mod query;
+mod watch;
 
 use super::caller::get_credentials;
 use super::daemon::Daemon;
@@ -25,7 +26,7 @@ use tower::{Layer, Service};
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The list of available endpoints, included in 404 responses.
-const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /healthz, /readyz, /metrics, /openapi.json";
+const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /v1/watch/KEYSPACE/KEY, /v1/watch/KEYSPACE?prefix=, /healthz, /readyz, /metrics, /openapi.json";
 
 /// A tower layer that handles plain HTTP requests and passes gRPC requests to the inner service.
 #[derive(Clone)]
@@ -94,6 +95,11 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
                 failure
             })
         });
+    }
+    if serves_all && path.starts_with(watch::WATCH_PATH) {
+        let outcome = watch::handle_watch_request(daemon, request).await;
+        let respond = |failure| Protocol::Http.error_response(&errors::into_read_failure(failure));
+        return outcome.unwrap_or_else(respond);
     }
     match path {
         "/healthz" | "/readyz" | "/metrics" | "/openapi.json" if !is_read => {

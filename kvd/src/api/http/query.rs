@@ -78,7 +78,7 @@ impl QueryParameters {
         self.0.get(name).cloned().unwrap_or_default().into()
     }
 
-    fn get_text(&self, name: &str) -> Result<Option<&str>, Failure> {
+    pub(super) fn get_text(&self, name: &str) -> Result<Option<&str>, Failure> {
         let Some(bytes) = self.0.get(name) else { return Ok(None) };
         str::from_utf8(bytes).map(Some).map_err(|_| invalid_parameter_error(name, "UTF-8"))
     }

@@ -2,10 +2,12 @@
 
 mod budget;
 mod divergent;
+mod group;
 mod page;
 mod replica;
 mod scanner;
 
+pub(crate) use group::read_group_page;
 pub use replica::handle_scan_call;
 
 use super::value;

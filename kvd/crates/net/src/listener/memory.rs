@@ -23,6 +23,10 @@ use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
+/// The reason for rejecting a response that exceeds the budget.
+const SLOW_READERS: &str =
+    "the client memory limit was reached because clients are reading responses too slowly";
+
 /// The size of a response in bytes. A handler adds this value to the response's extensions to have
 /// the response charged to the client memory budget. If the response exceeds the budget, it is
 /// replaced with an error, unless the request may already have written data.
@@ -113,6 +117,16 @@ impl MemoryLease {
     /// is released.
     pub fn begin_write(&self) {
         self.is_write.store(true, Ordering::Relaxed);
+    }
+
+    /// Charges one message of a response stream to the budget until the transport drops the returned
+    /// bytes. Fails if the message would exceed the budget.
+    pub fn charge_streamed(&self, message: Vec<u8>) -> Result<Bytes, Failure> {
+        let lease = Self::new(&self.memory, &self.session, None);
+        match lease.try_charge(message.len()) {
+            true => Ok(Bytes::from_owner(LeasedBytes { bytes: message.into(), _lease: lease })),
+            false => Err(self.reject(SLOW_READERS)),
+        }
     }
 
     fn try_charge(&self, bytes: usize) -> bool {
@@ -262,10 +276,7 @@ where
             }
             let bytes = response.extensions().get::<ResponseBytes>().map_or(0, |bytes| bytes.0);
             if !charged.try_charge(bytes) {
-                let rejection = charged.reject(
-                    "the client memory limit was reached because clients are reading responses \
-                     too slowly",
-                );
+                let rejection = charged.reject(SLOW_READERS);
                 return Ok(protocol.error_response(&errors::into_read_failure(rejection)));
             }
             Ok(response.map(|body| {
