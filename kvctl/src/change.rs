@@ -261,6 +261,7 @@ impl Change {
             ChangeKind::Spread(zones) => Self::Spread { zones },
             ChangeKind::Undo(op) => Self::Undo { op },
             ChangeKind::Cancel(op) => Self::Cancel { op },
+            ChangeKind::MapRedisDatabase(_) => return None,
         })
     }
 }

@@ -297,6 +297,13 @@ impl Connection {
         self.cached_seeds.lock().map_or(None, |kept| kept.clone())
     }
 
+    /// Returns the client of a responsive node. The member list is fetched first, for failover.
+    pub(crate) async fn current_client(&self) -> Result<Client, Failure> {
+        self.fetch_view().await?;
+        let link = self.ensure_connected(None, &|| self.candidate_endpoints(&[])).await;
+        link.map(|link| link.client).map_err(|unreached| unreached.to_failure())
+    }
+
     /// Switches to another node for later calls, if one is reachable.
     pub(crate) async fn switch_node(&self) {
         let link = self.current.lock().await.link.clone();

@@ -8,7 +8,10 @@ use terminal_size::{Width, terminal_size_of};
 
 /// The headings of the top-level help, each with its commands in display order.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Keys and values", &["get", "put", "delete", "exists", "incr", "touch", "ls", "edit"]),
+    (
+        "Keys and values",
+        &["get", "put", "delete", "exists", "incr", "touch", "ls", "watch", "edit"],
+    ),
     ("Sets", &["sadd", "srem", "smembers"]),
     ("Siblings", &["siblings", "resolve"]),
     ("Bulk data and backups", &["load", "dump", "backup"]),

@@ -17,6 +17,7 @@ mod sets;
 mod siblings;
 mod topology;
 pub(crate) mod units;
+mod watch;
 
 use crate::args::units::parse_duration;
 pub(crate) use backup::*;
@@ -33,6 +34,7 @@ pub(crate) use ring::*;
 pub(crate) use sets::*;
 pub(crate) use siblings::*;
 pub(crate) use topology::*;
+pub(crate) use watch::*;
 
 use crate::args::format::{Color, Format};
 use clap::{Args, Parser, Subcommand};
@@ -144,6 +146,8 @@ pub(crate) enum Command {
     Touch(TouchArgs),
     /// List keys and their values (sorted within a key group)
     Ls(LsArgs),
+    /// Print the current state of a key or key group, and then each change
+    Watch(WatchArgs),
     /// Add members to a set
     Sadd(SaddArgs),
     /// Remove members from a set, ignoring any that are not in it

@@ -69,6 +69,7 @@ fn sends_key_requests(command: &Command) -> bool {
             | Incr(_)
             | Touch(_)
             | Ls(_)
+            | Watch(_)
             | Sadd(_)
             | Srem(_)
             | Smembers(_)
@@ -91,6 +92,7 @@ fn supported_formats(command: &Command) -> &'static [Format] {
         Command::Dump(args) if args.hash => &[Table],
         Command::Dump(args) if args.tree.is_none() => &[Jsonl, Json, Name],
         Command::Bench(args) if !args.clean => &[Table, Wide, Json, Jsonl, Tsv],
+        Command::Watch(_) => &[Table, Json, Jsonl],
         Command::Events(args) if args.follow => &[Table, Jsonl],
         Command::Events(_) => &[Table, Wide, Json, Jsonl, Tsv],
         // These commands print nothing.
@@ -182,6 +184,7 @@ fn dispatch<'a>(
         Command::Incr(args) => incr::run(settings, connection, args).boxed(),
         Command::Touch(args) => touch::run(settings, connection, args).boxed(),
         Command::Ls(args) => ls::run(settings, connection, args).boxed(),
+        Command::Watch(args) => data::watch::run(settings, connection, args).boxed(),
         Command::Sadd(args) => sets::add(settings, connection, args).boxed(),
         Command::Srem(args) => sets::remove(settings, connection, args).boxed(),
         Command::Smembers(args) => sets::list(settings, connection, args).boxed(),

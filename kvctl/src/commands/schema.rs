@@ -5,7 +5,7 @@ use super::cluster::{
     check, debug, events, export, history, hot, locate, nodes, op_view, regions, ring, status,
     views,
 };
-use super::data::{delete, exists, get, incr, ls, put, sets, siblings};
+use super::data::{delete, exists, get, incr, ls, put, sets, siblings, watch};
 use super::maintenance::{certs, compact, gc, hints, repair, scrub};
 use super::topology::{explain, members, plan, quorum};
 use super::version;
@@ -156,6 +156,7 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_document::<incr::IncrOutput>("kvctl.incr/v1", &["incr"]),
         describe_document::<exists::ExistsOutput>("kvctl.exists/v1", &["exists"]),
         describe_enveloped_document::<Vec<ls::ListedKey>>("kvctl.ls/v1", &["ls"]),
+        describe_document::<watch::WatchEvent>("kvctl.watch/v1", &["watch"]),
         describe_document::<sets::SetChangeOutput>("kvctl.sadd/v1", &["sadd"]),
         describe_document::<sets::SetChangeOutput>("kvctl.srem/v1", &["srem"]),
         describe_enveloped_document::<Vec<sets::Member>>("kvctl.smembers/v1", &["smembers"]),

@@ -20,6 +20,7 @@ const COMMANDS: &str = "
     siblings list
     ls
     ls --keys-only
+    watch k --count 0
     resolve k --pick 0
     exists k
     3 exists nothing

@@ -37,6 +37,21 @@ struct ListedValue {
     expires_at: Option<String>,
 }
 
+impl ListedKey {
+    pub(super) fn from_item(item: &ScanItem, keys_only: bool) -> Self {
+        Self {
+            key: key::to_display_string(&item.key),
+            key_b64: value::to_base64(&item.key),
+            context: context::to_text(&item.context),
+            values: item
+                .siblings
+                .iter()
+                .map(|it| ListedValue::from_sibling(it, keys_only))
+                .collect(),
+        }
+    }
+}
+
 impl ListedValue {
     fn from_sibling(sibling: &Sibling, keys_only: bool) -> Self {
         Self {
@@ -88,12 +103,7 @@ fn print_keys(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Resul
             table.add_row(row);
         }
     }
-    let listed = found.iter().map(|item| ListedKey {
-        key: key::to_display_string(&item.key),
-        key_b64: value::to_base64(&item.key),
-        context: context::to_text(&item.context),
-        values: item.siblings.iter().map(|it| ListedValue::from_sibling(it, keys_only)).collect(),
-    });
+    let listed = found.iter().map(|item| ListedKey::from_item(item, keys_only));
     let answer = CommandResult {
         names: found.iter().map(|item| key::to_display_string(&item.key)).collect(),
         envelope: &Envelope::without_cluster("kvctl.ls/v1", listed.collect::<Vec<_>>()),

@@ -13,3 +13,4 @@ pub(super) mod scan;
 pub(super) mod sets;
 pub(super) mod siblings;
 pub(super) mod touch;
+pub(super) mod watch;

@@ -1,0 +1,203 @@
+//! `watch`: prints the current state of a key or key group, and then each change.
+
+use super::ls::ListedKey;
+use crate::args::{KeyArg, WatchArgs};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::{key, output, value};
+use proto::MESSAGE_BYTES_MAX;
+use proto::dial::Dial;
+use proto::v1::watch_client::WatchClient;
+use proto::v1::{ScanItem, WatchReply, WatchRequest};
+use schemars::JsonSchema;
+use serde::Serialize;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+use tonic::{Code, Status, Streaming};
+
+/// The delay before resuming a watch on another node.
+const RESUME_DELAY: Duration = Duration::from_millis(200);
+
+/// The time for which a watch that has started tries to resume before it fails.
+const RESUME_PERIOD: Duration = Duration::from_secs(60);
+
+/// The interval between keepalive pings, which detect a node that stopped responding.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// One line of the JSON output of `watch`.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct WatchEvent {
+    schema: &'static str,
+    event: EventKind,
+    /// The key and its values. Present in `put` and `delete` events.
+    #[serde(flatten)]
+    item: Option<ListedKey>,
+}
+
+#[derive(Clone, Copy, Debug, JsonSchema, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum EventKind {
+    /// A snapshot starts. It replaces everything that was reported before.
+    Reset,
+    /// The key has these values.
+    Put,
+    /// The key was deleted or has expired.
+    Delete,
+    /// The snapshot is complete.
+    Synced,
+}
+
+pub(crate) async fn run(
+    settings: &Settings,
+    connection: &Connection,
+    args: WatchArgs,
+) -> Result<Exit, Failure> {
+    let WatchArgs { key, key_b64, key_hex, prefix, count, keys_only } = args;
+    let mut request = WatchRequest {
+        keyspace: settings.keyspace.clone(),
+        without_values: keys_only,
+        consistency: settings.locality.consistency.into(),
+        region: settings.locality.region.clone(),
+        ..WatchRequest::default()
+    };
+    match prefix {
+        Some(_) => request.prefix = key::parse_prefix(prefix),
+        None => request.key = key::parse_one(KeyArg { key, key_b64, key_hex })?,
+    }
+    // The initial snapshot counts like a later one.
+    let remaining = count.map(|count| count.saturating_add(1));
+    let mut printer = Printer { settings, keys_only, remaining, is_in_snapshot: false };
+    follow(connection, request, |reply| printer.print_reply(&reply)).await?;
+    Ok(Exit::Ok)
+}
+
+/// Passes each reply to `handle` until it breaks. After a transient failure, resumes on another node.
+async fn follow(
+    connection: &Connection,
+    mut request: WatchRequest,
+    mut handle: impl FnMut(WatchReply) -> Result<ControlFlow<()>, Failure>,
+) -> Result<(), Failure> {
+    let mut give_up_at = Instant::now() + connection.settings().timeout;
+    loop {
+        let failure = match open_stream(connection, request.clone()).await {
+            Ok(mut replies) => loop {
+                let reply = replies.message().await;
+                give_up_at = Instant::now() + RESUME_PERIOD;
+                match reply.and_then(|it| it.ok_or_else(|| Status::unavailable("the stream ended")))
+                {
+                    Ok(reply) => {
+                        request.cursor = reply.cursor.clone();
+                        if handle(reply)?.is_break() {
+                            return Ok(());
+                        }
+                    }
+                    Err(status) => break status_to_failure(&status),
+                }
+            },
+            Err(failure) if failure.exit == Exit::Unreachable && request.cursor.is_empty() => {
+                return Err(failure);
+            }
+            Err(failure) => failure,
+        };
+        let is_permanent =
+            matches!(failure.exit, Exit::Usage | Exit::NotFound | Exit::NotPermitted);
+        if is_permanent || Instant::now() >= give_up_at {
+            return Err(failure);
+        }
+        tokio::time::sleep(RESUME_DELAY).await;
+        connection.switch_node().await;
+    }
+}
+
+async fn open_stream(
+    connection: &Connection,
+    request: WatchRequest,
+) -> Result<Streaming<WatchReply>, Failure> {
+    let (settings, client) = (connection.settings(), connection.current_client().await?);
+    let open = async {
+        let dial = Dial { tls: settings.tls.clone(), from: None };
+        let channel = dial.channel(client.endpoint(), settings.connect_timeout, |endpoint| {
+            endpoint
+                .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+                .keep_alive_timeout(KEEPALIVE_INTERVAL)
+        });
+        let channel = channel.await.map_err(|error| Status::unavailable(error.why))?;
+        let mut watches = WatchClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        watches.watch(client.request(request)).await
+    };
+    let opened = tokio::time::timeout(settings.timeout, open).await;
+    let opened = opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
+    opened.map(tonic::Response::into_inner).map_err(|status| status_to_failure(&status))
+}
+
+fn status_to_failure(status: &Status) -> Failure {
+    match status.code() {
+        Code::Unimplemented => {
+            Failure::new(Exit::Refused, "UPGRADE_REQUIRED", "the node does not support watches")
+                .why("it runs an older release of kvd")
+                .advice("upgrade the node, or select another with --endpoint HOST:PORT")
+        }
+        _ => Failure::from_status(status, "watch"),
+    }
+}
+
+/// Converts replies to events and prints them.
+struct Printer<'a> {
+    settings: &'a Settings,
+    keys_only: bool,
+    /// The number of snapshots and changes after which the command exits.
+    remaining: Option<u64>,
+    is_in_snapshot: bool,
+}
+
+impl Printer<'_> {
+    fn print_reply(&mut self, reply: &WatchReply) -> Result<ControlFlow<()>, Failure> {
+        if reply.reset {
+            self.is_in_snapshot = true;
+            self.print_event(EventKind::Reset, None)?;
+        }
+        for item in &reply.items {
+            let kind = if item.siblings.is_empty() { EventKind::Delete } else { EventKind::Put };
+            self.print_event(kind, Some(item))?;
+            if !self.is_in_snapshot && self.count_change().is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        if reply.more || !std::mem::take(&mut self.is_in_snapshot) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        self.print_event(EventKind::Synced, None)?;
+        Ok(self.count_change())
+    }
+
+    fn count_change(&mut self) -> ControlFlow<()> {
+        self.remaining = self.remaining.map(|count| count - 1);
+        if self.remaining == Some(0) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn print_event(&self, event: EventKind, item: Option<&ScanItem>) -> Result<(), Failure> {
+        if let Some(item) = item.filter(|_| !self.keys_only) {
+            item.siblings.iter().try_for_each(|it| value::verify_checksum(&item.key, it))?;
+        }
+        if self.settings.format.is_json() {
+            let item = item.map(|item| ListedKey::from_item(item, self.keys_only));
+            return output::print_json(
+                self.settings,
+                &WatchEvent { schema: "kvctl.watch/v1", event, item },
+            );
+        }
+        let mut line = format!("{:<6}", format!("{event:?}").to_lowercase());
+        if let Some(item) = item {
+            line += &format!("  {}", key::to_display_string(&item.key));
+            for sibling in item.siblings.iter().filter(|_| !self.keys_only) {
+                line += &match value::is_text(&sibling.value) {
+                    true => format!("  {}", value::format_preview(&sibling.value)),
+                    false => format!("  ({}, binary)", proto::format::size(sibling.size)),
+                };
+            }
+        }
+        output::write(format!("{}\n", line.trim_end()).as_bytes())
+    }
+}
