@@ -12,6 +12,10 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// The maximum backoff between two attempts of a call.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
+/// Maximum number of attempts of one call for which a node reports an unknown outcome. A node that
+/// can no longer determine the outcome of a request ID reports the same for every retry.
+const UNKNOWN_RESPONSES_MAX: u32 = 6;
+
 /// Whether a call may be sent again after an attempt with an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryPolicy {
@@ -67,11 +71,18 @@ pub(crate) struct Retries {
     persistence: Persistence,
     is_in_doubt: bool,
     has_reconnected: bool,
+    unknown_responses: u32,
 }
 
 impl Retries {
     pub(crate) fn new(policy: RetryPolicy, persistence: Persistence) -> Self {
-        Self { policy, persistence, is_in_doubt: false, has_reconnected: false }
+        Self {
+            policy,
+            persistence,
+            is_in_doubt: false,
+            has_reconnected: false,
+            unknown_responses: 0,
+        }
     }
 
     /// Returns whether any attempt so far may have taken effect. A later rejection does not change
@@ -83,8 +94,10 @@ impl Retries {
     /// Records an attempt that failed at a seed or, if `is_routed` is set, at a replica.
     pub(crate) fn record(&mut self, fault: Fault, is_unknown: bool, is_routed: bool) -> Decision {
         self.is_in_doubt |= is_unknown && self.policy != RetryPolicy::Read;
+        self.unknown_responses += u32::from(is_unknown && fault == Fault::Transient);
         let persists = self.persistence == Persistence::UntilDeadline;
         match fault {
+            _ if self.unknown_responses >= UNKNOWN_RESPONSES_MAX => Decision::Fail,
             _ if self.is_in_doubt && self.policy == RetryPolicy::Once => Decision::Fail,
             Fault::Rejecting(_) => Decision::NextNode,
             Fault::Lost | Fault::Transient | Fault::TimedOut if persists => Decision::NextNode,
@@ -219,6 +232,13 @@ mod tests {
         let mut read = Retries::new(RetryPolicy::Read, UntilDeadline);
         assert_eq!(read.record(Fault::Lost, true, true), NextNode);
         assert!(!read.is_in_doubt());
+    }
+
+    #[test]
+    fn outcome_that_stays_unknown_is_not_retried_until_the_deadline() {
+        let mut write = Retries::new(RetryPolicy::Write, UntilDeadline);
+        let retries = (0..100).take_while(|_| write.record(Fault::Transient, true, true) != Fail);
+        assert_eq!(retries.count() as u32, UNKNOWN_RESPONSES_MAX - 1);
     }
 
     #[test]

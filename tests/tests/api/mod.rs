@@ -26,6 +26,7 @@ mod prefix_deletes;
 mod python_client;
 mod request_tracing;
 mod retries;
+mod rust_library;
 mod sets;
 mod tls;
 mod tokens;

@@ -11,6 +11,7 @@ mod client;
 mod coverage;
 mod faults;
 mod generator;
+mod library;
 mod model;
 mod request;
 mod runner;

@@ -263,7 +263,7 @@ fn response_from_status(status: Status) -> Result<Response, String> {
     response_from_error_detail(&detail, Some(status.code()))
 }
 
-fn response_from_error_detail(
+pub(super) fn response_from_error_detail(
     detail: &v1::ErrorDetail,
     actual: Option<Code>,
 ) -> Result<Response, String> {

@@ -4,6 +4,7 @@
 mod grpc;
 mod http;
 mod kvctl;
+mod library;
 
 use super::request::{Request, Response, Status, format_key_name};
 use super::step::{KEYS, Keyspace, KeyspaceKind, Transport, TtlPolicy};
@@ -51,6 +52,8 @@ pub(crate) struct Clients {
     dir: TempDir,
     last_output: Bytes,
     foreign_context: Bytes,
+    /// If set, the Rust library sends the gRPC requests that it can express.
+    library: Option<kvd_client::Client>,
 }
 
 impl Clients {
@@ -71,13 +74,32 @@ impl Clients {
             http.push(connection);
         }
         let (addresses, dir) = (addresses.to_vec(), TempDir::new().unwrap());
-        Self { addresses, grpc, http, runtime, dir, last_output: Bytes::new(), foreign_context }
+        Self {
+            addresses,
+            grpc,
+            http,
+            runtime,
+            dir,
+            last_output: Bytes::new(),
+            foreign_context,
+            library: None,
+        }
+    }
+
+    pub(crate) fn use_library(&mut self, seed: &str) {
+        let builder = kvd_client::Client::builder([seed]).timeout(WAIT_TIMEOUT);
+        self.library = Some(self.runtime.block_on(builder.connect()).unwrap());
     }
 
     /// Sends a request and returns one response per item. Returns an error message if a response is
     /// malformed.
     pub(crate) fn send(&mut self, request: &Request) -> Result<Vec<Response>, String> {
         let node = request.node;
+        if let Some(client) = self.library.as_ref().filter(|_| request.transport == Transport::Grpc)
+            && let Some(responses) = self.runtime.block_on(library::send(client, request))
+        {
+            return responses;
+        }
         match request.transport {
             Transport::Http => self.runtime.block_on(http::send(&mut self.http[node], request)),
             Transport::Grpc => self.runtime.block_on(grpc::send(&self.grpc[node], request)),

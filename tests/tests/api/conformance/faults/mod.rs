@@ -7,6 +7,7 @@
 //! kinds, and the `prefixes` module adds prefix deletes.
 
 mod convergent;
+mod library;
 mod prefixes;
 
 use proto::v1::{ErrorCode, ErrorDetail};
@@ -310,6 +311,8 @@ fn documented_guarantees_hold_under_faults() {
                 [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.run_register_workload()));
             let adds = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.increment_counters()));
             let locks = [(); 2].map(|()| client()).map(|it| scope.spawn(|| it.acquire_locks()));
+            let shared_state = &shared;
+            scope.spawn(move || library::run(shared_state, seed));
             let (deleter, home) = (client(), &home);
             let rounds = scope.spawn(move || prefixes::run_rounds(deleter, home));
             workload.spawn(scope, &mut client);
