@@ -21,6 +21,10 @@ pub(super) async fn send(
     let (key, ttl) = (request.key(0), request.ttl_ms.map(Duration::from_millis));
     keyspace = ttl.map_or(keyspace.clone(), |ttl| keyspace.with_ttl(ttl));
     let response = match (request.op, &request.items[0].action) {
+        // The library does not send a write that follows one with an unknown outcome.
+        (Op::Batch | Op::BatchDelete, _) if request.id.is_some() && key == request.key(1) => {
+            return None;
+        }
         (Op::Batch | Op::BatchDelete, _) => return Some(send_batch(&keyspace, request).await),
         (Op::PrefixDelete, _) => return Some(delete_prefix(&keyspace, request).await),
         (Op::List, _) => return Some(list_keys(&keyspace, request).await),
