@@ -27,6 +27,7 @@ mod python_client;
 pub(crate) mod python_library;
 mod request_tracing;
 mod retries;
+mod rust_library;
 mod sets;
 mod tls;
 mod tokens;

@@ -8,6 +8,7 @@ mod kv;
 mod metrics;
 mod query;
 mod ring;
+mod watch;
 
 use super::caller::get_credentials;
 use super::daemon::Daemon;
@@ -26,7 +27,7 @@ use tower::{Layer, Service};
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The list of available endpoints, included in 404 responses.
-const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /v1/ring, /healthz, /readyz, /metrics, /openapi.json";
+const ENDPOINT_LIST: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /v1/watch/KEYSPACE/KEY, /v1/watch/KEYSPACE?prefix=, /v1/ring, /healthz, /readyz, /metrics, /openapi.json";
 
 /// A tower layer that handles plain HTTP requests and passes gRPC requests to the inner service.
 #[derive(Clone)]
@@ -95,6 +96,11 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
                 failure
             })
         });
+    }
+    if serves_all && path.starts_with(watch::WATCH_PATH) {
+        let outcome = watch::handle_watch_request(daemon, request).await;
+        let respond = |failure| Protocol::Http.error_response(&errors::into_read_failure(failure));
+        return outcome.unwrap_or_else(respond);
     }
     match path {
         "/healthz" | "/readyz" | "/metrics" | "/openapi.json" if !is_read => {

@@ -4,6 +4,7 @@
 mod grpc;
 mod http;
 mod kvctl;
+mod library;
 pub(crate) mod python;
 
 use super::request::{Request, Response, Status, format_key_name};
@@ -54,6 +55,8 @@ pub(crate) struct Clients {
     dir: TempDir,
     last_output: Bytes,
     foreign_context: Bytes,
+    /// If set, the Rust library sends the gRPC requests that it can express.
+    library: Option<kvd_client::Client>,
 }
 
 impl Clients {
@@ -83,7 +86,13 @@ impl Clients {
             dir,
             last_output: Bytes::new(),
             foreign_context,
+            library: None,
         }
+    }
+
+    pub(crate) fn use_library(&mut self, seed: &str) {
+        let builder = kvd_client::Client::builder([seed]).timeout(WAIT_TIMEOUT);
+        self.library = Some(self.runtime.block_on(builder.connect()).unwrap());
     }
 
     /// Sends a request and returns one response per item. Returns an error message if a response is
@@ -93,6 +102,11 @@ impl Clients {
             return responses;
         }
         let node = request.node;
+        if let Some(client) = self.library.as_ref().filter(|_| request.transport == Transport::Grpc)
+            && let Some(responses) = self.runtime.block_on(library::send(client, request))
+        {
+            return responses;
+        }
         match request.transport {
             Transport::Http => self.runtime.block_on(http::send(&mut self.http[node], request)),
             Transport::Grpc => self.runtime.block_on(grpc::send(&self.grpc[node], request)),
