@@ -121,10 +121,31 @@ impl Connection {
         route: Route<'_>,
         request: impl Fn(Duration) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
+        self.call_with_attempt(action, policy, route, |it: &Attempt| request(it.budget)).await
+    }
+
+    /// Performs an RPC like [`Self::call_routed`], and passes each attempt's details to `request`.
+    pub(crate) async fn call_with_attempt<R: Rpc>(
+        &self,
+        action: &str,
+        policy: RetryPolicy,
+        route: Route<'_>,
+        request: impl Fn(&Attempt) -> R + Send + Sync,
+    ) -> Result<R::Reply, Failure> {
         let Settings { locality, timeout, .. } = self.settings();
-        let request = |attempt: &Attempt| locality.apply(request(attempt.budget));
+        let request = |attempt: &Attempt| locality.apply(request(attempt));
         let reply = self.cluster.call(Call { route, policy, timeout: *timeout }, request).await;
         reply.map_err(|error| call_error(&error, action))
+    }
+
+    /// Returns the retry policy for puts and deletes. In a last-write-wins keyspace, no context
+    /// prevents an abandoned attempt from replacing a later write.
+    pub(crate) fn write_policy(&self, keyspace: &str) -> RetryPolicy {
+        let ring = self.cluster.ring();
+        match ring.as_ref().and_then(|ring| ring.placement(keyspace)) {
+            Some(placement) if !placement.is_last_write_wins() => RetryPolicy::Write,
+            _ => RetryPolicy::OrderedWrite,
+        }
     }
 
     /// Increments a counter. After a lost connection, the increment is sent again unless the

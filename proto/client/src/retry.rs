@@ -23,6 +23,9 @@ pub enum RetryPolicy {
     Read,
     /// The call can be retried, because the cluster deduplicates it or it is idempotent.
     Write,
+    /// Like `Write`, but an attempt on a frozen node is awaited until the timeout expires, because
+    /// the node could otherwise apply it after the caller's next write.
+    OrderedWrite,
     /// The call is retried only while it is certain that no attempt has taken effect.
     Once,
 }

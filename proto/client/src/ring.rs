@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use proto::token::Token;
-use proto::v1::{Keyspace, LayoutRef, LayoutView, Mode, Scope};
+use proto::v1::{Conflicts, Keyspace, LayoutRef, LayoutView, Mode, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -171,6 +171,11 @@ impl Placement {
     /// Returns whether the keyspace is linearizable.
     pub fn is_linearizable(&self) -> bool {
         self.keyspace.mode() == Mode::Linearizable
+    }
+
+    /// Returns whether the keyspace keeps only the latest write, and therefore ignores contexts.
+    pub fn is_last_write_wins(&self) -> bool {
+        !self.is_linearizable() && self.keyspace.conflicts() == Conflicts::Newest
     }
 
     /// Returns the maximum number of keys to send in one batch request.

@@ -599,6 +599,9 @@ impl Loader<'_> {
 
     /// Sends a put and returns the number of siblings that the key has after the write.
     async fn put(&self, key: &Bytes, put: PlannedPut, only_if: OnlyIf) -> Result<usize, Failure> {
+        if self.batcher.is_unsettled(key) {
+            return Err(unsettled_key_error(key));
+        }
         let PlannedPut { value, expiry, context, fallback_context: instead, request_id } = put;
         let put = |context: Bytes| async {
             let (settings, quorum) = (self.settings, &self.options.quorum);
@@ -635,6 +638,14 @@ impl Loader<'_> {
 /// size.
 fn is_sibling_limit_error(failure: &Failure) -> bool {
     matches!(failure.code(), "OBJECT_TOO_LARGE" | "TOO_MANY_SIBLINGS")
+}
+
+fn unsettled_key_error(key: &[u8]) -> Failure {
+    let what = format!("cannot load another value for {}", key::to_display_string(key));
+    Failure::new(Exit::Unreachable, "UNREACHABLE", what)
+        .why("a node did not respond to an earlier write to the key, and may still apply it")
+        .state("this value was not written")
+        .advice("repeat the load when all nodes are up")
 }
 
 fn counter_inflation_error(key: &[u8]) -> Failure {

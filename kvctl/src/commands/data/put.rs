@@ -4,7 +4,7 @@ use super::get::{Dot, fetch_key, siblings_error, write_context_file};
 use super::participants::{QuorumJson, build_explain_table};
 use crate::args::{ContextOptions, KeyArg, PutArgs, WriteQuorum};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
+use crate::connection::{Connection, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::replica::ReplicaResponse;
@@ -125,22 +125,24 @@ pub(crate) async fn send_put(
         (format!("put {}", key::to_display_string(write.key)), AtomicBool::new(write.retry));
     let route = Route::Key { keyspace: &settings.keyspace, key: write.key };
     connection
-        .call_routed(&action, RetryPolicy::Write, route, |budget| PutRequest {
-            keyspace: settings.keyspace.clone(),
-            key: write.key.clone(),
-            value: write.value.clone(),
-            context: write.context.clone(),
-            w: quorum.w,
-            strict: strict_override(quorum),
-            timeout_ms: server_timeout_ms(budget),
-            request_id: write.request_id.clone(),
-            explain: write.explain,
-            replace: false,
-            ttl_ms: write.ttl_ms,
-            only_if: write.only_if.into(),
-            retry: was_sent.swap(true, Ordering::Relaxed),
-            adds: None,
-            ..Default::default()
+        .call_routed(&action, connection.write_policy(&settings.keyspace), route, |budget| {
+            PutRequest {
+                keyspace: settings.keyspace.clone(),
+                key: write.key.clone(),
+                value: write.value.clone(),
+                context: write.context.clone(),
+                w: quorum.w,
+                strict: strict_override(quorum),
+                timeout_ms: server_timeout_ms(budget),
+                request_id: write.request_id.clone(),
+                explain: write.explain,
+                replace: false,
+                ttl_ms: write.ttl_ms,
+                only_if: write.only_if.into(),
+                retry: was_sent.swap(true, Ordering::Relaxed),
+                adds: None,
+                ..Default::default()
+            }
         })
         .await
 }

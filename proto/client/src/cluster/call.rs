@@ -186,8 +186,8 @@ impl<'a> Runner<'a> {
         let interval = (self.call.timeout / 8).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
         let frozen = async {
             link.wait_until_frozen(interval).await;
-            // Other calls now avoid the node, but only its response can resolve this one.
-            if !may_repeat {
+            // Other calls now avoid the node, but this call needs the node's response.
+            if matches!(self.call.policy, RetryPolicy::Once | RetryPolicy::OrderedWrite) {
                 std::future::pending::<()>().await;
             }
         };

@@ -11,12 +11,14 @@ use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvd_client::cluster::{Node, may_succeed_elsewhere};
+use kvd_client::cluster::{Attempt, Node, may_succeed_elsewhere};
 use proto::v1::{
     GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, get_outcome,
     put_outcome,
 };
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
@@ -33,6 +35,10 @@ const PARTIAL_CALLS_MAX: usize = 2;
 
 /// Maximum size of a batched value. Larger values are sent individually.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
+
+/// The keys of a last-write-wins keyspace whose batch got no response. The node may still apply
+/// that batch, which would replace any later value.
+type UnsettledKeys = Arc<Mutex<HashSet<Bytes>>>;
 
 /// A get that is waiting to be batched.
 struct PendingGet {
@@ -52,6 +58,7 @@ struct PendingPut {
 pub(super) struct Batcher {
     gets: mpsc::UnboundedSender<PendingGet>,
     puts: mpsc::UnboundedSender<PendingPut>,
+    unsettled: UnsettledKeys,
 }
 
 /// The result of submitting a put to the batcher.
@@ -69,6 +76,7 @@ pub(super) enum BatchOutcome {
 pub(super) struct BatchQueue {
     gets: mpsc::UnboundedReceiver<PendingGet>,
     puts: mpsc::UnboundedReceiver<PendingPut>,
+    unsettled: UnsettledKeys,
 }
 
 /// Sends the batches of one load. Each method returns the requests that must be queued again.
@@ -77,13 +85,21 @@ struct Sender<'a> {
     target: &'a TargetKeyspace,
     keyspace: &'a str,
     r: u32,
+    unsettled: UnsettledKeys,
 }
 
 impl Batcher {
     pub(super) fn new() -> (Self, BatchQueue) {
         let ((gets, queued_gets), (puts, queued_puts)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        (Self { gets, puts }, BatchQueue { gets: queued_gets, puts: queued_puts })
+        let unsettled = UnsettledKeys::default();
+        let batcher = Self { gets, puts, unsettled: Arc::clone(&unsettled) };
+        (batcher, BatchQueue { gets: queued_gets, puts: queued_puts, unsettled })
+    }
+
+    /// Returns whether an earlier put could still replace a new value of `key`.
+    pub(super) fn is_unsettled(&self, key: &Bytes) -> bool {
+        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner).contains(key)
     }
 
     /// Reads a key as part of a batch. Returns `None` if the caller must read it individually.
@@ -121,7 +137,7 @@ impl BatchQueue {
         let (cluster, keyspace) = (connection.cluster(), &settings.keyspace[..]);
         let keys_max = cluster.ring().and_then(|it| Some(it.placement(keyspace)?.batch_keys_max()));
         let keys_max = keys_max.unwrap_or(KEYS_MAX);
-        let sender = Sender { connection, target, keyspace, r };
+        let sender = Sender { connection, target, keyspace, r, unsettled: self.unsettled };
         let gets = run_batches(
             self.gets,
             Queues::new(keys_max, |get: &PendingGet| get.key.len()),
@@ -162,22 +178,30 @@ impl Sender<'_> {
     }
 
     async fn send_puts(&self, Batch { node, items }: Batch<PendingPut>) -> Batch<PendingPut> {
-        let (route, attempts) = (node.as_ref().map_or(Route::Any, Route::Node), AtomicU32::new(0));
-        let request = |budget| {
-            let was_sent = attempts.fetch_add(1, Ordering::Relaxed) > 0;
+        let route = node.as_ref().map_or(Route::Any, Route::Node);
+        let was_repeated = AtomicBool::new(false);
+        let request = |attempt: &Attempt| {
+            was_repeated.store(attempt.is_retry, Ordering::Relaxed);
             // The TTL is computed per attempt, so that waiting does not extend the expiry.
             let build = |put: &PendingPut| PutRequest {
                 ttl_ms: self.target.ttl_ms(put.expiry),
-                retry: was_sent || put.request.retry,
+                retry: attempt.is_retry || put.request.retry,
                 ..put.request.clone()
             };
             let puts = items.iter().map(build).collect();
-            PutManyRequest { puts, timeout_ms: server_timeout_ms(budget) }
+            PutManyRequest { puts, timeout_ms: server_timeout_ms(attempt.budget) }
         };
+        let policy = self.connection.write_policy(self.keyspace);
         let reply =
-            self.connection.call_routed("put many keys", RetryPolicy::Write, route, request);
-        let outcomes = reply.await.map(|reply| reply.outcomes).unwrap_or_default();
-        let (was_repeated, mut again) = (attempts.into_inner() > 1, Vec::new());
+            self.connection.call_with_attempt("put many keys", policy, route, request).await;
+        let (was_repeated, mut again) = (was_repeated.into_inner(), Vec::new());
+        let is_in_doubt = was_repeated || reply.as_ref().is_err_and(|it| it.is_outcome_unknown());
+        if is_in_doubt && !self.target.keeps_siblings() && !self.target.is_linearizable() {
+            // Copies, so that the set does not retain the buffers of the source.
+            let keys = items.iter().map(|put| Bytes::copy_from_slice(&put.request.key));
+            self.unsettled.lock().unwrap_or_else(PoisonError::into_inner).extend(keys);
+        }
+        let outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default();
         for (mut put, outcome) in items.into_iter().zip(outcomes) {
             let Some(mut outcome) = outcome.outcome else { continue };
             if let put_outcome::Outcome::Failed(detail) = &mut outcome {

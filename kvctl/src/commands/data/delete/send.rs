@@ -3,7 +3,7 @@
 use crate::args::WriteQuorum;
 use crate::commands::data::put::{generate_request_id, strict_override};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
+use crate::connection::{Connection, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
@@ -145,7 +145,9 @@ impl<'a> BatchDeleter<'a> {
             });
             WriteManyRequest { writes: writes.collect(), timeout_ms: server_timeout_ms(budget) }
         };
-        let reply = self.connection.call_routed("delete keys", RetryPolicy::Write, route, request);
+        let keyspace = deletes.first().map_or("", |delete| delete.keyspace.as_str());
+        let policy = self.connection.write_policy(keyspace);
+        let reply = self.connection.call_routed("delete keys", policy, route, request);
         let outcomes = reply.await?.outcomes;
         if outcomes.len() != deletes.len() {
             return Err(missing_outcome_error());
@@ -162,10 +164,12 @@ async fn send_single(
     let was_sent = AtomicBool::new(delete.retry);
     let route = Route::Key { keyspace: &delete.keyspace, key: &delete.key };
     connection
-        .call_routed(&action, RetryPolicy::Write, route, |budget| DeleteRequest {
-            timeout_ms: server_timeout_ms(budget),
-            retry: was_sent.swap(true, Ordering::Relaxed),
-            ..delete.clone()
+        .call_routed(&action, connection.write_policy(&delete.keyspace), route, |budget| {
+            DeleteRequest {
+                timeout_ms: server_timeout_ms(budget),
+                retry: was_sent.swap(true, Ordering::Relaxed),
+                ..delete.clone()
+            }
         })
         .await
 }
