@@ -49,7 +49,9 @@ impl Keyspace {
     /// Performs any number of puts and deletes. Returns one result per write, in order.
     ///
     /// The batch is not atomic. Writes to the same key are applied in order. If one of them has an
-    /// unknown outcome, the later ones are not sent, because it could still overtake them.
+    /// unknown outcome, the later ones are not sent, because it could be applied after them. The
+    /// same holds if it succeeds after an attempt with an unknown outcome, unless the keyspace is
+    /// linearizable or the write has a context in a siblings keyspace.
     pub async fn write_many(
         &self,
         writes: impl IntoIterator<Item = Write>,
@@ -64,7 +66,8 @@ impl Keyspace {
                 };
                 match write {
                     Ok(write) => {
-                        keys.insert(index, write.key().clone());
+                        let may_replace = self.may_replace_later_writes(&write);
+                        keys.insert(index, (write.key().clone(), may_replace));
                         prepared.push((index, write));
                     }
                     Err(error) => results.push((index, Err(error))),
@@ -74,8 +77,10 @@ impl Keyspace {
             let requests = requests.map(|(node, writes)| self.write_chunk(node, writes).boxed());
             let requests = stream::iter(Vec::from_iter(requests));
             for (index, result) in requests.buffer_unordered(REQUESTS_MAX).concat().await {
-                if result.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown) {
-                    blocked.extend(keys.remove(&index));
+                if let Some((key, may_replace)) = keys.remove(&index)
+                    && blocks_key(&result, may_replace)
+                {
+                    blocked.insert(key);
                 }
                 results.push((index, result));
             }
@@ -163,13 +168,18 @@ impl Keyspace {
         writes: Vec<Indexed<PreparedWrite>>,
     ) -> Vec<Indexed<Result<Written, Error>>> {
         let (started, was_in_doubt) = (Instant::now(), AtomicBool::new(false));
-        let outcomes = self.send_writes(&node, &writes, &was_in_doubt).await;
+        let is_once = writes.iter().any(|(_, write)| self.write_policy(write) == RetryPolicy::Once);
+        let policy = if is_once { RetryPolicy::Once } else { RetryPolicy::Write };
+        let outcomes =
+            self.send_writes(self.batch_call(&node, policy), &writes, &was_in_doubt).await;
+        let was_in_doubt = was_in_doubt.into_inner();
         let (mut results, mut retries) = (Vec::new(), Vec::new());
         for (position, (index, mut write)) in writes.into_iter().enumerate() {
             let (error, may_retry) = match outcomes.as_ref().map(|it| it.get(position)) {
                 Ok(Some(PutOutcome { outcome: Some(outcome) })) => match outcome.clone() {
                     put_outcome::Outcome::Stored(reply) => {
-                        results.push((index, Ok(reply.into())));
+                        let was_in_doubt = was_in_doubt || write.is_in_doubt();
+                        results.push((index, Ok(Written { was_in_doubt, ..Written::from(reply) })));
                         continue;
                     }
                     put_outcome::Outcome::Failed(detail) => {
@@ -178,17 +188,19 @@ impl Keyspace {
                     }
                 },
                 Ok(_) => (missing_outcome_error().in_doubt_if(true), false),
+                // The request was not repeated, but some of its writes may be repeatable.
+                Err(error) if is_once && error.is_transient() => (error.clone(), true),
                 // Older releases do not accept deletes in a batch.
                 Err(error) => (error.clone(), error.kind() == ErrorKind::Unsupported),
             };
-            let error = error.in_doubt_if(was_in_doubt.load(Relaxed) || write.is_in_doubt());
-            if !may_retry {
+            let is_unknown = was_in_doubt || error.outcome() == Outcome::Unknown;
+            if is_unknown {
+                write.record_doubt(error.used_context());
+            }
+            let error = error.in_doubt_if(write.is_in_doubt());
+            if !may_retry || (is_unknown && self.write_policy(&write) == RetryPolicy::Once) {
                 results.push((index, Err(error)));
                 continue;
-            }
-            if error.outcome() == Outcome::Unknown {
-                let detail = error.detail().filter(|detail| !detail.request_id.is_empty());
-                write.record_doubt(detail.map(|detail| &detail.context));
             }
             let retry = async move {
                 match self.with_time_left(started) {
@@ -207,11 +219,10 @@ impl Keyspace {
     /// an earlier attempt may have taken effect.
     async fn send_writes(
         &self,
-        node: &Option<Node>,
+        call: Call<'_>,
         writes: &[Indexed<PreparedWrite>],
         was_in_doubt: &AtomicBool,
     ) -> Result<Vec<PutOutcome>, Error> {
-        let call = self.batch_call(node, RetryPolicy::Write);
         let begin = |attempt: &Attempt| {
             was_in_doubt.store(attempt.is_retry, Relaxed);
             (Attempt { context: None, ..attempt.clone() }, server_timeout_ms(attempt.budget))
@@ -240,12 +251,6 @@ impl Keyspace {
     fn batch_call<'a>(&self, node: &'a Option<Node>, policy: RetryPolicy) -> Call<'a> {
         Call { route: node.as_ref().map_or(Route::Any, Route::Node), policy, timeout: self.timeout }
     }
-
-    /// Returns a handle whose timeout is what remains of a request's, unless little remains.
-    fn with_time_left(&self, started: Instant) -> Option<Self> {
-        let remaining = self.timeout.saturating_sub(started.elapsed());
-        (remaining > self.timeout / 5).then(|| self.with_timeout(remaining))
-    }
 }
 
 /// Assigns the nth write of each key to the nth round. A retry within a round therefore cannot
@@ -263,14 +268,21 @@ fn split_into_rounds(writes: impl IntoIterator<Item = Write>) -> Vec<Vec<Indexed
     rounds
 }
 
+/// Returns whether an attempt of a write could still be applied after the next write to its key.
+fn blocks_key(result: &Result<Written, Error>, may_replace_later_writes: bool) -> bool {
+    match result {
+        Ok(written) => written.was_in_doubt && may_replace_later_writes,
+        Err(error) => error.outcome() == Outcome::Unknown,
+    }
+}
+
 fn sort_results<T>(mut results: Vec<Indexed<T>>) -> Vec<T> {
     results.sort_unstable_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }
 
 fn blocked_error() -> Error {
-    let message =
-        "the write was not sent, because an earlier write to its key has an unknown outcome";
+    let message = "the write was not sent, because an earlier write to its key could replace it";
     Error::new(ErrorKind::Unavailable, message)
 }
 

@@ -82,6 +82,11 @@ impl Error {
         matches!(self.kind, ErrorKind::Unavailable | ErrorKind::TimedOut)
     }
 
+    /// Returns the context that a write with an unknown outcome reported having used.
+    pub(crate) fn used_context(&self) -> Option<&bytes::Bytes> {
+        self.detail().filter(|detail| !detail.request_id.is_empty()).map(|detail| &detail.context)
+    }
+
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, outcome: Outcome::NotApplied, message: message.into(), detail: None }
     }

@@ -1,12 +1,13 @@
 //! The handle for a keyspace, and its single-key operations.
 
-use crate::cluster::{Attempt, Call, Cluster, RetryPolicy, Route, server_timeout_ms};
+use crate::cluster::{Attempt, Call, Cluster, Placement, RetryPolicy, Route, server_timeout_ms};
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::retry::backoff;
 use crate::write::{PreparedWrite, Write, Written, ttl_to_ms};
 use bytes::Bytes;
 use proto::v1::{AddRequest, Consistency, GetRequest, PutRequest, TouchRequest};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -91,6 +92,9 @@ impl Keyspace {
     }
 
     /// Replaces the current values of a key.
+    ///
+    /// Unless the keyspace is linearizable, a retry or a delayed attempt can also replace a value
+    /// that was written later. In a siblings keyspace, [`Self::update`] prevents that.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -100,6 +104,11 @@ impl Keyspace {
     }
 
     /// Deletes the current values of a key. Deleting a key that does not exist succeeds.
+    ///
+    /// In a siblings keyspace, a delete whose response is lost fails with an unknown outcome,
+    /// because a retry could remove a value that was written later. A delete with a
+    /// [context](Write::context) is retried. In a last-write-wins keyspace, a retry or a delayed
+    /// attempt can remove a later value.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Written, Error> {
         self.write(Write::delete(key)).await
     }
@@ -221,12 +230,65 @@ impl Keyspace {
     }
 
     pub(crate) async fn send_write(&self, write: &PreparedWrite) -> Result<Written, Error> {
-        let call = self.call(write.key(), RetryPolicy::Write);
-        let reply = match write.is_delete {
-            true => self.cluster.call(call, |attempt| write.to_delete(attempt)).await,
-            false => self.cluster.call(call, |attempt| write.to_put(attempt)).await,
+        let started = Instant::now();
+        let error = match self.call_write(write).await {
+            Err(error) if error.is_transient() && error.outcome() == Outcome::Unknown => error,
+            result => return result,
         };
-        reply.map(Written::from).map_err(|it| Error::from(it).in_doubt_if(write.is_in_doubt()))
+        if self.write_policy(write) != RetryPolicy::Once {
+            return Err(error);
+        }
+        // A delete becomes repeatable if the node reported the context that it used.
+        let mut pinned = write.clone();
+        pinned.record_doubt(error.used_context());
+        match self.with_time_left(started) {
+            Some(keyspace) if !pinned.replaces_all() => keyspace.call_write(&pinned).await,
+            _ => Err(error),
+        }
+    }
+
+    async fn call_write(&self, write: &PreparedWrite) -> Result<Written, Error> {
+        let call = self.call(write.key(), self.write_policy(write));
+        let was_in_doubt = AtomicBool::new(write.is_in_doubt());
+        let put = |attempt: &Attempt| {
+            was_in_doubt.fetch_or(attempt.is_retry, Relaxed);
+            write.to_put(attempt)
+        };
+        let delete = |attempt: &Attempt| {
+            was_in_doubt.fetch_or(attempt.is_retry, Relaxed);
+            write.to_delete(attempt)
+        };
+        let reply = match write.is_delete {
+            true => self.cluster.call(call, delete).await,
+            false => self.cluster.call(call, put).await,
+        };
+        let reply = reply.map_err(|it| Error::from(it).in_doubt_if(write.is_in_doubt()))?;
+        Ok(Written { was_in_doubt: was_in_doubt.load(Relaxed), ..Written::from(reply) })
+    }
+
+    /// Returns the retry policy of a write. A siblings keyspace applies a delete without a context
+    /// again, which would remove the values that were written since the first attempt.
+    pub(crate) fn write_policy(&self, write: &PreparedWrite) -> RetryPolicy {
+        let has_one_value = |it: &Placement| it.is_linearizable() || it.is_last_write_wins();
+        match write.is_delete && write.replaces_all() && !self.is_known_to(has_one_value) {
+            true => RetryPolicy::Once,
+            false => RetryPolicy::Write,
+        }
+    }
+
+    /// Returns whether a delayed attempt of `write` could replace a later write to its key, even
+    /// after another attempt has succeeded.
+    pub(crate) fn may_replace_later_writes(&self, write: &PreparedWrite) -> bool {
+        let is_safe = |it: &Placement| {
+            it.is_linearizable() || !(it.is_last_write_wins() || write.replaces_all())
+        };
+        !write.is_conditional() && !self.is_known_to(is_safe)
+    }
+
+    /// Returns a handle with the remaining time of a request, or `None` if at most 20% remains.
+    pub(crate) fn with_time_left(&self, started: Instant) -> Option<Self> {
+        let remaining = self.timeout.saturating_sub(started.elapsed());
+        (remaining > self.timeout / 5).then(|| self.with_timeout(remaining))
     }
 
     pub(crate) fn call<'a>(&'a self, key: &'a [u8], policy: RetryPolicy) -> Call<'a> {
@@ -249,7 +311,12 @@ impl Keyspace {
 
     /// Returns whether the keyspace is known to be linearizable.
     fn is_linearizable(&self) -> bool {
+        self.is_known_to(Placement::is_linearizable)
+    }
+
+    /// Returns whether the keyspace has been discovered and satisfies `predicate`.
+    fn is_known_to(&self, predicate: impl FnOnce(&Placement) -> bool) -> bool {
         let ring = self.cluster.ring();
-        ring.is_some_and(|ring| ring.placement(&self.name).is_some_and(|it| it.is_linearizable()))
+        ring.is_some_and(|ring| ring.placement(&self.name).is_some_and(predicate))
     }
 }

@@ -31,6 +31,8 @@ pub struct Written {
     /// In a linearizable keyspace, a number that is greater than every earlier revision of the key.
     /// It is 0 in other keyspaces, and if the key was written again before a retry succeeded.
     pub revision: u64,
+    /// Whether an attempt before the successful one had an unknown outcome.
+    pub(crate) was_in_doubt: bool,
 }
 
 /// A validated write with its request ID.
@@ -89,6 +91,9 @@ impl Write {
 
     /// Sets the request ID, so that the application can repeat the write after an error. Set
     /// `is_retry` if an earlier call with this ID had an unknown outcome.
+    ///
+    /// A repeated write without a context also replaces the values that were written in between. To
+    /// keep them, pass the context in the earlier [`Error::detail`], if any, to [`Self::context`].
     pub fn request_id(self, id: [u8; 16], is_retry: bool) -> Self {
         Self { request_id: Some(id), is_retry, ..self }
     }
@@ -144,6 +149,16 @@ impl PreparedWrite {
         self.put.retry
     }
 
+    /// Returns whether the write has a condition, which only a linearizable keyspace accepts.
+    pub(crate) fn is_conditional(&self) -> bool {
+        self.put.only_if() != OnlyIf::Unspecified
+    }
+
+    /// Returns whether each attempt replaces the values that the key has when it is applied.
+    pub(crate) fn replaces_all(&self) -> bool {
+        self.put.replace && !self.is_conditional()
+    }
+
     /// Records an attempt with an unknown outcome, and the context that it reported having used.
     ///
     /// Later attempts keep that context. If they read the key again, they would also replace the
@@ -152,8 +167,7 @@ impl PreparedWrite {
         self.put.retry = true;
         // A delete with an empty context would remove whatever its coordinator stores.
         if let Some(context) = context.filter(|it| !(self.is_delete && it.is_empty()))
-            && self.put.replace
-            && self.put.only_if() == OnlyIf::Unspecified
+            && self.replaces_all()
         {
             (self.put.context, self.put.replace) = (context.clone(), false);
         }
@@ -189,7 +203,8 @@ impl PreparedWrite {
 
 impl From<WriteReply> for Written {
     fn from(reply: WriteReply) -> Self {
-        Self { context: reply.context, siblings: reply.siblings, revision: reply.revision }
+        let WriteReply { context, siblings, revision, .. } = reply;
+        Self { context, siblings, revision, was_in_doubt: false }
     }
 }
 

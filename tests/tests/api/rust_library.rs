@@ -90,11 +90,32 @@ fn operations_continue_while_nodes_freeze_and_die() {
     let mut keys = (0..).map(|number| format!("key{number}"));
     let counter = keys.find(|key| find_first_replica(&cluster, &client, "default", key) == victim);
     let (counter, other) = (counter.unwrap(), connect(&cluster, victim));
+    let deleted = keys.find(|key| find_first_replica(&cluster, &client, "default", key) == victim);
+    let batched = cluster.block_on(async {
+        keys.find(|key| {
+            let node = other.cluster().batch_destination("default", key.as_bytes());
+            node.is_some_and(|node| cluster.nodes[victim].address == *node.address)
+        })
+    });
+    let (deleted, batched) = (deleted.unwrap(), batched.unwrap());
     cluster.nodes[victim].signal(Signal::STOP);
     cluster.block_on(async {
         let brief = other.keyspace("default").with_timeout(Duration::from_secs(2));
-        let (put, added) = tokio::join!(groups.put("w/a", "2"), brief.incr(&counter, 1));
+        let patient = other.keyspace("default");
+        let (put, added, removed, batch) = tokio::join!(
+            groups.put("w/a", "2"),
+            brief.incr(&counter, 1),
+            brief.delete(&deleted),
+            patient.write_many([Write::put(&batched, "1"), Write::put(&batched, "2")]),
+        );
         put.unwrap();
+        // A delete without a context is not repeated on another node.
+        assert_eq!(removed.unwrap_err().outcome(), Outcome::Unknown);
+        // The frozen node could apply the first put after the second one.
+        assert!(
+            matches!(&batch[..], [Ok(_), Err(it)] if it.outcome() == Outcome::NotApplied),
+            "{batch:?}"
+        );
         let error = added.unwrap_err();
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::TimedOut, Outcome::Unknown));
         // The increment was not repeated elsewhere, and the next one avoids the node.
