@@ -106,7 +106,8 @@ impl ClientBuilder {
         Self { connections_max, ..self }
     }
 
-    /// Sends all requests to the seeds, and never contacts the advertised addresses.
+    /// Sends all requests to the seeds, and never contacts the advertised addresses. The client
+    /// then checks neither the cluster nor the region of a seed.
     pub fn without_discovery(self) -> Self {
         Self { discovers: false, ..self }
     }

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use proto::token::Token;
-use proto::v1::{Conflicts, Keyspace, LayoutRef, LayoutView, Mode, Scope};
+use proto::v1::{Conflicts, Keyspace, LayoutRef, LayoutView, LocateRequest, Mode, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -59,6 +59,8 @@ pub struct Ring {
     layout: LayoutRef,
     region: String,
     nodes: Arc<[Node]>,
+    /// The names of the members outside `region`.
+    remote_names: BTreeSet<String>,
     keyspaces: BTreeMap<String, Placement>,
 }
 
@@ -84,6 +86,8 @@ impl Ring {
         if view.cluster_id.is_empty() || !(1..=20).contains(&partition_bits) {
             return None;
         }
+        let remote = view.members.iter().filter(|member| member.region != region);
+        let remote_names: BTreeSet<String> = remote.map(|member| member.name.clone()).collect();
         let nodes = view.members.into_iter();
         let nodes: Arc<[Node]> =
             nodes.map(|it| Node { address: it.address.into(), region: it.region.into() }).collect();
@@ -111,6 +115,7 @@ impl Ring {
             layout: view.layout.unwrap_or_default(),
             region: region.to_owned(),
             nodes,
+            remote_names,
             keyspaces,
         })
     }
@@ -133,6 +138,26 @@ impl Ring {
     pub(crate) fn remote_addresses(&self) -> BTreeSet<&str> {
         let remote = self.nodes.iter().filter(|node| *node.region != *self.region);
         remote.map(|node| &*node.address).collect()
+    }
+
+    /// Returns whether `endpoint` leads to another region, or `None` if only the node can tell.
+    pub(crate) fn is_remote_endpoint(&self, endpoint: &str) -> Option<bool> {
+        if self.remote_names.is_empty() {
+            return Some(false);
+        }
+        let node = self.nodes.iter().find(|node| *node.address == *endpoint)?;
+        Some(*node.region != *self.region)
+    }
+
+    pub(crate) fn is_remote_member(&self, name: &str) -> bool {
+        self.remote_names.contains(name)
+    }
+
+    /// Returns a request whose reply names the node that served it.
+    pub(crate) fn build_locate_request(&self) -> Option<LocateRequest> {
+        let keyspace = &self.keyspaces.values().next()?.keyspace;
+        let key = format!("k{}", keyspace.group_by).into();
+        Some(LocateRequest { keyspace: keyspace.name.clone(), key })
     }
 
     pub(crate) fn cluster_id(&self) -> &[u8] {

@@ -128,8 +128,9 @@ impl<'a> Runner<'a> {
                     }
                 }
                 Some(Err(failure)) => {
-                    // A retry cannot fix a certificate.
-                    let may_retry = self.persists && !failure.nodes.is_tls;
+                    // A retry cannot fix a certificate, but a node that was skipped may recover.
+                    let is_final = failure.nodes.is_tls && self.rejecting.is_empty();
+                    let may_retry = self.persists && !is_final;
                     (self.explain_unreachable(failure), may_retry)
                 }
                 _ => break previous.unwrap_or_else(|| Cause::Status(timed_out())),

@@ -7,6 +7,7 @@ mod call;
 mod discovery;
 mod link;
 mod pool;
+mod region;
 mod seed;
 mod subscription;
 
@@ -102,6 +103,7 @@ impl Cluster {
                 Err(error) => (None, Err(error)),
             };
             self.0.discovery.finish_refresh(ring);
+            self.return_to_region().await;
             result
         })
     }
@@ -228,7 +230,7 @@ impl Cluster {
         &self,
         candidates: &(dyn Fn() -> Vec<String> + Sync),
     ) -> Result<Arc<Link>, ConnectFailure> {
-        self.0.seed.connect(&self.config().dialer, self, candidates).await
+        self.0.seed.connect(self, candidates).await
     }
 
     fn refresh_if_older(&self, interval: Duration) {

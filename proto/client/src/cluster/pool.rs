@@ -20,7 +20,7 @@ const CONNECT_WAIT: Duration = Duration::from_millis(250);
 
 /// The time after which an unused connection may be evicted. It is also verified before its next
 /// use, because the transport reconnects silently and the address may have been reassigned.
-const IDLE_AFTER: Duration = Duration::from_secs(10);
+pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The pause before the first reconnection to a failed node. It doubles with each failure.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(250);
@@ -105,6 +105,12 @@ impl Pool {
     /// Returns whether `node` is known to be unusable, and starts a reconnection if one is due.
     pub(super) fn is_down(self: &Arc<Self>, node: &Node, open: Open<'_>) -> bool {
         matches!(self.check_out(node, open), Checkout::Unavailable)
+    }
+
+    /// Returns whether the pool has a working connection to `address`.
+    pub(super) fn is_connected(&self, address: &str) -> bool {
+        let is_ready = |slot: &Slot| matches!(&slot.state, State::Ready(link) if !link.is_failed());
+        self.lock().get(address).is_some_and(is_ready)
     }
 
     fn check_out(self: &Arc<Self>, node: &Node, open: Open<'_>) -> Checkout {

@@ -1,19 +1,28 @@
 //! The connection to a seed, which serves every request that is not routed to a replica.
 
-use super::link::{Dialer, Link};
+use super::Cluster;
+use super::link::Link;
+use super::pool::IDLE_AFTER;
 use futures_util::future::BoxFuture;
 use proto::client::{Client, Unreachable};
 use proto::dial::DialError;
 use std::sync::{Arc, Mutex, PoisonError};
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
+
+/// The time limit for checking an idle connection, after which the connection is replaced.
+const IDLE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a connection to another region waits for a local candidate to succeed instead.
+const REMOTE_DELAY: Duration = Duration::from_millis(500);
 
 /// Supplies the endpoints through which a cluster is reached.
 pub trait SeedSource: Send + Sync {
     /// Returns the endpoints in order of preference.
     fn endpoints(&self) -> Vec<String>;
 
-    /// Checks a new connection before any request is sent on it.
+    /// Checks a new or idle connection before any request is sent on it.
     fn check<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<(), Rejection>>;
 }
 
@@ -74,21 +83,34 @@ impl SeedLink {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the current connection, or connects to one of `candidates` if it has failed. The
-    /// endpoint that failed is tried last.
+    /// Makes later calls use `client`.
+    pub(super) fn replace(&self, client: Client) -> Arc<Link> {
+        let link = Link::new(client, false);
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&link));
+        link
+    }
+
+    /// Returns the current connection, or connects to one of `candidates` if it has failed.
     pub(super) async fn connect(
         &self,
-        dialer: &Dialer,
-        source: &dyn SeedSource,
+        cluster: &Cluster,
         candidates: &(dyn Fn() -> Vec<String> + Sync),
     ) -> Result<Arc<Link>, ConnectFailure> {
         let requested_at = Instant::now();
         let mut failure = self.failure.lock().await;
-        let previous = match self.current() {
-            Some(link) if !link.is_failed() => return Ok(link),
-            previous => previous,
-        };
-        let mut candidates = candidates();
+        if let Some(link) = self.current().filter(|link| !link.is_failed()) {
+            if link.silence() < IDLE_AFTER {
+                return Ok(link);
+            }
+            // The transport reconnects silently, and the endpoint may now lead to another cluster.
+            let checked = timeout(IDLE_CHECK_TIMEOUT, cluster.check(link.client())).await;
+            if matches!(checked, Ok(Ok(()))) {
+                link.record_response();
+                return Ok(link);
+            }
+            link.mark_failed();
+        }
+        let candidates = cluster.sort_seeds(candidates());
         if candidates.is_empty() {
             return Err(ConnectFailure::default());
         }
@@ -97,13 +119,8 @@ impl SeedLink {
         {
             return Err(failure.clone());
         }
-        candidates.sort_by_key(|it| previous.as_ref().is_some_and(|link| link.endpoint() == it));
-        match Box::pin(connect_to_any(dialer, source, &candidates)).await {
-            Ok(client) => {
-                let link = Link::new(client, false);
-                *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(link.clone());
-                Ok(link)
-            }
+        match Box::pin(connect_to_any(cluster, &candidates)).await {
+            Ok(client) => Ok(self.replace(client)),
             Err(error) => {
                 *failure = Some((Instant::now(), error.clone()));
                 Err(error)
@@ -113,8 +130,7 @@ impl SeedLink {
 }
 
 async fn connect_to_any(
-    dialer: &Dialer,
-    source: &dyn SeedSource,
+    cluster: &Cluster,
     candidates: &[String],
 ) -> Result<Client, ConnectFailure> {
     let rejections = Mutex::new(Vec::new());
@@ -123,8 +139,14 @@ async fn connect_to_any(
         rejections.lock().unwrap_or_else(PoisonError::into_inner).push(rejection);
         error
     };
-    let accept = |client: Client| async move { source.check(&client).await.map_err(record) };
-    let connected = dialer.connect(candidates, accept).await;
+    let accept = |client: Client| async move {
+        let checked = cluster.check(&client).await.map_err(record);
+        if checked.is_ok() && cluster.is_remote(&client).await {
+            sleep(REMOTE_DELAY).await;
+        }
+        checked
+    };
+    let connected = cluster.config().dialer.connect(candidates, accept).await;
     connected.map_err(|nodes| {
         let rejections = rejections.into_inner().unwrap_or_else(PoisonError::into_inner);
         ConnectFailure { nodes, rejection: rejections.into_iter().max_by_key(Rejection::severity) }

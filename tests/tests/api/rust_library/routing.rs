@@ -71,8 +71,14 @@ fn requests_are_sent_to_a_replica_in_the_region_of_the_seed() {
     }
 
     let in_region = |region| Client::builder([&cluster.nodes[7].address]).region(region).connect();
-    let ring = cluster.block_on(in_region("eu")).unwrap().cluster().ring().unwrap();
-    assert_eq!(ring.local_nodes().count(), 3);
+    let in_eu = cluster.block_on(in_region("eu")).unwrap();
+    assert_eq!(in_eu.cluster().ring().unwrap().local_nodes().count(), 3);
+    // Requests that are not routed must also stay in the region, even after the seed has failed.
+    for _ in 0..2 {
+        let seed = in_eu.cluster().seed().unwrap();
+        assert!(cluster.nodes[..3].iter().any(|node| node.address == seed.endpoint()), "{seed:?}");
+        cluster.block_on(in_eu.cluster().switch_seed());
+    }
     assert_eq!(cluster.block_on(in_region("ap")).unwrap_err().kind(), ErrorKind::InvalidArgument);
 
     let rows: String =
