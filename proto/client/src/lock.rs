@@ -10,11 +10,12 @@ use crate::watch::WatchOptions;
 use crate::write::Write;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use rustix::time::{ClockId, clock_gettime};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 const TTL_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
@@ -25,6 +26,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of deletes per release. A delete fails if a delayed renewal precedes it.
 const RELEASE_ATTEMPTS_MAX: usize = 3;
 
+/// The maximum duration of one timer. Timers stop while the machine is suspended.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// A clock that continues while the machine is suspended, unlike the clock of `Instant`.
+#[cfg(target_os = "linux")]
+const CLOCK: ClockId = ClockId::Boottime;
+#[cfg(not(target_os = "linux"))]
+const CLOCK: ClockId = ClockId::Monotonic;
+
 /// A held lock. A background task renews it three times per TTL.
 ///
 /// Dropping the lock releases it in the background. If the process exits first, the lock expires.
@@ -33,7 +43,7 @@ const RELEASE_ATTEMPTS_MAX: usize = 3;
 pub struct Lock {
     fencing_token: u64,
     /// The time until which the lock is certainly held. Once it has passed, it is never extended.
-    held_until: watch::Receiver<Instant>,
+    held_until: watch::Receiver<Duration>,
     /// Dropping this sender makes the task release the lock.
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), Error>>,
@@ -50,7 +60,7 @@ struct Claim {
 /// A successful put of the lock's key.
 struct Lease {
     /// The time before the put was first sent. The cluster starts the TTL later than this.
-    sent_at: Instant,
+    sent_at: Duration,
     context: Bytes,
     revision: u64,
 }
@@ -96,7 +106,7 @@ impl Lock {
     /// give the lock to another client, or when a renewal finds that the key was deleted or replaced.
     pub fn is_held(&self) -> bool {
         let held_until = self.held_until.borrow();
-        Instant::now() < *held_until
+        now() < *held_until
     }
 
     /// Completes when [`Self::is_held`] turns false. Use it in `tokio::select!` to stop the work
@@ -105,8 +115,8 @@ impl Lock {
         let mut held_until = self.held_until.clone();
         while self.is_held() {
             let until = *held_until.borrow_and_update();
-            if let Ok(Err(_)) = timeout_at(until, held_until.changed()).await {
-                sleep_until(until).await;
+            if let Ok(Err(_)) = timeout(pause_until(until), held_until.changed()).await {
+                sleep(pause_until(until)).await;
             }
         }
     }
@@ -141,7 +151,7 @@ impl Claim {
     /// Tries to take the lock. Returns `None` if another client holds it.
     async fn acquire(&self) -> Result<Option<Lease>, Error> {
         let lease = match self.put(&self.keyspace, Write::if_absent).await {
-            Ok(Some(lease)) if lease.sent_at.elapsed() < self.ttl / 2 => return Ok(Some(lease)),
+            Ok(Some(lease)) if now() < lease.sent_at + self.ttl / 2 => return Ok(Some(lease)),
             Err(error) if error.outcome() == Outcome::NotApplied => {
                 if error.kind() != ErrorKind::ConditionFailed {
                     return Err(error);
@@ -156,7 +166,7 @@ impl Claim {
             _ => self.renew(&self.keyspace, None).await.map_err(|it| it.in_doubt_if(true))?,
         };
         match lease {
-            Some(lease) if Instant::now() >= self.safe_until(&lease) => {
+            Some(lease) if now() >= self.safe_until(&lease) => {
                 let message =
                     format!("acquiring the lock took longer than its TTL of {:?}", self.ttl);
                 Err(Error::new(ErrorKind::TimedOut, message).in_doubt_if(true))
@@ -182,7 +192,7 @@ impl Claim {
         keyspace: &Keyspace,
         condition: impl FnOnce(Write) -> Write,
     ) -> Result<Option<Lease>, Error> {
-        let (write, sent_at) = (Write::put(&self.key, self.owner.clone()), Instant::now());
+        let (write, sent_at) = (Write::put(&self.key, self.owner.clone()), now());
         let written = keyspace.write(condition(write.ttl(self.ttl))).await?;
         let lease = Lease { sent_at, context: written.context, revision: written.revision };
         Ok((lease.revision > 0).then_some(lease))
@@ -214,7 +224,7 @@ impl Claim {
     }
 
     /// Returns when the holder must stop. The margin allows for clock drift and late timers.
-    fn safe_until(&self, lease: &Lease) -> Instant {
+    fn safe_until(&self, lease: &Lease) -> Duration {
         lease.sent_at + self.ttl - self.ttl / 10
     }
 
@@ -232,13 +242,16 @@ impl Claim {
     async fn keep_renewed(
         &self,
         lease: Lease,
-        held_until: &watch::Sender<Instant>,
+        held_until: &watch::Sender<Duration>,
         mut stopped: oneshot::Receiver<()>,
     ) -> Option<Bytes> {
         let (mut due, mut context) = (lease.sent_at + self.ttl / 3, Some(lease.context));
         let mut failures = 0;
-        while timeout_at(due, &mut stopped).await.is_err() {
-            let remaining = held_until.borrow().saturating_duration_since(Instant::now());
+        while timeout(pause_until(due), &mut stopped).await.is_err() {
+            if now() < due {
+                continue;
+            }
+            let remaining = held_until.borrow().saturating_sub(now());
             if remaining.is_zero() {
                 // The holder may still be stopping its work, so the key is not deleted yet.
                 let _ = stopped.await;
@@ -252,17 +265,16 @@ impl Claim {
                         (lease.sent_at + self.ttl / 3, Some(lease.context), 0);
                     until
                 }
-                Ok(None) => Instant::now(),
+                Ok(None) => now(),
                 // The next attempt reads the key to find out who holds it.
                 Err(_) => {
                     failures += 1;
-                    due = Instant::now()
-                        + backoff(failures, crate::random::number()).min(self.ttl / 10);
+                    due = now() + backoff(failures, crate::random::number()).min(self.ttl / 10);
                     continue;
                 }
             };
             held_until.send_modify(|held_until| {
-                if Instant::now() < *held_until {
+                if now() < *held_until {
                     *held_until = until;
                 }
             });
@@ -284,4 +296,15 @@ impl Claim {
         }
         result
     }
+}
+
+/// Returns the current time on [`CLOCK`].
+fn now() -> Duration {
+    let time = clock_gettime(CLOCK);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Returns how long to sleep before comparing the clock with `deadline` again.
+fn pause_until(deadline: Duration) -> Duration {
+    deadline.saturating_sub(now()).min(SLEEP_MAX)
 }
