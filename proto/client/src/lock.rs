@@ -6,7 +6,6 @@
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::keyspace::Keyspace;
 use crate::retry::{backoff, jitter};
-use crate::watch::WatchOptions;
 use crate::write::Write;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -22,6 +21,9 @@ const TTL_RANGE: RangeInclusive<Duration> =
 
 /// The interval between a waiter's attempts if the nodes cannot serve a watch.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum number of rounds in which an acquisition tries to resolve an unknown outcome.
+const ACQUIRE_ATTEMPTS_MAX: usize = 4;
 
 /// Maximum number of deletes per release. A delete fails if a delayed renewal precedes it.
 const RELEASE_ATTEMPTS_MAX: usize = 3;
@@ -132,7 +134,7 @@ impl Lock {
         drop(self.stop);
         let released = self.task.await;
         if !was_held {
-            return Err(Error::new(ErrorKind::LockLost, "the lock was lost before its release"));
+            return Err(lock_lost_error());
         }
         released.map_err(|it| Error::new(ErrorKind::Internal, it.to_string()).in_doubt_if(true))?
     }
@@ -148,31 +150,50 @@ impl Claim {
         Ok(Self { keyspace: keyspace.clone(), key: Bytes::copy_from_slice(key), owner, ttl })
     }
 
-    /// Tries to take the lock. Returns `None` if another client holds it.
+    /// Tries to acquire the lock. Returns `None` if another client holds it.
     async fn acquire(&self) -> Result<Option<Lease>, Error> {
-        let lease = match self.put(&self.keyspace, Write::if_absent).await {
-            Ok(Some(lease)) if now() < lease.sent_at + self.ttl / 2 => return Ok(Some(lease)),
-            Err(error) if error.outcome() == Outcome::NotApplied => {
-                if error.kind() != ErrorKind::ConditionFailed {
-                    return Err(error);
+        for attempt in 0..ACQUIRE_ATTEMPTS_MAX {
+            match self.put(&self.keyspace, Write::if_absent).await {
+                Ok(Some(lease)) if now() < lease.sent_at + self.ttl / 2 => return Ok(Some(lease)),
+                Err(error) if self.finds_other_owner(&error) => return Ok(None),
+                Err(error)
+                    if error.outcome() == Outcome::NotApplied
+                        && error.kind() != ErrorKind::ConditionFailed =>
+                {
+                    return Err(error.in_doubt_if(attempt > 0));
                 }
-                let current = error.detail().and_then(|detail| detail.current.as_ref());
-                if current.is_none_or(|current| current.value != self.owner) {
-                    return Ok(None);
+                _ => {}
+            }
+            // The key may hold this claim's value with an unknown remaining TTL.
+            let entry = self.keyspace.get(&self.key).await.map_err(|it| it.in_doubt_if(true))?;
+            match entry.value()? {
+                Some(value) if *value == self.owner => {}
+                Some(_) => return Ok(None),
+                None => continue,
+            }
+            match self.renew(&self.keyspace, Some(entry.context)).await {
+                Ok(Some(lease)) if now() < self.safe_until(&lease) => return Ok(Some(lease)),
+                Ok(Some(_)) => {
+                    let message =
+                        format!("acquiring the lock took longer than its TTL of {:?}", self.ttl);
+                    return Err(Error::new(ErrorKind::TimedOut, message).in_doubt_if(true));
                 }
-                self.renew(&self.keyspace, None).await?
+                Err(error) if error.kind() != ErrorKind::ConditionFailed => {
+                    return Err(error.in_doubt_if(true));
+                }
+                // The key has expired or changed since the read.
+                _ => {}
             }
-            // The key may be this claim's, with little or an unknown part of its TTL left.
-            _ => self.renew(&self.keyspace, None).await.map_err(|it| it.in_doubt_if(true))?,
-        };
-        match lease {
-            Some(lease) if now() >= self.safe_until(&lease) => {
-                let message =
-                    format!("acquiring the lock took longer than its TTL of {:?}", self.ttl);
-                Err(Error::new(ErrorKind::TimedOut, message).in_doubt_if(true))
-            }
-            lease => Ok(lease),
         }
+        let message = format!("the lock was not acquired after {ACQUIRE_ATTEMPTS_MAX} attempts");
+        Err(Error::new(ErrorKind::Unavailable, message).in_doubt_if(true))
+    }
+
+    /// Returns whether `error` is a failed condition that reports another client's value.
+    fn finds_other_owner(&self, error: &Error) -> bool {
+        let current = error.detail().and_then(|detail| detail.current.as_ref());
+        error.kind() == ErrorKind::ConditionFailed
+            && current.is_some_and(|current| current.value != self.owner)
     }
 
     /// Restarts the TTL. Returns `None` if the key no longer belongs to this claim. Without a
@@ -211,12 +232,19 @@ impl Claim {
         Ok((entry.value()? == Some(&self.owner)).then_some(entry.context))
     }
 
-    /// Waits until the key may be absent. Each wait needs its own watch, because a watch may skip
-    /// a change that is undone.
+    /// Waits until the key may be absent, or holds this claim's value from a delayed put. Each wait
+    /// needs its own watch, because a watch may skip a change that is undone.
     async fn wait_until_free(&self) {
-        let mut events = self.keyspace.watch_with(WatchOptions::key(&self.key).without_values());
+        // A watch rejects an override of R.
+        let mut keyspace = self.keyspace.clone();
+        keyspace.r = None;
+        let mut events = keyspace.watch(&self.key);
         while let Some(Ok(event)) = events.next().await {
-            if !event.entries.iter().any(|entry| entry.exists()) {
+            if event
+                .entries
+                .iter()
+                .all(|entry| entry.siblings.iter().all(|it| it.value == self.owner))
+            {
                 return;
             }
         }
@@ -266,7 +294,8 @@ impl Claim {
                     until
                 }
                 Ok(None) => now(),
-                // The next attempt reads the key to find out who holds it.
+                Err(error) if self.finds_other_owner(&error) => now(),
+                // The next attempt reads the key to find out which client holds it.
                 Err(_) => {
                     failures += 1;
                     due = now() + backoff(failures, crate::random::number()).min(self.ttl / 10);
@@ -283,19 +312,32 @@ impl Claim {
     }
 
     async fn release(&self, mut known: Option<Bytes>) -> Result<(), Error> {
-        let mut result = Ok(());
+        let (mut result, mut is_in_doubt) = (Ok(()), false);
+        // A delete with an unknown outcome may be the reason why the value is gone.
+        let gone = |is_in_doubt: bool| if is_in_doubt { Ok(()) } else { Err(lock_lost_error()) };
         for _ in 0..RELEASE_ATTEMPTS_MAX {
-            let Some(context) = self.resolve_context(&self.keyspace, known.take()).await? else {
-                return Ok(());
+            let context = self.resolve_context(&self.keyspace, known.take()).await;
+            let Some(context) = context.map_err(|it| it.in_doubt_if(is_in_doubt))? else {
+                return gone(is_in_doubt);
             };
-            result =
-                self.keyspace.write(Write::delete(&self.key).if_unchanged(context)).await.map(drop);
-            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConditionFailed) {
+            let delete = Write::delete(&self.key).if_unchanged(context);
+            let Err(error) = self.keyspace.write(delete).await else { return Ok(()) };
+            is_in_doubt |= error.outcome() != Outcome::NotApplied;
+            if self.finds_other_owner(&error) {
+                return gone(is_in_doubt);
+            }
+            let may_retry = error.kind() == ErrorKind::ConditionFailed;
+            result = Err(error.in_doubt_if(is_in_doubt));
+            if !may_retry {
                 break;
             }
         }
         result
     }
+}
+
+fn lock_lost_error() -> Error {
+    Error::new(ErrorKind::LockLost, "the lock was lost before its release")
 }
 
 /// Returns the current time on [`CLOCK`].

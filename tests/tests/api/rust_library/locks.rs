@@ -52,6 +52,15 @@ fn lock_is_exclusive_renewed_and_reports_its_loss() {
         timeout(WAIT_TIMEOUT, lock.lost()).await.unwrap();
         assert_eq!(lock.release().await.unwrap_err().kind(), ErrorKind::LockLost);
         assert_eq!(locks.get("job").await.unwrap().values(), ["successor"]);
+
+        // A release also reports a loss that no renewal has noticed yet.
+        let replaced = locks.lock("replaced", HOUR).await.unwrap();
+        locks.put("replaced", "successor").await.unwrap();
+        assert_eq!(replaced.release().await.unwrap_err().kind(), ErrorKind::LockLost);
+        assert_eq!(locks.get("replaced").await.unwrap().values(), ["successor"]);
+        let deleted = locks.lock("deleted", HOUR).await.unwrap();
+        locks.delete("deleted").await.unwrap();
+        assert_eq!(deleted.release().await.unwrap_err().kind(), ErrorKind::LockLost);
     });
 
     // A holder that cannot reach any node is notified, and does not regain the lock.
