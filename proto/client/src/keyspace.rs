@@ -143,12 +143,7 @@ impl Keyspace {
                 None if entry.exists() => Write::delete(&entry.key),
                 None => return Ok(None),
             };
-            // Older releases return no context for a missing linearizable key.
-            let write = match entry.context.is_empty() && self.is_linearizable() {
-                true => write.if_absent(),
-                false => write.context(entry.context),
-            };
-            let error = match self.with_timeout(remaining()).write(write).await {
+            let error = match self.with_timeout(remaining()).replace_entry(entry, write).await {
                 Ok(_) => return Ok(value),
                 Err(error) => error,
             };
@@ -217,8 +212,32 @@ impl Keyspace {
         Entry::from_reply(key, reply, has_values)
     }
 
+    /// Performs `write` so that it replaces only the values of `entry`.
+    async fn replace_entry(&self, entry: Entry, write: Write) -> Result<Written, Error> {
+        let started = Instant::now();
+        // Older releases return no context for a missing linearizable key.
+        let needs_condition = entry.context.is_empty()
+            && !entry.exists()
+            && !self.is_known_to(|placement| !placement.is_linearizable());
+        if needs_condition {
+            match self.write(write.clone().if_absent()).await {
+                // The keyspace has not been discovered, and other kinds reject the condition.
+                Err(error)
+                    if error.kind() == ErrorKind::InvalidArgument
+                        && error.outcome() == Outcome::NotApplied
+                        && !self.is_linearizable() => {}
+                result => return result,
+            }
+        }
+        let keyspace = self.with_timeout(self.timeout.saturating_sub(started.elapsed()));
+        match entry.context.is_empty() && entry.exists() {
+            true => keyspace.write(write).await,
+            false => keyspace.write(write.context(entry.context)).await,
+        }
+    }
+
     pub(crate) fn prepare(&self, write: Write) -> Result<PreparedWrite, Error> {
-        write.prepare(PutRequest {
+        let write = write.prepare(PutRequest {
             keyspace: self.name.clone(),
             w: self.w,
             strict: self.strict,
@@ -226,7 +245,12 @@ impl Keyspace {
             consistency: self.consistency.into(),
             region: self.region.clone(),
             ..PutRequest::default()
-        })
+        })?;
+        if write.is_blind_delete() && !self.is_known_to(Placement::is_last_write_wins) {
+            let message = "a delete cannot have an empty context; skip it if the key had no value";
+            return Err(Error::invalid(message));
+        }
+        Ok(write)
     }
 
     pub(crate) async fn send_write(&self, write: &PreparedWrite) -> Result<Written, Error> {

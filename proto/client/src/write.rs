@@ -64,6 +64,10 @@ impl Write {
 
     /// Replaces only the values that `context` covers. In a linearizable keyspace, the write fails
     /// if the key has changed since the context was issued.
+    ///
+    /// A key that was never written has an empty context. A delete with that context fails with
+    /// [`InvalidArgument`](crate::ErrorKind::InvalidArgument), because a node would remove values
+    /// that the caller has not read. A last-write-wins keyspace ignores contexts.
     pub fn context(self, context: Bytes) -> Self {
         Self { context: Some(context), ..self }
     }
@@ -157,6 +161,11 @@ impl PreparedWrite {
     /// Returns whether each attempt replaces the values that the key has when it is applied.
     pub(crate) fn replaces_all(&self) -> bool {
         self.put.replace && !self.is_conditional()
+    }
+
+    /// Returns whether the write is a delete that would remove whatever its coordinator stores.
+    pub(crate) fn is_blind_delete(&self) -> bool {
+        self.is_delete && !self.put.replace && self.put.context.is_empty() && !self.is_conditional()
     }
 
     /// Records an attempt with an unknown outcome, and the context that it reported having used.

@@ -63,6 +63,16 @@ fn example_in_the_guide_runs() {
     cluster.block_on(tour::run(cluster.nodes[0].address.clone())).unwrap();
     assert_eq!(run_ok(cluster.kvctl(&["get", "visits"])), b"1");
     assert_eq!(run_ok(cluster.kvctl(&["get", "price:4999"])), b"9.99");
+
+    // An update creates a key even if the kind of its keyspace is unknown.
+    cluster.block_on(async {
+        let builder = Client::builder([&cluster.nodes[0].address]).without_discovery();
+        let client = builder.connect().await.unwrap();
+        for keyspace in ["default", "locks"].map(|name| client.keyspace(name)) {
+            keyspace.update("created", |_| Some("v")).await.unwrap();
+            assert_eq!(keyspace.get("created").await.unwrap().values(), ["v"]);
+        }
+    });
 }
 
 #[test]
@@ -171,6 +181,8 @@ async fn check_sibling_merge(keyspace: &Keyspace) {
     for value in ["a", "b"] {
         keyspace.write(Write::put("cart", value).context(Default::default())).await.unwrap();
     }
+    let blind = keyspace.write(Write::delete("cart").context(Default::default())).await;
+    assert_eq!(blind.unwrap_err().kind(), ErrorKind::InvalidArgument);
     let entry = keyspace.get("cart").await.unwrap();
     assert_eq!(entry.value().unwrap_err().kind(), ErrorKind::Conflict);
     let expiring = keyspace.with_ttl(Duration::from_secs(3600));

@@ -20,6 +20,12 @@ pub(super) async fn send(
     keyspace = request.strict.map_or(keyspace.clone(), |strict| keyspace.with_strict(strict));
     let (key, ttl) = (request.key(0), request.ttl_ms.map(Duration::from_millis));
     keyspace = ttl.map_or(keyspace.clone(), |ttl| keyspace.with_ttl(ttl));
+    // The library rejects a delete with an empty context.
+    if matches!(request.items[0].action, Action::Delete)
+        && request.context.as_ref().is_some_and(|context| context.bytes.is_empty())
+    {
+        return None;
+    }
     let response = match (request.op, &request.items[0].action) {
         // The library does not send a write that follows one with an unknown outcome.
         (Op::Batch | Op::BatchDelete, _) if request.id.is_some() && key == request.key(1) => {
