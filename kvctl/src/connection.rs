@@ -9,7 +9,7 @@ use crate::exit::Exit;
 use crate::seeds::Seeds;
 use crate::time::now_ms;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use kvd_client::cluster::{
     Attempt, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config, ConnectFailure, Dialer,
     Link, Persistence, Rejection, SeedSource,
@@ -309,6 +309,21 @@ impl SeedSource for Endpoints {
     fn check<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<(), Rejection>> {
         self.check_cluster(client).boxed()
     }
+}
+
+/// Returns the configured endpoints that lead to the cluster of `view`.
+pub(crate) async fn find_member_endpoints(settings: &Settings, view: &ClusterView) -> Vec<String> {
+    let mut checks = Vec::new();
+    for endpoint in settings.endpoints.clone() {
+        let settings =
+            Settings { endpoints: vec![endpoint.clone()], seeds: None, ..settings.clone() };
+        checks.push(async move {
+            let connection = Connection::without_seed_cache(&settings);
+            let found = connection.fetch_view().await;
+            found.is_ok_and(|found| found.id == view.id).then_some(endpoint)
+        });
+    }
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Converts the error of a call into a user-facing error. `action` describes the call.

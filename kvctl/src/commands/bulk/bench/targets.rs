@@ -4,6 +4,7 @@ use super::router::Router;
 use crate::args::BenchArgs;
 use crate::commands::cluster::nodes::find_node;
 use crate::config::Settings;
+use crate::connection::find_member_endpoints;
 use crate::error::Failure;
 use crate::exit::Exit;
 use proto::v1::{ClusterView, NodeState, NodeView};
@@ -27,7 +28,7 @@ impl Targets {
         view: &ClusterView,
     ) -> Result<Self, Failure> {
         if args.no_routing {
-            return Ok(Self::unrouted(view, settings.endpoints.clone()));
+            return Self::select_endpoints(settings, view).await;
         }
         if !args.via.is_empty() {
             let nodes = args.via.iter().map(|name| Ok(find_node(view, name)?.address.clone()));
@@ -47,9 +48,20 @@ impl Targets {
         }
         Ok(match up.is_empty() {
             // The advertised addresses are unreachable, as they are behind a proxy.
-            true => Self::unrouted(view, settings.endpoints.clone()),
+            true => Self::select_endpoints(settings, view).await?,
             false => Self { routers, ..Self::unrouted(view, up) },
         })
+    }
+
+    /// Selects the configured endpoints, except those that are down or belong to another cluster.
+    async fn select_endpoints(settings: &Settings, view: &ClusterView) -> Result<Self, Failure> {
+        let endpoints = find_member_endpoints(settings, view).await;
+        if endpoints.is_empty() {
+            let what = "none of the endpoints leads to a reachable node of this cluster";
+            let failure = Failure::new(Exit::Unreachable, "UNREACHABLE", what);
+            return Err(failure.advice("kvctl --endpoint HOST:PORT status"));
+        }
+        Ok(Self::unrouted(view, endpoints))
     }
 
     fn unrouted(view: &ClusterView, addresses: Vec<String>) -> Self {
