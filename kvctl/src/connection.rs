@@ -92,6 +92,9 @@ impl Connection {
     /// is reachable, because the command also works without routing.
     pub(crate) async fn enable_routing(&self) -> Result<(), Failure> {
         let discover = || async {
+            if self.may_expose_token().await? {
+                return Ok(());
+            }
             match tokio::time::timeout(self.settings().timeout, self.cluster.discover()).await {
                 Ok(Err(CallError { cause: Cause::Unreachable(failure), .. })) => {
                     Err(connect_error(&failure))
@@ -100,6 +103,18 @@ impl Connection {
             }
         };
         self.routing.get_or_try_init(discover).await.copied()
+    }
+
+    /// Returns whether routing could send the token to an unrelated server. Behind a tunnel, the
+    /// advertised loopback addresses belong to this machine, and only TLS would detect that.
+    async fn may_expose_token(&self) -> Result<bool, Failure> {
+        let settings = self.settings();
+        if settings.token.is_none() || settings.tls.is_some() {
+            return Ok(false);
+        }
+        let link = self.cluster.select(Route::Any).await.map_err(|it| connect_error(&it))?;
+        let view = fetch_view_within(link.client(), connect_timeout(settings)).await;
+        Ok(!view.is_ok_and(|view| view.nodes.iter().any(|node| node.address == link.endpoint())))
     }
 
     /// Performs an RPC, retrying as `policy` allows until the timeout expires. `request` builds the
