@@ -196,7 +196,7 @@ impl Connection {
         if view.map_or(true, |it| crate::region::find_regional(&it, &request.keyspace).is_some()) {
             return Err(first);
         }
-        let reply = send(RetryPolicy::Write, true).await;
+        let reply = send(RetryPolicy::Once, true).await;
         reply.map_err(|error| call_error(&error, action).with_unknown_outcome())
     }
 
