@@ -98,7 +98,7 @@ impl Keyspace {
             let continues = event.as_ref().err().is_none_or(Error::is_transient);
             Some((event, continues.then_some((subscription, expects_more))))
         });
-        events.boxed()
+        events.fuse().boxed()
     }
 }
 

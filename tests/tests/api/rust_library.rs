@@ -223,7 +223,9 @@ fn token_and_tls_apply_to_every_connection() {
             (error.kind(), error.outcome()),
             (ErrorKind::PermissionDenied, Outcome::NotApplied)
         );
-        let denied: Vec<_> = client.keyspace("private").watch("k").collect().await;
+        let mut watch = client.keyspace("private").watch("k");
+        let denied: Vec<_> = watch.by_ref().collect().await;
+        assert!(watch.next().await.is_none(), "a watch that has ended can be polled again");
         assert!(matches!(&denied[..], [Err(it)] if it.kind() == ErrorKind::PermissionDenied));
     });
 }

@@ -115,7 +115,7 @@ impl Pool {
 
     fn check_out(self: &Arc<Self>, node: &Node, open: Open<'_>) -> Checkout {
         let (mut slots, now) = (self.lock(), Instant::now());
-        let (mut idle, mut failures) = (None, 0);
+        let (mut idle, mut failures) = (None::<Arc<Link>>, 0);
         if let Some(slot) = slots.get_mut(&node.address) {
             match &slot.state {
                 State::Ready(link) if link.is_failed() => {
@@ -129,7 +129,7 @@ impl Pool {
                 State::Ready(link) if link.silence() < IDLE_AFTER => {
                     return Checkout::Ready(Arc::clone(link));
                 }
-                State::Ready(link) => idle = Some(link.client().clone()),
+                State::Ready(link) => idle = Some(Arc::clone(link)),
                 State::Connecting(done, until) if slot.failures == 0 => {
                     return Checkout::Pending(done.clone(), *until);
                 }
@@ -149,20 +149,23 @@ impl Pool {
         slots.insert(Arc::clone(&node.address), Slot { state, region, failures });
         drop(slots);
         let (pool, address) = (Arc::clone(self), Arc::clone(&node.address));
-        let opening = open(&address, idle);
+        let opening = open(&address, idle.as_ref().map(|link| link.client().clone()));
         tokio::spawn(async move {
-            pool.finish_connecting(&address, opening.await);
+            pool.finish_connecting(&address, opening.await, idle);
             drop(sender);
         });
         if failures == 0 { Checkout::Pending(done, until) } else { Checkout::Unavailable }
     }
 
-    fn finish_connecting(&self, address: &str, client: Option<Client>) {
+    fn finish_connecting(&self, address: &str, client: Option<Client>, idle: Option<Arc<Link>>) {
         let mut slots = self.lock();
         let Some(slot) = slots.get_mut(address) else { return };
         match client {
             Some(client) => {
-                slot.state = State::Ready(Link::new(client, true));
+                // An idle link is kept, so that new watches share its watch connections.
+                let link = idle.unwrap_or_else(|| Link::new(client, true));
+                link.record_response();
+                slot.state = State::Ready(link);
                 self.is_slow.store(false, Relaxed);
             }
             None => slot.record_failure(),
