@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use kvd_client::cluster::{
     Attempt, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config, ConnectFailure, Dialer,
-    Link, Persistence, Rejection, SeedSource,
+    Link, Rejection, RetryMode, SeedSource,
 };
 use proto::client::Client;
 use proto::dial::Dial;
@@ -73,7 +73,7 @@ impl Connection {
         let cluster = Cluster::new(Config {
             seeds: endpoints.clone(),
             dialer,
-            persistence: Persistence::Failover,
+            retry_mode: RetryMode::Failover,
             region,
             connections_max: CONNECTIONS_DEFAULT,
         });
@@ -88,8 +88,8 @@ impl Connection {
         &self.cluster
     }
 
-    /// Discovers the ring, so that later calls go straight to the replicas. Fails only if no node
-    /// is reachable, because the command also works without routing.
+    /// Discovers the ring, so that later calls are sent directly to the replicas. Fails only if no
+    /// node is reachable, because the command also works without routing.
     pub(crate) async fn enable_routing(&self) -> Result<(), Failure> {
         let discover = || async {
             if self.may_expose_token().await? {

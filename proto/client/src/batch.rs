@@ -6,7 +6,7 @@ use crate::cluster::{
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::keyspace::Keyspace;
-use crate::write::{PreparedWrite, Write, Written};
+use crate::write::{PreparedWrite, Write, WriteResult};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use proto::v1::{
@@ -55,7 +55,7 @@ impl Keyspace {
     pub async fn write_many(
         &self,
         writes: impl IntoIterator<Item = Write>,
-    ) -> Vec<Result<Written, Error>> {
+    ) -> Vec<Result<WriteResult, Error>> {
         let (mut results, mut blocked) = (Vec::new(), HashSet::new());
         for round in split_into_rounds(writes) {
             let (mut prepared, mut keys) = (Vec::new(), HashMap::new());
@@ -166,7 +166,7 @@ impl Keyspace {
         &self,
         node: Option<Node>,
         writes: Vec<Indexed<PreparedWrite>>,
-    ) -> Vec<Indexed<Result<Written, Error>>> {
+    ) -> Vec<Indexed<Result<WriteResult, Error>>> {
         let (started, was_in_doubt) = (Instant::now(), AtomicBool::new(false));
         let is_once = writes.iter().any(|(_, write)| self.write_policy(write) == RetryPolicy::Once);
         let policy = if is_once { RetryPolicy::Once } else { RetryPolicy::Write };
@@ -179,7 +179,10 @@ impl Keyspace {
                 Ok(Some(PutOutcome { outcome: Some(outcome) })) => match outcome.clone() {
                     put_outcome::Outcome::Stored(reply) => {
                         let was_in_doubt = was_in_doubt || write.is_in_doubt();
-                        results.push((index, Ok(Written { was_in_doubt, ..Written::from(reply) })));
+                        results.push((
+                            index,
+                            Ok(WriteResult { was_in_doubt, ..WriteResult::from(reply) }),
+                        ));
                         continue;
                     }
                     put_outcome::Outcome::Failed(detail) => {
@@ -195,7 +198,7 @@ impl Keyspace {
             };
             let is_unknown = was_in_doubt || error.outcome() == Outcome::Unknown;
             if is_unknown {
-                write.record_doubt(error.used_context());
+                write.record_unknown_outcome(error.used_context());
             }
             let error = error.in_doubt_if(write.is_in_doubt());
             if !may_retry || (is_unknown && self.write_policy(&write) == RetryPolicy::Once) {
@@ -269,7 +272,7 @@ fn split_into_rounds(writes: impl IntoIterator<Item = Write>) -> Vec<Vec<Indexed
 }
 
 /// Returns whether an attempt of a write could still be applied after the next write to its key.
-fn blocks_key(result: &Result<Written, Error>, may_replace_later_writes: bool) -> bool {
+fn blocks_key(result: &Result<WriteResult, Error>, may_replace_later_writes: bool) -> bool {
     match result {
         Ok(written) => written.was_in_doubt && may_replace_later_writes,
         Err(error) => error.outcome() == Outcome::Unknown,

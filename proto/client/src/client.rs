@@ -1,7 +1,7 @@
 //! Connects to a cluster.
 
 use crate::cluster::{
-    CONNECTIONS_DEFAULT, CallError, Cause, Cluster, Config, Dialer, Persistence, Rejection, Route,
+    CONNECTIONS_DEFAULT, CallError, Cause, Cluster, Config, Dialer, Rejection, RetryMode, Route,
     SeedSource,
 };
 use crate::error::Error;
@@ -100,8 +100,8 @@ impl ClientBuilder {
         Self { region: Some(region.into()), ..self }
     }
 
-    /// Limits the number of connections to discovered nodes. The default is 256. A request whose
-    /// replicas do not fit is forwarded by another node.
+    /// Limits the number of connections to discovered nodes. The default is 256. If the limit
+    /// prevents a connection to a replica, another node forwards the request.
     pub fn connections_max(self, connections_max: usize) -> Self {
         Self { connections_max, ..self }
     }
@@ -128,7 +128,7 @@ impl ClientBuilder {
         let cluster = Cluster::new(Config {
             seeds: Arc::new(FixedSeeds(self.seeds)),
             dialer: self.dialer,
-            persistence: Persistence::UntilDeadline,
+            retry_mode: RetryMode::UntilDeadline,
             region: self.region.clone(),
             connections_max: self.connections_max,
         });

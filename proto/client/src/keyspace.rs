@@ -4,7 +4,7 @@ use crate::cluster::{Attempt, Call, Cluster, Placement, RetryPolicy, Route, serv
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::retry::backoff;
-use crate::write::{PreparedWrite, Write, Written, ttl_to_ms};
+use crate::write::{PreparedWrite, Write, WriteResult, ttl_to_ms};
 use bytes::Bytes;
 use proto::v1::{AddRequest, Consistency, GetRequest, PutRequest, TouchRequest};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -99,7 +99,7 @@ impl Keyspace {
         &self,
         key: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
-    ) -> Result<Written, Error> {
+    ) -> Result<WriteResult, Error> {
         self.write(Write::put(key, value)).await
     }
 
@@ -109,12 +109,12 @@ impl Keyspace {
     /// because a retry could remove a value that was written later. A delete with a
     /// [context](Write::context) is retried. In a last-write-wins keyspace, a retry or a delayed
     /// attempt can remove a later value.
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Written, Error> {
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<WriteResult, Error> {
         self.write(Write::delete(key)).await
     }
 
     /// Performs a put or delete with a context, a condition or a TTL.
-    pub async fn write(&self, write: Write) -> Result<Written, Error> {
+    pub async fn write(&self, write: Write) -> Result<WriteResult, Error> {
         self.send_write(&self.prepare(write)?).await
     }
 
@@ -183,7 +183,7 @@ impl Keyspace {
 
     /// Makes a key's value expire `ttl` from now. Zero means no expiry. Fails with
     /// [`ErrorKind::NotFound`] if the key has no value.
-    pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Written, Error> {
+    pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<WriteResult, Error> {
         self.reject_write_quorum("a touch")?;
         let key = Bytes::copy_from_slice(key.as_ref());
         let request = |attempt: &Attempt| TouchRequest {
@@ -213,7 +213,7 @@ impl Keyspace {
     }
 
     /// Performs `write` so that it replaces only the values of `entry`.
-    async fn replace_entry(&self, entry: Entry, write: Write) -> Result<Written, Error> {
+    async fn replace_entry(&self, entry: Entry, write: Write) -> Result<WriteResult, Error> {
         let started = Instant::now();
         // Older releases return no context for a missing linearizable key.
         let needs_condition = entry.context.is_empty()
@@ -253,7 +253,7 @@ impl Keyspace {
         Ok(write)
     }
 
-    pub(crate) async fn send_write(&self, write: &PreparedWrite) -> Result<Written, Error> {
+    pub(crate) async fn send_write(&self, write: &PreparedWrite) -> Result<WriteResult, Error> {
         let started = Instant::now();
         let error = match self.call_write(write).await {
             Err(error) if error.is_transient() && error.outcome() == Outcome::Unknown => error,
@@ -264,14 +264,14 @@ impl Keyspace {
         }
         // A delete becomes repeatable if the node reported the context that it used.
         let mut pinned = write.clone();
-        pinned.record_doubt(error.used_context());
+        pinned.record_unknown_outcome(error.used_context());
         match self.with_time_left(started) {
             Some(keyspace) if !pinned.replaces_all() => keyspace.call_write(&pinned).await,
             _ => Err(error),
         }
     }
 
-    async fn call_write(&self, write: &PreparedWrite) -> Result<Written, Error> {
+    async fn call_write(&self, write: &PreparedWrite) -> Result<WriteResult, Error> {
         let call = self.call(write.key(), self.write_policy(write));
         let was_in_doubt = AtomicBool::new(write.is_in_doubt());
         let put = |attempt: &Attempt| {
@@ -287,7 +287,7 @@ impl Keyspace {
             false => self.cluster.call(call, put).await,
         };
         let reply = reply.map_err(|it| Error::from(it).in_doubt_if(write.is_in_doubt()))?;
-        Ok(Written { was_in_doubt: was_in_doubt.load(Relaxed), ..Written::from(reply) })
+        Ok(WriteResult { was_in_doubt: was_in_doubt.load(Relaxed), ..WriteResult::from(reply) })
     }
 
     /// Returns the retry policy of a write. A siblings keyspace applies a delete without a context

@@ -1,6 +1,6 @@
 //! The Rust client library for kvd.
 //!
-//! A [`Client`] discovers the cluster from any seed and sends each request straight to a replica of
+//! A [`Client`] discovers the cluster from any seed and sends each request directly to a replica of
 //! its key. It pools connections, fails over between nodes and retries requests where that is safe.
 //! The operations are methods of [`Keyspace`]. A failed write reports its [`Outcome`].
 //!
@@ -42,4 +42,4 @@ pub use proto::bearer::BearerToken;
 pub use proto::tls::{ClientFiles, ClientTls};
 pub use proto::v1::{Consistency, ErrorCode, ErrorDetail, Sibling};
 pub use watch::{Watch, WatchEvent, WatchOptions};
-pub use write::{Write, Written};
+pub use write::{Write, WriteResult};

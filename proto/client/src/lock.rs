@@ -69,11 +69,11 @@ struct Lease {
 
 impl Keyspace {
     /// Acquires a lock, and waits for as long as another client holds it. Requires a linearizable
-    /// keyspace. `ttl` is how long a holder that has crashed blocks the others, and must be at least
-    /// 100 ms. Waiters are not served in order.
+    /// keyspace. `ttl` is how long a holder that has crashed blocks other clients, and must be at
+    /// least 100 ms. Waiters are not served in order.
     ///
     /// To limit the wait, use [`tokio::time::timeout`]. If the future is dropped or fails just as
-    /// it acquires the lock, the lock stays taken until `ttl` has elapsed.
+    /// it acquires the lock, the lock remains held until `ttl` has elapsed.
     pub async fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Lock, Error> {
         let claim = Claim::new(self, key.as_ref(), ttl)?;
         loop {

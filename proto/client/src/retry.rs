@@ -13,7 +13,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// Maximum number of attempts of one call for which a node reports an unknown outcome. A node that
-/// can no longer determine the outcome of a request ID reports the same for every retry.
+/// can no longer determine the outcome of a request ID reports an unknown outcome for every retry.
 const UNKNOWN_RESPONSES_MAX: u32 = 6;
 
 /// Whether a call may be sent again after an attempt with an unknown outcome.
@@ -32,7 +32,7 @@ pub enum RetryPolicy {
 
 /// How long a call keeps trying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Persistence {
+pub enum RetryMode {
     /// Skip nodes that reject all requests, and reconnect once if the connection is lost. Any other
     /// error from a seed is returned immediately, which suits interactive tools.
     Failover,
@@ -71,17 +71,17 @@ pub(crate) enum Decision {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Retries {
     policy: RetryPolicy,
-    persistence: Persistence,
+    retry_mode: RetryMode,
     is_in_doubt: bool,
     has_reconnected: bool,
     unknown_responses: u32,
 }
 
 impl Retries {
-    pub(crate) fn new(policy: RetryPolicy, persistence: Persistence) -> Self {
+    pub(crate) fn new(policy: RetryPolicy, retry_mode: RetryMode) -> Self {
         Self {
             policy,
-            persistence,
+            retry_mode,
             is_in_doubt: false,
             has_reconnected: false,
             unknown_responses: 0,
@@ -98,7 +98,7 @@ impl Retries {
     pub(crate) fn record(&mut self, fault: Fault, is_unknown: bool, is_routed: bool) -> Decision {
         self.is_in_doubt |= is_unknown && self.policy != RetryPolicy::Read;
         self.unknown_responses += u32::from(is_unknown && fault == Fault::Transient);
-        let persists = self.persistence == Persistence::UntilDeadline;
+        let persists = self.retry_mode == RetryMode::UntilDeadline;
         match fault {
             _ if self.unknown_responses >= UNKNOWN_RESPONSES_MAX => Decision::Fail,
             _ if self.is_in_doubt && self.policy == RetryPolicy::Once => Decision::Fail,
@@ -174,7 +174,7 @@ pub(crate) fn double(duration: Duration, times: u32) -> Duration {
     duration.saturating_mul(1 << times.min(20))
 }
 
-/// Returns between 50% and 100% of `duration`, so that clients do not retry in step.
+/// Returns between 50% and 100% of `duration`, so that clients do not retry simultaneously.
 pub(crate) fn jitter(duration: Duration, random: u32) -> Duration {
     duration.mul_f64(0.5 + f64::from(random) / f64::from(u32::MAX) / 2.0)
 }
@@ -190,7 +190,7 @@ pub fn server_timeout_ms(budget: Duration) -> u32 {
 mod tests {
     use super::*;
     use Decision::{Fail, NextNode, Seed};
-    use Persistence::{Failover, UntilDeadline};
+    use RetryMode::{Failover, UntilDeadline};
 
     fn make_status(code: ErrorCode, outcome: Outcome) -> Status {
         let (code, outcome) = (code.into(), outcome.into());

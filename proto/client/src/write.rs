@@ -23,7 +23,7 @@ pub struct Write {
 /// The result of a successful write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Written {
+pub struct WriteResult {
     /// A causal context that covers this write, but no concurrent value.
     pub context: Bytes,
     /// The number of values that the key has after the write.
@@ -172,7 +172,7 @@ impl PreparedWrite {
     ///
     /// Later attempts keep that context. If they read the key again, they would also replace the
     /// values that other clients have written since the first attempt.
-    pub(crate) fn record_doubt(&mut self, context: Option<&Bytes>) {
+    pub(crate) fn record_unknown_outcome(&mut self, context: Option<&Bytes>) {
         self.put.retry = true;
         // A delete with an empty context would remove whatever its coordinator stores.
         if let Some(context) = context.filter(|it| !(self.is_delete && it.is_empty()))
@@ -185,7 +185,7 @@ impl PreparedWrite {
     pub(crate) fn to_put(&self, attempt: &Attempt) -> PutRequest {
         let mut write = self.clone();
         if attempt.is_retry {
-            write.record_doubt(attempt.context.as_ref());
+            write.record_unknown_outcome(attempt.context.as_ref());
         }
         PutRequest { timeout_ms: server_timeout_ms(attempt.budget), ..write.put }
     }
@@ -210,7 +210,7 @@ impl PreparedWrite {
     }
 }
 
-impl From<WriteReply> for Written {
+impl From<WriteReply> for WriteResult {
     fn from(reply: WriteReply) -> Self {
         let WriteReply { context, siblings, revision, .. } = reply;
         Self { context, siblings, revision, was_in_doubt: false }

@@ -3,7 +3,7 @@
 use super::link::Link;
 use super::seed::{ConnectFailure, SeedSource};
 use super::{Cluster, REFRESH_INTERVAL_MIN};
-use crate::retry::{Decision, Fault, Persistence, Retries, RetryPolicy, backoff, classify};
+use crate::retry::{Decision, Fault, Retries, RetryMode, RetryPolicy, backoff, classify};
 use crate::ring::Route;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
-/// The bounds of the silence after which a node is probed. Within them, the interval is 1/8 of the
+/// The bounds of the idle time after which a node is probed. Within them, the interval is 1/8 of the
 /// call's timeout.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -92,13 +92,13 @@ pub(super) struct Runner<'a> {
 
 impl<'a> Runner<'a> {
     pub(super) fn new(cluster: &'a Cluster, call: Call<'a>) -> Self {
-        let persistence = cluster.config().persistence;
+        let retry_mode = cluster.config().retry_mode;
         Self {
             cluster,
             call,
             deadline: deadline_after(call.timeout),
-            persists: persistence == Persistence::UntilDeadline,
-            retries: Retries::new(call.policy, persistence),
+            persists: retry_mode == RetryMode::UntilDeadline,
+            retries: Retries::new(call.policy, retry_mode),
             failures: 0,
             context: None,
             tried: Vec::new(),
@@ -219,7 +219,7 @@ impl<'a> Runner<'a> {
             Fault::Lost | Fault::Rejecting(_) => true,
             // With a short timeout, the call ends before a probe can detect a frozen node.
             Fault::TimedOut => {
-                (self.persists || link.is_routed()) && link.silence() >= self.call.timeout / 2
+                (self.persists || link.is_routed()) && link.idle_time() >= self.call.timeout / 2
             }
             Fault::Transient => self.persists && !link.is_routed() && link.age() > SEED_AGE_MIN,
             Fault::Outdated | Fault::Permanent => false,

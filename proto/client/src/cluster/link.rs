@@ -105,12 +105,12 @@ impl Link {
     }
 
     /// Returns the time since the node's last response.
-    pub(super) fn silence(&self) -> Duration {
+    pub(super) fn idle_time(&self) -> Duration {
         self.age().saturating_sub(Duration::from_millis(self.responded_ms.load(Relaxed)))
     }
 
-    /// Returns a connection to the same node with room for another watch. Watches have their own
-    /// connections, so that they cannot use up the streams that requests need.
+    /// Returns a connection to the same node that is below its stream limit. Watches have their
+    /// own connections, so that they cannot use up the streams that requests need.
     pub(super) async fn stream_channel(&self, dialer: &Dialer) -> Result<StreamChannel, Status> {
         let mut channels = self.stream_channels.lock().await;
         channels.retain(|channel| channel.strong_count() > 0);
@@ -131,19 +131,20 @@ impl Link {
     }
 
     /// Completes, and marks the connection as failed, if the node is silent for `interval` and then
-    /// ignores a probe for as long. A slow request to a responsive node is never abandoned.
+    /// does not respond to a probe within `interval`. The probe shares the connection with the
+    /// requests, so a saturated connection can also fail it.
     pub(crate) async fn wait_until_frozen(&self, interval: Duration) {
         loop {
             sleep(interval).await;
             let mut is_frozen = self.is_frozen.lock().await;
-            if !*is_frozen && self.silence() >= interval {
+            if !*is_frozen && self.idle_time() >= interval {
                 // A rejection is a response too, so the request does not have to be valid.
                 match timeout(interval, self.client.call(LocateRequest::default(), None)).await {
                     Ok(Err(status)) if classify(&status).0 == Fault::Lost => {}
                     Ok(_) => self.record_response(),
                     Err(_) => {}
                 }
-                *is_frozen = self.silence() >= interval;
+                *is_frozen = self.idle_time() >= interval;
             }
             if *is_frozen {
                 return self.mark_failed();

@@ -12,7 +12,7 @@ mod seed;
 mod subscription;
 
 pub use crate::paging::PageSizer;
-pub use crate::retry::{Persistence, RetryPolicy, may_succeed_elsewhere, server_timeout_ms};
+pub use crate::retry::{RetryMode, RetryPolicy, may_succeed_elsewhere, server_timeout_ms};
 pub use crate::ring::{Node, Placement, Ring, Route};
 pub use call::{Attempt, Call, CallError, Cause, StartAttempt};
 pub use link::{Dialer, Link};
@@ -47,7 +47,7 @@ pub struct Config {
     /// The settings for opening connections.
     pub dialer: Dialer,
     /// How long a call keeps trying.
-    pub persistence: Persistence,
+    pub retry_mode: RetryMode,
     /// The region whose replicas receive requests. The default is the region of the first seed
     /// that responds.
     pub region: Option<String>,

@@ -1,7 +1,7 @@
 //! The bounded pool of connections to discovered nodes.
 //!
-//! Connections are opened in the background. A request waits only briefly for a new connection, and
-//! never for a node that has failed before, so an unreachable address does not delay requests.
+//! Connections are opened in the background. A request waits only briefly for a new connection. It
+//! does not wait for a node that has failed before, so an unreachable address causes no delay.
 
 use super::link::Link;
 use crate::retry::{double, jitter};
@@ -66,8 +66,8 @@ impl Pool {
         Arc::new(Self { slots: Mutex::default(), slots_max, is_slow: AtomicBool::new(false) })
     }
 
-    /// Returns a connection to the first usable node of `nodes`. If the pool has no room for any of
-    /// them, returns a connection to another node in their region.
+    /// Returns a connection to the first usable node of `nodes`. If the pool is at its connection
+    /// limit, returns a connection to another node in their region instead.
     pub(super) async fn select(
         self: &Arc<Self>,
         nodes: &[&Node],
@@ -119,14 +119,15 @@ impl Pool {
         if let Some(slot) = slots.get_mut(&node.address) {
             match &slot.state {
                 State::Ready(link) if link.is_failed() => {
-                    // A draining node accepts connections, so only a lasting one proves recovery.
+                    // A draining node accepts connections, so the backoff is reset only after a
+                    // long-lived connection.
                     if link.age() > RECONNECT_DELAY_MAX {
                         slot.failures = 0;
                     }
                     slot.record_failure();
                     return Checkout::Unavailable;
                 }
-                State::Ready(link) if link.silence() < IDLE_AFTER => {
+                State::Ready(link) if link.idle_time() < IDLE_AFTER => {
                     return Checkout::Ready(Arc::clone(link));
                 }
                 State::Ready(link) => idle = Some(Arc::clone(link)),
@@ -173,12 +174,12 @@ impl Pool {
     }
 
     /// Returns a random open connection in the region of `node`, so that the seed does not have to
-    /// forward all requests for which the pool has no room.
+    /// forward all requests while the pool is at its connection limit.
     fn select_substitute(&self, node: &Node) -> Option<Arc<Link>> {
         let slots = self.lock();
         let local = slots.values().filter(|slot| slot.region == node.region);
         let links = Vec::from_iter(local.filter_map(|slot| match &slot.state {
-            State::Ready(link) if !link.is_failed() && link.silence() < IDLE_AFTER => Some(link),
+            State::Ready(link) if !link.is_failed() && link.idle_time() < IDLE_AFTER => Some(link),
             _ => None,
         }));
         let index = (crate::random::number() as usize).checked_rem(links.len())?;
@@ -200,7 +201,7 @@ impl Slot {
     fn is_evictable(&self, now: Instant) -> bool {
         match &self.state {
             State::Connecting(..) => false,
-            State::Ready(link) => link.silence() >= IDLE_AFTER,
+            State::Ready(link) => link.idle_time() >= IDLE_AFTER,
             State::Down(until) => *until + IDLE_AFTER <= now,
         }
     }

@@ -3,7 +3,7 @@
 //! A local quorum refers to the region of the node that receives the request. A read in the
 //! client's region could therefore miss a write that was sent to a seed in another region.
 
-use super::{Cluster, DISCOVERY_TIMEOUT, Persistence, SeedSource};
+use super::{Cluster, DISCOVERY_TIMEOUT, RetryMode, SeedSource};
 use proto::client::Client;
 use proto::dial::DialError;
 use std::time::Duration;
@@ -16,7 +16,7 @@ impl Cluster {
     /// Returns whether `client` is known to be connected to a node outside the client's region.
     pub(super) async fn is_remote(&self, client: &Client) -> bool {
         // An interactive tool stays with the endpoint that its user chose.
-        if self.config().persistence == Persistence::Failover {
+        if self.config().retry_mode == RetryMode::Failover {
             return false;
         }
         let Some(ring) = self.ring() else { return false };

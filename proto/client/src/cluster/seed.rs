@@ -99,7 +99,7 @@ impl SeedLink {
         let requested_at = Instant::now();
         let mut failure = self.failure.lock().await;
         if let Some(link) = self.current().filter(|link| !link.is_failed()) {
-            if link.silence() < IDLE_AFTER {
+            if link.idle_time() < IDLE_AFTER {
                 return Ok(link);
             }
             // The transport reconnects silently, and the endpoint may now lead to another cluster.

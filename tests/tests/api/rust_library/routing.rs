@@ -1,4 +1,4 @@
-//! Tests that requests go straight to replicas, and that they succeed when that is impossible.
+//! Tests that requests are sent directly to replicas, and that they succeed when that is impossible.
 
 use super::{connect, create_keyspaces};
 use futures_util::{FutureExt, TryStreamExt};

@@ -1,4 +1,4 @@
-//! Sends the requests of several benchmark clients straight to the replicas of their keys.
+//! Sends the requests of several benchmark clients directly to the replicas of their keys.
 
 use crate::config::Settings;
 use crate::connection::{Connection, Route, connect_error};

@@ -6,7 +6,7 @@ use crate::api::conformance::request::{
 };
 use crate::api::conformance::step::Op;
 use futures_util::TryStreamExt;
-use kvd_client::{Client, Entry, Error, Keyspace, ListOptions, Outcome, Write, Written};
+use kvd_client::{Client, Entry, Error, Keyspace, ListOptions, Outcome, Write, WriteResult};
 use std::time::Duration;
 
 /// Sends a gRPC request through the library. Returns `None` if the library cannot express it.
@@ -104,8 +104,8 @@ fn convert_read(entry: Result<Entry, Error>, has_values: bool) -> Result<Respons
     entry.map(|it| build_read_response(it.siblings, it.context, has_values)).or_else(convert_error)
 }
 
-fn convert_write(written: Result<Written, Error>) -> Result<Response, String> {
-    let convert = |written: Written| Response {
+fn convert_write(written: Result<WriteResult, Error>) -> Result<Response, String> {
+    let convert = |written: WriteResult| Response {
         revision: Some(written.revision),
         siblings: Some(written.siblings.into()),
         context: Some(written.context),
