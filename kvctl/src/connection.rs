@@ -9,10 +9,10 @@ use crate::exit::Exit;
 use crate::seeds::Seeds;
 use crate::time::now_ms;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use kvd_client::cluster::{
     Attempt, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config, ConnectFailure, Dialer,
-    Link, Persistence, Rejection, SeedSource,
+    Link, Rejection, RetryMode, SeedSource,
 };
 use proto::client::Client;
 use proto::dial::Dial;
@@ -73,7 +73,7 @@ impl Connection {
         let cluster = Cluster::new(Config {
             seeds: endpoints.clone(),
             dialer,
-            persistence: Persistence::Failover,
+            retry_mode: RetryMode::Failover,
             region,
             connections_max: CONNECTIONS_DEFAULT,
         });
@@ -88,10 +88,13 @@ impl Connection {
         &self.cluster
     }
 
-    /// Discovers the ring, so that later calls go straight to the replicas. Fails only if no node
-    /// is reachable, because the command also works without routing.
+    /// Discovers the ring, so that later calls are sent directly to the replicas. Fails only if no
+    /// node is reachable, because the command also works without routing.
     pub(crate) async fn enable_routing(&self) -> Result<(), Failure> {
         let discover = || async {
+            if self.may_expose_token().await? {
+                return Ok(());
+            }
             match tokio::time::timeout(self.settings().timeout, self.cluster.discover()).await {
                 Ok(Err(CallError { cause: Cause::Unreachable(failure), .. })) => {
                     Err(connect_error(&failure))
@@ -100,6 +103,18 @@ impl Connection {
             }
         };
         self.routing.get_or_try_init(discover).await.copied()
+    }
+
+    /// Returns whether routing could send the token to an unrelated server. Behind a tunnel, the
+    /// advertised loopback addresses belong to this machine, and only TLS would detect that.
+    async fn may_expose_token(&self) -> Result<bool, Failure> {
+        let settings = self.settings();
+        if settings.token.is_none() || settings.tls.is_some() {
+            return Ok(false);
+        }
+        let link = self.cluster.select(Route::Any).await.map_err(|it| connect_error(&it))?;
+        let view = fetch_view_within(link.client(), connect_timeout(settings)).await;
+        Ok(!view.is_ok_and(|view| view.nodes.iter().any(|node| node.address == link.endpoint())))
     }
 
     /// Performs an RPC, retrying as `policy` allows until the timeout expires. `request` builds the
@@ -121,10 +136,31 @@ impl Connection {
         route: Route<'_>,
         request: impl Fn(Duration) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
+        self.call_with_attempt(action, policy, route, |it: &Attempt| request(it.budget)).await
+    }
+
+    /// Performs an RPC like [`Self::call_routed`], and passes each attempt's details to `request`.
+    pub(crate) async fn call_with_attempt<R: Rpc>(
+        &self,
+        action: &str,
+        policy: RetryPolicy,
+        route: Route<'_>,
+        request: impl Fn(&Attempt) -> R + Send + Sync,
+    ) -> Result<R::Reply, Failure> {
         let Settings { locality, timeout, .. } = self.settings();
-        let request = |attempt: &Attempt| locality.apply(request(attempt.budget));
+        let request = |attempt: &Attempt| locality.apply(request(attempt));
         let reply = self.cluster.call(Call { route, policy, timeout: *timeout }, request).await;
         reply.map_err(|error| call_error(&error, action))
+    }
+
+    /// Returns the retry policy for puts and deletes. In a last-write-wins keyspace, no context
+    /// prevents an abandoned attempt from replacing a later write.
+    pub(crate) fn write_policy(&self, keyspace: &str) -> RetryPolicy {
+        let ring = self.cluster.ring();
+        match ring.as_ref().and_then(|ring| ring.placement(keyspace)) {
+            Some(placement) if !placement.is_last_write_wins() => RetryPolicy::Write,
+            _ => RetryPolicy::OrderedWrite,
+        }
     }
 
     /// Increments a counter. After a lost connection, the increment is sent again unless the
@@ -160,7 +196,7 @@ impl Connection {
         if view.map_or(true, |it| crate::region::find_regional(&it, &request.keyspace).is_some()) {
             return Err(first);
         }
-        let reply = send(RetryPolicy::Write, true).await;
+        let reply = send(RetryPolicy::Once, true).await;
         reply.map_err(|error| call_error(&error, action).with_unknown_outcome())
     }
 
@@ -288,6 +324,21 @@ impl SeedSource for Endpoints {
     fn check<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<(), Rejection>> {
         self.check_cluster(client).boxed()
     }
+}
+
+/// Returns the configured endpoints that lead to the cluster of `view`.
+pub(crate) async fn find_member_endpoints(settings: &Settings, view: &ClusterView) -> Vec<String> {
+    let mut checks = Vec::new();
+    for endpoint in settings.endpoints.clone() {
+        let settings =
+            Settings { endpoints: vec![endpoint.clone()], seeds: None, ..settings.clone() };
+        checks.push(async move {
+            let connection = Connection::without_seed_cache(&settings);
+            let found = connection.fetch_view().await;
+            found.is_ok_and(|found| found.id == view.id).then_some(endpoint)
+        });
+    }
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Converts the error of a call into a user-facing error. `action` describes the call.

@@ -1,12 +1,13 @@
 //! The handle for a keyspace, and its single-key operations.
 
-use crate::cluster::{Attempt, Call, Cluster, RetryPolicy, Route, server_timeout_ms};
+use crate::cluster::{Attempt, Call, Cluster, Placement, RetryPolicy, Route, server_timeout_ms};
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::retry::backoff;
-use crate::write::{PreparedWrite, Write, Written, ttl_to_ms};
+use crate::write::{PreparedWrite, Write, WriteResult, ttl_to_ms};
 use bytes::Bytes;
 use proto::v1::{AddRequest, Consistency, GetRequest, PutRequest, TouchRequest};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -91,21 +92,29 @@ impl Keyspace {
     }
 
     /// Replaces the current values of a key.
+    ///
+    /// Unless the keyspace is linearizable, a retry or a delayed attempt can also replace a value
+    /// that was written later. In a siblings keyspace, [`Self::update`] prevents that.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
-    ) -> Result<Written, Error> {
+    ) -> Result<WriteResult, Error> {
         self.write(Write::put(key, value)).await
     }
 
     /// Deletes the current values of a key. Deleting a key that does not exist succeeds.
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Written, Error> {
+    ///
+    /// In a siblings keyspace, a delete whose response is lost fails with an unknown outcome,
+    /// because a retry could remove a value that was written later. A delete with a
+    /// [context](Write::context) is retried. In a last-write-wins keyspace, a retry or a delayed
+    /// attempt can remove a later value.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<WriteResult, Error> {
         self.write(Write::delete(key)).await
     }
 
     /// Performs a put or delete with a context, a condition or a TTL.
-    pub async fn write(&self, write: Write) -> Result<Written, Error> {
+    pub async fn write(&self, write: Write) -> Result<WriteResult, Error> {
         self.send_write(&self.prepare(write)?).await
     }
 
@@ -134,12 +143,7 @@ impl Keyspace {
                 None if entry.exists() => Write::delete(&entry.key),
                 None => return Ok(None),
             };
-            // Older releases return no context for a missing linearizable key.
-            let write = match entry.context.is_empty() && self.is_linearizable() {
-                true => write.if_absent(),
-                false => write.context(entry.context),
-            };
-            let error = match self.with_timeout(remaining()).write(write).await {
+            let error = match self.with_timeout(remaining()).replace_entry(entry, write).await {
                 Ok(_) => return Ok(value),
                 Err(error) => error,
             };
@@ -179,7 +183,7 @@ impl Keyspace {
 
     /// Makes a key's value expire `ttl` from now. Zero means no expiry. Fails with
     /// [`ErrorKind::NotFound`] if the key has no value.
-    pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Written, Error> {
+    pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<WriteResult, Error> {
         self.reject_write_quorum("a touch")?;
         let key = Bytes::copy_from_slice(key.as_ref());
         let request = |attempt: &Attempt| TouchRequest {
@@ -208,8 +212,32 @@ impl Keyspace {
         Entry::from_reply(key, reply, has_values)
     }
 
+    /// Performs `write` so that it replaces only the values of `entry`.
+    async fn replace_entry(&self, entry: Entry, write: Write) -> Result<WriteResult, Error> {
+        let started = Instant::now();
+        // Older releases return no context for a missing linearizable key.
+        let needs_condition = entry.context.is_empty()
+            && !entry.exists()
+            && !self.is_known_to(|placement| !placement.is_linearizable());
+        if needs_condition {
+            match self.write(write.clone().if_absent()).await {
+                // The keyspace has not been discovered, and other kinds reject the condition.
+                Err(error)
+                    if error.kind() == ErrorKind::InvalidArgument
+                        && error.outcome() == Outcome::NotApplied
+                        && !self.is_linearizable() => {}
+                result => return result,
+            }
+        }
+        let keyspace = self.with_timeout(self.timeout.saturating_sub(started.elapsed()));
+        match entry.context.is_empty() && entry.exists() {
+            true => keyspace.write(write).await,
+            false => keyspace.write(write.context(entry.context)).await,
+        }
+    }
+
     pub(crate) fn prepare(&self, write: Write) -> Result<PreparedWrite, Error> {
-        write.prepare(PutRequest {
+        let write = write.prepare(PutRequest {
             keyspace: self.name.clone(),
             w: self.w,
             strict: self.strict,
@@ -217,16 +245,74 @@ impl Keyspace {
             consistency: self.consistency.into(),
             region: self.region.clone(),
             ..PutRequest::default()
-        })
+        })?;
+        if write.is_blind_delete() && !self.is_known_to(Placement::is_last_write_wins) {
+            let message = "a delete cannot have an empty context; skip it if the key had no value";
+            return Err(Error::invalid(message));
+        }
+        Ok(write)
     }
 
-    pub(crate) async fn send_write(&self, write: &PreparedWrite) -> Result<Written, Error> {
-        let call = self.call(write.key(), RetryPolicy::Write);
-        let reply = match write.is_delete {
-            true => self.cluster.call(call, |attempt| write.to_delete(attempt)).await,
-            false => self.cluster.call(call, |attempt| write.to_put(attempt)).await,
+    pub(crate) async fn send_write(&self, write: &PreparedWrite) -> Result<WriteResult, Error> {
+        let started = Instant::now();
+        let error = match self.call_write(write).await {
+            Err(error) if error.is_transient() && error.outcome() == Outcome::Unknown => error,
+            result => return result,
         };
-        reply.map(Written::from).map_err(|it| Error::from(it).in_doubt_if(write.is_in_doubt()))
+        if self.write_policy(write) != RetryPolicy::Once {
+            return Err(error);
+        }
+        // A delete becomes repeatable if the node reported the context that it used.
+        let mut pinned = write.clone();
+        pinned.record_unknown_outcome(error.used_context());
+        match self.with_time_left(started) {
+            Some(keyspace) if !pinned.replaces_all() => keyspace.call_write(&pinned).await,
+            _ => Err(error),
+        }
+    }
+
+    async fn call_write(&self, write: &PreparedWrite) -> Result<WriteResult, Error> {
+        let call = self.call(write.key(), self.write_policy(write));
+        let was_in_doubt = AtomicBool::new(write.is_in_doubt());
+        let put = |attempt: &Attempt| {
+            was_in_doubt.fetch_or(attempt.is_retry, Relaxed);
+            write.to_put(attempt)
+        };
+        let delete = |attempt: &Attempt| {
+            was_in_doubt.fetch_or(attempt.is_retry, Relaxed);
+            write.to_delete(attempt)
+        };
+        let reply = match write.is_delete {
+            true => self.cluster.call(call, delete).await,
+            false => self.cluster.call(call, put).await,
+        };
+        let reply = reply.map_err(|it| Error::from(it).in_doubt_if(write.is_in_doubt()))?;
+        Ok(WriteResult { was_in_doubt: was_in_doubt.load(Relaxed), ..WriteResult::from(reply) })
+    }
+
+    /// Returns the retry policy of a write. A siblings keyspace applies a delete without a context
+    /// again, which would remove the values that were written since the first attempt.
+    pub(crate) fn write_policy(&self, write: &PreparedWrite) -> RetryPolicy {
+        let has_one_value = |it: &Placement| it.is_linearizable() || it.is_last_write_wins();
+        match write.is_delete && write.replaces_all() && !self.is_known_to(has_one_value) {
+            true => RetryPolicy::Once,
+            false => RetryPolicy::Write,
+        }
+    }
+
+    /// Returns whether a delayed attempt of `write` could replace a later write to its key, even
+    /// after another attempt has succeeded.
+    pub(crate) fn may_replace_later_writes(&self, write: &PreparedWrite) -> bool {
+        let is_safe = |it: &Placement| {
+            it.is_linearizable() || !(it.is_last_write_wins() || write.replaces_all())
+        };
+        !write.is_conditional() && !self.is_known_to(is_safe)
+    }
+
+    /// Returns a handle with the remaining time of a request, or `None` if at most 20% remains.
+    pub(crate) fn with_time_left(&self, started: Instant) -> Option<Self> {
+        let remaining = self.timeout.saturating_sub(started.elapsed());
+        (remaining > self.timeout / 5).then(|| self.with_timeout(remaining))
     }
 
     pub(crate) fn call<'a>(&'a self, key: &'a [u8], policy: RetryPolicy) -> Call<'a> {
@@ -249,7 +335,12 @@ impl Keyspace {
 
     /// Returns whether the keyspace is known to be linearizable.
     fn is_linearizable(&self) -> bool {
+        self.is_known_to(Placement::is_linearizable)
+    }
+
+    /// Returns whether the keyspace has been discovered and satisfies `predicate`.
+    fn is_known_to(&self, predicate: impl FnOnce(&Placement) -> bool) -> bool {
         let ring = self.cluster.ring();
-        ring.is_some_and(|ring| ring.placement(&self.name).is_some_and(|it| it.is_linearizable()))
+        ring.is_some_and(|ring| ring.placement(&self.name).is_some_and(predicate))
     }
 }

@@ -6,15 +6,15 @@
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::keyspace::Keyspace;
 use crate::retry::{backoff, jitter};
-use crate::watch::WatchOptions;
 use crate::write::Write;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use rustix::time::{ClockId, clock_gettime};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 const TTL_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
@@ -22,8 +22,20 @@ const TTL_RANGE: RangeInclusive<Duration> =
 /// The interval between a waiter's attempts if the nodes cannot serve a watch.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Maximum number of rounds in which an acquisition tries to resolve an unknown outcome.
+const ACQUIRE_ATTEMPTS_MAX: usize = 4;
+
 /// Maximum number of deletes per release. A delete fails if a delayed renewal precedes it.
 const RELEASE_ATTEMPTS_MAX: usize = 3;
+
+/// The maximum duration of one timer. Timers stop while the machine is suspended.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// A clock that continues while the machine is suspended, unlike the clock of `Instant`.
+#[cfg(target_os = "linux")]
+const CLOCK: ClockId = ClockId::Boottime;
+#[cfg(not(target_os = "linux"))]
+const CLOCK: ClockId = ClockId::Monotonic;
 
 /// A held lock. A background task renews it three times per TTL.
 ///
@@ -33,7 +45,7 @@ const RELEASE_ATTEMPTS_MAX: usize = 3;
 pub struct Lock {
     fencing_token: u64,
     /// The time until which the lock is certainly held. Once it has passed, it is never extended.
-    held_until: watch::Receiver<Instant>,
+    held_until: watch::Receiver<Duration>,
     /// Dropping this sender makes the task release the lock.
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), Error>>,
@@ -50,18 +62,18 @@ struct Claim {
 /// A successful put of the lock's key.
 struct Lease {
     /// The time before the put was first sent. The cluster starts the TTL later than this.
-    sent_at: Instant,
+    sent_at: Duration,
     context: Bytes,
     revision: u64,
 }
 
 impl Keyspace {
     /// Acquires a lock, and waits for as long as another client holds it. Requires a linearizable
-    /// keyspace. `ttl` is how long a holder that has crashed blocks the others, and must be at least
-    /// 100 ms. Waiters are not served in order.
+    /// keyspace. `ttl` is how long a holder that has crashed blocks other clients, and must be at
+    /// least 100 ms. Waiters are not served in order.
     ///
     /// To limit the wait, use [`tokio::time::timeout`]. If the future is dropped or fails just as
-    /// it acquires the lock, the lock stays taken until `ttl` has elapsed.
+    /// it acquires the lock, the lock remains held until `ttl` has elapsed.
     pub async fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Lock, Error> {
         let claim = Claim::new(self, key.as_ref(), ttl)?;
         loop {
@@ -96,7 +108,7 @@ impl Lock {
     /// give the lock to another client, or when a renewal finds that the key was deleted or replaced.
     pub fn is_held(&self) -> bool {
         let held_until = self.held_until.borrow();
-        Instant::now() < *held_until
+        now() < *held_until
     }
 
     /// Completes when [`Self::is_held`] turns false. Use it in `tokio::select!` to stop the work
@@ -105,8 +117,8 @@ impl Lock {
         let mut held_until = self.held_until.clone();
         while self.is_held() {
             let until = *held_until.borrow_and_update();
-            if let Ok(Err(_)) = timeout_at(until, held_until.changed()).await {
-                sleep_until(until).await;
+            if let Ok(Err(_)) = timeout(pause_until(until), held_until.changed()).await {
+                sleep(pause_until(until)).await;
             }
         }
     }
@@ -122,7 +134,7 @@ impl Lock {
         drop(self.stop);
         let released = self.task.await;
         if !was_held {
-            return Err(Error::new(ErrorKind::LockLost, "the lock was lost before its release"));
+            return Err(lock_lost_error());
         }
         released.map_err(|it| Error::new(ErrorKind::Internal, it.to_string()).in_doubt_if(true))?
     }
@@ -138,31 +150,50 @@ impl Claim {
         Ok(Self { keyspace: keyspace.clone(), key: Bytes::copy_from_slice(key), owner, ttl })
     }
 
-    /// Tries to take the lock. Returns `None` if another client holds it.
+    /// Tries to acquire the lock. Returns `None` if another client holds it.
     async fn acquire(&self) -> Result<Option<Lease>, Error> {
-        let lease = match self.put(&self.keyspace, Write::if_absent).await {
-            Ok(Some(lease)) if lease.sent_at.elapsed() < self.ttl / 2 => return Ok(Some(lease)),
-            Err(error) if error.outcome() == Outcome::NotApplied => {
-                if error.kind() != ErrorKind::ConditionFailed {
-                    return Err(error);
+        for attempt in 0..ACQUIRE_ATTEMPTS_MAX {
+            match self.put(&self.keyspace, Write::if_absent).await {
+                Ok(Some(lease)) if now() < lease.sent_at + self.ttl / 2 => return Ok(Some(lease)),
+                Err(error) if self.finds_other_owner(&error) => return Ok(None),
+                Err(error)
+                    if error.outcome() == Outcome::NotApplied
+                        && error.kind() != ErrorKind::ConditionFailed =>
+                {
+                    return Err(error.in_doubt_if(attempt > 0));
                 }
-                let current = error.detail().and_then(|detail| detail.current.as_ref());
-                if current.is_none_or(|current| current.value != self.owner) {
-                    return Ok(None);
+                _ => {}
+            }
+            // The key may hold this claim's value with an unknown remaining TTL.
+            let entry = self.keyspace.get(&self.key).await.map_err(|it| it.in_doubt_if(true))?;
+            match entry.value()? {
+                Some(value) if *value == self.owner => {}
+                Some(_) => return Ok(None),
+                None => continue,
+            }
+            match self.renew(&self.keyspace, Some(entry.context)).await {
+                Ok(Some(lease)) if now() < self.safe_until(&lease) => return Ok(Some(lease)),
+                Ok(Some(_)) => {
+                    let message =
+                        format!("acquiring the lock took longer than its TTL of {:?}", self.ttl);
+                    return Err(Error::new(ErrorKind::TimedOut, message).in_doubt_if(true));
                 }
-                self.renew(&self.keyspace, None).await?
+                Err(error) if error.kind() != ErrorKind::ConditionFailed => {
+                    return Err(error.in_doubt_if(true));
+                }
+                // The key has expired or changed since the read.
+                _ => {}
             }
-            // The key may be this claim's, with little or an unknown part of its TTL left.
-            _ => self.renew(&self.keyspace, None).await.map_err(|it| it.in_doubt_if(true))?,
-        };
-        match lease {
-            Some(lease) if Instant::now() >= self.safe_until(&lease) => {
-                let message =
-                    format!("acquiring the lock took longer than its TTL of {:?}", self.ttl);
-                Err(Error::new(ErrorKind::TimedOut, message).in_doubt_if(true))
-            }
-            lease => Ok(lease),
         }
+        let message = format!("the lock was not acquired after {ACQUIRE_ATTEMPTS_MAX} attempts");
+        Err(Error::new(ErrorKind::Unavailable, message).in_doubt_if(true))
+    }
+
+    /// Returns whether `error` is a failed condition that reports another client's value.
+    fn finds_other_owner(&self, error: &Error) -> bool {
+        let current = error.detail().and_then(|detail| detail.current.as_ref());
+        error.kind() == ErrorKind::ConditionFailed
+            && current.is_some_and(|current| current.value != self.owner)
     }
 
     /// Restarts the TTL. Returns `None` if the key no longer belongs to this claim. Without a
@@ -182,7 +213,7 @@ impl Claim {
         keyspace: &Keyspace,
         condition: impl FnOnce(Write) -> Write,
     ) -> Result<Option<Lease>, Error> {
-        let (write, sent_at) = (Write::put(&self.key, self.owner.clone()), Instant::now());
+        let (write, sent_at) = (Write::put(&self.key, self.owner.clone()), now());
         let written = keyspace.write(condition(write.ttl(self.ttl))).await?;
         let lease = Lease { sent_at, context: written.context, revision: written.revision };
         Ok((lease.revision > 0).then_some(lease))
@@ -201,12 +232,19 @@ impl Claim {
         Ok((entry.value()? == Some(&self.owner)).then_some(entry.context))
     }
 
-    /// Waits until the key may be absent. Each wait needs its own watch, because a watch may skip
-    /// a change that is undone.
+    /// Waits until the key may be absent, or holds this claim's value from a delayed put. Each wait
+    /// needs its own watch, because a watch may skip a change that is undone.
     async fn wait_until_free(&self) {
-        let mut events = self.keyspace.watch_with(WatchOptions::key(&self.key).without_values());
+        // A watch rejects an override of R.
+        let mut keyspace = self.keyspace.clone();
+        keyspace.r = None;
+        let mut events = keyspace.watch(&self.key);
         while let Some(Ok(event)) = events.next().await {
-            if !event.entries.iter().any(|entry| entry.exists()) {
+            if event
+                .entries
+                .iter()
+                .all(|entry| entry.siblings.iter().all(|it| it.value == self.owner))
+            {
                 return;
             }
         }
@@ -214,7 +252,7 @@ impl Claim {
     }
 
     /// Returns when the holder must stop. The margin allows for clock drift and late timers.
-    fn safe_until(&self, lease: &Lease) -> Instant {
+    fn safe_until(&self, lease: &Lease) -> Duration {
         lease.sent_at + self.ttl - self.ttl / 10
     }
 
@@ -232,13 +270,16 @@ impl Claim {
     async fn keep_renewed(
         &self,
         lease: Lease,
-        held_until: &watch::Sender<Instant>,
+        held_until: &watch::Sender<Duration>,
         mut stopped: oneshot::Receiver<()>,
     ) -> Option<Bytes> {
         let (mut due, mut context) = (lease.sent_at + self.ttl / 3, Some(lease.context));
         let mut failures = 0;
-        while timeout_at(due, &mut stopped).await.is_err() {
-            let remaining = held_until.borrow().saturating_duration_since(Instant::now());
+        while timeout(pause_until(due), &mut stopped).await.is_err() {
+            if now() < due {
+                continue;
+            }
+            let remaining = held_until.borrow().saturating_sub(now());
             if remaining.is_zero() {
                 // The holder may still be stopping its work, so the key is not deleted yet.
                 let _ = stopped.await;
@@ -252,17 +293,17 @@ impl Claim {
                         (lease.sent_at + self.ttl / 3, Some(lease.context), 0);
                     until
                 }
-                Ok(None) => Instant::now(),
-                // The next attempt reads the key to find out who holds it.
+                Ok(None) => now(),
+                Err(error) if self.finds_other_owner(&error) => now(),
+                // The next attempt reads the key to find out which client holds it.
                 Err(_) => {
                     failures += 1;
-                    due = Instant::now()
-                        + backoff(failures, crate::random::number()).min(self.ttl / 10);
+                    due = now() + backoff(failures, crate::random::number()).min(self.ttl / 10);
                     continue;
                 }
             };
             held_until.send_modify(|held_until| {
-                if Instant::now() < *held_until {
+                if now() < *held_until {
                     *held_until = until;
                 }
             });
@@ -271,17 +312,41 @@ impl Claim {
     }
 
     async fn release(&self, mut known: Option<Bytes>) -> Result<(), Error> {
-        let mut result = Ok(());
+        let (mut result, mut is_in_doubt) = (Ok(()), false);
+        // A delete with an unknown outcome may be the reason why the value is gone.
+        let gone = |is_in_doubt: bool| if is_in_doubt { Ok(()) } else { Err(lock_lost_error()) };
         for _ in 0..RELEASE_ATTEMPTS_MAX {
-            let Some(context) = self.resolve_context(&self.keyspace, known.take()).await? else {
-                return Ok(());
+            let context = self.resolve_context(&self.keyspace, known.take()).await;
+            let Some(context) = context.map_err(|it| it.in_doubt_if(is_in_doubt))? else {
+                return gone(is_in_doubt);
             };
-            result =
-                self.keyspace.write(Write::delete(&self.key).if_unchanged(context)).await.map(drop);
-            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConditionFailed) {
+            let delete = Write::delete(&self.key).if_unchanged(context);
+            let Err(error) = self.keyspace.write(delete).await else { return Ok(()) };
+            is_in_doubt |= error.outcome() != Outcome::NotApplied;
+            if self.finds_other_owner(&error) {
+                return gone(is_in_doubt);
+            }
+            let may_retry = error.kind() == ErrorKind::ConditionFailed;
+            result = Err(error.in_doubt_if(is_in_doubt));
+            if !may_retry {
                 break;
             }
         }
         result
     }
+}
+
+fn lock_lost_error() -> Error {
+    Error::new(ErrorKind::LockLost, "the lock was lost before its release")
+}
+
+/// Returns the current time on [`CLOCK`].
+fn now() -> Duration {
+    let time = clock_gettime(CLOCK);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Returns how long to sleep before comparing the clock with `deadline` again.
+fn pause_until(deadline: Duration) -> Duration {
+    deadline.saturating_sub(now()).min(SLEEP_MAX)
 }

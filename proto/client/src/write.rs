@@ -23,7 +23,7 @@ pub struct Write {
 /// The result of a successful write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Written {
+pub struct WriteResult {
     /// A causal context that covers this write, but no concurrent value.
     pub context: Bytes,
     /// The number of values that the key has after the write.
@@ -31,6 +31,8 @@ pub struct Written {
     /// In a linearizable keyspace, a number that is greater than every earlier revision of the key.
     /// It is 0 in other keyspaces, and if the key was written again before a retry succeeded.
     pub revision: u64,
+    /// Whether an attempt before the successful one had an unknown outcome.
+    pub(crate) was_in_doubt: bool,
 }
 
 /// A validated write with its request ID.
@@ -62,6 +64,10 @@ impl Write {
 
     /// Replaces only the values that `context` covers. In a linearizable keyspace, the write fails
     /// if the key has changed since the context was issued.
+    ///
+    /// A key that was never written has an empty context. A delete with that context fails with
+    /// [`InvalidArgument`](crate::ErrorKind::InvalidArgument), because a node would remove values
+    /// that the caller has not read. A last-write-wins keyspace ignores contexts.
     pub fn context(self, context: Bytes) -> Self {
         Self { context: Some(context), ..self }
     }
@@ -89,6 +95,9 @@ impl Write {
 
     /// Sets the request ID, so that the application can repeat the write after an error. Set
     /// `is_retry` if an earlier call with this ID had an unknown outcome.
+    ///
+    /// A repeated write without a context also replaces the values that were written in between. To
+    /// keep them, pass the context in the earlier [`Error::detail`], if any, to [`Self::context`].
     pub fn request_id(self, id: [u8; 16], is_retry: bool) -> Self {
         Self { request_id: Some(id), is_retry, ..self }
     }
@@ -144,16 +153,30 @@ impl PreparedWrite {
         self.put.retry
     }
 
+    /// Returns whether the write has a condition, which only a linearizable keyspace accepts.
+    pub(crate) fn is_conditional(&self) -> bool {
+        self.put.only_if() != OnlyIf::Unspecified
+    }
+
+    /// Returns whether each attempt replaces the values that the key has when it is applied.
+    pub(crate) fn replaces_all(&self) -> bool {
+        self.put.replace && !self.is_conditional()
+    }
+
+    /// Returns whether the write is a delete that would remove whatever its coordinator stores.
+    pub(crate) fn is_blind_delete(&self) -> bool {
+        self.is_delete && !self.put.replace && self.put.context.is_empty() && !self.is_conditional()
+    }
+
     /// Records an attempt with an unknown outcome, and the context that it reported having used.
     ///
     /// Later attempts keep that context. If they read the key again, they would also replace the
     /// values that other clients have written since the first attempt.
-    pub(crate) fn record_doubt(&mut self, context: Option<&Bytes>) {
+    pub(crate) fn record_unknown_outcome(&mut self, context: Option<&Bytes>) {
         self.put.retry = true;
         // A delete with an empty context would remove whatever its coordinator stores.
         if let Some(context) = context.filter(|it| !(self.is_delete && it.is_empty()))
-            && self.put.replace
-            && self.put.only_if() == OnlyIf::Unspecified
+            && self.replaces_all()
         {
             (self.put.context, self.put.replace) = (context.clone(), false);
         }
@@ -162,7 +185,7 @@ impl PreparedWrite {
     pub(crate) fn to_put(&self, attempt: &Attempt) -> PutRequest {
         let mut write = self.clone();
         if attempt.is_retry {
-            write.record_doubt(attempt.context.as_ref());
+            write.record_unknown_outcome(attempt.context.as_ref());
         }
         PutRequest { timeout_ms: server_timeout_ms(attempt.budget), ..write.put }
     }
@@ -187,9 +210,10 @@ impl PreparedWrite {
     }
 }
 
-impl From<WriteReply> for Written {
+impl From<WriteReply> for WriteResult {
     fn from(reply: WriteReply) -> Self {
-        Self { context: reply.context, siblings: reply.siblings, revision: reply.revision }
+        let WriteReply { context, siblings, revision, .. } = reply;
+        Self { context, siblings, revision, was_in_doubt: false }
     }
 }
 

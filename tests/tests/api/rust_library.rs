@@ -63,6 +63,16 @@ fn example_in_the_guide_runs() {
     cluster.block_on(tour::run(cluster.nodes[0].address.clone())).unwrap();
     assert_eq!(run_ok(cluster.kvctl(&["get", "visits"])), b"1");
     assert_eq!(run_ok(cluster.kvctl(&["get", "price:4999"])), b"9.99");
+
+    // An update creates a key even if the kind of its keyspace is unknown.
+    cluster.block_on(async {
+        let builder = Client::builder([&cluster.nodes[0].address]).without_discovery();
+        let client = builder.connect().await.unwrap();
+        for keyspace in ["default", "locks"].map(|name| client.keyspace(name)) {
+            keyspace.update("created", |_| Some("v")).await.unwrap();
+            assert_eq!(keyspace.get("created").await.unwrap().values(), ["v"]);
+        }
+    });
 }
 
 #[test]
@@ -90,11 +100,32 @@ fn operations_continue_while_nodes_freeze_and_die() {
     let mut keys = (0..).map(|number| format!("key{number}"));
     let counter = keys.find(|key| find_first_replica(&cluster, &client, "default", key) == victim);
     let (counter, other) = (counter.unwrap(), connect(&cluster, victim));
+    let deleted = keys.find(|key| find_first_replica(&cluster, &client, "default", key) == victim);
+    let batched = cluster.block_on(async {
+        keys.find(|key| {
+            let node = other.cluster().batch_destination("default", key.as_bytes());
+            node.is_some_and(|node| cluster.nodes[victim].address == *node.address)
+        })
+    });
+    let (deleted, batched) = (deleted.unwrap(), batched.unwrap());
     cluster.nodes[victim].signal(Signal::STOP);
     cluster.block_on(async {
         let brief = other.keyspace("default").with_timeout(Duration::from_secs(2));
-        let (put, added) = tokio::join!(groups.put("w/a", "2"), brief.incr(&counter, 1));
+        let patient = other.keyspace("default");
+        let (put, added, removed, batch) = tokio::join!(
+            groups.put("w/a", "2"),
+            brief.incr(&counter, 1),
+            brief.delete(&deleted),
+            patient.write_many([Write::put(&batched, "1"), Write::put(&batched, "2")]),
+        );
         put.unwrap();
+        // A delete without a context is not repeated on another node.
+        assert_eq!(removed.unwrap_err().outcome(), Outcome::Unknown);
+        // The frozen node could apply the first put after the second one.
+        assert!(
+            matches!(&batch[..], [Ok(_), Err(it)] if it.outcome() == Outcome::NotApplied),
+            "{batch:?}"
+        );
         let error = added.unwrap_err();
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::TimedOut, Outcome::Unknown));
         // The increment was not repeated elsewhere, and the next one avoids the node.
@@ -150,6 +181,8 @@ async fn check_sibling_merge(keyspace: &Keyspace) {
     for value in ["a", "b"] {
         keyspace.write(Write::put("cart", value).context(Default::default())).await.unwrap();
     }
+    let blind = keyspace.write(Write::delete("cart").context(Default::default())).await;
+    assert_eq!(blind.unwrap_err().kind(), ErrorKind::InvalidArgument);
     let entry = keyspace.get("cart").await.unwrap();
     assert_eq!(entry.value().unwrap_err().kind(), ErrorKind::Conflict);
     let expiring = keyspace.with_ttl(Duration::from_secs(3600));
@@ -190,7 +223,9 @@ fn token_and_tls_apply_to_every_connection() {
             (error.kind(), error.outcome()),
             (ErrorKind::PermissionDenied, Outcome::NotApplied)
         );
-        let denied: Vec<_> = client.keyspace("private").watch("k").collect().await;
+        let mut watch = client.keyspace("private").watch("k");
+        let denied: Vec<_> = watch.by_ref().collect().await;
+        assert!(watch.next().await.is_none(), "a watch that has ended can be polled again");
         assert!(matches!(&denied[..], [Err(it)] if it.kind() == ErrorKind::PermissionDenied));
     });
 }

@@ -7,11 +7,12 @@ mod call;
 mod discovery;
 mod link;
 mod pool;
+mod region;
 mod seed;
 mod subscription;
 
 pub use crate::paging::PageSizer;
-pub use crate::retry::{Persistence, RetryPolicy, may_succeed_elsewhere, server_timeout_ms};
+pub use crate::retry::{RetryMode, RetryPolicy, may_succeed_elsewhere, server_timeout_ms};
 pub use crate::ring::{Node, Placement, Ring, Route};
 pub use call::{Attempt, Call, CallError, Cause, StartAttempt};
 pub use link::{Dialer, Link};
@@ -46,7 +47,7 @@ pub struct Config {
     /// The settings for opening connections.
     pub dialer: Dialer,
     /// How long a call keeps trying.
-    pub persistence: Persistence,
+    pub retry_mode: RetryMode,
     /// The region whose replicas receive requests. The default is the region of the first seed
     /// that responds.
     pub region: Option<String>,
@@ -102,6 +103,7 @@ impl Cluster {
                 Err(error) => (None, Err(error)),
             };
             self.0.discovery.finish_refresh(ring);
+            self.return_to_region().await;
             result
         })
     }
@@ -228,7 +230,7 @@ impl Cluster {
         &self,
         candidates: &(dyn Fn() -> Vec<String> + Sync),
     ) -> Result<Arc<Link>, ConnectFailure> {
-        self.0.seed.connect(&self.config().dialer, self, candidates).await
+        self.0.seed.connect(self, candidates).await
     }
 
     fn refresh_if_older(&self, interval: Duration) {

@@ -1,7 +1,7 @@
 //! The bounded pool of connections to discovered nodes.
 //!
-//! Connections are opened in the background. A request waits only briefly for a new connection, and
-//! never for a node that has failed before, so an unreachable address does not delay requests.
+//! Connections are opened in the background. A request waits only briefly for a new connection. It
+//! does not wait for a node that has failed before, so an unreachable address causes no delay.
 
 use super::link::Link;
 use crate::retry::{double, jitter};
@@ -20,7 +20,7 @@ const CONNECT_WAIT: Duration = Duration::from_millis(250);
 
 /// The time after which an unused connection may be evicted. It is also verified before its next
 /// use, because the transport reconnects silently and the address may have been reassigned.
-const IDLE_AFTER: Duration = Duration::from_secs(10);
+pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The pause before the first reconnection to a failed node. It doubles with each failure.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(250);
@@ -66,8 +66,8 @@ impl Pool {
         Arc::new(Self { slots: Mutex::default(), slots_max, is_slow: AtomicBool::new(false) })
     }
 
-    /// Returns a connection to the first usable node of `nodes`. If the pool has no room for any of
-    /// them, returns a connection to another node in their region.
+    /// Returns a connection to the first usable node of `nodes`. If the pool is at its connection
+    /// limit, returns a connection to another node in their region instead.
     pub(super) async fn select(
         self: &Arc<Self>,
         nodes: &[&Node],
@@ -107,23 +107,30 @@ impl Pool {
         matches!(self.check_out(node, open), Checkout::Unavailable)
     }
 
+    /// Returns whether the pool has a working connection to `address`.
+    pub(super) fn is_connected(&self, address: &str) -> bool {
+        let is_ready = |slot: &Slot| matches!(&slot.state, State::Ready(link) if !link.is_failed());
+        self.lock().get(address).is_some_and(is_ready)
+    }
+
     fn check_out(self: &Arc<Self>, node: &Node, open: Open<'_>) -> Checkout {
         let (mut slots, now) = (self.lock(), Instant::now());
-        let (mut idle, mut failures) = (None, 0);
+        let (mut idle, mut failures) = (None::<Arc<Link>>, 0);
         if let Some(slot) = slots.get_mut(&node.address) {
             match &slot.state {
                 State::Ready(link) if link.is_failed() => {
-                    // A draining node accepts connections, so only a lasting one proves recovery.
+                    // A draining node accepts connections, so the backoff is reset only after a
+                    // long-lived connection.
                     if link.age() > RECONNECT_DELAY_MAX {
                         slot.failures = 0;
                     }
                     slot.record_failure();
                     return Checkout::Unavailable;
                 }
-                State::Ready(link) if link.silence() < IDLE_AFTER => {
+                State::Ready(link) if link.idle_time() < IDLE_AFTER => {
                     return Checkout::Ready(Arc::clone(link));
                 }
-                State::Ready(link) => idle = Some(link.client().clone()),
+                State::Ready(link) => idle = Some(Arc::clone(link)),
                 State::Connecting(done, until) if slot.failures == 0 => {
                     return Checkout::Pending(done.clone(), *until);
                 }
@@ -143,20 +150,23 @@ impl Pool {
         slots.insert(Arc::clone(&node.address), Slot { state, region, failures });
         drop(slots);
         let (pool, address) = (Arc::clone(self), Arc::clone(&node.address));
-        let opening = open(&address, idle);
+        let opening = open(&address, idle.as_ref().map(|link| link.client().clone()));
         tokio::spawn(async move {
-            pool.finish_connecting(&address, opening.await);
+            pool.finish_connecting(&address, opening.await, idle);
             drop(sender);
         });
         if failures == 0 { Checkout::Pending(done, until) } else { Checkout::Unavailable }
     }
 
-    fn finish_connecting(&self, address: &str, client: Option<Client>) {
+    fn finish_connecting(&self, address: &str, client: Option<Client>, idle: Option<Arc<Link>>) {
         let mut slots = self.lock();
         let Some(slot) = slots.get_mut(address) else { return };
         match client {
             Some(client) => {
-                slot.state = State::Ready(Link::new(client, true));
+                // An idle link is kept, so that new watches share its watch connections.
+                let link = idle.unwrap_or_else(|| Link::new(client, true));
+                link.record_response();
+                slot.state = State::Ready(link);
                 self.is_slow.store(false, Relaxed);
             }
             None => slot.record_failure(),
@@ -164,12 +174,12 @@ impl Pool {
     }
 
     /// Returns a random open connection in the region of `node`, so that the seed does not have to
-    /// forward all requests for which the pool has no room.
+    /// forward all requests while the pool is at its connection limit.
     fn select_substitute(&self, node: &Node) -> Option<Arc<Link>> {
         let slots = self.lock();
         let local = slots.values().filter(|slot| slot.region == node.region);
         let links = Vec::from_iter(local.filter_map(|slot| match &slot.state {
-            State::Ready(link) if !link.is_failed() && link.silence() < IDLE_AFTER => Some(link),
+            State::Ready(link) if !link.is_failed() && link.idle_time() < IDLE_AFTER => Some(link),
             _ => None,
         }));
         let index = (crate::random::number() as usize).checked_rem(links.len())?;
@@ -191,7 +201,7 @@ impl Slot {
     fn is_evictable(&self, now: Instant) -> bool {
         match &self.state {
             State::Connecting(..) => false,
-            State::Ready(link) => link.silence() >= IDLE_AFTER,
+            State::Ready(link) => link.idle_time() >= IDLE_AFTER,
             State::Down(until) => *until + IDLE_AFTER <= now,
         }
     }

@@ -6,7 +6,7 @@ use crate::api::conformance::request::{
 };
 use crate::api::conformance::step::Op;
 use futures_util::TryStreamExt;
-use kvd_client::{Client, Entry, Error, Keyspace, ListOptions, Outcome, Write, Written};
+use kvd_client::{Client, Entry, Error, Keyspace, ListOptions, Outcome, Write, WriteResult};
 use std::time::Duration;
 
 /// Sends a gRPC request through the library. Returns `None` if the library cannot express it.
@@ -20,6 +20,12 @@ pub(super) async fn send(
     keyspace = request.strict.map_or(keyspace.clone(), |strict| keyspace.with_strict(strict));
     let (key, ttl) = (request.key(0), request.ttl_ms.map(Duration::from_millis));
     keyspace = ttl.map_or(keyspace.clone(), |ttl| keyspace.with_ttl(ttl));
+    // The library rejects a delete with an empty context.
+    if matches!(request.items[0].action, Action::Delete)
+        && request.context.as_ref().is_some_and(|context| context.bytes.is_empty())
+    {
+        return None;
+    }
     let response = match (request.op, &request.items[0].action) {
         // The library does not send a write that follows one with an unknown outcome.
         (Op::Batch | Op::BatchDelete, _) if request.id.is_some() && key == request.key(1) => {
@@ -98,8 +104,8 @@ fn convert_read(entry: Result<Entry, Error>, has_values: bool) -> Result<Respons
     entry.map(|it| build_read_response(it.siblings, it.context, has_values)).or_else(convert_error)
 }
 
-fn convert_write(written: Result<Written, Error>) -> Result<Response, String> {
-    let convert = |written: Written| Response {
+fn convert_write(written: Result<WriteResult, Error>) -> Result<Response, String> {
+    let convert = |written: WriteResult| Response {
         revision: Some(written.revision),
         siblings: Some(written.siblings.into()),
         context: Some(written.context),
