@@ -6,6 +6,7 @@ use super::read::{Reading, Source};
 use super::topic::{Resources, Signal, Topic, TopicState};
 use bytes::Bytes;
 use kvd_cluster::node::Cluster;
+use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::watch::cursor::Progress;
 use kvd_core::watch::group::{Delivery, Plan};
@@ -39,6 +40,8 @@ pub struct Watcher {
     /// Whether the client has a state that a snapshot would replace.
     has_state: bool,
     has_next_step: bool,
+    /// Whether the last step discarded a listing in order to request the change lists again.
+    has_retried_lists: bool,
     /// The time at which a delivered value expires, in Unix milliseconds.
     expiry_ms: Option<u64>,
     _permit: OwnedSemaphorePermit,
@@ -64,6 +67,7 @@ impl Watcher {
             without_values: request.without_values,
             has_state: !request.cursor.is_empty(),
             has_next_step: false,
+            has_retried_lists: false,
             expiry_ms: None,
             _permit: permit,
         })
@@ -150,7 +154,8 @@ impl Watcher {
         let (topic, resources) = (&self.topic, &self.hub.resources);
         let mut state = topic.state.lock().await;
         topic.synchronize(resources, &mut state, generation).await?;
-        let outcome = advance(&mut self.progress, topic, resources, &mut state).await;
+        let progress = (&mut self.progress, &mut self.has_retried_lists);
+        let outcome = advance(progress, topic, resources, &mut state).await;
         state.failure = outcome.as_ref().err().cloned();
         drop(state);
         let (delivery, readings) = outcome?;
@@ -174,9 +179,9 @@ impl Watcher {
     }
 }
 
-/// Performs the next read of a watch, and records its result in `progress`.
+/// Performs the next read of a watch, and records its result in `progress` if it succeeds.
 async fn advance(
-    progress: &mut Progress,
+    (progress, has_retried): (&mut Progress, &mut bool),
     topic: &Topic,
     resources: &Resources,
     state: &mut TopicState,
@@ -191,18 +196,36 @@ async fn advance(
         }
     };
     let (replicas, reports) = topic.collect_reports(resources, state, watch).await;
-    match watch.plan(&replicas, reports, clock::now_ms()) {
+    let reported: Vec<Uid> = reports.iter().map(|(replica, _)| *replica).collect();
+    // A failed read must not give up the anchored lists, because their replicas may return.
+    let mut next = watch.clone();
+    let outcome = match next.plan(&replicas, reports, clock::now_ms()) {
         Plan::Read(changed) => {
             let readings = topic.read_keys(resources, state, &changed.keys).await?;
-            Ok((watch.apply_changes(changed, &collect_states(&readings)), readings))
+            (next.apply_changes(changed, &collect_states(&readings)), readings)
         }
         Plan::List(after) => {
+            let is_first = after.is_empty();
             let page = topic.list(resources, state, after).await?;
+            let has_returned =
+                |uid: &Uid| watch.position(*uid).is_some() && !reported.contains(uid);
+            if is_first
+                && page.covered.iter().any(has_returned)
+                && !std::mem::replace(has_retried, true)
+            {
+                // A replica that did not report its changes is responding again.
+                topic.refresh(false);
+                return Ok((Delivery { has_next_step: true, ..Delivery::default() }, Vec::new()));
+            }
             let (states, through) = (collect_states(&page.readings), page.through.clone());
-            let delivery = watch.apply_listing(&states, through, &page.covered, clock::now_ms());
-            Ok((delivery, page.readings.clone()))
+            (
+                next.apply_listing(&states, through, &page.covered, clock::now_ms()),
+                page.readings.clone(),
+            )
         }
-    }
+    };
+    (*watch, *has_retried) = (next, false);
+    Ok(outcome)
 }
 
 fn collect_states(readings: &[Arc<Reading>]) -> Vec<&KeyState> {

@@ -60,6 +60,14 @@ impl Model {
         self.lists.iter_mut().for_each(|list| list.record(&key, usize::MAX));
     }
 
+    /// Removes the expired records, which replicas report like a delete.
+    fn purge(&mut self) {
+        let is_expired =
+            |number: &u16| self.read(&format!("g/{number}").into()).expired_at_ms.is_some();
+        let expired: Vec<u16> = (0..700).filter(is_expired).collect();
+        expired.into_iter().for_each(|number| self.write(number, None));
+    }
+
     fn restart(&mut self, replica: usize) {
         self.counter += 1;
         self.lists[replica] = ChangeList::new(self.counter);
@@ -231,7 +239,7 @@ proptest! {
 
     #[test]
     fn mirror_converges_whatever_happens(
-        events in prop::collection::vec((0..12_u8, 0..400_u16, 1..300_u16), 0..60),
+        events in prop::collection::vec((0..13_u8, 0..400_u16, 1..300_u16), 0..60),
     ) {
         let (mut model, mut restarts) = (Model::new(), 0);
         for (kind, first, count) in events {
@@ -247,6 +255,7 @@ proptest! {
                 }
                 5 | 6 => model.resume_elsewhere(),
                 7 => model.now_ms += u64::from(count) * 10,
+                8 => model.purge(),
                 _ => _ = model.step(count.into()),
             }
         }
