@@ -8,6 +8,7 @@
 //! - [`faults`] injects disk and clock faults, and [`ledger`] tracks the writes that must survive.
 //! - [`net`] gives a cluster a private network in which links can be cut.
 //! - [`register_client`] sends random operations to a linearizable keyspace.
+//! - [`mirror`] keeps a copy of a key or group from a watch.
 //! - [`http`] is an HTTP/1.1 client that can also send malformed requests.
 //! - [`siege`] sends malformed and abusive traffic to a test cluster.
 //! - [`pki`] creates valid and invalid certificates.
@@ -24,6 +25,7 @@ pub mod http;
 pub mod json_schema;
 pub mod ledger;
 pub mod load;
+pub mod mirror;
 pub mod net;
 pub mod pki;
 pub mod process;

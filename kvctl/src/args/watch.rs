@@ -14,7 +14,7 @@ values may be skipped. If the node fails, the watch resumes on another node.
 Examples:
   kvctl watch config
   kvctl watch config --count 1    # wait for the next change
-  kvctl -k rooms watch --prefix lobby/ -o jsonl"
+  kvctl -k events watch --prefix ann/ -o jsonl"
 )]
 pub(crate) struct WatchArgs {
     /// Key to watch, taken literally without decoding

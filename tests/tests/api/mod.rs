@@ -29,3 +29,4 @@ mod retries;
 mod sets;
 mod tls;
 mod tokens;
+mod watches;

@@ -5,7 +5,7 @@ use proto::client::Client;
 use proto::dial::Dial;
 use proto::tls::{ClientFiles, ClientTls, client_config, roots};
 use proto::v1::replica_client::ReplicaClient;
-use proto::v1::{ErrorCode, GetRequest, IdentifyRequest, WatchClusterRequest};
+use proto::v1::{ErrorCode, GetRequest, IdentifyRequest, WatchClusterRequest, WatchRequest};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use std::fs;
@@ -204,12 +204,25 @@ fn revoked_token_stops_working_on_open_connections_and_streams() {
     let mut views = cluster.block_on(client.admin().watch_cluster(watch)).unwrap().into_inner();
     get().unwrap();
     assert!(cluster.block_on(views.message()).unwrap().is_some());
+    let watch_key = |keyspace: &str| {
+        let (keyspace, key) = (keyspace.into(), "k".into());
+        let request = client.request(WatchRequest { keyspace, key, ..Default::default() });
+        cluster.block_on(async {
+            let (dial, address) = (dial_without_certificate(&cluster), &cluster.nodes[0].address);
+            tests::mirror::connect(&dial, address).await.unwrap().watch(request).await
+        })
+    };
+    assert_eq!(extract_error_code(&watch_key("other").unwrap_err()), ErrorCode::NotPermitted);
+    let mut changes = watch_key("").unwrap().into_inner();
+    assert!(cluster.block_on(changes.message()).unwrap().unwrap().reset);
 
     // The reload also revokes the token that requests it.
     tokens.write_access_file(&[]);
     run_ok(tokens.kvctl(&cluster, "ops", &["certs", "reload"]));
     assert_eq!(extract_error_code(&get().unwrap_err()), ErrorCode::TokenInvalid);
     let ended = eventually("the watch to end", || cluster.block_on(views.message()).err());
+    assert_eq!(extract_error_code(&ended), ErrorCode::TokenInvalid);
+    let ended = cluster.block_on(changes.message()).unwrap_err();
     assert_eq!(extract_error_code(&ended), ErrorCode::TokenInvalid);
     let with_certificate = tokens.kvctl(&cluster, "ops", &["status"]).with_tls(&cluster.files);
     assert_denied(with_certificate, "TOKEN_INVALID");

@@ -16,7 +16,7 @@ const STUBS: [(&str, &str); 4] =
 /// command, such as one with `--watch`, is killed once it prints output and is then recorded as
 /// successful.
 const KVCTL_WRAPPER: &str = r#"
-if [[ " $* " =~ " --watch "|" --follow " ]]; then
+if [[ " $* " =~ " --watch "|" --follow "|" watch " ]]; then
     output=$(mktemp -p "$HOME")
     "$KVCTL" "$@" > "$output" &
     while kill -0 $! && [ ! -s "$output" ]; do sleep 0.05; done

@@ -12,6 +12,7 @@ mod node_down;
 mod regions;
 mod scale;
 mod truncation;
+mod watches;
 
 use disk::MemoryDisk;
 use kvd::simulation::{Node, now_ms, start_node};

@@ -4,10 +4,11 @@
 //! The checkers in `tests::check` verify the histories of siblings and LWW keyspaces. The clients
 //! in this module test linearizable keyspaces, and retry failed requests on any node, as the manual
 //! prescribes. The `convergent` module adds counter and session workloads for the other keyspace
-//! kinds, and the `prefixes` module adds prefix deletes.
+//! kinds, the `prefixes` module adds prefix deletes, and the `watches` module adds watches.
 
 mod convergent;
 mod prefixes;
+mod watches;
 
 use proto::v1::{ErrorCode, ErrorDetail};
 use rustix::process::Signal;
@@ -295,6 +296,7 @@ fn documented_guarantees_hold_under_faults() {
         let seed = choose_test_seed();
         let mut cluster =
             net.start_cluster_with(5, |it| it.env.push(("KVD_GC_AFTER", "30s".into())));
+        let mirrors = watches::start_mirrors(&cluster);
         let loads = start_loads(&cluster, seed);
         let addresses = cluster.nodes.iter().map(|node| node.address.clone()).collect();
         let (requests, is_over) = Default::default();
@@ -312,6 +314,8 @@ fn documented_guarantees_hold_under_faults() {
             let locks = [(); 2].map(|()| client()).map(|it| scope.spawn(|| it.acquire_locks()));
             let (deleter, home) = (client(), &home);
             let rounds = scope.spawn(move || prefixes::run_rounds(deleter, home));
+            let writer = client();
+            scope.spawn(|| watches::write_groups(writer));
             workload.spawn(scope, &mut client);
             let stop = StopOnDrop(&shared);
             use Fault::*;
@@ -331,6 +335,7 @@ fn documented_guarantees_hold_under_faults() {
         wait_until_healed(&cluster);
         workload.check(&mut observer);
         prefixes::check_rounds(&rounds, &cluster, &mut observer);
+        watches::check_mirrors(mirrors, &cluster);
         check_expiry_after_restart(&mut cluster, &mut observer);
     });
 }
