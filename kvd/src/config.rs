@@ -549,6 +549,7 @@ impl Config {
         if protocol_level < Level::UNANNOUNCED {
             return Err(ConfigError::Combination("protocol_level_max must be 2 or more"));
         }
+        let watchers_max = flags.watchers_max.or(file.watchers_max).unwrap_or(20_000) as usize;
         let limits = Limits {
             connections: flags.connections_max.or(file.connections_max).unwrap_or(4096) as usize,
             connections_per_address: flags
@@ -575,7 +576,7 @@ impl Config {
             client_bytes: flags.client_mib.or(file.client_mib).unwrap_or(256) as usize
                 * 1024
                 * 1024,
-            watchers_max: flags.watchers_max.or(file.watchers_max).unwrap_or(20_000) as usize,
+            watchers_max,
             data_dir: flags.data_dir.or(file.data_dir).unwrap_or_else(|| "kvd-data".into()),
             cache_bytes: flags.cache_mib.or(file.cache_mib).unwrap_or(256) as usize * 1024 * 1024,
             write_buffer_bytes: flags.write_buffer_mib.or(file.write_buffer_mib).unwrap_or(32)

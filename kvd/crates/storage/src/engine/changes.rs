@@ -1,7 +1,6 @@
 //! Reports the committed changes of watched records. The writer tests each changed record against a
 //! lock-free filter and queues the matches, so it never waits for a consumer.
 
-use super::store::Store;
 use crate::locks::lock;
 use crate::record;
 use bytes::Bytes;
@@ -88,11 +87,4 @@ impl ChangeQueue {
 /// Returns the counters of a token. A token is a hash, so its bits serve as the filter's hashes.
 fn select_counters(filter: &[AtomicU32], token: Token) -> [&AtomicU32; 2] {
     [token.0, token.0 >> 32].map(|bits| &filter[bits as usize % FILTER_COUNTERS])
-}
-
-impl Store {
-    /// Returns the queue of changes to watched records.
-    pub fn changes(&self) -> &ChangeQueue {
-        &self.inner.changes
-    }
 }

@@ -1,6 +1,7 @@
 //! The public interface of the store: synchronous reads, and writes that are queued for the writer
 //! thread.
 
+use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
 use super::job::{Completion, Job, PrepareResult, PreparedWrite};
 use super::state::{StoreInner, StoreMetrics};
@@ -238,6 +239,11 @@ impl Store {
     /// Sets the node incarnation to use in the dots (version IDs) of subsequent writes.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
         *write(&self.inner.incarnation) = incarnation;
+    }
+
+    /// Returns the queue of changes to watched records.
+    pub fn changes(&self) -> &ChangeQueue {
+        &self.inner.changes
     }
 
     /// Returns the store's counters and latency histograms.
