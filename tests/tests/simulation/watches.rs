@@ -11,7 +11,7 @@ use proto::v1::{
 };
 use std::ops::Range;
 use std::time::Duration;
-use tests::http::Connection;
+use tests::http::{Connection, HttpResponse};
 use tests::mirror::{Contents, Mirror, Transport, apply_items};
 use tests::rng::choose_test_seed;
 use tests::topology::{make_drop_keyspace_change, make_remove_change};
@@ -55,6 +55,22 @@ impl Simulation {
             });
             puts.is_empty().then_some(())
         });
+    }
+
+    fn get_over_http(&self, via: usize, path: &str) -> HttpResponse {
+        let response = self.block_on(async {
+            let mut connection = Connection::open(&self.addresses()[via]).await.unwrap();
+            connection.send(("GET", path), &[], b"").await.unwrap()
+        });
+        assert_eq!(response.status, 200, "{response:?}");
+        response
+    }
+
+    fn count_subscribed_targets(&self, via: usize) -> usize {
+        let response = self.get_over_http(via, "/metrics");
+        let text = String::from_utf8_lossy(&response.body);
+        let value = text.lines().find_map(|line| line.strip_prefix("kvd_watch_subscriptions "));
+        value.unwrap().parse::<f64>().unwrap() as usize
     }
 
     fn list_group(&self, via: usize, keyspace: &str) -> Contents {
@@ -288,6 +304,41 @@ fn watch_polls_replicas_that_reject_subscriptions() {
         let expected = if mirror.request.key.is_empty() { 3..=4 } else { 1..=1 };
         assert!(expected.contains(&mirror.received().resets), "{}", describe(mirror));
     }
+}
+
+#[test]
+fn waiting_watcher_reads_again_when_a_new_watcher_subscribes() {
+    let mut simulation = Simulation::start(4, choose_test_seed(), &["--watchers-max", "4"]);
+    let started = time::now();
+    simulation.create_keyspace(0, make_grouped("data", Mode::Strict));
+    simulation.wait_until_settled();
+    let order = simulation.preference_list("data", WATCHED_KEY);
+    let (replicas, serving) = (&order[..3], order[3]);
+    // Offset the 2 s cycle in which the serving node polls from the one in which the replicas remove
+    // subscriptions, so that the second watcher subscribes before the next poll.
+    simulation.crash(serving);
+    let phase_ms = (time::now() - started).as_millis() as u64 % 2_000;
+    time::sleep(Duration::from_millis(3_000 - phase_ms));
+    simulation.restart(serving);
+    simulation.wait_until_connected();
+
+    // Each replica tracks at most 16 targets, and keeps a key for some seconds after its last watch.
+    for number in 1..=16 {
+        simulation.get_over_http(replicas[0], &format!("/v1/watch/data/{GROUP}{number:03}"));
+    }
+    let is_full = |via: &usize| simulation.count_subscribed_targets(*via) == 16;
+    let start_mirror = || {
+        let (keyspace, key) = ("data".into(), WATCHED_KEY.into());
+        let request = WatchRequest { keyspace, key, ..Default::default() };
+        Mirror::start(Transport::Grpc, vec![simulation.addresses().remove(serving)], request)
+    };
+    let mut mirrors = vec![start_mirror()];
+    simulation.assert_mirrored(replicas[0], &mirrors, 0, "the start");
+    assert!(replicas.iter().all(is_full));
+    eventually("the subscriptions to end", || (!replicas.iter().any(is_full)).then_some(()));
+    simulation.put_group(replicas[0], "data", 0..1, ("final", 0));
+    mirrors.push(start_mirror());
+    simulation.assert_mirrored(replicas[0], &mirrors, 1, "the second watch");
 }
 
 #[test]

@@ -109,7 +109,7 @@ impl WatchHub {
 
     /// Wakes all watchers, so that they check whether they may continue.
     pub fn wake_all(&self) {
-        self.topics().values().flatten().for_each(|slot| slot.topic.signal.send_modify(|_| {}));
+        self.topics().values().flatten().for_each(|slot| slot.topic.wake_watchers());
     }
 
     pub(super) fn admit(&self) -> Result<OwnedSemaphorePermit, Failure> {

@@ -113,6 +113,11 @@ impl Topic {
         });
     }
 
+    /// Makes every watcher take a step, without invalidating the latest synchronization.
+    pub(super) fn wake_watchers(&self) {
+        self.signal.send_modify(|_| {});
+    }
+
     /// Records that the subscription at `replica` may have ended.
     pub(super) fn lose_subscription(&self, replica: Uid) {
         self.coverage().subscribed.retain(|(uid, _)| *uid != replica);
@@ -212,9 +217,16 @@ impl Topic {
         drop(permit);
         for (replica, link, response) in responses {
             let mut coverage = self.coverage();
+            let was_covered = coverage.subscribed.contains(&(replica, link));
             coverage.subscribed.retain(|(uid, _)| *uid != replica);
             let Some(response) = response else { continue };
             coverage.subscribed.push((replica, link));
+            let is_uninterrupted = was_covered && response.was_subscribed;
+            if state.generation > 0 && !is_uninterrupted {
+                // The waiting watchers were not notified of the changes before this subscription.
+                // A new generation would loop while the replica cannot deliver a notification.
+                self.wake_watchers();
+            }
             let Some(changes) = wire::changes_from_wire(response) else { continue };
             if changes.has_more {
                 self.notify(replica);
