@@ -63,15 +63,19 @@ impl ChangeList {
         self.bytes
     }
 
-    /// Records a change of `key`. The list grows by at most `spare_bytes`.
-    pub fn record(&mut self, key: &Bytes, spare_bytes: usize) {
-        let bytes_max = LIST_BYTES_MAX.min(self.bytes.saturating_add(spare_bytes));
+    /// Records a change of `key`.
+    pub fn record(&mut self, key: &Bytes) {
         self.end.sequence += 1;
         match self.by_key.insert(key.clone(), self.end.sequence) {
             Some(earlier) => drop(self.by_sequence.remove(&earlier)),
             None => self.bytes += key.len() + KEY_OVERHEAD_BYTES,
         }
         self.by_sequence.insert(self.end.sequence, key.clone());
+        self.shrink_to(LIST_BYTES_MAX);
+    }
+
+    /// Evicts the oldest keys until the list uses at most `bytes_max`.
+    pub fn shrink_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max
             && let Some((sequence, oldest)) = self.by_sequence.pop_first()
         {

@@ -14,6 +14,10 @@ const LIST_RETENTION_MS: u64 = 60_000;
 /// The maximum total memory use of the change lists on a node.
 const LISTS_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// The memory that is freed when the lists exceed their total limit. Eviction visits every list, so
+/// it must not run for each change.
+const EVICTION_BATCH_BYTES: usize = 2 * 1024 * 1024;
+
 /// The result of creating or renewing a subscription.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Accepted {
@@ -99,13 +103,31 @@ impl SubscriptionTable {
             let Some(entry) = self.entries.get_mut(&target) else { continue };
             if let Some(list) = &mut entry.list {
                 let before = list.bytes();
-                list.record(key.bytes(), LISTS_BYTES_MAX.saturating_sub(self.list_bytes));
+                list.record(key.bytes());
                 self.list_bytes = self.list_bytes + list.bytes() - before;
             }
             for (subscriber, _) in &entry.leases {
                 self.pending.entry(*subscriber).or_default().insert(target.clone());
             }
         }
+        if self.list_bytes > LISTS_BYTES_MAX {
+            self.shrink_largest_lists();
+        }
+    }
+
+    /// Shrinks the largest lists to a common size, so that busy groups cannot displace the others.
+    fn shrink_largest_lists(&mut self) {
+        let mut lists: Vec<&mut ChangeList> =
+            self.entries.values_mut().filter_map(|entry| entry.list.as_deref_mut()).collect();
+        lists.sort_by_key(|list| list.bytes());
+        let (count, budget) = (lists.len(), LISTS_BYTES_MAX - EVICTION_BATCH_BYTES);
+        let mut kept = 0;
+        for (index, list) in lists.into_iter().enumerate() {
+            // The larger lists divide the memory that the smaller ones do not need.
+            list.shrink_to((budget - kept) / (count - index));
+            kept += list.bytes();
+        }
+        self.list_bytes = kept;
     }
 
     /// Records that the selected targets may have changed in unknown ways.

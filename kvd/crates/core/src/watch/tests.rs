@@ -57,7 +57,7 @@ impl Model {
             }
             None => self.stored.remove(&key),
         };
-        self.lists.iter_mut().for_each(|list| list.record(&key, usize::MAX));
+        self.lists.iter_mut().for_each(|list| list.record(&key));
     }
 
     /// Removes the expired records, which replicas report like a delete.
@@ -186,10 +186,12 @@ fn expiry_beyond_the_horizon_is_found_by_a_sweep() {
 fn list_that_evicted_a_change_is_not_continuous() {
     let mut list = ChangeList::new(1);
     let start = Some(list.changes_since(None).position);
-    (0..100_000).for_each(|_| list.record(&"hot".into(), usize::MAX));
+    (0..100_000).for_each(|_| list.record(&"hot".into()));
     let changes = list.changes_since(start);
     assert_eq!((changes.is_continuous, changes.keys.len()), (true, 1));
-    list.record(&"new".into(), 0);
+    let one_key = list.bytes();
+    list.record(&"new".into());
+    list.shrink_to(one_key);
     assert!(!list.changes_since(start).is_continuous);
     assert_eq!(list.changes_since(Some(changes.position)).keys, ["new"]);
     let end = Some(list.changes_since(None).position);
@@ -216,6 +218,31 @@ fn subscriptions_expire_and_lists_outlive_them() {
     let resumed = table.subscribe((Uid(2), 61_000), &group, Some(start), || 8).unwrap();
     assert_eq!(resumed.changes.unwrap().keys, ["g/a", "g/b"]);
     assert_eq!(table.expire(121_000), [group]);
+}
+
+#[test]
+fn largest_lists_are_evicted_at_the_total_limit() {
+    let mut table = SubscriptionTable::new(100);
+    let subscribe = |table: &mut SubscriptionTable, prefix: &str, since| {
+        let result = table.subscribe((Uid(1), 1_000), &make_group(prefix), since, || 1);
+        result.unwrap().changes.unwrap()
+    };
+    let start = Some(subscribe(&mut table, "small/", None).position);
+    table.record_change(&make_key("small/first"));
+    // Each of these lists stays below its own limit, but together they exceed the total limit.
+    let padding = "k".repeat(1_000);
+    for group in 0..40 {
+        assert_eq!(Some(subscribe(&mut table, &format!("{group}/"), None).position), start);
+        for number in 0..1_700 {
+            table.record_change(&make_key(&format!("{group}/{number}{padding}")));
+        }
+    }
+    assert!(!subscribe(&mut table, "0/", start).is_continuous);
+    table.record_change(&make_key("small/second"));
+    assert_eq!(subscribe(&mut table, "small/", start).keys, ["small/first", "small/second"]);
+    subscribe(&mut table, "new/", None);
+    table.record_change(&make_key("new/first"));
+    assert_eq!(subscribe(&mut table, "new/", start).keys, ["new/first"]);
 }
 
 #[test]
