@@ -19,7 +19,7 @@ use kvd_core::watch::list::{Changes, ListMirror, Position};
 use kvd_net::errors::Failure;
 use kvd_runtime::clock;
 use proto::v1::SubscriptionState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -55,6 +55,8 @@ struct Coverage {
     replicas: Vec<Uid>,
     /// The replicas that hold a subscription, each with the link over which it was created.
     subscribed: Vec<(Uid, u64)>,
+    /// The replicas whose subscriptions were lost since the latest synchronization started.
+    lost: BTreeSet<Uid>,
 }
 
 /// The watched state of one key or group.
@@ -120,7 +122,10 @@ impl Topic {
 
     /// Records that the subscription at `replica` may have ended.
     pub(super) fn lose_subscription(&self, replica: Uid) {
-        self.coverage().subscribed.retain(|(uid, _)| *uid != replica);
+        let mut coverage = self.coverage();
+        coverage.subscribed.retain(|(uid, _)| *uid != replica);
+        coverage.lost.insert(replica);
+        drop(coverage);
         self.refresh(true);
     }
 
@@ -196,10 +201,13 @@ impl Topic {
             }
             state.mirrors.retain(|(uid, _)| coverage.replicas.contains(uid));
             let is_refreshed = signal.refreshed > state.generation;
-            for &replica in &coverage.replicas {
+            coverage.lost.clear();
+            let Coverage { replicas, subscribed, .. } = &mut *coverage;
+            for &replica in replicas.iter() {
                 let is_notified =
                     |(uid, at): &(Uid, u64)| *uid == replica && *at > state.generation;
-                let is_due = match coverage.subscribed.iter().any(|(uid, _)| *uid == replica) {
+                let is_subscribed = subscribed.iter().any(|(uid, _)| *uid == replica);
+                let is_due = match is_subscribed {
                     true if !self.source.target.is_group => false,
                     true => is_refreshed || signal.notified.iter().any(is_notified),
                     false => is_refreshed,
@@ -209,6 +217,11 @@ impl Topic {
                     requests.push(async move {
                         (replica, link, self.subscribe(resources, replica, since).await)
                     });
+                } else if is_due && is_subscribed {
+                    // The changes cannot be fetched now. Without the subscription, `review` refreshes
+                    // the topic when the replica is reachable again, even over the same link.
+                    subscribed.retain(|(uid, _)| *uid != replica);
+                    self.wake_watchers();
                 }
             }
         }
@@ -217,6 +230,9 @@ impl Topic {
         drop(permit);
         for (replica, link, response) in responses {
             let mut coverage = self.coverage();
+            if coverage.lost.contains(&replica) {
+                continue; // the response may predate the loss, which has already caused a refresh
+            }
             let was_covered = coverage.subscribed.contains(&(replica, link));
             coverage.subscribed.retain(|(uid, _)| *uid != replica);
             let Some(response) = response else { continue };
