@@ -84,19 +84,26 @@ fn measure_latency(cluster: &Cluster, keyspace: &str, is_group: bool, via: usize
     );
 }
 
-/// Opens a watch on n1 for each of `count` different keys.
-fn open_idle_watchers(cluster: &Cluster, count: usize) -> Vec<Streaming<WatchReply>> {
+/// Opens `count` watches on n1 and reads their snapshots.
+fn open_idle_watchers(
+    cluster: &Cluster,
+    count: usize,
+    make_request: impl Fn(usize) -> WatchRequest,
+) -> Vec<Streaming<WatchReply>> {
     cluster.block_on(async {
         let mut streams = Vec::new();
         while streams.len() < count {
             let client = connect(&cluster.dial(), &cluster.nodes[0].address).await.unwrap();
             let numbers = streams.len()..count.min(streams.len() + STREAMS_PER_CONNECTION);
             let opens = numbers.map(|number| {
-                let (mut client, key) = (client.clone(), format!("idle:{number}").into());
+                let (mut client, request) = (client.clone(), make_request(number));
                 async move {
-                    let opened = client.watch(WatchRequest { key, ..Default::default() }).await;
-                    let mut replies = opened.unwrap().into_inner();
-                    assert!(replies.message().await.unwrap().unwrap().reset);
+                    let mut replies = client.watch(request).await.unwrap().into_inner();
+                    let mut reply = replies.message().await.unwrap().unwrap();
+                    assert!(reply.reset);
+                    while reply.more {
+                        reply = replies.message().await.unwrap().unwrap();
+                    }
                     replies
                 }
             });
@@ -123,7 +130,10 @@ fn measure_idle_watchers(count: usize) {
     (0..2).for_each(|side| _ = run_round(&clusters[side], &clients[side]));
     let resident_mib = || read_memory_usage_kib(clusters[1].nodes[0].pid()).0 as f64 / 1024.0;
     let before_mib = resident_mib();
-    let _streams = open_idle_watchers(&clusters[1], count);
+    let _streams = open_idle_watchers(&clusters[1], count, |number| WatchRequest {
+        key: format!("idle:{number}").into(),
+        ..Default::default()
+    });
     println!(
         "\n{count} idle watchers use {:.1} MiB (target: at most 100)",
         resident_mib() - before_mib
@@ -147,6 +157,33 @@ fn measure_idle_watchers(count: usize) {
     println!("{:<20} {rate:>10.3} {cost:>10.3}  (target: within 5%)", "ratio");
 }
 
+/// Prints the memory that `count` watchers of one group of keys with a TTL use.
+fn measure_idle_group_watchers(count: usize) {
+    const KEYS: usize = 400;
+    let cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "members", "--group-by", "/"]));
+    let client = cluster.client(0);
+    for number in 0..KEYS {
+        let put = PutRequest {
+            ttl_ms: Some(3_600_000),
+            ..make_put("members", format!("g/{number}").into())
+        };
+        eventually("a put", || cluster.block_on(client.call(put.clone(), None)).ok());
+    }
+    let resident_mib = || read_memory_usage_kib(cluster.nodes[0].pid()).0 as f64 / 1024.0;
+    let before_mib = resident_mib();
+    let _streams = open_idle_watchers(&cluster, count, |_| WatchRequest {
+        keyspace: "members".into(),
+        prefix: "g/".into(),
+        without_values: true,
+        ..Default::default()
+    });
+    println!(
+        "\n{count} idle watchers of {KEYS} keys with a TTL use {:.1} MiB (target: at most 100)",
+        resident_mib() - before_mib
+    );
+}
+
 fn main() {
     println!("{}\n", describe_machine());
     let cluster = Cluster::start(3);
@@ -160,5 +197,7 @@ fn main() {
         [false, true].into_iter().for_each(|is_group| measure_latency(&cluster, mode, is_group, 1));
     }
     drop(cluster);
-    measure_idle_watchers(number_from_env("KVD_BENCH_WATCHERS", 10_000) as usize);
+    let watchers = number_from_env("KVD_BENCH_WATCHERS", 10_000) as usize;
+    measure_idle_watchers(watchers);
+    measure_idle_group_watchers(watchers);
 }

@@ -42,6 +42,10 @@ const LISTINGS_MAX: usize = 8;
 /// The maximum memory for read results that watchers share.
 const CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
+/// The maximum number of group watchers that keep a full summary of their client's state, which
+/// uses up to about 40 KiB. The summaries of further watchers are compacted.
+const FULL_VIEWS_MAX: usize = 256;
+
 /// The watches that a node serves, and the subscriptions that it holds as a replica.
 pub struct WatchHub {
     pub(super) resources: Resources,
@@ -75,6 +79,7 @@ impl WatchHub {
             read_permits: Semaphore::new(READS_MAX),
             listing_permits: Semaphore::new(LISTINGS_MAX),
             cache_bytes: Arc::new(Semaphore::new(CACHE_BYTES_MAX)),
+            full_views: Arc::new(Semaphore::new(FULL_VIEWS_MAX)),
         };
         let (topics, resets) = Default::default();
         let watcher_permits = Arc::new(Semaphore::new(watchers_max));

@@ -35,6 +35,8 @@ pub(super) struct Resources {
     pub(super) listing_permits: Semaphore,
     /// One permit for each byte that topics may cache.
     pub(super) cache_bytes: Arc<Semaphore>,
+    /// One permit for each group watcher whose progress is not compacted.
+    pub(super) full_views: Arc<Semaphore>,
 }
 
 /// The generations at which a topic's events occurred.

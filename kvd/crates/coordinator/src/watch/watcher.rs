@@ -44,6 +44,8 @@ pub struct Watcher {
     has_retried_lists: bool,
     /// The time at which a delivered value expires, in Unix milliseconds.
     expiry_ms: Option<u64>,
+    /// The permit that a group watcher needs while its progress is not compact.
+    view_permit: Option<OwnedSemaphorePermit>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -69,6 +71,7 @@ impl Watcher {
             has_next_step: false,
             has_retried_lists: false,
             expiry_ms: None,
+            view_permit: None,
             _permit: permit,
         })
     }
@@ -148,6 +151,19 @@ impl Watcher {
         Ok(())
     }
 
+    /// Compacts the progress of a group watch, unless it is large and a permit is available for it.
+    fn limit_memory(&mut self) {
+        let Progress::Group(watch) = &mut self.progress else { return };
+        if watch.is_compact() {
+            self.view_permit = None;
+        } else if self.view_permit.is_none() {
+            self.view_permit = Arc::clone(&self.hub.resources.full_views).try_acquire_owned().ok();
+        }
+        if self.view_permit.is_none() {
+            watch.compact();
+        }
+    }
+
     /// Reads at most one page, and returns the reply for it, if any.
     async fn step(&mut self) -> Result<Option<WatchReply>, Failure> {
         let generation = self.signal.borrow_and_update().generation;
@@ -159,6 +175,7 @@ impl Watcher {
         state.failure = outcome.as_ref().err().cloned();
         drop(state);
         let (delivery, readings) = outcome?;
+        self.limit_memory();
         self.has_next_step = delivery.has_next_step;
         self.expiry_ms = match &self.progress {
             Progress::Key(_) => readings.first().and_then(|it| it.state.expires_at_ms),

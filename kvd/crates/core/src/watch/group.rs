@@ -138,6 +138,16 @@ impl GroupWatch {
         self.owes_reply
     }
 
+    /// Returns whether [`Self::compact`] would discard nothing.
+    pub fn is_compact(&self) -> bool {
+        self.view.is_compact()
+    }
+
+    /// Reduces the watch's memory use to a few KiB, at the cost of more duplicates and sweeps.
+    pub fn compact(&mut self) {
+        self.view.compact();
+    }
+
     /// Returns the time at which the next step is due even without a notification, in Unix
     /// milliseconds.
     pub fn next_expiry_ms(&self) -> Option<u64> {

@@ -183,6 +183,21 @@ fn expiry_beyond_the_horizon_is_found_by_a_sweep() {
 }
 
 #[test]
+fn compacted_watch_delivers_every_expiry() {
+    let mut model = Model::new();
+    (0..400).for_each(|number| model.write(number, Some(Some(10 * u64::from(number) + 10_000))));
+    model.assert_converges();
+    assert!(!model.watch.is_compact());
+    for _ in 0..10 {
+        model.watch.compact();
+        assert!(model.watch.is_compact());
+        model.now_ms += 2_000;
+        model.assert_converges();
+    }
+    assert_eq!((model.client.len(), model.resets), (0, 1));
+}
+
+#[test]
 fn list_that_evicted_a_change_is_not_continuous() {
     let mut list = ChangeList::new(1);
     let start = Some(list.changes_since(None).position);

@@ -10,6 +10,10 @@ const RECENT_KEYS_MAX: usize = 256;
 /// The maximum memory for the keys that expire next.
 const EXPIRY_BYTES_MAX: usize = 16 * 1024;
 
+/// The limits of a compacted view, for a node that has no memory for another full one.
+const COMPACT_RECENT_KEYS_MAX: usize = 64;
+const COMPACT_EXPIRY_BYTES_MAX: usize = 1024;
+
 /// The approximate memory that an expiring key uses in addition to its bytes.
 const EXPIRY_OVERHEAD_BYTES: usize = 40;
 
@@ -78,6 +82,21 @@ impl ClientView {
             self.expiries.insert(index, (at_ms, Bytes::copy_from_slice(&state.key)));
             self.limit_expiries(EXPIRY_BYTES_MAX);
         }
+    }
+
+    /// Returns whether the view is within the limits that [`Self::compact`] enforces.
+    pub(super) fn is_compact(&self) -> bool {
+        let sizes = self.expiries.iter().map(|(_, key)| key.len() + EXPIRY_OVERHEAD_BYTES);
+        self.recent.len() <= COMPACT_RECENT_KEYS_MAX
+            && sizes.sum::<usize>() <= COMPACT_EXPIRY_BYTES_MAX
+    }
+
+    /// Forgets the oldest states and the latest expiry times, and releases their memory.
+    pub(super) fn compact(&mut self) {
+        self.limit_recent(COMPACT_RECENT_KEYS_MAX);
+        self.limit_expiries(COMPACT_EXPIRY_BYTES_MAX);
+        self.recent.shrink_to_fit();
+        self.expiries.shrink_to_fit();
     }
 
     /// Forgets all but the `count` most recent keys.
