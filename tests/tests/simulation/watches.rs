@@ -278,6 +278,30 @@ fn watchers_of_one_target_share_their_reads() {
 }
 
 #[test]
+fn long_polls_with_a_current_cursor_share_the_cached_read() {
+    const POLLS: usize = 20;
+    let simulation = Simulation::start(4, choose_test_seed(), &[]);
+    simulation.create_keyspace(0, make_grouped("data", Mode::Strict));
+    simulation.wait_until_settled();
+    let (serving, value) = (simulation.preference_list("data", WATCHED_KEY)[3], "v".repeat(50_000));
+    simulation.put_group(serving, "data", 0..1, (&value, 0));
+    let path = format!("/v1/watch/data/{WATCHED_KEY}");
+    let snapshot = simulation.get_over_http(serving, &path).json();
+    let path = format!("{path}?cursor={}", snapshot["cursor"].as_str().unwrap());
+    let count_items = |wait: &str| {
+        let reply = simulation.get_over_http(serving, &format!("{path}&wait={wait}")).json();
+        reply["items"].as_array().unwrap().len()
+    };
+    let before = simulation.network.peer_bytes();
+    (0..POLLS).for_each(|_| assert_eq!(count_items("10ms"), 0));
+    // Each poll would transfer the value at least once if it read on its own.
+    let transfers = (simulation.network.peer_bytes() - before) as usize / value.len();
+    assert!(transfers < POLLS / 2, "{transfers}");
+    simulation.put_group(serving, "data", 0..1, ("changed", 0));
+    assert_eq!(count_items("30s"), 1);
+}
+
+#[test]
 fn watch_polls_replicas_that_reject_subscriptions() {
     let simulation = Simulation::start(3, choose_test_seed(), &["--watchers-max", "4"]);
     simulation.create_keyspace(0, make_grouped("data", Mode::Strict));

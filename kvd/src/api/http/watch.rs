@@ -33,6 +33,9 @@ pub(super) async fn handle_watch_request(
         return Ok(build_method_not_allowed_response("GET"));
     }
     let (mut watch, wait, keys_only) = open_watch(daemon, request)?;
+    if !wait.is_zero() {
+        watch.watcher.rely_on_notifications();
+    }
     let deadline = clock::now() + wait;
     loop {
         if let Some(reply) = watch.read().await? {

@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
+use kvd_core::watch::cursor::Progress;
 use kvd_core::watch::group::GroupWatch;
 use kvd_core::watch::list::{Changes, ListMirror, Position};
 use kvd_net::errors::Failure;
@@ -177,6 +178,39 @@ impl Topic {
         {
             state.cache = Cache::default();
             state.mirrors.iter_mut().for_each(|(_, mirror)| mirror.clear());
+        }
+    }
+
+    /// Prepares the topic for a watcher that resumes from `progress` and can wait for notifications.
+    /// Returns `false` if the replicas must be queried first, because a subscription is missing or
+    /// the client may have seen a newer state than the topic.
+    pub(super) async fn try_resume(&self, progress: &Progress) -> bool {
+        let mut state = self.state.lock().await;
+        let coverage = self.coverage();
+        let is_covered =
+            !coverage.replicas.is_empty() && coverage.subscribed.len() == coverage.replicas.len();
+        if !is_covered || state.failure.is_some() {
+            return false;
+        }
+        match progress {
+            Progress::Key(delivered) => {
+                let cached = state.cache.keys.get(self.source.target.key.bytes());
+                cached.is_some_and(|(reading, ..)| Some(reading.state.hash) == *delivered)
+            }
+            Progress::Group(watch) => {
+                let is_mirrored = coverage.replicas.iter().all(|uid| {
+                    let end = state.mirror(*uid).map(ListMirror::end);
+                    watch
+                        .position(*uid)
+                        .zip(end)
+                        .is_some_and(|(at, end)| at.list == end.list && at.sequence <= end.sequence)
+                });
+                if is_mirrored {
+                    // A client can hold newer states than its positions imply.
+                    state.cache = Cache::default();
+                }
+                is_mirrored
+            }
         }
     }
 

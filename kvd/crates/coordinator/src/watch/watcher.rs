@@ -39,6 +39,10 @@ pub struct Watcher {
     without_values: bool,
     /// Whether the client has a state that a snapshot would replace.
     has_state: bool,
+    /// Whether [`Self::read`] has been called.
+    has_started: bool,
+    /// Whether the first read may omit changes whose notifications are still in flight.
+    relies_on_notifications: bool,
     has_next_step: bool,
     /// Whether the last step discarded a listing in order to request the change lists again.
     has_retried_lists: bool,
@@ -59,8 +63,6 @@ impl Watcher {
         let (permit, progress) =
             (hub.admit()?, Progress::open(&cluster.sealer, &source.target, &request.cursor));
         let topic = hub.join(source);
-        // A cached result may be older than a state that the client has already seen.
-        topic.refresh(false);
         Ok(Self {
             hub: Arc::clone(hub),
             signal: topic.signal.subscribe(),
@@ -68,6 +70,8 @@ impl Watcher {
             progress,
             without_values: request.without_values,
             has_state: !request.cursor.is_empty(),
+            has_started: false,
+            relies_on_notifications: false,
             has_next_step: false,
             has_retried_lists: false,
             expiry_ms: None,
@@ -76,9 +80,23 @@ impl Watcher {
         })
     }
 
+    /// Lets the first read skip querying the replicas if the topic can continue from the cursor. The
+    /// caller must be able to wait, because a recent change may only be returned by a later read.
+    pub fn rely_on_notifications(&mut self) {
+        self.relies_on_notifications = true;
+    }
+
     /// Returns the next reply, or `None` if the client is up to date. The watcher must be dropped if
     /// this future is cancelled or fails.
     pub async fn read(&mut self) -> Result<Option<WatchReply>, Failure> {
+        if !std::mem::replace(&mut self.has_started, true) {
+            let is_resumed =
+                self.relies_on_notifications && self.topic.try_resume(&self.progress).await;
+            if !is_resumed {
+                // A cached result may be older than a state that the client has already seen.
+                self.topic.refresh(false);
+            }
+        }
         let (mut retries, mut first_failure) = (0, None);
         loop {
             self.hub.resources.node.admission.check_accepting()?;
