@@ -678,7 +678,7 @@ pub fn keys_not_ordered(keyspace: &Keyspace) -> Failure {
 pub fn prefix_not_a_group(prefix: &[u8], keyspace: &Keyspace) -> Failure {
     let (reason, advice) = match keyspace.group_by.map(char::from) {
         Some(separator) => (
-            format!("the prefix must name one key group, so it must end with its first {separator}"),
+            format!("the prefix must name one key group, so it must end with {separator} and contain no other {separator}"),
             format!("use a prefix of the form GROUP{separator}"),
         ),
         None => (

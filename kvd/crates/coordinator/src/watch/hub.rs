@@ -175,8 +175,8 @@ impl WatchHub {
             if node.admission.is_closed() || !Arc::ptr_eq(&previous, &access) {
                 self.wake_all();
             }
-            let polls = clock::now() >= poll_at;
-            if polls {
+            let is_poll_due = clock::now() >= poll_at;
+            if is_poll_due {
                 poll_at = clock::now() + POLL_INTERVAL;
                 self.resources.publisher.expire_leases();
                 self.remove_unwatched_topics();
@@ -187,7 +187,7 @@ impl WatchHub {
             let links = self.identify_links(&cluster);
             let current = Some((cluster.digest, links.clone()));
             let has_changed = std::mem::replace(&mut reviewed, current) != reviewed;
-            if has_changed || polls {
+            if has_changed || is_poll_due {
                 self.topics().values().flatten().for_each(|it| it.topic.review(&cluster, &links));
             }
         }

@@ -83,11 +83,11 @@ impl Publisher {
                 return None;
             }
             let since = subscription.since.map(wire::position_from_wire);
-            let accepted = table.subscribe(lease, &target, since, clock::random_u64)?;
-            if accepted.is_new_target {
+            let result = table.subscribe(lease, &target, since, clock::random_u64)?;
+            if result.is_new_target {
                 self.node.store.changes().watch(target.key.token());
             }
-            Some(accepted)
+            Some(result)
         };
         let states = request.subscriptions.iter().map(subscribe).map(wire::state_to_wire);
         SubscribeAnswer { states: states.collect() }

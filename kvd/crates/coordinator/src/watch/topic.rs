@@ -1,5 +1,5 @@
-//! A topic holds what the watchers of one key or group on this node share: the subscriptions at the
-//! replicas, and the results of the latest reads.
+//! A topic is the shared state of the watchers of one key or group on this node: the subscriptions
+//! at the replicas, and the results of the latest reads.
 //!
 //! A topic has no task. Every event that may change the target increments its *generation*. The
 //! first watcher that needs a newer generation synchronizes the topic and reads while it holds the
@@ -109,12 +109,12 @@ impl Topic {
         });
     }
 
-    /// Makes the next step query the replicas again, and wakes the watchers if `wakes` is set.
-    pub(super) fn refresh(&self, wakes: bool) {
+    /// Makes the next step query the replicas again, and wakes the watchers if `wake_watchers` is set.
+    pub(super) fn refresh(&self, wake_watchers: bool) {
         self.signal.send_if_modified(|signal| {
             signal.generation += 1;
             signal.refreshed = signal.generation;
-            wakes
+            wake_watchers
         });
     }
 

@@ -232,7 +232,7 @@ async fn advance(
     };
     let (replicas, reports) = topic.collect_reports(resources, state, watch).await;
     let reported: Vec<Uid> = reports.iter().map(|(replica, _)| *replica).collect();
-    // A failed read must not give up the anchored lists, because their replicas may return.
+    // A failed read must not discard the anchored lists, because their replicas may return.
     let mut next = watch.clone();
     let outcome = match next.plan(&replicas, reports, clock::now_ms()) {
         Plan::Read(changed) => {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_core::watch::Target;
 use kvd_core::watch::list::{Changes, Position, REPORTED_KEYS_MAX};
-use kvd_core::watch::subscriptions::Accepted;
+use kvd_core::watch::subscriptions::SubscribeResult;
 use proto::v1::{ChangePosition, Subscription, SubscriptionState};
 
 /// The maximum number of subscriptions or notifications in one call.
@@ -34,8 +34,8 @@ pub(super) fn position_from_wire(ChangePosition { list, sequence }: ChangePositi
     Position { list, sequence }
 }
 
-pub(super) fn state_to_wire(accepted: Option<Accepted>) -> SubscriptionState {
-    let Some(Accepted { was_subscribed, changes, .. }) = accepted else {
+pub(super) fn state_to_wire(result: Option<SubscribeResult>) -> SubscriptionState {
+    let Some(SubscribeResult { was_subscribed, changes, .. }) = result else {
         return SubscriptionState { is_rejected: true, ..SubscriptionState::default() };
     };
     SubscriptionState {

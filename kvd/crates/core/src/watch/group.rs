@@ -1,8 +1,8 @@
 //! The progress of one group watch. The caller reads what [`GroupWatch::plan`] requests, and sends
 //! the client what the resulting [`Delivery`] selects.
 //!
-//! A change list is *anchored* if everything on its replica has either been delivered or lies ahead
-//! of the watch's position in the list. A listing anchors the lists of the replicas that it reads,
+//! A change list is *anchored* if everything on its replica has either been delivered or follows
+//! the watch's position in the list. A listing anchors the lists of the replicas that it reads,
 //! at positions taken before it starts. Replicas converge, so one anchored list on a current replica
 //! guarantees that every change is eventually delivered. The other lists only speed up delivery.
 //! When no anchored list is left, the group is listed again.

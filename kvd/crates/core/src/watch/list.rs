@@ -160,7 +160,7 @@ impl ListMirror {
     }
 
     /// Returns the first keys that changed after `since`, and possibly some that changed earlier.
-    /// Returns `None` if `since` precedes the mirror, so that only the replica can tell.
+    /// Returns `None` if `since` precedes the mirror, so the caller must query the replica.
     pub fn changes_since(&self, since: Option<Position>) -> Option<Changes> {
         let mut changes = Changes {
             position: self.end,

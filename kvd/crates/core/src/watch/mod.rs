@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`list`] | A replica's list of the changed keys of a group |
 //! | [`subscriptions`] | A replica's leased subscriptions and pending notifications |
-//! | [`view`] | What the client of a group watch has received |
+//! | [`view`] | A summary of the client's state in a group watch |
 //! | [`group`] | The progress of a group watch, and its continuity rules |
 //! | [`cursor`] | The sealed encoding of a watch's progress |
 

@@ -20,7 +20,7 @@ const EVICTION_BATCH_BYTES: usize = 2 * 1024 * 1024;
 
 /// The result of creating or renewing a subscription.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Accepted {
+pub struct SubscribeResult {
     /// Whether the target had no entry in the table.
     pub is_new_target: bool,
     /// Whether the subscriber has been notified of every change since its previous request.
@@ -67,7 +67,7 @@ impl SubscriptionTable {
         target: &Target,
         since: Option<Position>,
         list_id: impl FnOnce() -> u64,
-    ) -> Option<Accepted> {
+    ) -> Option<SubscribeResult> {
         let is_new_target = !self.entries.contains_key(target);
         if is_new_target && self.entries.len() >= self.targets_max {
             return None;
@@ -85,7 +85,7 @@ impl SubscriptionTable {
         // A pending notification may be undeliverable, if only the subscriber can open connections.
         let is_pending = self.pending.get(&subscriber).is_some_and(|it| it.contains(target));
         let changes = entry.list.as_ref().map(|list| list.changes_since(since));
-        Some(Accepted { is_new_target, was_subscribed: had_lease && !is_pending, changes })
+        Some(SubscribeResult { is_new_target, was_subscribed: had_lease && !is_pending, changes })
     }
 
     /// Ends a subscription before its lease expires.

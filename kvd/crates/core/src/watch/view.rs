@@ -1,4 +1,4 @@
-//! A bounded summary of what the client of a group watch has received. It suppresses duplicates,
+//! A bounded summary of the client's state in a group watch. It suppresses duplicates,
 //! schedules the reads for expiring values, and can prove that a new listing contains nothing new.
 
 use super::{KeyState, StateHash, hash_bytes};
