@@ -31,3 +31,4 @@ mod rust_library;
 mod sets;
 mod tls;
 mod tokens;
+mod watches;

@@ -42,6 +42,10 @@ const LISTINGS_MAX: usize = 8;
 /// The maximum memory for read results that watchers share.
 const CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
+/// The maximum number of group watchers that keep a full summary of their client's state, which
+/// uses up to about 40 KiB. The summaries of further watchers are compacted.
+const FULL_VIEWS_MAX: usize = 256;
+
 /// The watches that a node serves, and the subscriptions that it holds as a replica.
 pub struct WatchHub {
     pub(super) resources: Resources,
@@ -75,6 +79,7 @@ impl WatchHub {
             read_permits: Semaphore::new(READS_MAX),
             listing_permits: Semaphore::new(LISTINGS_MAX),
             cache_bytes: Arc::new(Semaphore::new(CACHE_BYTES_MAX)),
+            full_views: Arc::new(Semaphore::new(FULL_VIEWS_MAX)),
         };
         let (topics, resets) = Default::default();
         let watcher_permits = Arc::new(Semaphore::new(watchers_max));
@@ -109,7 +114,7 @@ impl WatchHub {
 
     /// Wakes all watchers, so that they check whether they may continue.
     pub fn wake_all(&self) {
-        self.topics().values().flatten().for_each(|slot| slot.topic.signal.send_modify(|_| {}));
+        self.topics().values().flatten().for_each(|slot| slot.topic.wake_watchers());
     }
 
     pub(super) fn admit(&self) -> Result<OwnedSemaphorePermit, Failure> {
@@ -170,8 +175,8 @@ impl WatchHub {
             if node.admission.is_closed() || !Arc::ptr_eq(&previous, &access) {
                 self.wake_all();
             }
-            let polls = clock::now() >= poll_at;
-            if polls {
+            let is_poll_due = clock::now() >= poll_at;
+            if is_poll_due {
                 poll_at = clock::now() + POLL_INTERVAL;
                 self.resources.publisher.expire_leases();
                 self.remove_unwatched_topics();
@@ -182,7 +187,7 @@ impl WatchHub {
             let links = self.identify_links(&cluster);
             let current = Some((cluster.digest, links.clone()));
             let has_changed = std::mem::replace(&mut reviewed, current) != reviewed;
-            if has_changed || polls {
+            if has_changed || is_poll_due {
                 self.topics().values().flatten().for_each(|it| it.topic.review(&cluster, &links));
             }
         }

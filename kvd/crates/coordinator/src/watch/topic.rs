@@ -1,5 +1,5 @@
-//! A topic holds what the watchers of one key or group on this node share: the subscriptions at the
-//! replicas, and the results of the latest reads.
+//! A topic is the shared state of the watchers of one key or group on this node: the subscriptions
+//! at the replicas, and the results of the latest reads.
 //!
 //! A topic has no task. Every event that may change the target increments its *generation*. The
 //! first watcher that needs a newer generation synchronizes the topic and reads while it holds the
@@ -14,12 +14,13 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
+use kvd_core::watch::cursor::Progress;
 use kvd_core::watch::group::GroupWatch;
 use kvd_core::watch::list::{Changes, ListMirror, Position};
 use kvd_net::errors::Failure;
 use kvd_runtime::clock;
 use proto::v1::SubscriptionState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -35,6 +36,8 @@ pub(super) struct Resources {
     pub(super) listing_permits: Semaphore,
     /// One permit for each byte that topics may cache.
     pub(super) cache_bytes: Arc<Semaphore>,
+    /// One permit for each group watcher whose progress is not compacted.
+    pub(super) full_views: Arc<Semaphore>,
 }
 
 /// The generations at which a topic's events occurred.
@@ -55,6 +58,8 @@ struct Coverage {
     replicas: Vec<Uid>,
     /// The replicas that hold a subscription, each with the link over which it was created.
     subscribed: Vec<(Uid, u64)>,
+    /// The replicas whose subscriptions were lost since the latest synchronization started.
+    lost: BTreeSet<Uid>,
 }
 
 /// The watched state of one key or group.
@@ -104,18 +109,26 @@ impl Topic {
         });
     }
 
-    /// Makes the next step query the replicas again, and wakes the watchers if `wakes` is set.
-    pub(super) fn refresh(&self, wakes: bool) {
+    /// Makes the next step query the replicas again, and wakes the watchers if `wake_watchers` is set.
+    pub(super) fn refresh(&self, wake_watchers: bool) {
         self.signal.send_if_modified(|signal| {
             signal.generation += 1;
             signal.refreshed = signal.generation;
-            wakes
+            wake_watchers
         });
+    }
+
+    /// Makes every watcher take a step, without invalidating the latest synchronization.
+    pub(super) fn wake_watchers(&self) {
+        self.signal.send_modify(|_| {});
     }
 
     /// Records that the subscription at `replica` may have ended.
     pub(super) fn lose_subscription(&self, replica: Uid) {
-        self.coverage().subscribed.retain(|(uid, _)| *uid != replica);
+        let mut coverage = self.coverage();
+        coverage.subscribed.retain(|(uid, _)| *uid != replica);
+        coverage.lost.insert(replica);
+        drop(coverage);
         self.refresh(true);
     }
 
@@ -168,6 +181,39 @@ impl Topic {
         }
     }
 
+    /// Prepares the topic for a watcher that resumes from `progress` and can wait for notifications.
+    /// Returns `false` if the replicas must be queried first, because a subscription is missing or
+    /// the client may have seen a newer state than the topic.
+    pub(super) async fn try_resume(&self, progress: &Progress) -> bool {
+        let mut state = self.state.lock().await;
+        let coverage = self.coverage();
+        let is_covered =
+            !coverage.replicas.is_empty() && coverage.subscribed.len() == coverage.replicas.len();
+        if !is_covered || state.failure.is_some() {
+            return false;
+        }
+        match progress {
+            Progress::Key(delivered) => {
+                let cached = state.cache.keys.get(self.source.target.key.bytes());
+                cached.is_some_and(|(reading, ..)| Some(reading.state.hash) == *delivered)
+            }
+            Progress::Group(watch) => {
+                let is_mirrored = coverage.replicas.iter().all(|uid| {
+                    let end = state.mirror(*uid).map(ListMirror::end);
+                    watch
+                        .position(*uid)
+                        .zip(end)
+                        .is_some_and(|(at, end)| at.list == end.list && at.sequence <= end.sequence)
+                });
+                if is_mirrored {
+                    // A client can hold newer states than its positions imply.
+                    state.cache = Cache::default();
+                }
+                is_mirrored
+            }
+        }
+    }
+
     /// Brings the topic to at least `generation`: subscribes where necessary, and fetches the changed
     /// keys of a group. Any change that a later read misses then causes a notification.
     pub(super) async fn synchronize(
@@ -191,10 +237,13 @@ impl Topic {
             }
             state.mirrors.retain(|(uid, _)| coverage.replicas.contains(uid));
             let is_refreshed = signal.refreshed > state.generation;
-            for &replica in &coverage.replicas {
+            coverage.lost.clear();
+            let Coverage { replicas, subscribed, .. } = &mut *coverage;
+            for &replica in replicas.iter() {
                 let is_notified =
                     |(uid, at): &(Uid, u64)| *uid == replica && *at > state.generation;
-                let is_due = match coverage.subscribed.iter().any(|(uid, _)| *uid == replica) {
+                let is_subscribed = subscribed.iter().any(|(uid, _)| *uid == replica);
+                let is_due = match is_subscribed {
                     true if !self.source.target.is_group => false,
                     true => is_refreshed || signal.notified.iter().any(is_notified),
                     false => is_refreshed,
@@ -204,6 +253,11 @@ impl Topic {
                     requests.push(async move {
                         (replica, link, self.subscribe(resources, replica, since).await)
                     });
+                } else if is_due && is_subscribed {
+                    // The changes cannot be fetched now. Without the subscription, `review` refreshes
+                    // the topic when the replica is reachable again, even over the same link.
+                    subscribed.retain(|(uid, _)| *uid != replica);
+                    self.wake_watchers();
                 }
             }
         }
@@ -212,9 +266,19 @@ impl Topic {
         drop(permit);
         for (replica, link, response) in responses {
             let mut coverage = self.coverage();
+            if coverage.lost.contains(&replica) {
+                continue; // the response may predate the loss, which has already caused a refresh
+            }
+            let was_covered = coverage.subscribed.contains(&(replica, link));
             coverage.subscribed.retain(|(uid, _)| *uid != replica);
             let Some(response) = response else { continue };
             coverage.subscribed.push((replica, link));
+            let is_uninterrupted = was_covered && response.was_subscribed;
+            if state.generation > 0 && !is_uninterrupted {
+                // The waiting watchers were not notified of the changes before this subscription.
+                // A new generation would loop while the replica cannot deliver a notification.
+                self.wake_watchers();
+            }
             let Some(changes) = wire::changes_from_wire(response) else { continue };
             if changes.has_more {
                 self.notify(replica);

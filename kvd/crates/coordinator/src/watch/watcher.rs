@@ -6,6 +6,7 @@ use super::read::{Reading, Source};
 use super::topic::{Resources, Signal, Topic, TopicState};
 use bytes::Bytes;
 use kvd_cluster::node::Cluster;
+use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::watch::cursor::Progress;
 use kvd_core::watch::group::{Delivery, Plan};
@@ -38,9 +39,17 @@ pub struct Watcher {
     without_values: bool,
     /// Whether the client has a state that a snapshot would replace.
     has_state: bool,
+    /// Whether [`Self::read`] has been called.
+    has_started: bool,
+    /// Whether the first read may omit changes whose notifications are still in flight.
+    relies_on_notifications: bool,
     has_next_step: bool,
+    /// Whether the last step discarded a listing in order to request the change lists again.
+    has_retried_lists: bool,
     /// The time at which a delivered value expires, in Unix milliseconds.
     expiry_ms: Option<u64>,
+    /// The permit that a group watcher needs while its progress is not compact.
+    view_permit: Option<OwnedSemaphorePermit>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -54,8 +63,6 @@ impl Watcher {
         let (permit, progress) =
             (hub.admit()?, Progress::open(&cluster.sealer, &source.target, &request.cursor));
         let topic = hub.join(source);
-        // A cached result may be older than a state that the client has already seen.
-        topic.refresh(false);
         Ok(Self {
             hub: Arc::clone(hub),
             signal: topic.signal.subscribe(),
@@ -63,15 +70,33 @@ impl Watcher {
             progress,
             without_values: request.without_values,
             has_state: !request.cursor.is_empty(),
+            has_started: false,
+            relies_on_notifications: false,
             has_next_step: false,
+            has_retried_lists: false,
             expiry_ms: None,
+            view_permit: None,
             _permit: permit,
         })
+    }
+
+    /// Lets the first read skip querying the replicas if the topic can continue from the cursor. The
+    /// caller must be able to wait, because a recent change may only be returned by a later read.
+    pub fn rely_on_notifications(&mut self) {
+        self.relies_on_notifications = true;
     }
 
     /// Returns the next reply, or `None` if the client is up to date. The watcher must be dropped if
     /// this future is cancelled or fails.
     pub async fn read(&mut self) -> Result<Option<WatchReply>, Failure> {
+        if !std::mem::replace(&mut self.has_started, true) {
+            let is_resumed =
+                self.relies_on_notifications && self.topic.try_resume(&self.progress).await;
+            if !is_resumed {
+                // A cached result may be older than a state that the client has already seen.
+                self.topic.refresh(false);
+            }
+        }
         let (mut retries, mut first_failure) = (0, None);
         loop {
             self.hub.resources.node.admission.check_accepting()?;
@@ -144,16 +169,31 @@ impl Watcher {
         Ok(())
     }
 
+    /// Compacts the progress of a group watch, unless it is large and a permit is available for it.
+    fn limit_memory(&mut self) {
+        let Progress::Group(watch) = &mut self.progress else { return };
+        if watch.is_compact() {
+            self.view_permit = None;
+        } else if self.view_permit.is_none() {
+            self.view_permit = Arc::clone(&self.hub.resources.full_views).try_acquire_owned().ok();
+        }
+        if self.view_permit.is_none() {
+            watch.compact();
+        }
+    }
+
     /// Reads at most one page, and returns the reply for it, if any.
     async fn step(&mut self) -> Result<Option<WatchReply>, Failure> {
         let generation = self.signal.borrow_and_update().generation;
         let (topic, resources) = (&self.topic, &self.hub.resources);
         let mut state = topic.state.lock().await;
         topic.synchronize(resources, &mut state, generation).await?;
-        let outcome = advance(&mut self.progress, topic, resources, &mut state).await;
+        let progress = (&mut self.progress, &mut self.has_retried_lists);
+        let outcome = advance(progress, topic, resources, &mut state).await;
         state.failure = outcome.as_ref().err().cloned();
         drop(state);
         let (delivery, readings) = outcome?;
+        self.limit_memory();
         self.has_next_step = delivery.has_next_step;
         self.expiry_ms = match &self.progress {
             Progress::Key(_) => readings.first().and_then(|it| it.state.expires_at_ms),
@@ -174,9 +214,9 @@ impl Watcher {
     }
 }
 
-/// Performs the next read of a watch, and records its result in `progress`.
+/// Performs the next read of a watch, and records its result in `progress` if it succeeds.
 async fn advance(
-    progress: &mut Progress,
+    (progress, has_retried): (&mut Progress, &mut bool),
     topic: &Topic,
     resources: &Resources,
     state: &mut TopicState,
@@ -191,18 +231,36 @@ async fn advance(
         }
     };
     let (replicas, reports) = topic.collect_reports(resources, state, watch).await;
-    match watch.plan(&replicas, reports, clock::now_ms()) {
+    let reported: Vec<Uid> = reports.iter().map(|(replica, _)| *replica).collect();
+    // A failed read must not discard the anchored lists, because their replicas may return.
+    let mut next = watch.clone();
+    let outcome = match next.plan(&replicas, reports, clock::now_ms()) {
         Plan::Read(changed) => {
             let readings = topic.read_keys(resources, state, &changed.keys).await?;
-            Ok((watch.apply_changes(changed, &collect_states(&readings)), readings))
+            (next.apply_changes(changed, &collect_states(&readings)), readings)
         }
         Plan::List(after) => {
+            let is_first = after.is_empty();
             let page = topic.list(resources, state, after).await?;
+            let has_returned =
+                |uid: &Uid| watch.position(*uid).is_some() && !reported.contains(uid);
+            if is_first
+                && page.covered.iter().any(has_returned)
+                && !std::mem::replace(has_retried, true)
+            {
+                // A replica that did not report its changes is responding again.
+                topic.refresh(false);
+                return Ok((Delivery { has_next_step: true, ..Delivery::default() }, Vec::new()));
+            }
             let (states, through) = (collect_states(&page.readings), page.through.clone());
-            let delivery = watch.apply_listing(&states, through, &page.covered, clock::now_ms());
-            Ok((delivery, page.readings.clone()))
+            (
+                next.apply_listing(&states, through, &page.covered, clock::now_ms()),
+                page.readings.clone(),
+            )
         }
-    }
+    };
+    (*watch, *has_retried) = (next, false);
+    Ok(outcome)
 }
 
 fn collect_states(readings: &[Arc<Reading>]) -> Vec<&KeyState> {

@@ -57,7 +57,15 @@ impl Model {
             }
             None => self.stored.remove(&key),
         };
-        self.lists.iter_mut().for_each(|list| list.record(&key, usize::MAX));
+        self.lists.iter_mut().for_each(|list| list.record(&key));
+    }
+
+    /// Removes the expired records, which replicas report like a delete.
+    fn purge(&mut self) {
+        let is_expired =
+            |number: &u16| self.read(&format!("g/{number}").into()).expired_at_ms.is_some();
+        let expired: Vec<u16> = (0..700).filter(is_expired).collect();
+        expired.into_iter().for_each(|number| self.write(number, None));
     }
 
     fn restart(&mut self, replica: usize) {
@@ -175,13 +183,30 @@ fn expiry_beyond_the_horizon_is_found_by_a_sweep() {
 }
 
 #[test]
+fn compacted_watch_delivers_every_expiry() {
+    let mut model = Model::new();
+    (0..400).for_each(|number| model.write(number, Some(Some(10 * u64::from(number) + 10_000))));
+    model.assert_converges();
+    assert!(!model.watch.is_compact());
+    for _ in 0..10 {
+        model.watch.compact();
+        assert!(model.watch.is_compact());
+        model.now_ms += 2_000;
+        model.assert_converges();
+    }
+    assert_eq!((model.client.len(), model.resets), (0, 1));
+}
+
+#[test]
 fn list_that_evicted_a_change_is_not_continuous() {
     let mut list = ChangeList::new(1);
     let start = Some(list.changes_since(None).position);
-    (0..100_000).for_each(|_| list.record(&"hot".into(), usize::MAX));
+    (0..100_000).for_each(|_| list.record(&"hot".into()));
     let changes = list.changes_since(start);
     assert_eq!((changes.is_continuous, changes.keys.len()), (true, 1));
-    list.record(&"new".into(), 0);
+    let one_key = list.bytes();
+    list.record(&"new".into());
+    list.shrink_to(one_key);
     assert!(!list.changes_since(start).is_continuous);
     assert_eq!(list.changes_since(Some(changes.position)).keys, ["new"]);
     let end = Some(list.changes_since(None).position);
@@ -211,6 +236,31 @@ fn subscriptions_expire_and_lists_outlive_them() {
 }
 
 #[test]
+fn largest_lists_are_evicted_at_the_total_limit() {
+    let mut table = SubscriptionTable::new(100);
+    let subscribe = |table: &mut SubscriptionTable, prefix: &str, since| {
+        let result = table.subscribe((Uid(1), 1_000), &make_group(prefix), since, || 1);
+        result.unwrap().changes.unwrap()
+    };
+    let start = Some(subscribe(&mut table, "small/", None).position);
+    table.record_change(&make_key("small/first"));
+    // Each of these lists stays below its own limit, but together they exceed the total limit.
+    let padding = "k".repeat(1_000);
+    for group in 0..40 {
+        assert_eq!(Some(subscribe(&mut table, &format!("{group}/"), None).position), start);
+        for number in 0..1_700 {
+            table.record_change(&make_key(&format!("{group}/{number}{padding}")));
+        }
+    }
+    assert!(!subscribe(&mut table, "0/", start).is_continuous);
+    table.record_change(&make_key("small/second"));
+    assert_eq!(subscribe(&mut table, "small/", start).keys, ["small/first", "small/second"]);
+    subscribe(&mut table, "new/", None);
+    table.record_change(&make_key("new/first"));
+    assert_eq!(subscribe(&mut table, "new/", start).keys, ["new/first"]);
+}
+
+#[test]
 fn cursor_is_bound_to_its_target() {
     let key = Target { key: make_key("g/"), is_group: false };
     let progress = Progress::Key(Some(StateHash(9)));
@@ -231,7 +281,7 @@ proptest! {
 
     #[test]
     fn mirror_converges_whatever_happens(
-        events in prop::collection::vec((0..12_u8, 0..400_u16, 1..300_u16), 0..60),
+        events in prop::collection::vec((0..13_u8, 0..400_u16, 1..300_u16), 0..60),
     ) {
         let (mut model, mut restarts) = (Model::new(), 0);
         for (kind, first, count) in events {
@@ -247,6 +297,7 @@ proptest! {
                 }
                 5 | 6 => model.resume_elsewhere(),
                 7 => model.now_ms += u64::from(count) * 10,
+                8 => model.purge(),
                 _ => _ = model.step(count.into()),
             }
         }
