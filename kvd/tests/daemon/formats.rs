@@ -11,7 +11,9 @@ use kvd_coordinator::value;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::paxos::{Ballot, Register, change};
-use kvd_core::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Member, Mode};
+use kvd_core::placement::layout::{
+    Change, ConflictPolicy, Keyspace, Layout, Member, Mode, RedisOptions,
+};
 use kvd_core::value::{Codec, Value};
 use kvd_core::version::context::ContextSealer;
 use kvd_core::version::hlc::{Counter, HybridClock};
@@ -410,6 +412,23 @@ fn layout_v3_matches_golden_file() {
     let layout = first.with_changes(&changes, b"a note".to_vec(), None).unwrap();
     assert_eq!(
         Layout::decode(&assert_matches_golden_file("layout-v3.bin", &layout.encode())),
+        Ok(layout)
+    );
+}
+
+#[test]
+fn layout_v8_matches_golden_file() {
+    let (conflicts, keyspace) =
+        (ConflictPolicy::LastWriteWins, make_keyspace("cache", 2, Mode::Sloppy, None));
+    let options = RedisOptions { non_atomic_multi: true, weak_conditions: true, scripts: false };
+    let changes = [
+        Change::CreateKeyspace(Keyspace { conflicts, ..keyspace }),
+        Change::MapRedisDatabase(0, None),
+        Change::MapRedisDatabase(3, Some(("cache".into(), options))),
+    ];
+    let layout = sample_layout().with_changes(&changes, Vec::new(), None).unwrap();
+    assert_eq!(
+        Layout::decode(&assert_matches_golden_file("layout-v8.bin", &layout.encode())),
         Ok(layout)
     );
 }

@@ -93,6 +93,8 @@ pub enum Feature {
     Regions,
     /// Keyspace truncation, which requires every replica to reject requests for a dropped keyspace.
     Truncation,
+    /// Redis database mappings, which use a layout encoding that older nodes cannot decode.
+    RedisDatabases,
 }
 
 impl Feature {
@@ -105,6 +107,7 @@ impl Feature {
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
             Self::Regions => Level(6),
             Self::Truncation => Level(7),
+            Self::RedisDatabases => Level(8),
         }
     }
 
@@ -123,6 +126,7 @@ impl Feature {
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
+            Self::RedisDatabases => "mapping a Redis database",
             Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }
@@ -244,7 +248,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::Truncation.level(), Level::NEWEST);
+        assert_eq!(Feature::RedisDatabases.level(), Level::NEWEST);
     }
 
     #[test]

@@ -136,7 +136,7 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
         keyspaces: layout.keyspaces().values().map(|it| keyspace_to_wire(it, layout)).collect(),
         tables: layout.tables().keys().map(table).collect(),
         spread: layout.spread().into(),
-        redis_databases: Vec::new(),
+        redis_databases: crate::change::redis::list_databases(layout),
     }
 }
 

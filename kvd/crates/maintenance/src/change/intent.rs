@@ -2,7 +2,7 @@
 //! steps.
 
 use super::keyspaces::{self, describe_creation, require_keyspace_features};
-use super::{Planner, ops, regions};
+use super::{Planner, ops, redis, regions};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate, DiskUsage};
 use kvd_cluster::node::features::require_compatible_level;
@@ -185,8 +185,8 @@ async fn resolve_change(
         change::Change::ConfigureKeyspace(requested) => {
             keyspaces::resolve_value_settings(node, cluster, requested, intent)?
         }
-        change::Change::MapRedisDatabase(_) => {
-            return Err(errors::invalid_argument("cannot map the Redis database", "not supported"));
+        change::Change::MapRedisDatabase(requested) => {
+            redis::resolve_mapping(node, cluster, requested, intent)?
         }
         change::Change::TruncateKeyspace(name) => {
             keyspaces::resolve_truncation(node, cluster, name, intent)?
@@ -194,6 +194,7 @@ async fn resolve_change(
         change::Change::DropKeyspace(name) => {
             let keyspace = cluster.keyspace(name)?;
             intent.lines.push(format!("- keyspace {name} and all its data"));
+            redis::describe_dropped_mappings(layout, keyspace, intent);
             intent.undo.push(change_to_wire(change::Change::CreateKeyspace(keyspace_to_wire(
                 keyspace, layout,
             ))));

@@ -16,6 +16,7 @@ mod intent;
 mod keyspaces;
 pub mod ops;
 pub mod plans;
+pub(crate) mod redis;
 pub mod regions;
 mod sizes;
 

@@ -4,7 +4,7 @@
 use super::keyspace::DroppedKeyspace;
 use super::{
     ConflictPolicy, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, Keyspace, Layout, LayoutError, N_MAX,
-    NOTE_BYTES_MAX, REGIONS_MAX, REMOVED_MAX, RemovedNode, STAMP_FIRST,
+    NOTE_BYTES_MAX, REGIONS_MAX, REMOVED_MAX, RedisOptions, RemovedNode, STAMP_FIRST,
 };
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::member::Member;
@@ -43,6 +43,8 @@ pub enum Change {
     DropKeyspace(KeyspaceId),
     /// Replaces a keyspace with its next generation, which has the same settings and no data.
     TruncateKeyspace(Keyspace),
+    /// Maps a Redis database number to the named keyspace, or removes the mapping.
+    MapRedisDatabase(u8, Option<(String, RedisOptions)>),
     /// Sets the number of zones that a partition's replicas must span.
     Spread(u8),
     /// Renames the default region.
@@ -128,6 +130,7 @@ impl Layout {
                 if let Some(keyspace) = self.keyspaces.remove(id) {
                     self.dropped.insert(*id, DroppedKeyspace::new(keyspace, self.depth));
                 }
+                self.unmap_redis_keyspace(*id);
                 return Ok(false);
             }
             Change::TruncateKeyspace(keyspace) => {
@@ -135,6 +138,11 @@ impl Layout {
                 let old = self.keyspaces.remove(&keyspace.id()).ok_or_else(name)?;
                 self.dropped.insert(old.id(), DroppedKeyspace::new(old.clone(), self.depth));
                 self.create_keyspace(old)?;
+                self.follow_keyspace_generations();
+                return Ok(false);
+            }
+            Change::MapRedisDatabase(number, target) => {
+                self.map_redis_database(*number, target.as_ref())?;
                 return Ok(false);
             }
             Change::Spread(spread) => self.spread = (*spread, self.depth),
@@ -245,6 +253,7 @@ impl Layout {
         child.keep_needed_regions(heads);
         child.merge_default_region_name(heads);
         child.merge_keyspaces(heads);
+        child.merge_redis_databases(heads);
         child.trim_removal_records();
         child.plan_tables_from(&base.members, &base.tables, &BTreeMap::new(), true)?;
         child.finalize()

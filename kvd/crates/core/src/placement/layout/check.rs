@@ -40,7 +40,8 @@ impl Layout {
                 return Err(LayoutError::Duplicate { what: "region", value: name.clone() });
             }
         }
-        self.check_keyspaces()
+        self.check_keyspaces()?;
+        self.check_redis_databases()
     }
 
     pub(super) fn check_members(&self) -> Result<(), LayoutError> {

@@ -3,7 +3,7 @@
 //! Numbers are big-endian. `text` is a length (u8) followed by that many bytes.
 //!
 //! ```text
-//! "KVDL"  version u8 = 1 to 7
+//! "KVDL"  version u8 = 1 to 8
 //! parents     count u8, each id [16]              ascending
 //! depth u64   cluster name text   partition bits u8
 //! spread u8, stamp u64                            since version 3
@@ -27,6 +27,9 @@
 //! dropped     count u16, each name text, stamp u64, generation u32 (since version 4),
 //!             group_by u8, was linearizable u8 (both since version 6)
 //!                                                 since version 3; ascending by id
+//! redis       count u16, each database u8, stamp u64, flags u8 (1 mapped, 2 non-atomic multi,
+//!             4 weak conditions, 8 scripts), keyspace id u64 (only if mapped)
+//!                                                 since version 8; ascending by database
 //! tables      count u8, each n u8, then 2^bits rows of n slots u16
 //!                                                 ascending by n and then by regions, one for
 //!                                                 every distribution of replicas in use
@@ -40,13 +43,14 @@ use super::check::{check_ascending, check_keyspace_count, check_member_count};
 use super::keyspace::DroppedKeyspace;
 use super::limits::{
     PARTITION_BITS, REPLICAS_MAX, VERSION, VERSION_COMPRESSED, VERSION_GENERATIONS, VERSION_GROUPS,
-    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_STAMPED,
+    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REGIONS, VERSION_STAMPED,
 };
+use super::redis::{RedisEntry, RedisOptions, RedisState};
 use super::{
     ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, RemovedNode, STAMP_FIRST,
     hash_layout,
 };
-use crate::id::{LayoutId, Uid};
+use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::member::Member;
 use crate::placement::region::{RegionCounts, RegionId, TableKey};
 use crate::placement::table::Table;
@@ -62,7 +66,7 @@ impl Member {
         write_text(out, &self.address);
         write_text(out, &self.zone);
         out.extend(self.weight.to_be_bytes());
-        if version >= VERSION {
+        if version >= VERSION_REGIONS {
             write_text(out, self.region.as_str());
         }
     }
@@ -74,7 +78,11 @@ impl Member {
             address: bytes.read_text()?,
             zone: bytes.read_text()?,
             weight: bytes.read_u32()?,
-            region: if version >= VERSION { read_region(bytes)? } else { RegionId::DEFAULT },
+            region: if version >= VERSION_REGIONS {
+                read_region(bytes)?
+            } else {
+                RegionId::DEFAULT
+            },
         })
     }
 
@@ -133,7 +141,7 @@ impl Keyspace {
             out.push(self.group_by.unwrap_or(0));
             write_text(out, self.original_name.as_deref().unwrap_or_default());
         }
-        if version >= VERSION {
+        if version >= VERSION_REGIONS {
             out.extend([self.is_global.into(), self.regions.as_slice().len() as u8]);
             for (region, n) in self.regions.as_slice() {
                 write_text(out, region.as_str());
@@ -171,7 +179,8 @@ impl Keyspace {
             VERSION_GROUPS.. => (bytes.read_u64()?, read_separator(bytes)?, bytes.read_text()?),
             _ => (0, None, String::new()),
         };
-        let [is_global, count] = if version >= VERSION { bytes.read_array()? } else { [0, 0] };
+        let [is_global, count] =
+            if version >= VERSION_REGIONS { bytes.read_array()? } else { [0, 0] };
         let counts = (0..count).map(|_| Ok((read_region(bytes)?, bytes.read_u8()?)));
         Ok(Self {
             regions: RegionCounts::new(counts.collect::<Result<_, LayoutError>>()?),
@@ -225,6 +234,29 @@ impl DroppedKeyspace {
     }
 }
 
+impl RedisEntry {
+    fn encode(&self, number: u8, out: &mut Vec<u8>) {
+        out.push(number);
+        out.extend(self.stamp.to_be_bytes());
+        let RedisState::Mapped(id, options) = self.state else { return out.push(0) };
+        let flags = [true, options.non_atomic_multi, options.weak_conditions, options.scripts];
+        out.push(flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
+        out.extend(id.0.to_be_bytes());
+    }
+
+    fn decode(bytes: &mut Reader<'_>) -> Result<(u8, Self), LayoutError> {
+        let (number, stamp, flags) = (bytes.read_u8()?, bytes.read_u64()?, bytes.read_u8()?);
+        let [is_mapped, non_atomic_multi, weak_conditions, scripts] =
+            [1, 2, 4, 8].map(|bit| flags & bit > 0);
+        let options = RedisOptions { non_atomic_multi, weak_conditions, scripts };
+        let state = match is_mapped {
+            true => RedisState::Mapped(KeyspaceId(bytes.read_u64()?), options),
+            false => RedisState::Unmapped,
+        };
+        Ok((number, Self { stamp, state }))
+    }
+}
+
 impl Table {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.n());
@@ -273,7 +305,7 @@ impl Layout {
         if has_stamps {
             out.push(self.spread.0);
             out.extend(self.spread.1.to_be_bytes());
-            if version >= VERSION {
+            if version >= VERSION_REGIONS {
                 let (name, stamp) = self.default_region.clone().unwrap_or_default();
                 write_text(&mut out, &name);
                 out.extend(stamp.to_be_bytes());
@@ -299,6 +331,10 @@ impl Layout {
             for dropped in self.dropped.values() {
                 dropped.encode(&mut out, version);
             }
+        }
+        if version >= VERSION {
+            out.extend((self.redis.len() as u16).to_be_bytes());
+            self.redis.iter().for_each(|(number, entry)| entry.encode(*number, &mut out));
         }
         out
     }
@@ -327,7 +363,8 @@ impl Layout {
             || self.dropped.values().any(|it| it.group_by.is_some() || it.was_linearizable);
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
-            () if self.uses_regions() => VERSION,
+            () if !self.redis.is_empty() => VERSION,
+            () if self.uses_regions() => VERSION_REGIONS,
             () if needs_groups => VERSION_GROUPS,
             () if has_lww_or_ttl => VERSION_LWW_TTL,
             () if has_recreated => VERSION_GENERATIONS,
@@ -403,7 +440,7 @@ impl Layout {
         let (mut spread, mut default_region, mut note) = (LEGACY_SPREAD, None, Vec::new());
         if has_stamps {
             spread = (reader.read_u8()?, reader.read_u64()?);
-            if version >= VERSION {
+            if version >= VERSION_REGIONS {
                 let renamed = (reader.read_text()?, reader.read_u64()?);
                 default_region = Some(renamed).filter(|(name, _)| !name.is_empty());
             }
@@ -428,6 +465,11 @@ impl Layout {
             let it = DroppedKeyspace::decode(reader, version)?;
             insert_ascending(&mut dropped, it.id(), it, "dropped keyspaces")?;
         }
+        let mut redis = BTreeMap::new();
+        for _ in 0..if version >= VERSION { reader.read_u16()? } else { 0 } {
+            let (number, entry) = RedisEntry::decode(reader)?;
+            insert_ascending(&mut redis, number, entry, "Redis databases")?;
+        }
         let (id, tables) = (LayoutId(0), BTreeMap::new());
         Ok(Self {
             id,
@@ -443,6 +485,7 @@ impl Layout {
             removed,
             keyspaces,
             dropped,
+            redis,
             tables,
         })
     }

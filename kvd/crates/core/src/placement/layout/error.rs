@@ -219,6 +219,9 @@ pub enum LayoutError {
     /// A node appears in both the member list and the list of removed nodes.
     #[error("invalid layout: node {uid} is listed both as a member and as a removed node")]
     MemberAlsoRemoved { uid: Uid },
+    /// A keyspace is unsuitable for a Redis database, or for the database's options.
+    #[error("cannot map Redis database {number} to keyspace {keyspace}: {reason}")]
+    RedisDatabase { number: u8, keyspace: String, reason: &'static str },
     /// The planner failed to compute a partition table.
     #[error(transparent)]
     Plan(#[from] PlanError),

@@ -54,8 +54,11 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 /// greater depth indicates corruption.
 pub(super) const DEPTH_MAX: u64 = 1 << 48;
 
-/// The latest encoding version. It adds regions.
-pub(super) const VERSION: u8 = 7;
+/// The latest encoding version. It adds Redis databases.
+pub(super) const VERSION: u8 = 8;
+
+/// The encoding version that adds regions.
+pub(super) const VERSION_REGIONS: u8 = 7;
 
 /// The encoding version that adds key groups, linearizable keyspaces and the maximum TTL.
 pub(super) const VERSION_GROUPS: u8 = 6;

@@ -17,6 +17,7 @@ mod error;
 mod keyspace;
 mod limits;
 mod name;
+mod redis;
 #[doc(hidden)]
 pub mod samples;
 mod tables;
@@ -35,12 +36,14 @@ pub use limits::{
     REMOVED_MAX, REPLICAS_MAX, VALUE_BYTES_MAX,
 };
 pub use name::is_valid_name;
+pub use redis::RedisOptions;
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::planner::{self, Share};
 use crate::placement::region::DEFAULT_REGION;
 use keyspace::DroppedKeyspace;
 use proto_base::token::Token;
+use redis::RedisEntry;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,6 +93,8 @@ pub struct Layout {
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
     /// The keyspaces that have been dropped.
     dropped: BTreeMap<KeyspaceId, DroppedKeyspace>,
+    /// The Redis databases that are or were mapped, by number.
+    redis: BTreeMap<u8, RedisEntry>,
     tables: BTreeMap<TableKey, Table>,
 }
 
@@ -124,6 +129,7 @@ impl Layout {
             removed: BTreeMap::new(),
             keyspaces: BTreeMap::from([(keyspace.id(), keyspace)]),
             dropped: BTreeMap::new(),
+            redis: BTreeMap::new(),
             tables: BTreeMap::new(),
         };
         let found = layout.regions().len();
@@ -296,6 +302,7 @@ impl Layout {
         self.members.len() == before.members.len()
             && self.members.iter().zip(&before.members).all(elsewhere)
             && (&self.tables, &self.keyspaces) == (&before.tables, &before.keyspaces)
+            && self.redis == before.redis
             && (&self.dropped, self.spread) == (&before.dropped, before.spread)
     }
 
@@ -310,7 +317,8 @@ impl Layout {
             && (&self.dropped, self.spread) == (&before.dropped, before.spread)
     }
 
-    /// Returns whether this layout differs from `before` at most in which keyspaces exist.
+    /// Returns whether this layout differs from `before` at most in which keyspaces exist, and in
+    /// their Redis mappings.
     pub fn differs_only_by_keyspace_list(&self, before: &Self) -> bool {
         let keeps_keyspace = |(id, now)| before.keyspaces.get(id).is_none_or(|was| was == now);
         let keeps_table = |(n, now)| before.tables.get(n).is_none_or(|was| was == now);
