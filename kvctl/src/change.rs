@@ -8,7 +8,8 @@ use crate::region::{
 };
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
-    self, ConfigureKeyspace, Keyspace, NewMember, Rebalance, RemoveNode, SetKeyspace, SetNode,
+    self, ConfigureKeyspace, Keyspace, NewMember, Rebalance, RedisDatabase, RemoveNode,
+    SetKeyspace, SetNode,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,14 @@ pub(crate) enum Change {
     DropKeyspace {
         name: String,
     },
+    /// Maps a Redis database to a keyspace, or removes the mapping if `keyspace` is empty.
+    MapRedisDatabase {
+        database: u32,
+        keyspace: String,
+        non_atomic_multi: bool,
+        weak_conditions: bool,
+        scripts: bool,
+    },
     Rebalance {},
     /// Renames a region.
     RenameRegion {
@@ -129,6 +138,7 @@ impl Change {
                 | Self::Set { .. }
                 | Self::SetKeyspace { .. }
                 | Self::ConfigureKeyspace { .. }
+                | Self::MapRedisDatabase { .. }
                 | Self::Spread { .. }
                 | Self::RenameRegion { .. }
         )
@@ -200,6 +210,19 @@ impl Change {
             Self::RenameRegion { region, name } => {
                 ChangeKind::RenameRegion(v1::RenameRegion { region, name })
             }
+            Self::MapRedisDatabase {
+                database: number,
+                keyspace,
+                non_atomic_multi,
+                weak_conditions,
+                scripts,
+            } => ChangeKind::MapRedisDatabase(RedisDatabase {
+                number,
+                keyspace,
+                non_atomic_multi,
+                weak_conditions,
+                scripts,
+            }),
             Self::Rebalance {} => ChangeKind::Rebalance(Rebalance {}),
             Self::Spread { zones } => ChangeKind::Spread(zones),
             Self::Undo { op } => ChangeKind::Undo(op),
@@ -257,6 +280,13 @@ impl Change {
             ChangeKind::RenameRegion(v1::RenameRegion { region, name }) => {
                 Self::RenameRegion { region, name }
             }
+            ChangeKind::MapRedisDatabase(mapping) => Self::MapRedisDatabase {
+                database: mapping.number,
+                keyspace: mapping.keyspace,
+                non_atomic_multi: mapping.non_atomic_multi,
+                weak_conditions: mapping.weak_conditions,
+                scripts: mapping.scripts,
+            },
             ChangeKind::Rebalance(Rebalance {}) => Self::Rebalance {},
             ChangeKind::Spread(zones) => Self::Spread { zones },
             ChangeKind::Undo(op) => Self::Undo { op },
@@ -320,6 +350,12 @@ mod tests {
             }),
             ChangeKind::TruncateKeyspace(name()),
             ChangeKind::DropKeyspace(name()),
+            ChangeKind::MapRedisDatabase(RedisDatabase {
+                number: 2,
+                keyspace: name(),
+                scripts: true,
+                ..Default::default()
+            }),
             ChangeKind::Rebalance(Rebalance {}),
             ChangeKind::Spread(3),
             ChangeKind::Undo(name()),

@@ -15,7 +15,17 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Monitoring", &["status", "check", "events", "hot", "ring", "locate", "debug"]),
     (
         "Cluster topology",
-        &["cluster", "nodes", "regions", "keyspaces", "quorum", "rebalance", "plan", "ops"],
+        &[
+            "cluster",
+            "nodes",
+            "regions",
+            "keyspaces",
+            "redis",
+            "quorum",
+            "rebalance",
+            "plan",
+            "ops",
+        ],
     ),
     ("Maintenance", &["repair", "hints", "scrub", "gc", "compact", "certs"]),
     ("Other", &["bench", "schema", "completions", "man", "version", "help"]),

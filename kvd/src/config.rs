@@ -4,6 +4,7 @@
 
 pub mod inspect;
 mod memory;
+pub mod redis;
 
 use clap::{Args, Parser, Subcommand};
 use kvd_core::membership::feature::Level;
@@ -208,6 +209,9 @@ pub struct DevFlags {
     /// Enable TLS, with certificates generated in DIR/certs.
     #[arg(long)]
     pub tls: bool,
+    /// The flags for the Redis protocol.
+    #[command(flatten)]
+    pub redis: redis::DevRedisFlags,
 }
 
 fn parse_region_delay(text: &str) -> Result<Duration, String> {
@@ -233,6 +237,10 @@ pub struct Flags {
     /// use TLS or access control.
     #[arg(long, env = "KVD_METRICS_LISTEN", value_name = "IP:PORT")]
     pub metrics_listen: Option<ListenAddress>,
+    /// Additional address on which to serve the Redis protocol, with the same TLS and access control
+    /// as the main port. By default, the node does not serve it.
+    #[arg(long, env = "KVD_REDIS_LISTEN", value_name = "IP:PORT")]
+    pub redis_listen: Option<ListenAddress>,
     /// Time after which a restarted node reports itself as ready even if it has not rejoined its
     /// cluster, such as 5m. Set this to off to wait indefinitely, which stops a rolling update at a
     /// node that its peers cannot reach. Default: off.
@@ -361,6 +369,7 @@ struct ConfigFile {
     listen: Option<ListenAddress>,
     advertise: Option<AdvertisedAddress>,
     metrics_listen: Option<ListenAddress>,
+    redis_listen: Option<ListenAddress>,
     rejoin_timeout: Option<Interval>,
     data_dir: Option<PathBuf>,
     #[serde(default, deserialize_with = "deserialize_cache_mib")]
@@ -413,6 +422,8 @@ pub struct Config {
     pub advertise: Option<String>,
     /// An optional second listen address that serves metrics without TLS or access control.
     pub metrics_listen: Option<SocketAddr>,
+    /// The address that serves the Redis protocol, if any.
+    pub redis_listen: Option<SocketAddr>,
     /// The time after which a restarted node is ready even if it has not rejoined its cluster, or
     /// `None` to wait indefinitely.
     pub rejoin_timeout: Option<Duration>,
@@ -529,6 +540,11 @@ impl Config {
                  kvd certs dev --out certs",
             ));
         }
+        let redis_listen = flags.redis_listen.or(file.redis_listen).map(|listen| listen.0);
+        let allows_plaintext = insecure && access.is_none();
+        let others = [Some(listen), metrics_listen];
+        redis::check_address(redis_listen, &others, tls.is_some() || allows_plaintext)
+            .map_err(ConfigError::Combination)?;
         let age =
             flags.connection_age.or(file.connection_age).map_or(DEFAULT_CONNECTION_AGE, |it| it.0);
         let Some(age) = age else {
@@ -559,6 +575,7 @@ impl Config {
             listen,
             advertise,
             metrics_listen,
+            redis_listen,
             rejoin_timeout: flags.rejoin_timeout.or(file.rejoin_timeout).and_then(|it| it.0),
             tls,
             access,

@@ -1,6 +1,7 @@
 //! `kvd dev`: runs a local cluster for experiments. Each node is a separate process. The nodes are
 //! stopped together and are never restarted automatically.
 
+mod redis;
 mod wan;
 
 use crate::certs;
@@ -51,6 +52,9 @@ struct DevSettings {
     tls: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     regions: Vec<String>,
+    /// The Redis port of the first node. It is not part of the layout, so it may change at a restart.
+    #[serde(skip)]
+    redis_port: Option<u16>,
 }
 
 impl DevSettings {
@@ -72,10 +76,21 @@ impl DevSettings {
         address
     }
 
+    fn redis_address(&self, node: u16) -> Option<SocketAddr> {
+        Some((self.listen_address(node).ip(), self.redis_port? + node).into())
+    }
+
+    fn redis_addresses(&self) -> Vec<SocketAddr> {
+        (0..self.nodes).filter_map(|node| self.redis_address(node)).collect()
+    }
+
     fn build_address_args(&self, node: u16) -> Vec<String> {
         let mut args = vec!["--listen".to_owned(), self.listen_address(node).to_string()];
         if !self.regions.is_empty() {
             args.extend(["--advertise".to_owned(), self.advertised_address(node).to_string()]);
+        }
+        if let Some(address) = self.redis_address(node) {
+            args.extend(["--redis-listen".to_owned(), address.to_string()]);
         }
         args
     }
@@ -91,7 +106,10 @@ const ADMIN: &str = "admin";
 pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     std::fs::create_dir_all(&flags.dir)
         .with_context(|| format!("cannot create directory {}", flags.dir.display()))?;
-    let settings = load_or_create_settings(&flags)?;
+    let mut settings = load_or_create_settings(&flags)?;
+    let ports = (settings.base_port, settings.advertised_address(0).port() + settings.nodes);
+    settings.redis_port = redis::choose_port(&flags.redis, ports, settings.nodes)?;
+    settings.redis_addresses().into_iter().try_for_each(redis::check_available)?;
     let cert_dir = settings.tls.then(|| ensure_certificates(&flags.dir, &settings)).transpose()?;
     if !settings.regions.is_empty() {
         let routes = (0..settings.nodes)
@@ -185,6 +203,7 @@ fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
             zones: flags.zones,
             tls: flags.tls,
             regions,
+            redis_port: None,
         };
         std::fs::write(&file, toml::to_string(&settings)?)?;
         return Ok(settings);
@@ -197,6 +216,7 @@ fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
         zones: flags.zones,
         tls: flags.tls,
         regions,
+        redis_port: None,
     };
     if requested != settings {
         bail!(
@@ -359,7 +379,11 @@ async fn bootstrap_cluster(
     let outcome = tokio::time::timeout(START_TIMEOUT, all_up).await;
     outcome.with_context(|| {
         format!("the nodes did not connect to each other within {} s", START_TIMEOUT.as_secs())
-    })?
+    })??;
+    match settings.redis_port {
+        Some(_) => redis::prepare_databases(&clients, START_TIMEOUT).await,
+        None => Ok(()),
+    }
 }
 
 async fn fetch_cluster_view(client: &Client) -> anyhow::Result<ClusterView> {
@@ -426,6 +450,7 @@ fn print_instructions(dir: &Path, settings: &DevSettings, cert_dir: Option<&Cert
             "to cut off a region:  echo {region} > {file}    to restore it:  rm {file}"
         ));
     }
+    redis::print_urls(&settings.redis_addresses(), settings.tls);
     let mut exports = Vec::new();
     if settings.base_port != proto::DEFAULT_PORT {
         exports.push(format!("KVCTL_ENDPOINTS={}", format_node_address(settings, 0)));

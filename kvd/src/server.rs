@@ -1,7 +1,8 @@
 //! Node lifecycle: wires the components together, serves requests, drains and shuts down.
 
 use crate::api::{
-    AdminService, Daemon, EndpointSet, HttpLayer, KvService, ReplicaService, UsageService,
+    AdminService, Daemon, EndpointSet, HttpLayer, KvService, RedisService, ReplicaService,
+    UsageService,
 };
 use crate::config::{Config, ConfigError};
 use crate::health::HealthPublisher;
@@ -116,6 +117,12 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         })?),
         None => None,
     };
+    let redis_listener = match config.redis_listen {
+        Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
+            format!("cannot listen on {address}: choose another address with --redis-listen")
+        })?),
+        None => None,
+    };
     let open_disk = || Ok(Arc::new(RealDisk::new(&config.data_dir.join(STORE_DIR))?) as _);
     let (directory, store) = open_store(&config, open_disk, SEGMENT_BYTES)?;
     panics::install_hook(shards::is_catching_redb_panics);
@@ -131,8 +138,15 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
     let source = ConnectionSource::Socket(listener);
-    let Services { daemon, health, addresses, serving } =
+    let Services { daemon, health, addresses, acceptor, memory, mut serving } =
         start_services(&node, &config, source, client_threads.handle()).await?;
+    if let Some(listener) = redis_listener {
+        tracing::info!(address = %listener.local_addr()?, "serving the Redis protocol");
+        let accepted = acceptor.start_redis(listener, client_threads.handle().clone());
+        let (daemon, connection_age) = (Arc::clone(&daemon), config.limits.age);
+        let service = RedisService { daemon, memory, connection_age };
+        serving.push(client_threads.handle().spawn(service.run(accepted)));
+    }
     if let Some(listener) = metrics_listener {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
         let acceptor =
@@ -252,13 +266,15 @@ pub(crate) fn restore_node(
     Ok(node)
 }
 
-/// The parts of a running node that the metrics port and the shutdown sequence need.
+/// The parts of a running node that the other ports and the shutdown sequence need.
 pub(crate) struct Services {
     daemon: Arc<Daemon>,
     health: Arc<HealthPublisher>,
     addresses: Arc<MemberAddresses>,
-    /// The tasks that serve HTTP connections from peers and from clients.
-    serving: [JoinHandle<()>; 2],
+    acceptor: Arc<Listener>,
+    memory: Arc<ClientMemory>,
+    /// The tasks that serve connections from peers and from clients.
+    serving: Vec<JoinHandle<()>>,
 }
 
 /// Starts the node's background tasks, and serves the connections from `source`.
@@ -291,8 +307,8 @@ pub(crate) async fn start_services(
     };
     node.spawn(serve_links(Arc::clone(&daemon), accepted.links));
     let serving =
-        [tokio::spawn(serve(accepted.nodes)), client_threads.spawn(serve(accepted.clients))];
-    Ok(Services { daemon, health, addresses, serving })
+        vec![tokio::spawn(serve(accepted.nodes)), client_threads.spawn(serve(accepted.clients))];
+    Ok(Services { daemon, health, addresses, acceptor, memory, serving })
 }
 
 /// Creates the node's subsystems and spawns their background tasks.
@@ -338,6 +354,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         scrub,
         gc,
         usage,
+        redis: Arc::default(),
         planner: Planner { node: Arc::clone(node), rebalancer: moves, repair },
         node: Arc::clone(node),
     })
@@ -410,6 +427,12 @@ fn warn_if_over_memory_limit(config: &Config) {
 /// Logs the TLS status at startup. Logs a warning if TLS is disabled and the node either listens
 /// on a non-loopback address or has an access file.
 fn log_security_status(config: &Config, tls: Option<&Tls>) {
+    if let Some(address) = config.redis_listen.filter(|it| tls.is_none() && !it.ip().is_loopback())
+    {
+        tracing::warn!(
+            "INSECURE: anyone who can reach {address} can read and write Redis databases"
+        );
+    }
     match tls {
         Some(tls) => {
             let facts = &tls.current().facts;

@@ -9,6 +9,7 @@
 //! - [`net`] gives a cluster a private network in which links can be cut.
 //! - [`register_client`] sends random operations to a linearizable keyspace.
 //! - [`http`] is an HTTP/1.1 client that can also send malformed requests.
+//! - [`redis`] is a Redis client, and runs a reference Redis server.
 //! - [`siege`] sends malformed and abusive traffic to a test cluster.
 //! - [`pki`] creates valid and invalid certificates.
 //! - [`s3`] runs an S3 server for the backup tests.
@@ -28,6 +29,7 @@ pub mod net;
 pub mod pki;
 pub mod process;
 pub mod readme;
+pub mod redis;
 pub mod register_client;
 pub mod requirements;
 pub mod rng;

@@ -96,6 +96,34 @@ pub const PYTHON: Requirement =
 pub const PYTHON_GRPC: Requirement =
     Requirement { name: "Python with gRPC", probe: || require_python_modules("grpc, grpc_tools") };
 
+/// Requires the Redis server and its tools. See [`crate::redis`].
+pub const REDIS: Requirement = Requirement {
+    name: "Redis",
+    probe: || require_tools(&["redis-server", "redis-cli", "redis-benchmark"]),
+};
+
+/// Requires [`PYTHON`] with the packages `redis`, `django` and `limits`.
+pub const PYTHON_REDIS: Requirement = Requirement {
+    name: "Python with Redis clients",
+    probe: || {
+        require_python_modules("redis, django, limits")
+            .map_err(|it| UnmetRequirement { ci_waiver: Some("KVD_CI_NO_REDIS_CLIENTS"), ..it })
+    },
+};
+
+/// Requires Node.js with the packages `redis`, `ioredis` and `connect-redis` in `NODE_PATH`.
+pub const NODE_REDIS: Requirement = Requirement {
+    name: "Node.js with Redis clients",
+    probe: || {
+        let mut node = Command::new("node");
+        node.args(["-e", "['redis', 'ioredis', 'connect-redis'].forEach(it => require(it))"]);
+        let is_found = node.stderr(Stdio::null()).status().is_ok_and(|status| status.success());
+        let reason = "node cannot load redis, ioredis and connect-redis; set NODE_PATH".into();
+        let ci_waiver = Some("KVD_CI_NO_REDIS_CLIENTS");
+        is_found.then_some(()).ok_or(UnmetRequirement { reason, ci_waiver })
+    },
+};
+
 /// Requires the `kvd` binary of an earlier release. See [`old_release_path`].
 pub const OLD_RELEASE: Requirement = Requirement {
     name: "an earlier release",

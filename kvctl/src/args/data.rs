@@ -349,6 +349,10 @@ FILE can be in the format that dump prints: JSON lines, or a JSON array, of
 FILE can also be a CSV or TSV table whose first line names the columns. Select the key column with
 --key and the value column with --value. Without --value, each value is the whole row as JSON.
 
+FILE can also be a URL of the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://
+for TLS. The string keys are loaded with their TTLs, and the other types are counted and skipped.
+The password can also be given in REDISCLI_AUTH.
+
 A line may set \"ttl\" (such as \"30m\", or \"0\" for no expiry) or \"expires_at_ms\". Without
 either, a line with a context never expires, and any other line gets the keyspace's default TTL.
 
@@ -363,7 +367,7 @@ Examples:
   kvctl dump | kvctl --endpoint other:7400 load -
   kvctl load --tree /srv/www --prefix www/")]
 pub(crate) struct LoadArgs {
-    /// Input file in JSON, CSV or TSV format; use `-` for stdin
+    /// Input file in JSON, CSV or TSV format, or a redis:// URL; use `-` for stdin
     #[arg(value_name = "FILE", required_unless_present = "tree", conflicts_with = "tree")]
     pub file: Option<PathBuf>,
     /// Column or JSON field that contains the keys

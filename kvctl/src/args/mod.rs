@@ -10,6 +10,7 @@ mod hot;
 mod keyspaces;
 mod maintenance;
 mod nodes;
+mod redis;
 mod regions;
 mod ring;
 pub(crate) mod rule;
@@ -28,6 +29,7 @@ pub(crate) use hot::*;
 pub(crate) use keyspaces::*;
 pub(crate) use maintenance::*;
 pub(crate) use nodes::*;
+pub(crate) use redis::*;
 pub(crate) use regions::*;
 pub(crate) use ring::*;
 pub(crate) use sets::*;
@@ -159,7 +161,7 @@ pub(crate) enum Command {
     Edit(EditArgs),
     /// Show a key's token, partition and preference list
     Locate(LocateArgs),
-    /// Bulk-load values from JSON, CSV, TSV or a directory tree
+    /// Bulk-load values from JSON, CSV, TSV, a directory tree or Redis
     Load(LoadArgs),
     /// Export a keyspace as JSON or as a directory tree
     Dump(DumpArgs),
@@ -198,6 +200,9 @@ pub(crate) enum Command {
     /// Create, inspect, reconfigure, truncate and delete keyspaces
     #[command(subcommand)]
     Keyspaces(KeyspacesCommand),
+    /// Map Redis databases to keyspaces
+    #[command(subcommand)]
+    Redis(RedisCommand),
     /// Show or change a keyspace's replication settings (N, R and W)
     #[command(subcommand)]
     Quorum(QuorumCommand),

@@ -146,7 +146,11 @@ fn fall_back_to_supported_format(supported: &[Format], settings: Settings) -> Se
 fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
     let waits = matches!(
         command,
-        Command::Check(_) | Command::Rebalance(_) | Command::Plan(_) | Command::Ops(_)
+        Command::Check(_)
+            | Command::Rebalance(_)
+            | Command::Plan(_)
+            | Command::Ops(_)
+            | Command::Redis(_)
     ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List { .. } | NodesCommand::Show { .. }))
         || matches!(
             command,
@@ -203,6 +207,7 @@ fn dispatch<'a>(
         Command::Hot(args) => hot::run(settings, connection, args).boxed(),
         Command::Check(args) => check::run(settings, connection, args).boxed(),
         Command::Nodes(command) => dispatch_nodes_command(settings, connection, command),
+        Command::Redis(command) => topology::redis::run(settings, connection, command).boxed(),
         Command::Regions(RegionsCommand::List) => regions::list(settings, connection).boxed(),
         Command::Regions(RegionsCommand::Links) => {
             regions::list_links(settings, connection).boxed()

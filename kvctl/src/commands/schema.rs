@@ -7,7 +7,7 @@ use super::cluster::{
 };
 use super::data::{delete, exists, get, incr, ls, put, sets, siblings};
 use super::maintenance::{certs, compact, gc, hints, repair, scrub};
-use super::topology::{explain, members, plan, quorum};
+use super::topology::{explain, members, plan, quorum, redis};
 use super::version;
 use crate::config::Settings;
 use crate::error::{ErrorDocument, Failure};
@@ -23,7 +23,7 @@ use serde_json::json;
 
 /// Commands that change the cluster. Their JSON output is either a change plan or the admin
 /// operation that applies the plan.
-const CHANGE_COMMANDS: [&str; 13] = [
+const CHANGE_COMMANDS: [&str; 15] = [
     "nodes add",
     "nodes remove",
     "regions rename",
@@ -35,6 +35,8 @@ const CHANGE_COMMANDS: [&str; 13] = [
     "keyspaces set",
     "keyspaces truncate",
     "keyspaces delete",
+    "redis map",
+    "redis unmap",
     "ops cancel",
     "plan apply",
 ];
@@ -197,6 +199,7 @@ fn all_document_types() -> Vec<DocumentType> {
             "kvctl.regions.links/v1",
             &["regions links"],
         ),
+        describe_enveloped_document::<Vec<redis::Database>>("kvctl.redis.list/v1", &["redis list"]),
         describe_enveloped_document::<Vec<hot::HotEntry>>("kvctl.hot/v1", &["hot"]),
         describe_enveloped_document::<check::Report>("kvctl.check/v1", &["check"]),
         describe_enveloped_document::<Vec<nodes::Node>>("kvctl.nodes.list/v1", &["nodes list"]),

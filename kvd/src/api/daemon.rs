@@ -32,6 +32,8 @@ pub struct Daemon {
     pub gc: Arc<TombstoneCollector>,
     /// The tracker of keyspace sizes and request rates.
     pub usage: Arc<UsageTracker>,
+    /// The script cache and the statistics of the Redis port.
+    pub redis: Arc<kvd_redis::Server>,
     /// The planner for cluster layout changes. The rebalancer and the repair scheduler are also
     /// accessed through this field.
     pub planner: Planner,

@@ -1,5 +1,5 @@
-//! The gRPC and HTTP APIs. A handler only decodes the request, calls the implementation and encodes
-//! the response. It contains no routing or retry logic.
+//! The gRPC, HTTP and Redis APIs. A handler only decodes the request, calls the implementation and
+//! encodes the response. It contains no routing or retry logic.
 
 mod admin;
 mod caller;
@@ -7,6 +7,7 @@ mod client;
 mod daemon;
 mod http;
 mod kv;
+mod redis;
 mod replica;
 mod reply;
 mod usage;
@@ -15,5 +16,6 @@ pub use admin::AdminService;
 pub use daemon::Daemon;
 pub use http::{EndpointSet, HttpLayer};
 pub use kv::KvService;
+pub use redis::RedisService;
 pub use replica::ReplicaService;
 pub use usage::UsageService;

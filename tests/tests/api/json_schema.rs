@@ -64,6 +64,9 @@ const COMMANDS: &str = "
     srem tags red -k sets
     smembers tags -k sets
     put lock me -k counters --if-absent
+    redis map 0 counters --scripts --yes
+    redis list
+    redis unmap 0 --dry-run
     keyspaces list
     keyspaces show logs
     quorum show

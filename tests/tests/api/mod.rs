@@ -24,6 +24,7 @@ mod metrics;
 mod otlp;
 mod prefix_deletes;
 mod python_client;
+mod redis;
 mod request_tracing;
 mod retries;
 mod sets;

@@ -57,7 +57,7 @@ impl Tokens {
         fs::read_to_string(self.path(name)).unwrap().trim().to_owned()
     }
 
-    fn write_access_file(&self, names: &[&str]) {
+    pub(super) fn write_access_file(&self, names: &[&str]) {
         let listed = self.entries.iter().filter(|(name, _)| names.contains(name));
         let entries: String = listed.map(|(_, entry)| entry.as_str()).collect();
         let text = format!("admin = {{ \"*\" = \"admin\" }}{entries}");

@@ -18,8 +18,9 @@ type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 #[test]
 fn module_dependencies_are_acyclic() {
     // Between crates, the compiler enforces this.
-    let daemon = ["cluster", "coordinator", "core", "maintenance", "net", "runtime", "storage"]
-        .map(|name| format!("kvd/crates/{name}"));
+    let daemon =
+        ["cluster", "coordinator", "core", "maintenance", "net", "redis", "runtime", "storage"]
+            .map(|name| format!("kvd/crates/{name}"));
     for member in daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto"]) {
         let dependencies = collect_module_dependencies(
             &read_sources_under(&format!("{member}/src")),

@@ -1,4 +1,4 @@
-//! `load`: imports values from JSON, a table or a directory tree.
+//! `load`: imports values from JSON, a table, a directory tree or Redis.
 
 mod batcher;
 mod expiry;
@@ -7,6 +7,7 @@ mod json;
 mod padding;
 mod preview;
 mod puts;
+mod redis;
 mod source;
 mod table;
 mod target;
@@ -151,7 +152,12 @@ pub(crate) async fn run(
     confirm_if_protected(settings, "loading values").await?;
     let args = Arc::new(args);
     let asked = Arc::clone(&args);
-    let opened = tokio::task::spawn_blocking(move || source::open_source(&asked)).await;
+    let omissions = redis::Omissions::default();
+    let reported = omissions.clone();
+    let opened = tokio::task::spawn_blocking(move || {
+        redis::open_source(&asked, reported).unwrap_or_else(|| source::open_source(&asked))
+    })
+    .await;
     let source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
     let options = LoadOptions {
         parallel: args.parallel.into(),
@@ -161,7 +167,9 @@ pub(crate) async fn run(
         quorum: args.quorum.clone(),
         warns_about_padded_keys: args.key.is_some(),
     };
-    load_source(settings, connection, &options, source).await
+    let exit = load_source(settings, connection, &options, source).await;
+    omissions.print(settings);
+    exit
 }
 
 /// Options that control how values are stored.
@@ -744,6 +752,7 @@ fn build_failure_report(loaded: &KeyResult, failure: &Failure) -> FailedKey {
     let (line, file) = match &loaded.place {
         SourcePosition::Line(number) => (Some(*number), None),
         SourcePosition::File(path) => (None, Some(path.display().to_string())),
+        SourcePosition::Server => (None, None),
     };
     FailedKey { line, file, ..FailedKey::new(&loaded.key, failure) }
 }

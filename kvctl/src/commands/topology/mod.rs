@@ -10,5 +10,6 @@ pub(super) mod plan;
 mod plan_view;
 mod propose;
 pub(super) mod quorum;
+pub(super) mod redis;
 pub(super) mod regions;
 mod wait;

@@ -25,7 +25,7 @@ use std::task::Poll;
 /// Source paths, relative to the `kvd` directory, in which a panic may be caught so that it fails
 /// only the current request. A panic in any other kvd module aborts the process, so new modules are
 /// fail-stop by default.
-const CONTAINABLE_PATHS: [&str; 13] = [
+const CONTAINABLE_PATHS: [&str; 14] = [
     "crates/cluster/src/proposer",
     "crates/cluster/src/replica/",
     "crates/cluster/src/store_errors",
@@ -38,6 +38,7 @@ const CONTAINABLE_PATHS: [&str; 13] = [
     "crates/net/src/listener/protocol.rs",
     "crates/net/src/listener/timeout.rs",
     "crates/net/src/listener/trace.rs",
+    "crates/redis/",
     "src/api/",
 ];
 

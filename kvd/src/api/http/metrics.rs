@@ -2,6 +2,7 @@
 
 mod keyspaces;
 mod peers;
+mod redis;
 mod regions;
 
 use crate::api::daemon::Daemon;
@@ -55,6 +56,7 @@ impl Collector for MetricsCollector {
     fn encode(&self, encoder: DescriptorEncoder) -> EncodeResult {
         let mut writer = MetricWriter(encoder);
         self.encode_requests(&mut writer)?;
+        redis::encode(&mut writer, &self.0.redis)?;
         self.encode_storage(&mut writer)?;
         keyspaces::encode(&mut writer, &self.0)?;
         self.encode_cluster(&mut writer)?;

@@ -52,6 +52,8 @@ impl From<Bytes> for LoadValue {
 pub(crate) enum SourcePosition {
     Line(u64),
     File(PathBuf),
+    /// The key was read from a server, so it has no position.
+    Server,
 }
 
 /// Names of the table columns or JSON fields that contain the key and the value. If no value column

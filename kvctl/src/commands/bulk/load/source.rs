@@ -475,6 +475,7 @@ mod tests {
         let lines = items.iter().map(|item| match item.position {
             SourcePosition::Line(line) => line,
             SourcePosition::File(_) => 0,
+            SourcePosition::Server => unreachable!(),
         });
         assert_eq!(lines.collect::<Vec<_>>(), [1, 2, 3, 4, 6]);
     }

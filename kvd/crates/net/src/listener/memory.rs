@@ -75,6 +75,45 @@ impl ClientMemory {
     }
 }
 
+/// Number of bytes that a [`BufferLease`] may hold without a charge, so that small requests do not
+/// contend for the budget's lock. The connection limit bounds the total.
+const UNCHARGED_BYTES: usize = 16 * 1024;
+
+/// The memory charged for a connection's buffers, released on drop.
+pub struct BufferLease {
+    memory: Arc<ClientMemory>,
+    address: IpAddr,
+    charged: usize,
+}
+
+impl BufferLease {
+    /// Creates an empty lease for the client at `address`.
+    pub fn new(memory: &Arc<ClientMemory>, address: IpAddr) -> Self {
+        Self { memory: Arc::clone(memory), address, charged: 0 }
+    }
+
+    /// Sets the size of the buffers. Returns `false` and keeps the previous size if the new size
+    /// would exceed a limit. The limits are ignored if `overdraw` is set.
+    pub fn resize(&mut self, bytes: usize, overdraw: bool) -> bool {
+        let bytes = bytes.saturating_sub(UNCHARGED_BYTES);
+        if bytes < self.charged {
+            self.memory.release(self.address, self.charged - bytes);
+        } else if bytes > self.charged
+            && !self.memory.try_charge(self.address, bytes - self.charged, overdraw)
+        {
+            return false;
+        }
+        self.charged = bytes;
+        true
+    }
+}
+
+impl Drop for BufferLease {
+    fn drop(&mut self) {
+        self.resize(0, false);
+    }
+}
+
 /// The memory charged to one request, released on drop. The lease is stored in the request's
 /// extensions so that background tasks can keep it after the client disconnects.
 pub struct MemoryLease {

@@ -8,6 +8,7 @@
 //! | `connect_rate` | Per-address connection rate limit |
 //! | `session` | Per-connection identity and timeouts |
 //! | `serve` | The HTTP/1.1 and HTTP/2 server |
+//! | `redis` | The Redis port |
 //! | `request` | Request middleware |
 //! | `browser` | Protection against cross-origin requests and DNS rebinding |
 //! | `failures` | Errors raised outside request handlers |
@@ -28,6 +29,7 @@ pub mod failures;
 pub mod fair_share;
 pub mod memory;
 pub mod protocol;
+pub mod redis;
 pub mod request;
 pub mod serve;
 pub mod session;
@@ -141,6 +143,13 @@ struct AcceptSenders {
     links: mpsc::Sender<InboundLink<Stream>>,
 }
 
+/// The port that an accept loop serves, with the queues for its connections.
+#[derive(Clone)]
+enum Port {
+    Main(AcceptSenders),
+    Redis(mpsc::Sender<redis::RedisConnection>),
+}
+
 /// A node's listener, which accepts connections and enforces the connection limits.
 pub struct Listener {
     tls: Option<Arc<Tls>>,
@@ -221,7 +230,8 @@ impl Listener {
             let accept = async {
                 match source {
                     ConnectionSource::Socket(listener) => {
-                        this.run_accept_loop(listener, &senders, &client_threads).await;
+                        let port = Port::Main(senders.clone());
+                        this.run_accept_loop(listener, &port, &client_threads).await;
                     }
                     ConnectionSource::Pipes(pipes) => this.accept_pipes(pipes, &senders).await,
                 }
@@ -275,9 +285,10 @@ impl Listener {
     async fn run_accept_loop(
         self: &Arc<Self>,
         listener: TcpListener,
-        senders: &AcceptSenders,
+        port: &Port,
         client_threads: &Handle,
     ) {
+        let is_redis = matches!(port, Port::Redis(_));
         loop {
             let (stream, from) = match listener.accept().await {
                 Ok(it) => it,
@@ -288,7 +299,7 @@ impl Listener {
                 }
             };
             let address = from.ip().to_canonical();
-            let is_member = self.members.is_member(address);
+            let is_member = !is_redis && self.members.is_member(address);
             // Member addresses are exempt from the rate limit, so clients on the same host cannot
             // delay peer links.
             let wait = match is_member {
@@ -312,7 +323,7 @@ impl Listener {
                     continue;
                 }
             };
-            let (this, senders) = (Arc::clone(self), senders.clone());
+            let (this, port) = (Arc::clone(self), port.clone());
             let [node_runtime, client_runtime] = [Handle::current(), client_threads.clone()];
             let threads = if is_member { node_runtime.clone() } else { client_runtime.clone() };
             let Ok(stream) = stream.into_std() else { continue };
@@ -333,7 +344,8 @@ impl Listener {
                     Ok(reservation) => reservation,
                     Err(reason) => return this.log.warn(&address.to_string(), &reason),
                 };
-                let established = this.establish_connection(stream, from, (is_member, reservation));
+                let established =
+                    this.establish_connection(stream, from, (is_member, reservation), is_redis);
                 let established = tokio::time::timeout(HANDSHAKE_MAX, established);
                 let established = established.await.unwrap_or_else(|_| {
                     Err(format!(
@@ -344,6 +356,12 @@ impl Listener {
                 let established = match established {
                     Ok(established) => established,
                     Err(reason) => return this.log.warn(&address.to_string(), &reason),
+                };
+                let senders = match port {
+                    Port::Main(senders) => senders,
+                    Port::Redis(sender) => {
+                        return drop(sender.send(established.into()).await); // fails only during shutdown
+                    }
                 };
                 let (sender, threads) = match established.is_node {
                     true => (senders.nodes, node_runtime),
@@ -418,6 +436,7 @@ impl Listener {
         stream: std::net::TcpStream,
         from: SocketAddr,
         (is_member, reservation): (bool, Reservation),
+        is_redis: bool,
     ) -> Result<EstablishedConnection, String> {
         let stream = TcpStream::from_std(stream).map_err(|error| error.to_string())?;
         // Without `TCP_NODELAY`, a small message would wait up to 40 ms for the ACK of the previous
@@ -426,7 +445,7 @@ impl Listener {
         let (stream, chain) = match &self.tls {
             None => (Either::Left(Either::Left(stream)), None),
             Some(tls) => {
-                let tls_stream = accept_tls(stream, tls).await?;
+                let tls_stream = accept_tls(stream, tls, is_redis).await?;
                 let chain = tls_stream.get_ref().1.peer_certificates();
                 let chain =
                     chain.map(|chain| chain.iter().map(|it| it.clone().into_owned()).collect());
@@ -446,7 +465,8 @@ impl Listener {
             self.shares.register(),
         );
         let session = session.map_err(|error| error.to_string())?;
-        let is_node = if self.tls.is_some() { has_node_certificate } else { is_member };
+        let is_node =
+            if self.tls.is_some() { has_node_certificate && !is_redis } else { is_member };
         let slot = match reservation {
             Reservation::Connection(slot) => slot,
             Reservation::Handshake(handshake_slot) => {
@@ -618,13 +638,14 @@ impl Drop for AddressCountGuard {
 async fn accept_tls(
     mut stream: TcpStream,
     tls: &Tls,
+    is_redis: bool,
 ) -> Result<tokio_rustls::server::TlsStream<TcpStream>, String> {
     const HANDSHAKE: u8 = 22;
     let mut first = [0];
     match stream.peek(&mut first).await {
         Ok(0) => return Err("closed before sending any data".into()),
         Ok(_) if first[0] != HANDSHAKE => {
-            reject_plaintext(&mut stream).await;
+            reject_plaintext(&mut stream, is_redis).await;
             return Err("rejected: the client does not use TLS, which this port requires".into());
         }
         Ok(_) => {}
@@ -638,12 +659,13 @@ async fn accept_tls(
 }
 
 /// Tells a client that connected without TLS that this port requires TLS. The error response uses
-/// the client's HTTP version. `kvctl` matches on the text "speaks TLS" in the response.
-async fn reject_plaintext(stream: &mut TcpStream) {
+/// the client's protocol. `kvctl` matches on the text "speaks TLS" in the response.
+async fn reject_plaintext(stream: &mut TcpStream, is_redis: bool) {
     const MESSAGE: &str = "speaks TLS: connect over https, with the CA that signed its certificate";
     let mut received = [0; PREFACE.len()];
     let read = stream.read(&mut received).await.unwrap_or(0);
     let response = match PREFACE.starts_with(&received[..read]) {
+        _ if is_redis => redis::TLS_REQUIRED.to_vec(),
         true => sending_away(MESSAGE),
         false => format!(
             "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {}\r\n\r\nthis port {MESSAGE}\n",

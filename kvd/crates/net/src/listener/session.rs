@@ -83,6 +83,8 @@ pub struct Session {
     close_reason: Mutex<Option<&'static str>>,
     /// Whether the connection is a peer link. Links have their own health checks and limits.
     is_link: AtomicBool,
+    /// Whether the connection uses the Redis protocol, which has no preface and no headers.
+    is_redis: AtomicBool,
     share: ConnectionShare,
 }
 
@@ -124,6 +126,7 @@ impl Session {
             written: AtomicU64::new(0),
             close_reason: Mutex::new(None),
             is_link: AtomicBool::new(false),
+            is_redis: AtomicBool::new(false),
             share,
         }))
     }
@@ -164,6 +167,16 @@ impl Session {
         self.is_link.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn mark_as_redis(&self) {
+        self.is_redis.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets the number of bytes that a Redis connection is waiting to transfer. While it is not
+    /// zero, the stall timeout applies.
+    pub fn set_pending_bytes(&self, bytes: usize) {
+        self.pending_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Acquires a fair-share permit for one request. Returns `None` if the request may proceed
     /// without one.
     pub async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
@@ -180,6 +193,7 @@ impl Session {
     fn record_received(&self, bytes: &[u8]) {
         let offset = self.read.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         if offset < PREFACE_BYTES
+            && !self.is_redis.load(Ordering::Relaxed)
             && PREFACE[offset as usize..].iter().zip(bytes).any(|(expected, it)| expected != it)
         {
             self.is_http1.store(true, Ordering::Relaxed);
@@ -218,7 +232,8 @@ impl Session {
         self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    fn record_activity(&self) {
+    /// Restarts the idle timeout.
+    pub fn record_activity(&self) {
         let since = self.opened.elapsed().as_millis() as u64;
         self.active_ms.store(since, Ordering::Relaxed);
     }
@@ -242,7 +257,8 @@ impl Session {
             return Some(reason);
         }
         let age = self.opened.elapsed();
-        if age > PREFACE_MAX && self.read.load(Ordering::Relaxed) < PREFACE_BYTES {
+        let has_preface = !self.is_redis.load(Ordering::Relaxed);
+        if has_preface && age > PREFACE_MAX && self.read.load(Ordering::Relaxed) < PREFACE_BYTES {
             return Some("timed out waiting for the first request");
         }
         if age > self.age_max + GRACE.min(self.age_max) {
@@ -320,7 +336,7 @@ impl<S> GuardedStream<S> {
         Self::from_parts(stream, Some(detection), session, slot)
     }
 
-    fn from_parts(
+    pub(super) fn from_parts(
         stream: S,
         detection: Option<ProtocolDetection<S>>,
         session: Arc<Session>,

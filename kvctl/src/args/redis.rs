@@ -1,0 +1,48 @@
+//! Command-line arguments for `kvctl redis`.
+
+use super::ProposeOptions;
+use clap::{Args, Subcommand};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RedisCommand {
+    /// List the Redis databases and their keyspaces
+    #[command(after_help = "Examples:\n  kvctl redis list\n  kvctl redis list -o json")]
+    List,
+    /// Map a Redis database to a last-write-wins or linearizable keyspace, replacing any earlier
+    /// mapping and its options
+    #[command(
+        after_help = "Examples:\n  kvctl redis map 0 counters --scripts --yes\n  kvctl redis map 1 counters --non-atomic-multi --dry-run"
+    )]
+    Map(RedisMapArgs),
+    /// Remove the mapping of a Redis database, keeping its data
+    #[command(after_help = "Examples:\n  kvctl redis unmap 0 --dry-run")]
+    Unmap {
+        /// Database number, from 0 to 255
+        #[arg(value_name = "DATABASE")]
+        database: u8,
+        #[command(flatten)]
+        propose: ProposeOptions,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RedisMapArgs {
+    /// Database number, from 0 to 255
+    #[arg(value_name = "DATABASE")]
+    pub database: u8,
+    /// Keyspace that stores the database
+    #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub name: String,
+    /// Allow MSET and transactions with several keys. They are atomic only for each key
+    #[arg(long)]
+    pub non_atomic_multi: bool,
+    /// Allow conditions such as SET NX in a last-write-wins keyspace. Concurrent writes can all
+    /// succeed, so this suits session IDs but is unsafe for locks
+    #[arg(long)]
+    pub weak_conditions: bool,
+    /// Allow Lua scripts with one key in a linearizable keyspace
+    #[arg(long)]
+    pub scripts: bool,
+    #[command(flatten)]
+    pub propose: ProposeOptions,
+}

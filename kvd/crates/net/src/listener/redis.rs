@@ -1,0 +1,48 @@
+//! The Redis port. Its connections share the main port's certificates and connection limits, and
+//! always count as clients.
+
+use super::session::{GuardedStream, Session};
+use super::{ACCEPTED_MAX, EstablishedConnection, Listener, Port, Stream};
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+/// The reply to a Redis client that connects to a TLS port in plaintext.
+pub(super) const TLS_REQUIRED: &[u8] =
+    b"-ERR this port requires TLS: use a rediss:// URL, with the CA that signed its certificate\r\n";
+
+/// An accepted connection on the Redis port.
+pub struct RedisConnection {
+    /// The stream, which fails once one of the session's timeouts expires.
+    pub stream: GuardedStream<Stream>,
+    /// The client's identity and timeouts.
+    pub session: Arc<Session>,
+}
+
+impl From<EstablishedConnection> for RedisConnection {
+    fn from(EstablishedConnection { stream, session, slot, .. }: EstablishedConnection) -> Self {
+        session.mark_as_redis();
+        let stream = GuardedStream::from_parts(stream, None, Arc::clone(&session), Box::new(slot));
+        Self { stream, session }
+    }
+}
+
+impl Listener {
+    /// Starts accepting Redis connections, until the returned receiver is dropped.
+    pub fn start_redis(
+        self: &Arc<Self>,
+        socket: TcpListener,
+        client_threads: Handle,
+    ) -> mpsc::Receiver<RedisConnection> {
+        let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
+        let (this, port) = (Arc::clone(self), Port::Redis(sender.clone()));
+        tokio::spawn(async move {
+            tokio::select! {
+                () = this.run_accept_loop(socket, &port, &client_threads) => {}
+                () = sender.closed() => {}
+            }
+        });
+        accepted
+    }
+}

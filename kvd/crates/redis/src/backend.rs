@@ -1,0 +1,157 @@
+//! The interface to the key-value store, on behalf of one connection.
+
+use crate::error::Error;
+use bytes::Bytes;
+
+/// A database number's keyspace and options.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Database {
+    /// The database number.
+    pub number: u8,
+    /// The name of the keyspace.
+    pub keyspace: String,
+    /// Whether the keyspace is linearizable. Otherwise, it is last-write-wins.
+    pub is_linearizable: bool,
+    /// The TTL of a value that is written without one, in milliseconds; 0 means no expiry.
+    pub default_ttl_ms: u64,
+    /// The maximum size of a value, in bytes.
+    pub value_bytes_max: usize,
+    /// Whether `MSET` and transactions may span several keys.
+    pub non_atomic_multi: bool,
+    /// Whether a last-write-wins keyspace accepts conditional writes.
+    pub weak_conditions: bool,
+    /// Whether Lua scripts are enabled.
+    pub scripts: bool,
+}
+
+/// The state of a key.
+#[derive(Clone, Debug, Default)]
+pub struct Entry {
+    /// The value, or `None` if the key does not exist.
+    pub value: Option<Bytes>,
+    /// The expiry time in Unix milliseconds, or `None` if the value never expires.
+    pub expires_at_ms: Option<u64>,
+    /// An opaque version, which changes whenever the key is written.
+    pub version: Bytes,
+}
+
+/// A put or a delete.
+#[derive(Clone, Debug)]
+pub struct Write {
+    /// The key to write.
+    pub key: Bytes,
+    /// The new value, or `None` to delete the key.
+    pub value: Option<Bytes>,
+    /// The time to live in milliseconds; 0 means no expiry.
+    pub ttl_ms: u64,
+}
+
+/// The precondition of a write. A last-write-wins keyspace supports only [`Self::Always`].
+#[derive(Clone, Debug)]
+pub enum Condition {
+    /// The write is unconditional.
+    Always,
+    /// The key must not exist.
+    Absent,
+    /// The key must exist.
+    Present,
+    /// The key must still have this [version](Entry::version).
+    Unchanged(Bytes),
+}
+
+/// One page of a keyspace's keys, in token order.
+#[derive(Debug)]
+pub struct ScanPage {
+    /// The keys, each with its token.
+    pub keys: Vec<(u128, Bytes)>,
+    /// The token and the key after which the scan continues, or `None` at the end.
+    pub next: Option<(u128, Bytes)>,
+}
+
+/// The operations that Redis commands are built from.
+///
+/// A failed write must have the kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown) unless
+/// it is certain to have no effect. A key that the keyspace cannot store is treated as missing.
+pub trait Backend: Send + Sync {
+    /// Checks that the node accepts client requests.
+    fn check_accepting(&self) -> Result<(), Error>;
+
+    /// Checks that the client has valid credentials, or needs none.
+    fn check_authenticated(&self) -> Result<(), Error>;
+
+    /// Checks that the client may read the database or, if `is_write` is set, write to it.
+    fn check_permission(&self, database: &Database, is_write: bool) -> Result<(), Error>;
+
+    /// Replaces the client's credentials with `token`, unless the token is invalid.
+    fn authenticate(&mut self, user: &[u8], token: &[u8]) -> Result<(), Error>;
+
+    /// Returns the mapping of a database number, or `None` if it is not mapped.
+    fn database(&self, number: u8) -> Result<Option<Database>, Error>;
+
+    /// Charges `bytes` to the client's memory until the pending replies have been sent.
+    fn reserve_reply(&self, bytes: usize) -> Result<(), Error>;
+
+    /// Reads a key. Unless `with_value` is set, an existing value may be returned as empty.
+    fn read(
+        &self,
+        database: &Database,
+        key: &Bytes,
+        with_value: bool,
+    ) -> impl Future<Output = Result<Entry, Error>> + Send;
+
+    /// Reads the first of `keys`, and as many of the following ones as fit in one batch.
+    fn read_many(
+        &self,
+        database: &Database,
+        keys: &[Bytes],
+    ) -> impl Future<Output = Result<Vec<Result<Entry, Error>>, Error>> + Send;
+
+    /// Writes a key. Returns `false` if the condition failed and the write has no effect.
+    fn write(
+        &self,
+        database: &Database,
+        write: Write,
+        condition: Condition,
+    ) -> impl Future<Output = Result<bool, Error>> + Send;
+
+    /// Writes several keys unconditionally, and returns one result for each write.
+    fn write_many(
+        &self,
+        database: &Database,
+        writes: Vec<Write>,
+    ) -> impl Future<Output = Vec<Result<(), Error>>> + Send;
+
+    /// Sets a value's TTL in a last-write-wins keyspace. Returns `false` if the key is missing.
+    fn touch(
+        &self,
+        database: &Database,
+        key: &Bytes,
+        ttl_ms: u64,
+    ) -> impl Future<Output = Result<bool, Error>> + Send;
+
+    /// Increments a counter in a linearizable keyspace, and returns the sum. Returns `None` if the
+    /// value is not an integer or the sum would overflow.
+    fn add(
+        &self,
+        database: &Database,
+        key: &Bytes,
+        by: i64,
+    ) -> impl Future<Output = Result<Option<i64>, Error>> + Send;
+
+    /// Lists up to `limit` keys that start with `prefix`. The position `after` is a token and a
+    /// key. With an empty key, the page includes all keys that have the token.
+    fn scan(
+        &self,
+        database: &Database,
+        prefix: &Bytes,
+        after: (u128, Bytes),
+        limit: u32,
+    ) -> impl Future<Output = Result<ScanPage, Error>> + Send;
+
+    /// Estimates the number of keys from a sample.
+    fn estimate_keys(&self, database: &Database)
+    -> impl Future<Output = Result<u64, Error>> + Send;
+
+    /// Deletes all keys, and waits until no node can return them.
+    fn truncate(&self, database: &Database) -> impl Future<Output = Result<(), Error>> + Send;
+}

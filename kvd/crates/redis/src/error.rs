@@ -1,0 +1,125 @@
+//! Errors that are returned to Redis clients.
+
+use std::fmt;
+
+/// The maximum number of bytes of a client's argument that an error message quotes.
+const QUOTED_BYTES_MAX: usize = 128;
+
+/// An error reply.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Error {
+    /// The class of the error, which determines the first word of the reply.
+    pub kind: ErrorKind,
+    /// The rest of the reply.
+    pub message: String,
+}
+
+/// The class of an error. Unless stated otherwise, the command had no effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ErrorKind {
+    /// The command is invalid or unsupported.
+    Invalid,
+    /// The command may succeed later or on another node.
+    TryAgain,
+    /// A write may have been applied. Client libraries do not know this code, so they do not retry.
+    OutcomeUnknown,
+    /// The command changed some of its keys but not all of them.
+    Partial,
+    /// The client has not authenticated, or its token was revoked.
+    NoAuth,
+    /// The client presented an invalid token.
+    WrongPassword,
+    /// The client lacks a permission.
+    NoPermission,
+    /// The script is not in this node's cache.
+    NoScript,
+    /// The client requested an unknown protocol version.
+    NoProtocol,
+    /// A transaction was discarded.
+    ExecAbort,
+}
+
+impl Error {
+    /// Creates an error of the given kind.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    /// Creates an `ERR` error.
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn syntax() -> Self {
+        Self::invalid("syntax error")
+    }
+
+    pub(crate) fn not_an_integer() -> Self {
+        Self::invalid("value is not an integer or out of range")
+    }
+
+    pub(crate) fn arity(command: &str) -> Self {
+        Self::invalid(format!("wrong number of arguments for '{command}' command"))
+    }
+
+    /// Converts the error for one key into the error of a command that has changed other keys.
+    pub(crate) fn into_partial(self) -> Self {
+        match self.kind {
+            ErrorKind::OutcomeUnknown | ErrorKind::Partial => self,
+            _ => Self::new(
+                ErrorKind::Partial,
+                format!("some keys were changed, but another one failed: {}", self.message),
+            ),
+        }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let code = match self.kind {
+            ErrorKind::Invalid => "ERR",
+            ErrorKind::TryAgain => "TRYAGAIN",
+            ErrorKind::OutcomeUnknown => "OUTCOMEUNKNOWN",
+            ErrorKind::Partial => "PARTIAL",
+            ErrorKind::NoAuth => "NOAUTH",
+            ErrorKind::WrongPassword => "WRONGPASS",
+            ErrorKind::NoPermission => "NOPERM",
+            ErrorKind::NoScript => "NOSCRIPT",
+            ErrorKind::NoProtocol => "NOPROTO",
+            ErrorKind::ExecAbort => "EXECABORT",
+        };
+        write!(f, "{code} {}", self.message)
+    }
+}
+
+/// Formats the start of a client's argument for an error message.
+pub(crate) fn quote(argument: &[u8]) -> impl fmt::Display {
+    argument[..argument.len().min(QUOTED_BYTES_MAX)].escape_ascii()
+}
+
+/// Combines the results of independent writes. The error states whether any key may have changed.
+pub(crate) fn combine_writes<T>(results: Vec<Result<T, Error>>) -> Result<Vec<T>, Error> {
+    let failures = results.iter().filter_map(|result| result.as_ref().err());
+    match failures.min_by_key(|error| error.kind != ErrorKind::OutcomeUnknown) {
+        Some(error) if results.iter().any(Result::is_ok) => Err(error.clone().into_partial()),
+        Some(error) => Err(error.clone()),
+        None => results.into_iter().collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn combined_error_never_hides_a_possible_write() {
+        let [refused, unknown] =
+            [ErrorKind::TryAgain, ErrorKind::OutcomeUnknown].map(|it| Err(Error::new(it, "")));
+        let kind = |results: &[&Result<(), Error>]| {
+            combine_writes(results.iter().copied().cloned().collect()).unwrap_err().kind
+        };
+        assert_eq!(kind(&[&refused, &refused]), ErrorKind::TryAgain);
+        assert_eq!(kind(&[&refused, &Ok(())]), ErrorKind::Partial);
+        assert_eq!(kind(&[&refused, &unknown, &Ok(())]), ErrorKind::OutcomeUnknown);
+    }
+}

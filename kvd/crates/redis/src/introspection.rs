@@ -1,0 +1,87 @@
+//! The commands that describe the server: `HELLO`, `INFO` and `COMMAND`.
+
+use crate::command::is_word;
+use crate::command::table::{self, COMMANDS, Spec};
+use crate::error::{Error, quote};
+use crate::reply::{Protocol, Reply};
+use crate::server::Server;
+use bytes::Bytes;
+
+/// The Redis version whose behavior kvd follows. Clients use it to decide which commands to send.
+const REDIS_VERSION: &str = "7.0.0";
+
+pub(crate) fn describe_connection(protocol: Protocol, id: u64) -> Reply {
+    Reply::Map(vec![
+        ("server", Reply::text("kvd")),
+        ("version", Reply::text(REDIS_VERSION)),
+        ("proto", Reply::Integer(protocol as i64)),
+        ("id", Reply::Integer(id as i64)),
+        ("mode", Reply::text("standalone")),
+        ("role", Reply::text("master")),
+        ("modules", Reply::Array(Vec::new())),
+    ])
+}
+
+/// Executes `INFO`.
+pub(crate) fn describe_server(server: &Server, requested: &[Bytes]) -> Reply {
+    let (version, uptime) = (env!("CARGO_PKG_VERSION"), server.started_at.elapsed().as_secs());
+    let (commands, errors) = (server.commands.get(), server.errors.get());
+    let sections = [
+        (
+            "Server",
+            format!(
+                "redis_version:{REDIS_VERSION} kvd_version:{version} redis_mode:standalone \
+                 uptime_in_seconds:{uptime}"
+            ),
+        ),
+        ("Clients", format!("connected_clients:{}", server.connections())),
+        ("Memory", "maxmemory:0 maxmemory_policy:noeviction".into()),
+        ("Persistence", "loading:0".into()),
+        ("Stats", format!("total_commands_processed:{commands} total_error_replies:{errors}")),
+        ("Replication", "role:master connected_slaves:0".into()),
+        ("Cluster", "cluster_enabled:0".into()),
+    ];
+    let is_requested = |name: &str| {
+        let names = [name, "all", "default", "everything"];
+        requested.is_empty()
+            || requested.iter().any(|it| names.iter().any(|name| is_word(it, name)))
+    };
+    let sections = sections.iter().filter(|(name, _)| is_requested(name));
+    let sections =
+        sections.map(|(name, fields)| format!("# {name}\r\n{}\r\n", fields.replace(' ', "\r\n")));
+    Reply::text(Vec::from_iter(sections).join("\r\n"))
+}
+
+/// Executes `COMMAND`.
+pub(crate) fn describe_commands(arguments: &[Bytes]) -> Result<Reply, Error> {
+    let all = |describe: fn(&Spec) -> Reply| Reply::Array(COMMANDS.iter().map(describe).collect());
+    Ok(match arguments {
+        [] => all(describe_command),
+        [name] if is_word(name, "info") => all(describe_command),
+        [name] if is_word(name, "count") => Reply::Integer(COMMANDS.len() as i64),
+        [name] if is_word(name, "list") => all(|spec| Reply::text(spec.name)),
+        [name, ..] if is_word(name, "docs") => Reply::Map(Vec::new()),
+        [name, names @ ..] if is_word(name, "info") && names.len() <= 16 * COMMANDS.len() => {
+            let describe = |name: &Bytes| table::find(name).map_or(Reply::Null, describe_command);
+            Reply::Array(names.iter().map(describe).collect())
+        }
+        [name, ..] => return Err(unknown_subcommand_error(name, "COUNT, DOCS, INFO and LIST")),
+    })
+}
+
+/// Returns the error for an unsupported subcommand. Clients look for its first two words.
+pub(crate) fn unknown_subcommand_error(name: &[u8], supported: &str) -> Error {
+    Error::invalid(format!(
+        "unknown subcommand or wrong number of arguments for '{}'; kvd supports {supported}",
+        quote(name)
+    ))
+}
+
+fn describe_command(spec: &Spec) -> Reply {
+    let mut fields = vec![Reply::text(spec.name), Reply::Integer(spec.arity.into())];
+    fields.push(Reply::Array(vec![Reply::status(spec.flag)]));
+    fields.extend(spec.keys.map(|index| Reply::Integer(index.into())));
+    // The ACL categories, tips, key specifications and subcommands.
+    fields.extend(std::iter::repeat_n(Reply::Array(Vec::new()), 4));
+    Reply::Array(fields)
+}

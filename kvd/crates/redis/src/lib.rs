@@ -1,0 +1,40 @@
+//! The Redis protocol adapter. It translates Redis commands into the reads and writes of a
+//! [`Backend`], and contains no networking or replication logic.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `session` | The state of one connection, and command dispatch |
+//! | `request`, `reply`, `error` | RESP2 and RESP3 framing |
+//! | `command` | The command table and argument parsing |
+//! | `operation` | The effect of each command on one key, without I/O |
+//! | `policy` | The commands that each kind of database accepts |
+//! | `executor` | Execution on one key, with compare-and-set where necessary |
+//! | `batch` | Pipelines and commands with several keys |
+//! | `transaction` | `MULTI`, `EXEC` and `WATCH` |
+//! | `scan`, `glob` | `SCAN`, `KEYS` and `DBSIZE` |
+//! | `script` | The Lua sandbox and the script cache |
+//! | `server`, `introspection` | State that all connections share, `INFO` and `COMMAND` |
+//! | `number` | Redis's number formats |
+
+mod backend;
+mod batch;
+mod command;
+mod error;
+mod executor;
+mod glob;
+mod introspection;
+mod number;
+mod operation;
+mod policy;
+mod reply;
+mod request;
+mod scan;
+mod script;
+mod server;
+mod session;
+mod transaction;
+
+pub use backend::{Backend, Condition, Database, Entry, ScanPage, Write};
+pub use error::{Error, ErrorKind};
+pub use server::Server;
+pub use session::Session;

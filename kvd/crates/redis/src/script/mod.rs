@@ -1,0 +1,144 @@
+//! Lua scripts with at most one key: the script cache, and the threads that run scripts.
+
+mod convert;
+mod sandbox;
+
+pub(crate) use sandbox::{Invocation, compute_deadline, run, time_reply};
+
+use crate::command::to_integer;
+use crate::error::{Error, ErrorKind};
+use bytes::Bytes;
+use kvd_runtime::panics;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Semaphore, oneshot};
+
+/// The maximum size of a script, in bytes.
+const SCRIPT_BYTES_MAX: usize = 64 * 1024;
+
+/// The number of scripts that a node caches. The oldest one is evicted first.
+const CACHED_SCRIPTS_MAX: usize = 512;
+
+/// The maximum number of scripts that run concurrently on a node.
+const RUNNING_SCRIPTS_MAX: usize = 4;
+
+/// The maximum time that a script waits for its turn.
+const QUEUE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The stack size of a script's thread. Lua allows 200 nested C calls, each with a large buffer.
+const STACK_BYTES: usize = 8 * 1024 * 1024;
+
+/// A node's script cache and its limit on running scripts.
+pub(crate) struct Scripts {
+    cache: Mutex<Cache>,
+    permits: Arc<Semaphore>,
+}
+
+#[derive(Default)]
+struct Cache {
+    sources: HashMap<String, Bytes>,
+    /// The digests in insertion order.
+    order: VecDeque<String>,
+}
+
+impl Default for Scripts {
+    fn default() -> Self {
+        Self { cache: Mutex::default(), permits: Arc::new(Semaphore::new(RUNNING_SCRIPTS_MAX)) }
+    }
+}
+
+impl Scripts {
+    /// Parses the arguments of `EVAL` or `EVALSHA`.
+    pub(crate) fn prepare(
+        &self,
+        name: &str,
+        mut arguments: Vec<Bytes>,
+    ) -> Result<Invocation, Error> {
+        let keys = usize::try_from(to_integer(&arguments[1])?);
+        let keys = keys.map_err(|_| Error::invalid("Number of keys can't be negative"))?;
+        if keys > arguments.len() - 2 {
+            return Err(Error::invalid("Number of keys can't be greater than number of args"));
+        } else if keys > 1 {
+            return Err(Error::invalid(format!(
+                "the script has {keys} keys, but only a script with one key can be atomic"
+            )));
+        }
+        let (digest, source) = match name {
+            "eval" => (self.insert(&arguments[0])?, arguments[0].clone()),
+            _ => self.find(&arguments[0]).ok_or_else(|| {
+                Error::new(ErrorKind::NoScript, "No matching script. Please use EVAL.")
+            })?,
+        };
+        let key = (keys == 1).then(|| arguments[2].clone());
+        Ok(Invocation { digest, source, key, arguments: arguments.split_off(2 + keys) })
+    }
+
+    /// Compiles and caches a script, and returns its digest.
+    pub(crate) async fn load(&self, source: Bytes) -> Result<String, Error> {
+        check_size(&source)?;
+        let compiled = source.clone();
+        self.run_on_thread(move || sandbox::check_syntax(&compiled)).await?;
+        self.insert(&source)
+    }
+
+    /// Returns the normalized digest and the source of a cached script.
+    pub(crate) fn find(&self, digest: &[u8]) -> Option<(String, Bytes)> {
+        let digest = str::from_utf8(digest).ok()?.to_ascii_lowercase();
+        let source = self.lock().sources.get(&digest)?.clone();
+        Some((digest, source))
+    }
+
+    pub(crate) fn flush(&self) {
+        *self.lock() = Cache::default();
+    }
+
+    /// Runs `work` on a thread of its own, so that a slow script does not delay other requests.
+    pub(crate) async fn run_on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let busy =
+            || Error::new(ErrorKind::TryAgain, "too many scripts are running; no data was written");
+        let permit =
+            tokio::time::timeout(QUEUE_TIME_MAX, Arc::clone(&self.permits).acquire_owned());
+        let permit = permit.await.ok().and_then(Result::ok).ok_or_else(busy)?;
+        let (sender, result) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("kvd-script".into()).stack_size(STACK_BYTES);
+        let spawned = thread.spawn(move || {
+            if let Ok(result) = panics::contain_sync(work) {
+                let _ = sender.send(result); // the client may have disconnected
+            }
+            drop(permit);
+        });
+        spawned.map_err(|_| busy())?;
+        result.await.unwrap_or_else(|_| {
+            Err(Error::invalid("the script hit an internal error; no data was written"))
+        })
+    }
+
+    fn insert(&self, source: &Bytes) -> Result<String, Error> {
+        check_size(source)?;
+        let (digest, mut cache) = (sandbox::sha1_hex(source), self.lock());
+        if cache.sources.insert(digest.clone(), source.clone()).is_none() {
+            cache.order.push_back(digest.clone());
+        }
+        if cache.order.len() > CACHED_SCRIPTS_MAX
+            && let Some(oldest) = cache.order.pop_front()
+        {
+            cache.sources.remove(&oldest);
+        }
+        Ok(digest)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn check_size(source: &[u8]) -> Result<(), Error> {
+    match source.len() <= SCRIPT_BYTES_MAX {
+        true => Ok(()),
+        false => Err(Error::invalid(format!("the script exceeds {SCRIPT_BYTES_MAX} bytes"))),
+    }
+}

@@ -1,0 +1,226 @@
+//! Runs a script in a new Lua state that has no I/O, and limits its memory, instructions and time.
+//!
+//! A script changes only a [`Slot`] in memory, so it can be repeated or abandoned without effect.
+//! `prelude.lua` removes the unsafe parts of the standard library and defines the `redis` table.
+
+use super::convert;
+use crate::command::Command;
+use crate::error::Error;
+use crate::operation::Slot;
+use crate::reply::{Reply, check_reply_size};
+use bytes::Bytes;
+use kvd_runtime::clock;
+use mlua::chunk::ChunkMode;
+use mlua::{
+    Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState,
+};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The maximum memory of a script, in bytes.
+const MEMORY_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// The maximum number of Lua instructions that a script executes.
+const INSTRUCTIONS_MAX: u32 = 10_000_000;
+
+/// The maximum running time of the scripts in one command. It bounds the time in library functions,
+/// which count as one instruction.
+const RUNNING_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The number of instructions between two checks of the limits.
+const CHECK_INTERVAL: u32 = 100;
+
+/// The message of the error that Lua raises when an allocation fails.
+const OUT_OF_MEMORY: &[u8] = b"not enough memory";
+
+/// A script with its key and arguments.
+pub(crate) struct Invocation {
+    pub(super) digest: String,
+    pub(super) source: Bytes,
+    pub(crate) key: Option<Bytes>,
+    pub(super) arguments: Vec<Bytes>,
+}
+
+impl Invocation {
+    pub(crate) fn source_bytes(&self) -> usize {
+        self.source.len()
+    }
+}
+
+/// The state that the callbacks of a running script share.
+struct Execution {
+    key: Option<Bytes>,
+    slot: RefCell<Slot>,
+    deadline: Instant,
+    instructions: Cell<u32>,
+    /// The reason for abandoning the script. Once it is set, `pcall` no longer catches errors.
+    fatal: OnceCell<String>,
+}
+
+/// Returns the time limit for scripts that start now.
+pub(crate) fn compute_deadline() -> Instant {
+    clock::now() + RUNNING_TIME_MAX
+}
+
+/// Runs a script on `slot`. As in Redis, a script that raises an error keeps its earlier writes, and
+/// the error is its reply. An `Err` result means that none of its writes may be stored.
+pub(crate) fn run(
+    invocation: &Invocation,
+    slot: &mut Slot,
+    deadline: Instant,
+) -> Result<Reply, Error> {
+    let lua = create_state()?;
+    let script = match compile(&lua, &invocation.source) {
+        Ok(script) => script,
+        Err(error) => return Ok(error.into()),
+    };
+    let execution = Rc::new(Execution {
+        key: invocation.key.clone(),
+        slot: RefCell::new(slot.clone()),
+        deadline,
+        instructions: Cell::new(0),
+        fatal: OnceCell::new(),
+    });
+    let result = call_script(&lua, &execution, invocation, script);
+    if let Some(reason) = execution.fatal.get() {
+        return Err(Error::invalid(format!(
+            "the script was stopped, because {reason}; it wrote no data"
+        )));
+    }
+    let reply = match result.map_err(setup_error)? {
+        (true, value) => convert::to_reply(&value)?,
+        (false, error) => {
+            let text = match &error {
+                Value::Table(table) => convert::get_field(table, "err"),
+                Value::String(text) => Some([b"ERR ", &text.as_bytes()[..]].concat().into()),
+                _ => None,
+            };
+            let text = String::from_utf8_lossy(text.as_deref().unwrap_or(b"ERR unknown error"));
+            Reply::Error(format!("{text} script: {}", invocation.digest))
+        }
+    };
+    *slot = execution.slot.borrow().clone();
+    Ok(reply)
+}
+
+pub(super) fn check_syntax(source: &[u8]) -> Result<(), Error> {
+    compile(&create_state()?, source).map(drop)
+}
+
+pub(super) fn sha1_hex(bytes: &[u8]) -> String {
+    digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|it| format!("{it:02x}")).collect()
+}
+
+/// Returns the reply of `TIME`.
+pub(crate) fn time_reply(now_ms: u64) -> Reply {
+    Reply::Array([now_ms / 1000, now_ms % 1000 * 1000].map(|it| Reply::text(it.to_string())).into())
+}
+
+fn create_state() -> Result<Lua, Error> {
+    let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
+    let lua = Lua::new_with(libraries, LuaOptions::default()).map_err(setup_error)?;
+    lua.set_memory_limit(MEMORY_BYTES_MAX).map_err(setup_error)?;
+    Ok(lua)
+}
+
+fn setup_error(error: mlua::Error) -> Error {
+    Error::invalid(format!("failed to run the script, so it wrote no data: {error}"))
+}
+
+fn compile(lua: &Lua, source: &[u8]) -> Result<Function, Error> {
+    // Lua 5.1's parser does not protect all of its strings from the garbage collector.
+    lua.gc_stop();
+    let compiled =
+        lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text).into_function();
+    lua.gc_restart();
+    compiled.map_err(|error| Error::invalid(format!("Error compiling script: {error}")))
+}
+
+/// Returns whether the script succeeded, and its result or error value.
+fn call_script(
+    lua: &Lua,
+    execution: &Rc<Execution>,
+    invocation: &Invocation,
+    script: Function,
+) -> mlua::Result<(bool, Value)> {
+    for (name, values) in [("KEYS", invocation.key.as_slice()), ("ARGV", &invocation.arguments)] {
+        let table = lua.create_table()?;
+        values.iter().try_for_each(|value| table.raw_push(lua.create_string(value)?))?;
+        lua.globals().raw_set(name, table)?;
+    }
+    let shared = Rc::clone(execution);
+    let execute = lua.create_function(move |lua, values: MultiValue| {
+        let reply = match convert::to_request(values) {
+            Ok(request) => shared.execute(Command::parse(request))?,
+            Err(error) => error.into(),
+        };
+        shared.check_limits()?;
+        convert::to_lua(lua, reply).map_err(|_| shared.stop_for_memory())
+    })?;
+    let shared = Rc::clone(execution);
+    let check = lua.create_function(move |_, error: Value| match error {
+        Value::String(text) if *text.as_bytes() == *OUT_OF_MEMORY => Err(shared.stop_for_memory()),
+        _ => shared.check_limits(),
+    })?;
+    let sha1 = lua.create_function(|_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
+    let prelude = lua.load(include_str!("prelude.lua")).set_name("@prelude");
+    let run: Function = prelude.call((execute, check, sha1))?;
+    let shared = Rc::clone(execution);
+    lua.set_hook(HookTriggers::new().every_nth_instruction(CHECK_INTERVAL), move |_, _| {
+        shared.instructions.set(shared.instructions.get().saturating_add(CHECK_INTERVAL));
+        shared.check_limits().map(|()| VmState::Continue)
+    })?;
+    run.call(script)
+}
+
+impl Execution {
+    fn stop(&self, reason: String) -> mlua::Error {
+        mlua::Error::runtime(self.fatal.get_or_init(|| reason))
+    }
+
+    fn stop_for_memory(&self) -> mlua::Error {
+        self.stop(format!("it exceeded the memory limit of {} MiB", MEMORY_BYTES_MAX >> 20))
+    }
+
+    fn check_limits(&self) -> mlua::Result<()> {
+        if let Some(reason) = self.fatal.get() {
+            Err(mlua::Error::runtime(reason))
+        } else if self.instructions.get() > INSTRUCTIONS_MAX {
+            Err(self.stop(format!("it exceeded the limit of {INSTRUCTIONS_MAX} instructions")))
+        } else if clock::now() > self.deadline {
+            Err(self.stop(format!("it exceeded the time limit of {RUNNING_TIME_MAX:?}")))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Executes the command of a `redis.call`.
+    fn execute(&self, command: Command) -> mlua::Result<Reply> {
+        let mut slot = self.slot.borrow_mut();
+        let check_key = |key: &Bytes| match self.key.as_ref() == Some(key) {
+            true => Ok(()),
+            false => Err(self.stop("it accessed a key other than KEYS[1]".into())),
+        };
+        match command {
+            Command::Key { key, operation, .. } => {
+                check_key(&key).map(|()| operation.apply(&mut slot))
+            }
+            Command::Keys { items, combine, .. } => {
+                items.iter().try_for_each(|(key, _)| check_key(key))?;
+                let reply =
+                    combine.apply(items.iter().map(|(_, it)| it.apply(&mut slot)).collect());
+                check_reply_size(reply.size()).map_err(|_| self.stop_for_memory())?;
+                Ok(reply)
+            }
+            Command::Constant(reply) => Ok(reply),
+            Command::Rejected(error) => Ok(error.into()),
+            Command::Other { name: "time", .. } => Ok(time_reply(slot.now_ms())),
+            Command::Other { name, .. } => {
+                Ok(Error::invalid(format!("'{name}' is not supported inside a script")).into())
+            }
+        }
+    }
+}

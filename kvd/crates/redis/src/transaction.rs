@@ -1,0 +1,258 @@
+//! Transactions. The queued commands are grouped by key, and each group takes effect in one write.
+
+use crate::backend::{Backend, Database};
+use crate::batch::CONCURRENCY_MAX;
+use crate::command::Combine;
+use crate::error::{Error, ErrorKind};
+use crate::executor::{Executor, Step, Watched};
+use crate::operation::Operation;
+use crate::policy;
+use crate::reply::{OVERHEAD_BYTES, Reply, check_reply_size};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use std::collections::HashMap;
+
+/// The maximum number of operations in a transaction. A command has one for each of its keys.
+const OPERATIONS_MAX: usize = 16_384;
+
+/// The maximum total size of the commands in a transaction, in bytes.
+const TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// The maximum number of keys that a connection can watch.
+const WATCHED_MAX: usize = 1024;
+
+/// The commands that were queued since `MULTI`.
+#[derive(Default)]
+pub(crate) struct Transaction {
+    commands: Vec<Queued>,
+    groups: Vec<Group>,
+    group_of_key: HashMap<Option<Bytes>, usize>,
+    operations: usize,
+    bytes: usize,
+    is_aborted: bool,
+}
+
+enum Queued {
+    Constant(Reply),
+    /// The group of each of the command's steps.
+    Steps(Vec<usize>, Combine),
+}
+
+/// The steps that apply to one key. Scripts without a key form a group of their own.
+struct Group {
+    key: Option<Bytes>,
+    steps: Vec<Step>,
+}
+
+/// The keys that a connection watches, which are all in one database.
+#[derive(Default)]
+pub(crate) struct Watches {
+    database: u8,
+    keys: HashMap<Bytes, Watched>,
+    bytes: usize,
+    /// Whether a `WATCH` failed. Ignoring it could let a pipelined `EXEC` run unguarded.
+    has_failed: bool,
+}
+
+impl Transaction {
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Makes `EXEC` fail, and frees the queued commands.
+    pub(crate) fn abort(&mut self) {
+        *self = Self { is_aborted: true, ..Self::default() };
+    }
+
+    /// Queues a command whose reply is known. `bytes` is the size of the request.
+    pub(crate) fn push_constant(&mut self, reply: Reply, bytes: usize) -> Result<(), Error> {
+        self.count(1, bytes)?;
+        self.commands.push(Queued::Constant(reply));
+        Ok(())
+    }
+
+    /// Queues the steps of one command. `bytes` is the size of the request.
+    pub(crate) fn push_steps(
+        &mut self,
+        steps: Vec<(Option<Bytes>, Step)>,
+        combine: Combine,
+        bytes: usize,
+    ) -> Result<(), Error> {
+        self.count(steps.len(), bytes)?;
+        let mut indexes = Vec::with_capacity(steps.len());
+        for (key, step) in steps {
+            let index = self.find_or_add_group(key);
+            self.groups[index].steps.push(step);
+            indexes.push(index);
+        }
+        self.commands.push(Queued::Steps(indexes, combine));
+        Ok(())
+    }
+
+    fn count(&mut self, operations: usize, bytes: usize) -> Result<(), Error> {
+        (self.operations, self.bytes) = (self.operations + operations, self.bytes + bytes);
+        match self.operations <= OPERATIONS_MAX && self.bytes <= TRANSACTION_BYTES_MAX {
+            true => Ok(()),
+            false => Err(Error::invalid(format!(
+                "the transaction exceeds the limit of {OPERATIONS_MAX} operations or {} MiB",
+                TRANSACTION_BYTES_MAX >> 20
+            ))),
+        }
+    }
+
+    fn find_or_add_group(&mut self, key: Option<Bytes>) -> usize {
+        *self.group_of_key.entry(key.clone()).or_insert_with(|| {
+            self.groups.push(Group { key, steps: Vec::new() });
+            self.groups.len() - 1
+        })
+    }
+
+    /// Checks that the database accepts the transaction as a whole.
+    fn check(&self, database: &Database, watches: &Watches) -> Result<(), Error> {
+        if watches.has_failed {
+            return Err(Error::invalid("an earlier WATCH failed"));
+        } else if !watches.keys.is_empty() && watches.database != database.number {
+            return Err(Error::invalid("the watched keys are in another database"));
+        }
+        let mut keys =
+            self.groups.iter().filter_map(|it| it.key.as_ref()).chain(watches.keys.keys());
+        if keys.next().is_some_and(|first| keys.any(|key| key != first)) {
+            policy::check_several_keys(database, "a transaction")?;
+        }
+        for group in &self.groups {
+            // The mapping may have changed since the commands were queued.
+            for step in &group.steps {
+                match step.operation() {
+                    Some(operation) => policy::check_operation(database, "exec", operation)?,
+                    None => policy::check_scripts(database)?,
+                }
+            }
+            if group.reads_before_writing() {
+                policy::check_conditions(
+                    database,
+                    "a transaction that reads a key and then writes it",
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    fn reads_before_writing(&self) -> bool {
+        let mut operations = self.steps.iter().filter_map(Step::operation);
+        let keeps_value = |it: &Operation| it.is_read_only() || it.changes_only_expiry();
+        operations.next().is_some_and(keeps_value) && !operations.all(keeps_value)
+    }
+}
+
+impl Watches {
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && !self.has_failed
+    }
+
+    pub(crate) fn mark_failed(&mut self) {
+        self.has_failed = true;
+    }
+}
+
+impl<B: Backend> Executor<'_, B> {
+    /// Records the current state of `keys`.
+    pub(crate) async fn watch(&self, watches: &mut Watches, keys: Vec<Bytes>) -> Result<(), Error> {
+        policy::check_conditions(&self.database, "WATCH")?;
+        if !watches.keys.is_empty() && watches.database != self.database.number {
+            return Err(Error::invalid("all watched keys must be in one database"));
+        }
+        watches.database = self.database.number;
+        for key in keys {
+            if watches.keys.contains_key(&key) {
+                continue;
+            } else if watches.keys.len() == WATCHED_MAX {
+                return Err(Error::invalid(format!("at most {WATCHED_MAX} keys can be watched")));
+            }
+            let entry = self.backend.read(&self.database, &key, false).await?;
+            watches.bytes += key.len() + entry.version.len() + OVERHEAD_BYTES;
+            watches.keys.insert(key, Watched::new(&entry));
+        }
+        Ok(())
+    }
+
+    /// Executes `EXEC`. A null reply means that a watched key changed and nothing was written.
+    pub(crate) async fn exec(
+        &self,
+        transaction: Transaction,
+        watches: Watches,
+    ) -> Result<Reply, Error> {
+        let discard = |reason: &str| {
+            Error::new(ErrorKind::ExecAbort, format!("Transaction discarded because of{reason}"))
+        };
+        if transaction.is_aborted {
+            return Err(discard(" previous errors."));
+        }
+        transaction
+            .check(&self.database, &watches)
+            .map_err(|it| discard(&format!(": {}", it.message)))?;
+        let Transaction { commands, groups, .. } = transaction;
+        // The first group checks its own key before anything is written.
+        let first_key = groups.first().and_then(|group| group.key.as_ref());
+        for (key, watched) in &watches.keys {
+            if Some(key) != first_key
+                && *watched != Watched::new(&self.backend.read(&self.database, key, false).await?)
+            {
+                return Ok(Reply::NullArray);
+            }
+        }
+        let Some(replies) = self.run_groups(&groups, &watches).await? else {
+            return Ok(Reply::NullArray);
+        };
+        let mut replies: Vec<_> = replies.into_iter().map(Vec::into_iter).collect();
+        let replies = commands.into_iter().map(|command| match command {
+            Queued::Constant(reply) => reply,
+            Queued::Steps(groups, combine) => {
+                combine.apply(groups.into_iter().filter_map(|it| replies[it].next()).collect())
+            }
+        });
+        Ok(Reply::Array(replies.collect()))
+    }
+
+    /// Returns the replies of each group, or `None` if a watched key changed before the first write.
+    async fn run_groups(
+        &self,
+        groups: &[Group],
+        watches: &Watches,
+    ) -> Result<Option<Vec<Vec<Reply>>>, Error> {
+        let is_ordered = self.database.is_linearizable || !watches.keys.is_empty();
+        let (mut replies, mut bytes, mut has_written) = (Vec::new(), 0, false);
+        for chunk in groups.chunks(if is_ordered { 1 } else { CONCURRENCY_MAX }) {
+            let mut running = Vec::with_capacity(chunk.len());
+            for Group { key, steps } in chunk {
+                let watched = key.as_ref().and_then(|key| watches.keys.get(key));
+                running.push(Box::pin(self.run_steps(key.as_ref(), steps, watched)));
+            }
+            let mut failures = Vec::new();
+            for result in join_all(running).await {
+                match result {
+                    Ok(Some(committed)) => {
+                        has_written |= committed.has_written;
+                        bytes += committed.replies.iter().map(Reply::size).sum::<usize>();
+                        replies.push(committed.replies);
+                    }
+                    Ok(None) if !has_written => return Ok(None),
+                    Ok(None) => failures.push(Error::invalid("a watched key changed")),
+                    Err(error) => failures.push(error),
+                }
+            }
+            failures.extend(check_reply_size(bytes).err());
+            if let Some(error) =
+                failures.into_iter().min_by_key(|it| it.kind != ErrorKind::OutcomeUnknown)
+            {
+                return Err(if has_written { error.into_partial() } else { error });
+            }
+        }
+        Ok(Some(replies))
+    }
+}

@@ -1,0 +1,328 @@
+//! Passes the reads and writes of a Redis connection to the shared request path.
+
+use super::failures::{is_rejected_with, outcome_unknown_error, to_error, to_write_error};
+use super::truncate::truncate_keyspace;
+use crate::api::caller::get_credentials;
+use crate::api::daemon::Daemon;
+use crate::api::kv::traced;
+use bytes::Bytes;
+use kvd_coordinator::batch::KEYS_MAX;
+use kvd_core::key::{compute_token, extract_group_prefix};
+use kvd_net::access::token::PresentedToken;
+use kvd_net::access::{Credentials, Permission};
+use kvd_net::errors::{self, Failure};
+use kvd_net::listener::memory::BufferLease;
+use kvd_net::listener::session::Session;
+use kvd_redis::{Backend, Condition, Database, Entry, Error, ErrorKind, ScanPage, Write};
+use proto::v1::{
+    AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
+    GetRequest, OnlyIf, PutRequest, ScanRequest, TouchRequest, WriteManyRequest, batch_write,
+    get_outcome, put_outcome,
+};
+use std::sync::{Arc, Mutex, PoisonError};
+use tonic::Extensions;
+
+/// The key-value store as one Redis connection sees it.
+pub(super) struct NodeBackend {
+    daemon: Arc<Daemon>,
+    /// The client's session and token, in the form that the request path expects.
+    extensions: Extensions,
+    /// The memory for the replies that are being built, and their size.
+    replies: Mutex<(BufferLease, usize)>,
+}
+
+impl NodeBackend {
+    pub(super) fn new(daemon: Arc<Daemon>, session: Arc<Session>, lease: BufferLease) -> Self {
+        let mut extensions = Extensions::new();
+        extensions.insert(session);
+        Self { daemon, extensions, replies: Mutex::new((lease, 0)) }
+    }
+
+    /// Releases the memory that was reserved for replies.
+    pub(super) fn release_replies(&self) {
+        let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        replies.0.resize(0, false);
+        replies.1 = 0;
+    }
+
+    /// Counts and returns the error for a request that exceeds the client memory budget.
+    pub(super) fn reject_for_memory(&self) -> Error {
+        let failure =
+            errors::node_overloaded("the memory limit for client requests has been reached");
+        self.daemon.node.stats.count_failure(&failure);
+        to_error(&failure)
+    }
+}
+
+impl Backend for NodeBackend {
+    fn check_accepting(&self) -> Result<(), Error> {
+        self.daemon.node.admission.check_accepting().map_err(read_error)
+    }
+
+    fn check_authenticated(&self) -> Result<(), Error> {
+        let access = self.daemon.node.security.access.load();
+        match access.is_enabled() {
+            true => {
+                access.check_status_access(get_credentials(&self.extensions)).map_err(read_error)
+            }
+            false => Ok(()),
+        }
+    }
+
+    fn check_permission(&self, database: &Database, is_write: bool) -> Result<(), Error> {
+        let right = if is_write { Permission::Write } else { Permission::Read };
+        let access = self.daemon.node.security.access.load();
+        access
+            .check(get_credentials(&self.extensions), right, &database.keyspace)
+            .map_err(read_error)
+    }
+
+    fn authenticate(&mut self, user: &[u8], token: &[u8]) -> Result<(), Error> {
+        let (access, token) = (self.daemon.node.security.access.load(), PresentedToken::new(token));
+        let principal = access.authenticate(Credentials { certificate: None, token: Some(token) });
+        let is_valid = principal.is_ok_and(|it| user == b"default" || user == it.name.as_bytes());
+        if access.is_enabled() && !is_valid {
+            let message = "invalid username-password pair: the password must be a kvd token, and \
+                           the username must be the token's name or 'default'";
+            return Err(Error::new(ErrorKind::WrongPassword, message));
+        }
+        self.extensions.insert(token);
+        Ok(())
+    }
+
+    fn database(&self, number: u8) -> Result<Option<Database>, Error> {
+        let cluster = self.daemon.node.cluster().map_err(read_error)?;
+        Ok(cluster.layout.redis_database(number).map(|(keyspace, options)| Database {
+            number,
+            keyspace: keyspace.name.clone(),
+            is_linearizable: keyspace.is_linearizable(),
+            default_ttl_ms: keyspace.effective_ttl(None).unwrap_or(0),
+            value_bytes_max: keyspace.value_bytes_max as usize,
+            non_atomic_multi: options.non_atomic_multi,
+            weak_conditions: options.weak_conditions,
+            scripts: options.scripts,
+        }))
+    }
+
+    fn reserve_reply(&self, bytes: usize) -> Result<(), Error> {
+        let (lease, reserved) = &mut *self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        if !lease.resize(*reserved + bytes, false) {
+            return Err(self.reject_for_memory());
+        }
+        *reserved += bytes;
+        Ok(())
+    }
+
+    async fn read(
+        &self,
+        database: &Database,
+        key: &Bytes,
+        with_value: bool,
+    ) -> Result<Entry, Error> {
+        let (keyspace, key) = (database.keyspace.clone(), key.clone());
+        let request =
+            GetRequest { keyspace, key, without_values: !with_value, ..Default::default() };
+        match traced::handle_get(&self.daemon, &self.extensions, request).await {
+            Ok(reply) => Ok(to_entry(reply)),
+            Err(failure) => to_missing_entry(&failure),
+        }
+    }
+
+    async fn read_many(
+        &self,
+        database: &Database,
+        keys: &[Bytes],
+    ) -> Result<Vec<Result<Entry, Error>>, Error> {
+        if let [key] = keys {
+            return Ok(vec![self.read(database, key, true).await]);
+        }
+        let (keyspace, keys) =
+            (database.keyspace.clone(), keys[..keys.len().min(KEYS_MAX)].to_vec());
+        let request = GetManyRequest { keyspace, keys, ..Default::default() };
+        let reply = traced::handle_get_many(&self.daemon, &self.extensions, request).await;
+        let outcomes = reply.map_err(read_error)?.outcomes.into_iter().map(|it| match it.outcome {
+            Some(get_outcome::Outcome::Found(reply)) => Ok(to_entry(reply)),
+            Some(get_outcome::Outcome::Failed(failure)) => to_missing_entry(&failure),
+            None => Err(read_error(errors::internal_error("a batched get has no outcome"))),
+        });
+        Ok(outcomes.collect())
+    }
+
+    async fn write(
+        &self,
+        database: &Database,
+        write: Write,
+        condition: Condition,
+    ) -> Result<bool, Error> {
+        let (daemon, extensions, is_delete) =
+            (&self.daemon, self.extensions.clone(), write.value.is_none());
+        let result = match to_request(database, write, condition) {
+            batch_write::Write::Put(put) => traced::handle_put(daemon, extensions, put).await,
+            batch_write::Write::Delete(delete) => {
+                traced::handle_delete(daemon, extensions, delete).await
+            }
+        };
+        match result {
+            Ok(_) => Ok(true),
+            // A version from before a truncation belongs to another keyspace.
+            Err(failure)
+                if is_rejected_with(&failure, ErrorCode::ConditionFailed)
+                    || is_rejected_with(&failure, ErrorCode::ContextMismatch)
+                    || (is_delete && is_rejected_with(&failure, ErrorCode::KeyInvalid)) =>
+            {
+                Ok(false)
+            }
+            Err(failure) => Err(to_write_error(&failure)),
+        }
+    }
+
+    async fn write_many(&self, database: &Database, writes: Vec<Write>) -> Vec<Result<(), Error>> {
+        if let [write] = &writes[..] {
+            return vec![self.write(database, write.clone(), Condition::Always).await.map(drop)];
+        }
+        let (mut results, mut writes) = (Vec::with_capacity(writes.len()), writes.into_iter());
+        while writes.len() > 0 {
+            let to_item =
+                |write| BatchWrite { write: Some(to_request(database, write, Condition::Always)) };
+            let batch: Vec<BatchWrite> = writes.by_ref().take(KEYS_MAX).map(to_item).collect();
+            let (count, request) = (batch.len(), WriteManyRequest { writes: batch, timeout_ms: 0 });
+            match traced::handle_write_many(&self.daemon, self.extensions.clone(), request).await {
+                Ok(reply) => {
+                    results.extend(reply.outcomes.into_iter().map(|it| match it.outcome {
+                        Some(put_outcome::Outcome::Stored(_)) => Ok(()),
+                        Some(put_outcome::Outcome::Failed(failure)) => {
+                            Err(to_write_error(&failure))
+                        }
+                        None => Err(outcome_unknown_error("a batched write has no outcome")),
+                    }))
+                }
+                Err(failure) => results.extend(vec![Err(to_write_error(&failure)); count]),
+            }
+        }
+        results
+    }
+
+    async fn touch(&self, database: &Database, key: &Bytes, ttl_ms: u64) -> Result<bool, Error> {
+        let (keyspace, key) = (database.keyspace.clone(), key.clone());
+        let request = TouchRequest { keyspace, key, ttl_ms: Some(ttl_ms), ..Default::default() };
+        match traced::handle_touch(&self.daemon, self.extensions.clone(), request).await {
+            Ok(_) => Ok(true),
+            Err(failure)
+                if is_rejected_with(&failure, ErrorCode::KeyUnknown)
+                    || is_rejected_with(&failure, ErrorCode::KeyInvalid) =>
+            {
+                Ok(false)
+            }
+            Err(failure) => Err(to_write_error(&failure)),
+        }
+    }
+
+    async fn add(&self, database: &Database, key: &Bytes, by: i64) -> Result<Option<i64>, Error> {
+        let (keyspace, key) = (database.keyspace.clone(), key.clone());
+        let request = AddRequest { keyspace, key, by, ..Default::default() };
+        match traced::handle_add(&self.daemon, self.extensions.clone(), request).await {
+            Ok(reply) => Ok(Some(reply.number)),
+            Err(failure) if is_rejected_with(&failure, ErrorCode::NotANumber) => Ok(None),
+            Err(failure) => Err(to_write_error(&failure)),
+        }
+    }
+
+    async fn scan(
+        &self,
+        database: &Database,
+        prefix: &Bytes,
+        (token, key): (u128, Bytes),
+        limit: u32,
+    ) -> Result<ScanPage, Error> {
+        let cluster = self.daemon.node.cluster().map_err(read_error)?;
+        let id = cluster.keyspace(&database.keyspace).map_err(read_error)?.id();
+        // A listing of one key group accepts only cursors within that group.
+        let cursor = match extract_group_prefix(id, prefix).filter(|_| key.is_empty()) {
+            Some(_) if token > compute_token(id, prefix).0 => {
+                return Ok(ScanPage { keys: Vec::new(), next: None });
+            }
+            Some(_) => Bytes::new(),
+            None => [&token.to_be_bytes()[..], &key].concat().into(),
+        };
+        let request = ScanRequest {
+            keyspace: database.keyspace.clone(),
+            cursor,
+            limit,
+            prefix: prefix.clone(),
+            without_values: true,
+            require_complete: true,
+            ..Default::default()
+        };
+        let page = traced::handle_scan(&self.daemon, &self.extensions, request)
+            .await
+            .map_err(read_error)?;
+        let keys = page.items.into_iter().map(|item| (compute_token(id, &item.key).0, item.key));
+        let next = page
+            .next
+            .first_chunk()
+            .map(|token| (u128::from_be_bytes(*token), page.next.slice(16..)));
+        Ok(ScanPage { keys: keys.collect(), next })
+    }
+
+    async fn estimate_keys(&self, database: &Database) -> Result<u64, Error> {
+        let usage = self.daemon.usage.collect().await.map_err(read_error)?;
+        let usage = usage.keyspaces.iter().find(|usage| usage.name == database.keyspace);
+        let unknown =
+            || Error::new(ErrorKind::TryAgain, "no replica reported the size of the keyspace");
+        usage.and_then(|usage| usage.live_keys).ok_or_else(unknown)
+    }
+
+    async fn truncate(&self, database: &Database) -> Result<(), Error> {
+        Box::pin(truncate_keyspace(&self.daemon, &self.extensions, &database.keyspace)).await
+    }
+}
+
+fn read_error(failure: Failure) -> Error {
+    to_error(&failure)
+}
+
+/// Converts the reply to a get. A mapped keyspace never has siblings.
+fn to_entry(GetReply { mut siblings, context, .. }: GetReply) -> Entry {
+    let sibling = siblings.pop();
+    let expires_at_ms = sibling.as_ref().map(|it| it.expires_at_ms).filter(|at_ms| *at_ms > 0);
+    Entry { value: sibling.map(|it| it.value), expires_at_ms, version: context }
+}
+
+/// Treats a key that the keyspace cannot store as missing.
+fn to_missing_entry(failure: &ErrorDetail) -> Result<Entry, Error> {
+    match failure.code() {
+        ErrorCode::KeyInvalid => Ok(Entry::default()),
+        _ => Err(to_error(failure)),
+    }
+}
+
+fn to_request(database: &Database, write: Write, condition: Condition) -> batch_write::Write {
+    let (only_if, context) = match condition {
+        Condition::Always => (OnlyIf::Unspecified, Bytes::new()),
+        Condition::Absent => (OnlyIf::Absent, Bytes::new()),
+        Condition::Present => (OnlyIf::Present, Bytes::new()),
+        Condition::Unchanged(version) => (OnlyIf::Unchanged, version),
+    };
+    let Write { key, value, ttl_ms } = write;
+    let (keyspace, only_if, replace) = (database.keyspace.clone(), only_if.into(), true);
+    match value {
+        Some(value) => batch_write::Write::Put(PutRequest {
+            keyspace,
+            key,
+            value,
+            context,
+            replace,
+            ttl_ms: Some(ttl_ms),
+            only_if,
+            ..Default::default()
+        }),
+        None => batch_write::Write::Delete(DeleteRequest {
+            keyspace,
+            key,
+            context,
+            replace,
+            only_if,
+            ..Default::default()
+        }),
+    }
+}

@@ -1,0 +1,191 @@
+//! Transfers the requests and replies of one Redis connection, within the client memory budget.
+
+use super::backend::NodeBackend;
+use super::failures::to_write_error;
+use crate::api::daemon::Daemon;
+use bytes::{Buf, BytesMut};
+use kvd_net::listener::memory::{BufferLease, ClientMemory};
+use kvd_net::listener::redis::RedisConnection;
+use kvd_net::listener::session::{GuardedStream, Session};
+use kvd_net::listener::{Stream, failures};
+use kvd_runtime::panics;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
+
+/// The minimum free space in the input buffer before a read, in bytes.
+const READ_BYTES_MIN: usize = 8 * 1024;
+
+/// The size above which a buffer is freed once its contents have been processed, in bytes.
+const KEPT_BYTES_MAX: usize = 32 * 1024;
+
+/// The pause between commands that lets a connection close at its maximum age. Clients fail or
+/// resend the commands that they have in flight when a connection closes.
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
+
+/// The maximum time that a connection past its maximum age waits for such a pause.
+const QUIET_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The maximum time for which a closing connection discards input.
+const LINGER_MAX: Duration = Duration::from_secs(1);
+
+struct Connection {
+    stream: GuardedStream<Stream>,
+    client: Arc<Session>,
+    session: kvd_redis::Session<NodeBackend>,
+    input: BytesMut,
+    output: BytesMut,
+    lease: BufferLease,
+    /// The most data that the input buffer has held since it was allocated.
+    input_peak: usize,
+    /// Whether the client has closed its side of the connection.
+    is_input_closed: bool,
+    /// Whether the input exceeded the memory budget, so that no more of it may be read.
+    is_over_budget: bool,
+}
+
+/// Serves a connection until either side closes it.
+pub(super) async fn serve(
+    daemon: Arc<Daemon>,
+    memory: &Arc<ClientMemory>,
+    age: Duration,
+    RedisConnection { stream, session: client }: RedisConnection,
+) {
+    let lease = || BufferLease::new(memory, client.ip());
+    let backend = NodeBackend::new(Arc::clone(&daemon), Arc::clone(&client), lease());
+    let mut connection = Connection {
+        stream,
+        session: kvd_redis::Session::new(Arc::clone(&daemon.redis), backend),
+        input: BytesMut::new(),
+        output: BytesMut::new(),
+        lease: lease(),
+        input_peak: 0,
+        is_input_closed: false,
+        is_over_budget: false,
+        client,
+    };
+    match connection.run(&daemon, age).await {
+        Ok(()) => connection.close().await,
+        Err(error) => tracing::trace!(%error, "Redis connection failed"),
+    }
+}
+
+impl Connection {
+    async fn run(&mut self, daemon: &Daemon, age: Duration) -> io::Result<()> {
+        // A child token, because polling the shared one would take a lock that all connections contend for.
+        let stop = daemon.node.stop.child_token();
+        let (mut stopped, mut old) = (pin!(stop.cancelled()), pin!(sleep(age)));
+        let overdue_at = old.deadline() + QUIET_WAIT_MAX.min(age / 2);
+        loop {
+            let mut has_replied = false;
+            while !self.session.is_closed() && self.session.decode(&mut self.input) {
+                self.execute().await;
+                self.flush().await?;
+                has_replied = true;
+            }
+            if self.is_over_budget && !self.session.is_closed() {
+                let error = self.session.backend().reject_for_memory();
+                self.session.close_with(error, &mut self.output);
+                self.flush().await?;
+            }
+            let is_partial = !self.input.is_empty() || self.session.has_partial_request();
+            let is_between_commands = !is_partial && !self.session.is_in_transaction();
+            // After a drain error, closing the connection makes the client try another node.
+            let is_drained = has_replied && !is_partial && daemon.node.admission.is_closed();
+            if self.session.is_closed() || self.is_input_closed || is_drained {
+                return Ok(());
+            }
+            if has_replied {
+                self.client.record_activity();
+            }
+            self.client.set_pending_bytes(is_partial.into());
+            let is_old = old.is_elapsed();
+            if is_old && is_between_commands && kvd_runtime::clock::now() > overdue_at {
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                result = poll_fn(|context| self.poll_read(context)) => result?,
+                () = &mut stopped => return Ok(()),
+                () = &mut old, if !is_old => {}
+                () = async { sleep(QUIET_PERIOD).await }, if is_old && is_between_commands => return Ok(()),
+            }
+        }
+    }
+
+    async fn execute(&mut self) {
+        let complete = self.output.len();
+        let result = panics::contain(pin!(self.session.execute(&mut self.output))).await;
+        if result.is_err() {
+            self.output.truncate(complete);
+            self.session
+                .close_with(to_write_error(&failures::handler_panicked()), &mut self.output);
+        }
+        // The replies must be sent even if they exceed the budget, because they may confirm writes.
+        self.session.backend().release_replies();
+        self.update_lease(true);
+    }
+
+    /// Sends the pending replies. Input is still read while the socket is full, because many clients
+    /// send a whole pipeline before they read any reply.
+    async fn flush(&mut self) -> io::Result<()> {
+        let is_large = self.output.len() > KEPT_BYTES_MAX;
+        self.client.set_pending_bytes(self.output.len());
+        poll_fn(|context| {
+            let sent = self.poll_send(context);
+            while sent.is_pending() && !self.is_input_closed && !self.is_over_budget {
+                ready!(self.poll_read(context))?;
+            }
+            sent
+        })
+        .await?;
+        if is_large {
+            self.output = BytesMut::new();
+        }
+        if self.input_peak > KEPT_BYTES_MAX && self.input.len() <= self.input_peak / 4 {
+            (self.input_peak, self.input) = (self.input.len(), BytesMut::from(&self.input[..]));
+        }
+        self.update_lease(true);
+        Ok(())
+    }
+
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.output.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                sent => self.output.advance(sent),
+            }
+        }
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.input.reserve(READ_BYTES_MIN);
+        let read = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context))?;
+        self.input_peak = self.input_peak.max(self.input.len());
+        self.is_input_closed = read == 0;
+        self.is_over_budget = !self.update_lease(false);
+        Poll::Ready(Ok(()))
+    }
+
+    fn update_lease(&mut self, overdraw: bool) -> bool {
+        let bytes = self.input.len() + self.output.len() + self.session.held_bytes();
+        self.lease.resize(bytes, overdraw)
+    }
+
+    /// Closes the connection. Closing a socket with unread input would reset the connection, and the
+    /// client could lose the replies to commands that were executed.
+    async fn close(self) {
+        let mut stream = { self }.stream;
+        let linger = async {
+            stream.shutdown().await?;
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+        };
+        let _ = timeout(LINGER_MAX, linger).await; // the connection is dropped in any case
+    }
+}

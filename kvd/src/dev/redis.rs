@@ -1,0 +1,108 @@
+//! `kvd dev --redis`: chooses the nodes' Redis ports, and creates and maps two databases.
+
+use crate::config::redis::DevRedisFlags;
+use anyhow::Context;
+use kvd_runtime::stderr::print_line;
+use proto::client::Client;
+use proto::v1::change::Change::{CreateKeyspace, MapRedisDatabase};
+use proto::v1::{
+    ApplyPlanRequest, Change, Conflicts, GetLayoutRequest, Keyspace, LayoutView, MakePlanRequest,
+    Mode, RedisDatabase,
+};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// The port that Redis clients connect to by default.
+const DEFAULT_PORT: u16 = 6379;
+
+/// The keyspaces of databases 0 and 1, and whether each is linearizable.
+const KEYSPACES: [(&str, bool); 2] = [("redis", true), ("redis-cache", false)];
+
+/// Returns the Redis port of the first node, or `None` if the Redis protocol is disabled. `next_port`
+/// is the first port that the cluster does not use otherwise.
+pub(super) fn choose_port(
+    flags: &DevRedisFlags,
+    (base_port, next_port): (u16, u16),
+    nodes: u16,
+) -> anyhow::Result<Option<u16>> {
+    let default = if base_port == proto::DEFAULT_PORT { DEFAULT_PORT } else { next_port };
+    let port = flags.is_enabled.then(|| flags.port.unwrap_or(default));
+    if port.is_some_and(|port| port.checked_add(nodes - 1).is_none()) {
+        anyhow::bail!("the Redis ports would exceed port 65535; choose a lower --redis-port");
+    }
+    Ok(port)
+}
+
+/// Checks that a Redis port is free, because a Redis server on this machine may be using it.
+pub(super) fn check_available(address: SocketAddr) -> anyhow::Result<()> {
+    let bound = std::net::TcpListener::bind(address).map(drop);
+    bound.with_context(|| {
+        format!("cannot listen on {address}: choose another port with --redis-port")
+    })
+}
+
+/// Creates the databases unless some are already mapped, and waits until every node has them.
+pub(super) async fn prepare_databases(clients: &[Client], timeout: Duration) -> anyhow::Result<()> {
+    let deadline = kvd_runtime::clock::now() + timeout;
+    for (index, client) in clients.iter().enumerate() {
+        loop {
+            let layout = client.admin().get_layout(GetLayoutRequest {}).await?.into_inner();
+            if !layout.redis_databases.is_empty() {
+                break;
+            }
+            // A plan fails until the nodes have activated the protocol level and agree on the layout.
+            let result = if index == 0 { map_databases(client, &layout).await } else { Ok(()) };
+            if kvd_runtime::clock::now() > deadline {
+                result.context("failed to map the Redis databases")?;
+                anyhow::bail!("the Redis databases did not reach every node in time");
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+    Ok(())
+}
+
+async fn map_databases(client: &Client, layout: &LayoutView) -> anyhow::Result<()> {
+    let in_region = |region| layout.members.iter().filter(|it| it.region == region).count();
+    let smallest_region = layout.members.iter().map(|it| in_region(it.region.clone())).min();
+    let mut changes = Vec::new();
+    for (number, (name, is_linearizable)) in (0..).zip(KEYSPACES) {
+        let (mode, conflicts) = match is_linearizable {
+            true => (Mode::Linearizable, Conflicts::Unspecified),
+            false => (Mode::Sloppy, Conflicts::Newest),
+        };
+        if !layout.keyspaces.iter().any(|keyspace| keyspace.name == name) {
+            changes.push(CreateKeyspace(Keyspace {
+                name: name.into(),
+                n: smallest_region.unwrap_or(1).min(3) as u32,
+                mode: mode.into(),
+                conflicts: conflicts.into(),
+                ..Default::default()
+            }));
+        }
+        let (keyspace, scripts) = (name.into(), is_linearizable);
+        changes.push(MapRedisDatabase(RedisDatabase {
+            number,
+            keyspace,
+            scripts,
+            ..Default::default()
+        }));
+    }
+    let changes: Vec<Change> = changes.into_iter().map(|it| Change { change: Some(it) }).collect();
+    let plan = client.admin().make_plan(MakePlanRequest { changes: changes.clone() }).await?;
+    let (digest, by) = (plan.into_inner().digest, "kvd dev".into());
+    client
+        .admin()
+        .apply_plan(ApplyPlanRequest { changes, digest, by, ..Default::default() })
+        .await?;
+    Ok(())
+}
+
+/// Prints the URL of each node.
+pub(super) fn print_urls(addresses: &[SocketAddr], uses_tls: bool) {
+    let scheme = if uses_tls { "rediss" } else { "redis" };
+    let urls: Vec<String> = addresses.iter().map(|it| format!("{scheme}://{it}/0")).collect();
+    if !urls.is_empty() {
+        print_line(&format!("Redis:  {}    (databases: kvctl redis list)", urls.join(" ")));
+    }
+}

@@ -1,0 +1,286 @@
+//! Sends the same random commands to kvd and to `redis-server`, and compares the replies. The
+//! generator avoids only the differences that docs/reference/redis.md lists.
+
+use super::{LAST_WRITE_WINS, LINEARIZABLE, start_cluster};
+use proto::v1::GetRequest;
+use tests::process::Cluster;
+use tests::redis::{RedisClient, RedisServer, Reply};
+use tests::rng::{Rng, choose_test_seed};
+use tests::{select_size, time};
+
+type Command = Vec<String>;
+
+const KEYS: &[&str] = &["a", "b", "ab", "a*", "[c]", "é\r\n"];
+
+const VALUES: &[&str] = &[
+    "",
+    "x",
+    "0",
+    "7",
+    "-3",
+    "007",
+    " 5",
+    "2.5",
+    "a\r\nb",
+    "9223372036854775807",
+    "-9223372036854775808",
+];
+
+const PATTERNS: &[&str] = &["*", "a*", "?", "a\\*", "[a-b]", "[^a]*", "\\[c\\]", "*b", "[b", "x"];
+
+/// The commands that every database accepts. An upper-case word after the name is a placeholder.
+const COMMANDS: &[&str] = &[
+    "GET KEY",
+    "get KEY",
+    "SET KEY VALUE",
+    "SET KEY VALUE",
+    "SET KEY VALUE OPTION",
+    "SET KEY VALUE OPTION OPTION",
+    "SET KEY VALUE OPTION OPTION OPTION",
+    "SETEX KEY SECONDS VALUE",
+    "PSETEX KEY MS VALUE",
+    "SETEX KEY BAD VALUE",
+    "SETNX KEY VALUE",
+    "GETSET KEY VALUE",
+    "GETDEL KEY",
+    "GETEX KEY",
+    "GETEX KEY persist",
+    "GETEX KEY EXPIRY",
+    "GETEX KEY nx",
+    "MGET KEY",
+    "MGET KEY KEY KEY",
+    "MSET KEY VALUE",
+    "MSET KEY VALUE KEY VALUE",
+    "MSET KEY VALUE KEY",
+    "STRLEN KEY",
+    "DEL KEY",
+    "DEL KEY KEY KEY",
+    "UNLINK KEY KEY",
+    "EXISTS KEY",
+    "EXISTS KEY KEY KEY",
+    "TYPE KEY",
+    "EXPIRE KEY SECONDS",
+    "EXPIRE KEY SECONDS FLAG",
+    "PEXPIRE KEY MS FLAG FLAG",
+    "EXPIRE KEY BAD",
+    "EXPIRE KEY -1 FLAG",
+    "EXPIREAT KEY TIME",
+    "PEXPIREAT KEY TIME_MS FLAG",
+    "EXPIREAT KEY 1",
+    "TTL KEY",
+    "TTL KEY",
+    "PTTL KEY",
+    "EXPIRETIME KEY",
+    "PEXPIRETIME KEY",
+    "PERSIST KEY",
+    "PING",
+    "PING VALUE",
+    "PING VALUE VALUE",
+    "ECHO VALUE",
+    "GET",
+    "SET KEY",
+    "TTL KEY KEY",
+];
+
+const LINEARIZABLE_COMMANDS: &[&str] = &[
+    "APPEND KEY VALUE",
+    "INCR KEY",
+    "DECR KEY",
+    "INCRBY KEY VALUE",
+    "DECRBY KEY VALUE",
+    "INCRBYFLOAT float DECIMAL",
+    "INCRBYFLOAT KEY x",
+    "EVAL SCRIPT 1 KEY VALUE",
+    "EVAL SCRIPT 1 KEY VALUE",
+    "EVAL SCRIPT 1 KEY VALUE",
+];
+
+/// The commands that are generated only outside transactions.
+const TOP_LEVEL_COMMANDS: &[&str] = &[
+    "KEYS PATTERN",
+    "SCAN 0 count 1000 match PATTERN",
+    "SCAN x",
+    "SCAN 0 count 0",
+    "DBSIZE",
+    "EXEC",
+    "DISCARD",
+    "UNWATCH",
+    "CLIENT setname VALUE",
+    "CLIENT getname",
+    "SELECT x",
+    "HELLO 4",
+];
+
+const SCRIPTS: &[&str] = &[
+    "return redis.call('get', KEYS[1])",
+    "return {redis.call('set', KEYS[1], ARGV[1]), redis.call('strlen', KEYS[1]), nil, 1}",
+    "return redis.call('set', KEYS[1], 10 / 2, 'nx', 'get')",
+    "return redis.pcall('incrby', KEYS[1], ARGV[1])",
+    "redis.call('append', KEYS[1], '1') return redis.call('incr', KEYS[1]) > 0",
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0",
+    "return {pcall(redis.call, 'decr', KEYS[1])} ~= nil",
+    "return {1.9, -1.9, true, false, {'nested', {ok = 'fine'}}, redis.sha1hex(ARGV[1])}",
+    "return {string.match(ARGV[1], '^(-?)(%d+)$')}",
+    "local t = {3, 1, 2} table.sort(t) table.insert(t, 1, #ARGV[1]) return {unpack(t, 1, 3)}",
+    "return (string.gsub(ARGV[1], '%d', function(digit) return digit + 1 end))",
+    "return redis.error_reply('CUSTOM failure')",
+    "redis.call('persist', KEYS[1]) error('stop')",
+    "return missing",
+];
+
+#[test(needs(REDIS))]
+fn replies_match_redis() {
+    let cluster = start_cluster(&[
+        (LINEARIZABLE, "--non-atomic-multi --scripts"),
+        (LAST_WRITE_WINS, "--non-atomic-multi --weak-conditions"),
+    ]);
+    let (redis, seed) = (RedisServer::start(&[]), choose_test_seed());
+    for database in [0, 1] {
+        let mut generator =
+            Generator { rng: Rng::new(seed + u64::from(database)), is_linearizable: database == 0 };
+        for (node, protocol) in cluster.nodes.iter().zip(["2", "3", "2"]) {
+            let (mut kvd, mut reference) =
+                (RedisClient::select(node, database), RedisClient::connect(&redis.address));
+            reference.check(&format!("SELECT {database}"), "OK");
+            for client in [&mut kvd, &mut reference] {
+                assert!(
+                    client
+                        .run(&format!("HELLO {protocol}"))
+                        .contains(&format!("proto, {protocol}"))
+                );
+            }
+            for _ in 0..select_size(100, 5000) {
+                let pipeline = generator.generate_pipeline();
+                let replies =
+                    kvd.pipeline(&pipeline).into_iter().zip(reference.pipeline(&pipeline));
+                for (index, (found, expected)) in replies.enumerate() {
+                    assert!(
+                        is_equivalent(&pipeline[index], &found, &expected),
+                        "database {database}: kvd replied {found:?} and Redis {expected:?} to the last of {:?}",
+                        &pipeline[..=index]
+                    );
+                }
+            }
+            assert_same_values_over_grpc(&cluster, database, &mut reference);
+        }
+    }
+}
+
+fn assert_same_values_over_grpc(cluster: &Cluster, database: u8, reference: &mut RedisClient) {
+    let client = cluster.client(0);
+    for key in KEYS {
+        let get = GetRequest {
+            keyspace: format!("db{database}"),
+            key: (*key).into(),
+            ..Default::default()
+        };
+        let found = cluster.block_on(client.kv().get(get)).unwrap().into_inner().siblings.pop();
+        let found = found.map_or("(nil)".into(), |it| String::from_utf8(it.value.into()).unwrap());
+        assert_eq!(found, reference.call(&["GET", key]).text(), "{key}");
+    }
+}
+
+fn is_equivalent(command: &Command, found: &Reply, expected: &Reply) -> bool {
+    let name = command[0].as_str();
+    match (found, expected) {
+        (Reply::Array(found), Reply::Array(expected)) => {
+            let [mut found, mut expected] = [found.clone(), expected.clone()];
+            if matches!(name, "KEYS" | "SCAN") {
+                found.sort();
+                expected.sort();
+            }
+            found.len() == expected.len()
+                && found
+                    .iter()
+                    .zip(&expected)
+                    .all(|(one, other)| is_equivalent(command, one, other))
+        }
+        // The two servers execute a command at different times. A TTL is 1000 s or more.
+        (Reply::Integer(found), Reply::Integer(expected @ 900..))
+            if name == "EXEC" || name.ends_with("TTL") || name.ends_with("EXPIRETIME") =>
+        {
+            let is_time = *expected < 1 << 44;
+            found.abs_diff(*expected)
+                <= if is_time { (*expected as u64 / 100).min(60_000) } else { 0 }
+        }
+        // Only Redis appends the line number to the error of a script.
+        (Reply::Error(found), Reply::Error(expected)) => {
+            found == expected.split(", on @user_script").next().unwrap()
+        }
+        _ => found == expected,
+    }
+}
+
+struct Generator {
+    rng: Rng,
+    is_linearizable: bool,
+}
+
+impl Generator {
+    fn generate_pipeline(&mut self) -> Vec<Command> {
+        let mut pipeline = Vec::new();
+        for _ in 0..=self.rng.below(12) {
+            match self.rng.below(20) {
+                0 => {
+                    let template = self.pick(TOP_LEVEL_COMMANDS);
+                    pipeline.push(self.expand(template));
+                }
+                1 | 2 => pipeline.extend(self.generate_transaction()),
+                _ => pipeline.push(self.generate_command()),
+            }
+        }
+        pipeline
+    }
+
+    fn generate_transaction(&mut self) -> Vec<Command> {
+        let mut commands = Vec::new();
+        if self.rng.percent_chance(40) {
+            commands.push(self.expand("WATCH KEY"));
+            let template =
+                self.pick(&["SET KEY VALUE", "GET KEY", "EXPIRE KEY SECONDS", "GETDEL KEY"]);
+            commands.push(self.expand(template));
+        }
+        commands.push(self.expand("MULTI"));
+        commands.extend((0..self.rng.below(5)).map(|_| self.generate_command()));
+        let end = self.pick(&["EXEC", "EXEC", "EXEC", "DISCARD"]);
+        commands.push(self.expand(end));
+        commands
+    }
+
+    fn generate_command(&mut self) -> Command {
+        let is_special = self.is_linearizable && self.rng.percent_chance(30);
+        let template = self.pick(if is_special { LINEARIZABLE_COMMANDS } else { COMMANDS });
+        self.expand(template)
+    }
+
+    fn expand(&mut self, template: &str) -> Command {
+        template.split(' ').flat_map(|word| self.expand_word(word)).collect()
+    }
+
+    fn expand_word(&mut self, word: &str) -> Vec<String> {
+        // Expiry times are far apart, so that GT and LT do not depend on timing.
+        let seconds = 1000 * (1 + self.rng.below(1_000_000) as u64);
+        let templates: &[&str] = match word {
+            "KEY" => return vec![self.pick(KEYS).into()],
+            "VALUE" => return vec![self.pick(VALUES).into()],
+            "SCRIPT" => return vec![self.pick(SCRIPTS).into()],
+            "SECONDS" => return vec![seconds.to_string()],
+            "MS" => return vec![(seconds * 1000).to_string()],
+            "TIME" => return vec![(time::now_ms() / 1000 + seconds).to_string()],
+            "TIME_MS" => return vec![(time::now_ms() + seconds * 1000).to_string()],
+            "PATTERN" => PATTERNS,
+            "DECIMAL" => &["1", "0.25", "-1.5", "2e2", "inf"],
+            "BAD" => &["0", "-5", "x", "1.5", "9223372036854775807"],
+            "FLAG" => &["nx", "xx", "gt", "LT", "other"],
+            "EXPIRY" => &["ex SECONDS", "px MS", "exat TIME", "PXAT TIME_MS", "exat 1"],
+            "OPTION" => &["nx", "XX", "get", "keepttl", "EXPIRY", "EXPIRY", "ex BAD", "other"],
+            literal => return vec![literal.into()],
+        };
+        let template = self.pick(templates);
+        self.expand(template)
+    }
+
+    fn pick(&mut self, choices: &[&'static str]) -> &'static str {
+        choices[self.rng.below(choices.len())]
+    }
+}

@@ -1,0 +1,24 @@
+//! Tests for the Redis protocol.
+
+mod clients;
+mod commands;
+mod connections;
+mod differential;
+mod failures;
+mod load;
+mod scripts;
+
+use tests::process::Cluster;
+use tests::redis::{create_database, enable_redis};
+
+const LINEARIZABLE: &str = "--mode linearizable";
+const LAST_WRITE_WINS: &str = "--conflicts newest";
+
+/// Starts three nodes with one database for each pair of keyspace flags and mapping flags.
+fn start_cluster(databases: &[(&str, &str)]) -> Cluster {
+    let cluster = Cluster::start_with(3, enable_redis);
+    for (number, (keyspace_flags, map_flags)) in (0..).zip(databases) {
+        create_database(&cluster, number, keyspace_flags, map_flags);
+    }
+    cluster
+}

@@ -1,0 +1,68 @@
+//! Tests the limits of the Lua sandbox, and the script cache.
+
+use super::LINEARIZABLE;
+use tests::process::Cluster;
+use tests::redis::{RedisClient, Reply, create_database, enable_redis};
+
+/// Scripts that must be stopped, each with a part of the expected error.
+const STOPPED: [(&str, &str); 8] = [
+    ("while true do end", "it exceeded the"),
+    ("while true do pcall(function() while true do end end) end", "it exceeded the"),
+    (
+        "xpcall(function() while true do end end, function() while true do end end)",
+        "it exceeded the",
+    ),
+    ("local s = 'x' while true do pcall(function() s = s .. s end) end", "memory limit"),
+    ("pcall(redis.pcall, 'set', 'other', 'v')", "other than KEYS[1]"),
+    ("local t = {} t[1] = t return t", "levels"),
+    (
+        "local t = {('x'):rep(100000)} for i = 1, 30 do t = {t, t} end return t",
+        "reply would exceed",
+    ),
+    ("local s = ('x'):rep(4000000) while true do s:upper() end", "it exceeded the"),
+];
+
+/// Scripts that raise an ordinary error, each with a part of it.
+const FAILING: [(&str, &str); 12] = [
+    ("return io", "nonexistent global variable 'io'"),
+    ("return os", "nonexistent global"),
+    ("return require", "nonexistent global"),
+    ("return loadstring", "nonexistent global"),
+    ("return coroutine", "nonexistent global"),
+    ("return string.dump(pcall)", "nil value"),
+    ("\x1bLuaQ", "Error compiling script"),
+    ("return ('a'):rep(200):find(('a*'):rep(20) .. 'b')", "too complex"),
+    ("table.insert({}, -2000000000, 1)", "out of range"),
+    ("return unpack({}, -2147483648, 2147483647)", "out of range"),
+    ("local function f() ('a'):gsub('a', f) end f()", "stack overflow"),
+    ("return redis.call('flushdb')", "not supported inside a script"),
+];
+
+#[test]
+fn scripts_are_confined() {
+    let cluster = Cluster::start_with(1, enable_redis);
+    create_database(&cluster, 0, &format!("{LINEARIZABLE} --n 1"), "--scripts");
+    let mut client = RedisClient::select(&cluster.nodes[0], 0);
+    let stopped =
+        STOPPED.map(|(it, error)| (format!("redis.call('set', KEYS[1], 'v'); {it}"), error));
+    for (script, expected) in
+        stopped.into_iter().chain(FAILING.map(|(it, error)| (it.into(), error)))
+    {
+        let reply = client.call(&["EVAL", &script, "1", "k"]);
+        assert!(
+            matches!(&reply, Reply::Error(text) if text.contains(expected)),
+            "{script}: {reply:?}"
+        );
+        client.check("EXISTS k", "0");
+    }
+    client.check_error("EVAL return 2 a b", "only a script with one key");
+    client.check("EVAL return{ok='a\\r\\n+forged'} 0", "a  +forged");
+
+    let digest = client.run("SCRIPT LOAD return(ARGV[1])");
+    client.check(&format!("EVALSHA {} 0 x", digest.to_uppercase()), "x");
+    client.check(&format!("SCRIPT EXISTS {digest} 00"), "[1, 0]");
+    client.check_error("SCRIPT LOAD )", "Error compiling script");
+    let others: Vec<String> = (0..512).map(|it| format!("return {it}")).collect();
+    client.pipeline(&Vec::from_iter(others.iter().map(|it| vec!["SCRIPT", "LOAD", it])));
+    client.check_error(&format!("EVALSHA {digest} 0"), "NOSCRIPT");
+}
