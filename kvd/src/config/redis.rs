@@ -12,7 +12,7 @@ pub struct DevRedisFlags {
     pub is_enabled: bool,
     /// Redis port of the first node. The other nodes use consecutive ports. Default: 6379, or the
     /// first port after the cluster's other ports if the base port is not 7400.
-    #[arg(id = "redis_port", long, value_name = "PORT", requires = "redis", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(id = "redis_port", long = "redis-port", value_name = "PORT", requires = "redis", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
 }
 
