@@ -186,7 +186,13 @@ async fn resolve_change(
             keyspaces::resolve_value_settings(node, cluster, requested, intent)?
         }
         change::Change::MapRedisDatabase(requested) => {
-            redis::resolve_mapping(node, cluster, requested, intent)?
+            if let Some(mapping) =
+                redis::resolve_mapping(node, cluster, requested, &intent.changes)?
+            {
+                intent.lines.push(mapping.line);
+                intent.undo.push(change_to_wire(mapping.undo));
+                intent.changes.push(mapping.change);
+            }
         }
         change::Change::TruncateKeyspace(name) => {
             keyspaces::resolve_truncation(node, cluster, name, intent)?
@@ -194,7 +200,10 @@ async fn resolve_change(
         change::Change::DropKeyspace(name) => {
             let keyspace = cluster.keyspace(name)?;
             intent.lines.push(format!("- keyspace {name} and all its data"));
-            redis::describe_dropped_mappings(layout, keyspace, intent);
+            for mapping in redis::list_dropped_mappings(layout, keyspace, &intent.changes) {
+                intent.lines.push(mapping.line);
+                intent.undo.push(change_to_wire(mapping.undo));
+            }
             intent.undo.push(change_to_wire(change::Change::CreateKeyspace(keyspace_to_wire(
                 keyspace, layout,
             ))));

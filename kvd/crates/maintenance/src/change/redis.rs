@@ -1,6 +1,5 @@
 //! Validates and describes the changes to the mapping of Redis databases.
 
-use super::intent::{ResolvedChanges, change_to_wire};
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, RedisOptions};
@@ -10,19 +9,27 @@ use proto::v1::{RedisDatabase, change};
 /// The name of a database's keyspace and the database's options, or `None` if it is not mapped.
 type Target = Option<(String, RedisOptions)>;
 
+/// A change to one database's mapping.
+pub(super) struct MappingChange {
+    pub change: Change,
+    pub line: String,
+    pub undo: change::Change,
+}
+
 /// Returns the mapped Redis databases in ascending order.
 pub(crate) fn list_databases(layout: &Layout) -> Vec<RedisDatabase> {
     let databases = layout.redis_databases();
     databases.map(|(at, it, options)| to_wire(at, Some((it.name.clone(), options)))).collect()
 }
 
-/// Resolves a new, changed or removed mapping. The layout checks that the keyspace is suitable.
+/// Resolves a new, changed or removed mapping. Returns `None` if it equals the mapping after the
+/// `planned` changes. The layout checks that the keyspace is suitable.
 pub(super) fn resolve_mapping(
     node: &Node,
     cluster: &Cluster,
     requested: &RedisDatabase,
-    intent: &mut ResolvedChanges,
-) -> Result<(), Failure> {
+    planned: &[Change],
+) -> Result<Option<MappingChange>, Failure> {
     node.require_feature(Feature::RedisDatabases)?;
     let RedisDatabase { number, ref keyspace, non_atomic_multi, weak_conditions, scripts } =
         *requested;
@@ -34,44 +41,44 @@ pub(super) fn resolve_mapping(
         |change: &Change| matches!(change, Change::CreateKeyspace(it) if it.name == *keyspace);
     if keyspace.is_empty() && options != RedisOptions::default() {
         return Err(invalid("options require a keyspace".into()));
-    } else if !keyspace.is_empty() && !intent.changes.iter().any(is_created) {
+    } else if !keyspace.is_empty() && !planned.iter().any(is_created) {
         cluster.keyspace(keyspace)?;
     }
-    let before = find_planned_target(&cluster.layout, number, intent);
+    let before = find_planned_target(&cluster.layout, number, planned);
     let after = (!keyspace.is_empty()).then(|| (keyspace.clone(), options));
-    intent.lines.push(match (&before, &after) {
+    Ok(describe_change(number, before, after))
+}
+
+/// Returns the mappings that the layout removes when it drops `keyspace`.
+pub(super) fn list_dropped_mappings(
+    layout: &Layout,
+    keyspace: &Keyspace,
+    planned: &[Change],
+) -> Vec<MappingChange> {
+    let removal = |number| {
+        let before = find_planned_target(layout, number, planned);
+        describe_change(number, before.filter(|(name, _)| *name == keyspace.name), None)
+    };
+    layout.redis_databases().filter_map(|(number, ..)| removal(number)).collect()
+}
+
+fn describe_change(number: u8, before: Target, after: Target) -> Option<MappingChange> {
+    let line = match (&before, &after) {
         (Some(old), Some(new)) if old != new => {
             format!("Redis database {number}: {} → {}", describe(old), describe(new))
         }
         (None, Some(new)) => format!("+ Redis database {number}: {}", describe(new)),
         (Some(old), None) => format!("- Redis database {number}: {}", describe(old)),
-        _ => return Ok(()),
-    });
-    intent.undo.push(change_to_wire(change::Change::MapRedisDatabase(to_wire(number, before))));
-    intent.changes.push(Change::MapRedisDatabase(number, after));
-    Ok(())
-}
-
-/// Describes the mappings that are removed with a dropped keyspace, and adds their undo steps.
-pub(super) fn describe_dropped_mappings(
-    layout: &Layout,
-    keyspace: &Keyspace,
-    intent: &mut ResolvedChanges,
-) {
-    for (number, ..) in layout.redis_databases() {
-        let planned = find_planned_target(layout, number, intent);
-        if let Some(target) = planned.filter(|(name, _)| *name == keyspace.name) {
-            intent.lines.push(format!("- Redis database {number}: {}", describe(&target)));
-            let undo = change::Change::MapRedisDatabase(to_wire(number, Some(target)));
-            intent.undo.push(change_to_wire(undo));
-        }
-    }
+        _ => return None,
+    };
+    let undo = change::Change::MapRedisDatabase(to_wire(number, before));
+    Some(MappingChange { change: Change::MapRedisDatabase(number, after), line, undo })
 }
 
 /// Returns a database's mapping, including the changes that the plan has already made to it.
-fn find_planned_target(layout: &Layout, number: u8, intent: &ResolvedChanges) -> Target {
+fn find_planned_target(layout: &Layout, number: u8, planned: &[Change]) -> Target {
     let mut current = layout.redis_database(number);
-    for change in intent.changes.iter().rev() {
+    for change in planned.iter().rev() {
         match change {
             Change::MapRedisDatabase(at, target) if *at == number => return target.clone(),
             Change::DropKeyspace(id) => current = current.filter(|(it, _)| it.id() != *id),
