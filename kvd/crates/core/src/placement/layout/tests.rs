@@ -175,7 +175,7 @@ fn corrupt_encoding_is_rejected_with_a_specific_error() {
         Layout::decode(&bytes).unwrap_err()
     };
     assert_eq!(error(&|b| b[0] = b'X'), LayoutError::Magic);
-    assert_eq!(error(&|b| b[4] = 8), LayoutError::Version { found: 8 });
+    assert_eq!(error(&|b| b[4] = VERSION + 1), LayoutError::Version { found: VERSION + 1 });
     assert_eq!(error(&|b| b[4] = 0), LayoutError::Version { found: 0 });
     assert_eq!(error(&|b| b.push(0)), LayoutError::Trailing { bytes: 1 });
     assert!(matches!(error(&|b| b.truncate(b.len() - 1)), LayoutError::Truncated { .. }));
