@@ -275,15 +275,10 @@ impl<B: Backend> Session<B> {
             "multi" | "exec" | "discard" | "watch" | "unwatch" => {
                 return self.control_transaction(name, arguments).await;
             }
+            "select" => return self.select(&arguments[0]),
             _ => self.check_access()?,
         }
         match name {
-            "select" => {
-                let number = u8::try_from(to_integer(&arguments[0])?);
-                let number = number.map_err(|_| Error::invalid("DB index is out of range"))?;
-                self.selected = self.find_database(number)?.number;
-                Ok(Reply::OK)
-            }
             "client" => self.client(&arguments),
             "command" => introspection::describe_commands(&arguments),
             "info" => Ok(introspection::describe_server(&self.server, &arguments)),
@@ -300,6 +295,19 @@ impl<B: Backend> Session<B> {
             },
             _ => self.run_script_command(name, arguments).await,
         }
+    }
+
+    /// Executes `SELECT`. A number in range is selected even if the command fails, because a client
+    /// that ignores the error would otherwise write to the previous database.
+    fn select(&mut self, argument: &[u8]) -> Result<Reply, Error> {
+        let number = to_integer(argument).and_then(|number| {
+            u8::try_from(number).map_err(|_| Error::invalid("DB index is out of range"))
+        });
+        if let Ok(number) = &number {
+            self.selected = *number;
+        }
+        self.check_access()?;
+        self.find_database(number?).map(|_| Reply::OK)
     }
 
     async fn control_transaction(&mut self, name: &str, keys: Vec<Bytes>) -> Result<Reply, Error> {

@@ -61,7 +61,12 @@ fn check_weaker_guarantees_need_flags(cluster: &Cluster) {
         weak.check_error(command, "requires a linearizable keyspace");
     }
     weak.check("GET a", "1");
-    weak.check_error("SELECT 9", "kvctl redis map 9 KEYSPACE");
+    // After a failed SELECT, commands must not reach the previous database.
+    for command in ["SELECT 9", "SET a 2", "FLUSHDB"] {
+        weak.check_error(command, "kvctl redis map 9 KEYSPACE");
+    }
+    weak.check("SELECT 1", "OK");
+    weak.check("GET a", "1");
 
     // A write over HTTP is visible, and aborts a transaction.
     strong.check("WATCH a", "OK");
