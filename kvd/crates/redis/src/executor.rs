@@ -157,7 +157,8 @@ impl<B: Backend> Executor<'_, B> {
             if watched.is_some_and(|watched| *watched != Watched::new(&entry)) {
                 return Ok(None);
             }
-            let (slot, replies) = self.evaluate(&entry, steps).await?;
+            let (mut slot, replies) = self.evaluate(&entry, steps).await?;
+            slot.advance_to(clock::now_ms());
             let bytes: usize = replies.iter().map(Reply::size).sum();
             backend.reserve_reply(bytes.saturating_sub(reserved))?;
             reserved = reserved.max(bytes);

@@ -87,6 +87,8 @@ pub(crate) struct ExpireFlags {
 pub(crate) struct Slot {
     value: Option<Bytes>,
     expires_at_ms: Option<u64>,
+    /// Whether an operation set the expiry time as a duration, which starts at the write.
+    is_expiry_relative: bool,
     now_ms: u64,
     default_ttl_ms: u64,
     value_bytes_max: usize,
@@ -156,14 +158,14 @@ impl Operation {
             Self::GetAndDelete => slot.delete().into(),
             Self::GetAndExpire(deadline) => {
                 let value = slot.value.clone();
-                slot.set_expiry(deadline.map(|it| it.at_ms(slot.now_ms)));
+                slot.set_expiry(*deadline);
                 value.into()
             }
             Self::Expire(deadline, flags) => {
                 let at_ms = deadline.at_ms(slot.now_ms);
                 let is_allowed = exists && flags.allow(slot.expires_at_ms, at_ms);
                 if is_allowed {
-                    slot.set_expiry(Some(at_ms));
+                    slot.set_expiry(Some(*deadline));
                 }
                 is_allowed.into()
             }
@@ -256,7 +258,7 @@ impl Set {
         }
         slot.update(self.value.clone());
         if let SetExpiry::Until(deadline) = self.expiry {
-            slot.set_expiry(Some(deadline.at_ms(slot.now_ms)));
+            slot.set_expiry(Some(deadline));
         }
     }
 }
@@ -289,6 +291,7 @@ impl Slot {
         Self {
             value: entry.value.clone(),
             expires_at_ms: entry.expires_at_ms,
+            is_expiry_relative: false,
             now_ms,
             default_ttl_ms: database.default_ttl_ms,
             value_bytes_max: database.value_bytes_max,
@@ -306,6 +309,14 @@ impl Slot {
 
     pub(crate) fn change(&self) -> Change {
         self.change
+    }
+
+    /// Prepares the slot to be written at `now_ms`. An inherited or absolute expiry time stays fixed,
+    /// so that the time spent on the operations does not extend the TTL. A duration is not shortened.
+    pub(crate) fn advance_to(&mut self, now_ms: u64) {
+        if !self.is_expiry_relative {
+            self.now_ms = now_ms;
+        }
     }
 
     /// Returns how long ago the expiry time passed, if the value was modified and keeps such a time.
@@ -333,6 +344,7 @@ impl Slot {
     fn update(&mut self, value: Bytes) {
         if self.value.replace(value).is_none() && self.default_ttl_ms > 0 {
             self.expires_at_ms = Some(self.now_ms + self.default_ttl_ms);
+            self.is_expiry_relative = true;
         }
         self.change = Change::Value;
     }
@@ -342,11 +354,43 @@ impl Slot {
         self.value.take()
     }
 
-    fn set_expiry(&mut self, at_ms: Option<u64>) {
+    fn set_expiry(&mut self, deadline: Option<Deadline>) {
+        let at_ms = deadline.map(|it| it.at_ms(self.now_ms));
+        self.is_expiry_relative = matches!(deadline, Some(Deadline::AfterMs(_)));
         if at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
             self.delete();
         } else if at_ms.is_some() || self.expires_at_ms.is_some() {
             (self.expires_at_ms, self.change) = (at_ms, self.change.max(Change::Expiry));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies `operation` at time 1000 to a key that expires at 5000, and advances to `now_ms`.
+    fn apply_and_advance(operation: &Operation, now_ms: u64) -> Slot {
+        let database = Database { value_bytes_max: 10, ..Database::default() };
+        let value = Some(Bytes::from_static(b"1"));
+        let entry = Entry { value, expires_at_ms: Some(5000), ..Entry::default() };
+        let mut slot = Slot::new(&entry, &database, 1000);
+        operation.apply(&mut slot);
+        slot.advance_to(now_ms);
+        slot
+    }
+
+    #[test]
+    fn execution_time_does_not_move_a_fixed_expiry_time() {
+        let expire = |deadline| Operation::Expire(deadline, ExpireFlags::default());
+        for (operation, ttl_ms) in [
+            (Operation::Increment(1), 2000),
+            (expire(Deadline::AtMs(9000)), 6000),
+            (expire(Deadline::AfterMs(500)), 500),
+            (Operation::Persist, 0),
+        ] {
+            let write = apply_and_advance(&operation, 3000).to_write(&Bytes::new());
+            assert_eq!(write.ttl_ms, ttl_ms, "{operation:?}");
         }
     }
 }
