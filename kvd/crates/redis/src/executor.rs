@@ -4,7 +4,7 @@
 //! operations reads the key, computes the new state and writes it. In a linearizable keyspace that
 //! write is a compare-and-set, which is repeated only if it is certain to have had no effect.
 
-use crate::backend::{Backend, Condition, Database, Entry};
+use crate::backend::{Backend, Condition, Database, Entry, Write};
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Change, ExpireFlags, Operation, SetCondition, Slot, add_integer};
 use crate::reply::{Reply, check_reply_size};
@@ -23,7 +23,7 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 
 /// The time for which a write that would keep an elapsed TTL waits for the key to expire. Expiry can
-/// be much later after all replicas have restarted, so the write then proceeds with the shortest TTL.
+/// be much later after all replicas have restarted, so the command then deletes the key itself.
 const EXPIRY_WAIT_MS: u64 = 3000;
 
 /// An operation or a script that applies to one key.
@@ -167,7 +167,10 @@ impl<B: Backend> Executor<'_, B> {
             let Some(key) = key.filter(|_| !is_noop) else {
                 return Ok(Some(Committed { replies, has_written: false }));
             };
-            if self.commit(key, &slot, is_compared.then_some(entry.version)).await? {
+            if is_compared && slot.is_overdue() {
+                // Writing the value would restart its TTL, so a busy key would never expire.
+                self.expire_if_late(key, entry).await?;
+            } else if self.commit(key, &slot, is_compared.then_some(entry.version)).await? {
                 return Ok(Some(Committed { replies, has_written: true }));
             }
             drop(guard);
@@ -184,15 +187,28 @@ impl<B: Backend> Executor<'_, B> {
     ) -> Result<bool, Error> {
         let (backend, database, write) = (self.backend, &self.database, slot.to_write(key));
         match version {
-            // Writing the value would restart its TTL, so a busy key would never expire. Treating it
-            // as missing would let this node's clock release a lock. Wait for the replicas to expire it.
-            Some(_) if slot.overdue_ms().is_some_and(|ms| ms < EXPIRY_WAIT_MS) => Ok(false),
             Some(version) => backend.write(database, write, Condition::Unchanged(version)).await,
             // A touch cannot overwrite a concurrent put.
             None if slot.change() == Change::Expiry => {
                 backend.touch(database, key, write.ttl_ms).await
             }
             None => backend.write(database, write, Condition::Always).await.map(|_| true),
+        }
+    }
+
+    /// Deletes a key that its replicas have not expired within [`EXPIRY_WAIT_MS`]. Without that wait,
+    /// a small error in this node's clock could release a lock early.
+    async fn expire_if_late(&self, key: &Bytes, entry: Entry) -> Result<(), Error> {
+        let late_ms = entry.expires_at_ms.map_or(0, |at_ms| clock::now_ms().saturating_sub(at_ms));
+        if late_ms < EXPIRY_WAIT_MS {
+            return Ok(());
+        }
+        let delete = Write { key: key.clone(), value: None, ttl_ms: 0 };
+        match self.backend.write(&self.database, delete, Condition::Unchanged(entry.version)).await
+        {
+            // The command's own write has not been sent, so its outcome is not in doubt.
+            Err(error) if error.kind != ErrorKind::OutcomeUnknown => Err(error),
+            _ => Ok(()),
         }
     }
 

@@ -319,9 +319,9 @@ impl Slot {
         }
     }
 
-    /// Returns how long ago the expiry time passed, if the value was modified and keeps such a time.
-    pub(crate) fn overdue_ms(&self) -> Option<u64> {
-        self.now_ms.checked_sub(self.expires_at_ms.filter(|_| self.change == Change::Value)?)
+    /// Returns whether the value was modified and keeps an expiry time that has passed.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.change == Change::Value && self.expires_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms)
     }
 
     /// Returns the write that stores the slot's state.
@@ -392,5 +392,13 @@ mod tests {
             let write = apply_and_advance(&operation, 3000).to_write(&Bytes::new());
             assert_eq!(write.ttl_ms, ttl_ms, "{operation:?}");
         }
+    }
+
+    #[test]
+    fn only_a_write_that_keeps_an_elapsed_ttl_is_overdue() {
+        assert!(!apply_and_advance(&Operation::Increment(1), 4999).is_overdue());
+        assert!(apply_and_advance(&Operation::Increment(1), 5000).is_overdue());
+        assert!(apply_and_advance(&Operation::Increment(1), 60_000).is_overdue());
+        assert!(!apply_and_advance(&Operation::Delete, 60_000).is_overdue());
     }
 }
