@@ -202,8 +202,12 @@ fn mapping_requires_the_protocol_level_on_every_node() {
 #[test]
 fn dev_cluster_is_ready_for_redis_clients() {
     let (dir, port) = (tempfile::tempdir().unwrap(), reserve_ports(6));
-    let dev = DevCluster::start(dir.path(), &["--redis", "--base-port", &port.to_string()]);
-    let address = format!("127.0.0.1:{}", port + 5);
+    let [base_port, redis_port] = [port + 3, port].map(|it| it.to_string());
+    let dev = DevCluster::start(
+        dir.path(),
+        &["--redis", "--base-port", &base_port, "--redis-port", &redis_port],
+    );
+    let address = format!("127.0.0.1:{}", port + 2);
     assert!(dev.log().contains(&format!("redis://{address}/0")));
     let mut client = RedisClient::connect(&address);
     client.check("EVAL return(redis.call('incr',KEYS[1])) 1 k", "1");
