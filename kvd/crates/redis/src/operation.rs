@@ -108,10 +108,16 @@ impl Operation {
         matches!(self, Self::Get | Self::Length | Self::Exists | Self::Type | Self::Ttl { .. })
     }
 
-    /// Returns whether the operation changes at most the expiry time of a value, or deletes a
-    /// value by expiring it.
-    pub(crate) fn changes_only_expiry(&self) -> bool {
-        matches!(self, Self::GetAndExpire(_) | Self::Expire(..) | Self::Persist)
+    /// Returns whether the operation changes at most the expiry time. A deadline that is not after
+    /// `now_ms` deletes the value.
+    pub(crate) fn keeps_value(&self, now_ms: u64) -> bool {
+        match self {
+            Self::GetAndExpire(Some(deadline)) | Self::Expire(deadline, _) => {
+                deadline.at_ms(now_ms) > now_ms
+            }
+            Self::GetAndExpire(None) | Self::Persist => true,
+            _ => self.is_read_only(),
+        }
     }
 
     /// Returns whether the effect and the reply are independent of the key's state.

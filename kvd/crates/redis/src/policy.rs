@@ -4,6 +4,7 @@
 use crate::backend::Database;
 use crate::error::Error;
 use crate::operation::{ExpireFlags, Operation};
+use kvd_runtime::clock;
 
 /// Checks that the database accepts `operation`, which is part of the command `name`.
 pub(crate) fn check_operation(
@@ -23,6 +24,7 @@ pub(crate) fn check_operation(
         Operation::Set(_) => !operation.is_blind(),
         Operation::Expire(_, flags) => *flags != ExpireFlags::default(),
         Operation::GetAndDelete => true,
+        Operation::GetAndExpire(_) => !operation.keeps_value(clock::now_ms()),
         _ => false,
     };
     match is_conditional {

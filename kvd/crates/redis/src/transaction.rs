@@ -10,6 +10,7 @@ use crate::policy;
 use crate::reply::{OVERHEAD_BYTES, Reply, check_reply_size};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kvd_runtime::clock;
 use std::collections::HashMap;
 
 /// The maximum number of operations in a transaction. A command has one for each of its keys.
@@ -141,7 +142,8 @@ impl Transaction {
 impl Group {
     fn reads_before_writing(&self) -> bool {
         let mut operations = self.steps.iter().filter_map(Step::operation);
-        let keeps_value = |it: &Operation| it.is_read_only() || it.changes_only_expiry();
+        let now_ms = clock::now_ms();
+        let keeps_value = |it: &Operation| it.keeps_value(now_ms);
         operations.next().is_some_and(keeps_value) && !operations.all(keeps_value)
     }
 }

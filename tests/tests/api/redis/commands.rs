@@ -48,6 +48,7 @@ fn check_weaker_guarantees_need_flags(cluster: &Cluster) {
         "SETNX a 2",
         "GETSET a 2",
         "GETDEL a",
+        "GETEX a PXAT 1",
         "EXPIRE a 9 GT",
         "WATCH a",
     ] {
@@ -55,8 +56,10 @@ fn check_weaker_guarantees_need_flags(cluster: &Cluster) {
     }
     ["MULTI", "SET a 2"].iter().for_each(|it| _ = weak.run(it));
     weak.check_error("EXEC", "an earlier WATCH failed");
-    ["MULTI", "GET a", "DEL a"].iter().for_each(|it| _ = weak.run(it));
-    weak.check_error("EXEC", "--weak-conditions");
+    for delete in ["DEL a", "PEXPIRE a 0", "EXPIREAT a 1"] {
+        ["MULTI", "GET a", delete].iter().for_each(|it| _ = weak.run(it));
+        weak.check_error("EXEC", "--weak-conditions");
+    }
     for command in ["INCR a", "APPEND a x", "INCRBYFLOAT a 1"] {
         weak.check_error(command, "requires a linearizable keyspace");
     }
