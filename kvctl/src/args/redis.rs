@@ -33,7 +33,8 @@ pub(crate) struct RedisMapArgs {
     /// Keyspace that stores the database
     #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: String,
-    /// Allow MSET and transactions with several keys. They are atomic only for each key
+    /// Allow MSET, DEL, UNLINK and transactions with several keys. They are atomic only for each key,
+    /// and so is WATCH
     #[arg(long)]
     pub non_atomic_multi: bool,
     /// Allow conditions such as SET NX in a last-write-wins keyspace. Concurrent writes can all

@@ -24,7 +24,7 @@ pub(crate) struct Database {
     database: u32,
     /// Keyspace that stores the database.
     keyspace: String,
-    /// Whether MSET and transactions may have several keys.
+    /// Whether MSET, DEL, UNLINK and transactions may have several keys.
     non_atomic_multi: bool,
     /// Whether a last-write-wins keyspace accepts conditional writes.
     weak_conditions: bool,

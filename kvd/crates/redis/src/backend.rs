@@ -16,7 +16,7 @@ pub struct Database {
     pub default_ttl_ms: u64,
     /// The maximum size of a value, in bytes.
     pub value_bytes_max: usize,
-    /// Whether `MSET` and transactions may span several keys.
+    /// Whether `MSET`, `DEL`, `UNLINK` and transactions may span several keys.
     pub non_atomic_multi: bool,
     /// Whether a last-write-wins keyspace accepts conditional writes.
     pub weak_conditions: bool,

@@ -178,6 +178,9 @@ impl<B: Backend> Executor<'_, B> {
     async fn delete_keys(&self, items: &[(Bytes, Operation)]) -> Result<Vec<Reply>, Error> {
         let mut seen = HashSet::new();
         let distinct: Vec<_> = items.iter().filter(|(key, _)| seen.insert(key)).collect();
+        if distinct.len() > 1 {
+            policy::check_several_keys(&self.database, "DEL or UNLINK")?;
+        }
         let mut results = Vec::with_capacity(distinct.len());
         for chunk in distinct.chunks(CONCURRENCY_MAX) {
             let deletes: Vec<_> = chunk.iter().map(|it| Box::pin(self.run(&it.0, &it.1))).collect();

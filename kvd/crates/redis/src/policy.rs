@@ -46,7 +46,7 @@ pub(crate) fn check_conditions(database: &Database, subject: &str) -> Result<(),
     )))
 }
 
-/// Checks that the database accepts `MSET` or a transaction with several keys.
+/// Checks that the database accepts a write or a transaction with several keys.
 pub(crate) fn check_several_keys(database: &Database, subject: &str) -> Result<(), Error> {
     if database.non_atomic_multi {
         return Ok(());

@@ -12,7 +12,7 @@ use tests::requirements::python_interpreter;
 fn run_around_a_failure(build: impl Fn(&str) -> (Command, &'static str)) {
     let mut cluster = start_cluster(&[
         (LINEARIZABLE, "--scripts --non-atomic-multi"),
-        (LAST_WRITE_WINS, "--weak-conditions"),
+        (LAST_WRITE_WINS, "--weak-conditions --non-atomic-multi"),
     ]);
     for via in [2, 0] {
         let (mut command, expected) =

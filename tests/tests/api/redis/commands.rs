@@ -36,6 +36,10 @@ fn check_weaker_guarantees_need_flags(cluster: &Cluster) {
         client.check("EXISTS a b", "0");
         ["MULTI", "SET a 1", "EXPIRE a 100", "TTL a"].iter().for_each(|it| _ = client.run(it));
         client.check("EXEC", "[OK, 1, 100]");
+        client.check_error("DEL a b", "--non-atomic-multi");
+        client.check_error("UNLINK a b", "--non-atomic-multi");
+        client.check("EXISTS a", "1");
+        client.check("DEL b b", "0");
         client.check_error("EVAL return 0", "--scripts");
         client.check_error("HSET h f v", "hashes are out of scope");
         client.check_error("SET  v", "invalid key");
@@ -98,7 +102,7 @@ fn check_keyspace_settings_apply(cluster: &Cluster) {
     ]);
     assert!(replies[1].text().contains("too large"), "{replies:?}");
     assert_eq!([replies[0].text(), replies[2].text()], ["OK", "3"]);
-    client.check("DEL g/a", "1");
+    client.check("DEL g/a g/b", "1");
 }
 
 fn check_expiry(cluster: &Cluster) {

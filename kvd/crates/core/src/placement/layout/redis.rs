@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// The opt-in behaviors of a Redis database.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct RedisOptions {
-    /// Whether `MSET` and transactions may span several keys, although they are not atomic.
+    /// Whether writes and transactions may span several keys, although they are not atomic.
     pub non_atomic_multi: bool,
     /// Whether a last-write-wins keyspace accepts conditional writes, although they can race.
     pub weak_conditions: bool,
