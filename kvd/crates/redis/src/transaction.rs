@@ -199,6 +199,12 @@ impl<B: Backend> Executor<'_, B> {
             .check(&self.database, &watches)
             .map_err(|it| discard(&format!(": {}", it.message)))?;
         let Transaction { commands, groups, .. } = transaction;
+        // Watched keys run first, so that a conflict on one of them precedes the other writes.
+        let mut order: Vec<usize> = (0..groups.len()).collect();
+        order.sort_by_key(|&index| {
+            groups[index].key.as_ref().is_none_or(|key| !watches.keys.contains_key(key))
+        });
+        let groups: Vec<&Group> = order.iter().map(|&index| &groups[index]).collect();
         // The first group checks its own key before anything is written.
         let first_key = groups.first().and_then(|group| group.key.as_ref());
         for (key, watched) in &watches.keys {
@@ -211,7 +217,9 @@ impl<B: Backend> Executor<'_, B> {
         let Some(replies) = self.run_groups(&groups, &watches).await? else {
             return Ok(Reply::NullArray);
         };
-        let mut replies: Vec<_> = replies.into_iter().map(Vec::into_iter).collect();
+        let mut replies: Vec<(usize, Vec<Reply>)> = order.into_iter().zip(replies).collect();
+        replies.sort_by_key(|it| it.0);
+        let mut replies: Vec<_> = replies.into_iter().map(|it| it.1.into_iter()).collect();
         let replies = commands.into_iter().map(|command| match command {
             Queued::Constant(reply) => reply,
             Queued::Steps(groups, combine) => {
@@ -224,7 +232,7 @@ impl<B: Backend> Executor<'_, B> {
     /// Returns the replies of each group, or `None` if a watched key changed before the first write.
     async fn run_groups(
         &self,
-        groups: &[Group],
+        groups: &[&Group],
         watches: &Watches,
     ) -> Result<Option<Vec<Vec<Reply>>>, Error> {
         let is_ordered = self.database.is_linearizable || !watches.keys.is_empty();

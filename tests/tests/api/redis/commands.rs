@@ -16,11 +16,12 @@ fn databases_enforce_their_guarantees() {
         (LAST_WRITE_WINS, ""),
         (
             "--conflicts newest --group-by / --ttl-max 1h --value-bytes-max 9 --compression lz4",
-            "--non-atomic-multi",
+            "--non-atomic-multi --weak-conditions",
         ),
     ]);
     check_weaker_guarantees_need_flags(&cluster);
     check_keyspace_settings_apply(&cluster);
+    check_watched_keys_keep_the_reply_order(&cluster);
     check_expiry(&cluster);
     check_scans_move_between_nodes(&cluster);
     check_flush_keeps_the_mapping(&cluster);
@@ -103,6 +104,16 @@ fn check_keyspace_settings_apply(cluster: &Cluster) {
     assert!(replies[1].text().contains("too large"), "{replies:?}");
     assert_eq!([replies[0].text(), replies[2].text()], ["OK", "3"]);
     client.check("DEL g/a g/b", "1");
+}
+
+fn check_watched_keys_keep_the_reply_order(cluster: &Cluster) {
+    let mut client = RedisClient::select(&cluster.nodes[1], 2);
+    client.check("WATCH g/y", "OK");
+    ["MULTI", "SET g/x 1", "SET g/y 2", "GET g/x", "GET g/y"]
+        .iter()
+        .for_each(|it| _ = client.run(it));
+    client.check("EXEC", "[OK, OK, 1, 2]");
+    client.check("DEL g/x g/y", "2");
 }
 
 fn check_expiry(cluster: &Cluster) {
