@@ -102,6 +102,7 @@ impl Connection {
             }
             if has_replied {
                 self.client.record_activity();
+                self.stream.restart_stall_timeout();
             }
             self.client.set_pending_bytes(is_partial.into());
             let is_old = old.is_elapsed();

@@ -355,6 +355,12 @@ impl<S> GuardedStream<S> {
         }
     }
 
+    /// Restarts the stall timeout, because the client has completed a request.
+    pub fn restart_stall_timeout(&mut self) {
+        self.progress =
+            TransferProgress { bytes: self.session.bytes_transferred(), at: clock::now() };
+    }
+
     /// Inspects the first bytes of the connection, and either hands off a peer link or rejects an
     /// unexpected TLS handshake. Returns `true` if the connection is not HTTP, in which case the
     /// HTTP server sees it as closed.
