@@ -86,11 +86,12 @@ impl Layout {
         Ok(())
     }
 
-    /// Removes the mappings to a keyspace that is being dropped.
+    /// Removes the mappings to a keyspace that is being dropped. The stamps are kept, so that a
+    /// concurrent mapping to another keyspace wins the merge.
     pub(super) fn unmap_redis_keyspace(&mut self, id: KeyspaceId) {
         for entry in self.redis.values_mut() {
             if matches!(entry.state, RedisState::Mapped(mapped, _) if mapped == id) {
-                *entry = RedisEntry { stamp: self.depth, state: RedisState::Unmapped };
+                entry.state = RedisState::Unmapped;
             }
         }
     }
@@ -194,6 +195,13 @@ mod tests {
         let (base, mapped) = (make_base(), apply(&make_base(), map(0, "a")));
         assert_eq!(list(&Layout::merge(&[&mapped, &truncate(&base, "a")]).unwrap()), [(0, "a", 1)]);
         assert_eq!(list(&Layout::merge(&[&mapped, &drop_keyspace(&base, "a")]).unwrap()), []);
+    }
+
+    #[test]
+    fn drop_does_not_override_a_concurrent_mapping_to_another_keyspace() {
+        let base = apply(&make_base(), map(0, "a"));
+        let (dropped, remapped) = (drop_keyspace(&base, "a"), apply(&base, map(0, "b")));
+        assert_eq!(list(&Layout::merge(&[&dropped, &remapped]).unwrap()), [(0, "b", 0)]);
     }
 
     #[test]
