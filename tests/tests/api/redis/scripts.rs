@@ -5,7 +5,7 @@ use tests::process::Cluster;
 use tests::redis::{RedisClient, Reply, create_database, enable_redis};
 
 /// Scripts that must be stopped, each with a part of the expected error.
-const STOPPED: [(&str, &str); 8] = [
+const STOPPED: [(&str, &str); 9] = [
     ("while true do end", "it exceeded the"),
     ("while true do pcall(function() while true do end end) end", "it exceeded the"),
     (
@@ -20,6 +20,7 @@ const STOPPED: [(&str, &str); 8] = [
         "reply would exceed",
     ),
     ("local s = ('x'):rep(4000000) while true do s:upper() end", "it exceeded the"),
+    ("return ('a'):rep(200):find(('a*'):rep(20) .. 'b')", "it exceeded the"),
 ];
 
 /// Scripts that raise an ordinary error, each with a part of it.
@@ -31,11 +32,31 @@ const FAILING: [(&str, &str); 12] = [
     ("return coroutine", "nonexistent global"),
     ("return string.dump(pcall)", "nil value"),
     ("\x1bLuaQ", "Error compiling script"),
-    ("return ('a'):rep(200):find(('a*'):rep(20) .. 'b')", "too complex"),
+    ("return ('a'):rep(200):find(('a*'):rep(20) .. '(b)%1')", "too complex"),
     ("table.insert({}, -2000000000, 1)", "out of range"),
     ("return unpack({}, -2147483648, 2147483647)", "out of range"),
     ("local function f() ('a'):gsub('a', f) end f()", "stack overflow"),
     ("return redis.call('flushdb')", "not supported inside a script"),
+];
+
+/// Scripts that must succeed, each with its reply. The patterns have a high worst-case cost.
+const SUCCEEDING: [(&str, &str); 7] = [
+    (
+        "return {('123e4567-e89b-12d3-a456-426614174000'):match('(%x+)-(%x+)-(%x+)-(%x+)-(%x+)')}",
+        "[123e4567, e89b, 12d3, a456, 426614174000]",
+    ),
+    ("return #(' ' .. ('x'):rep(1000) .. '  '):match('^%s*(.-)%s*$')", "1000"),
+    ("return {select(2, (('x'):rep(600) .. ':1:23'):match('(.*):(%d+):(%d+)'))}", "[1, 23]"),
+    (
+        "return {(('x'):rep(2000) .. '=12;'):find('()([=:])%s*(%d+)%s*;?')}",
+        "[2001, 2004, 2001, =, 12]",
+    ),
+    ("local s, n = ('ab  '):rep(3000):gsub('%s+', '') return {#s, n}", "[6000, 3000]"),
+    ("return ('a=1,'):rep(500):gsub('(%a+)=(%d+)', '%2=%1', 2):sub(1, 12)", "1=a,1=a,a=1,"),
+    (
+        "local n = 0 for _, v in ('a=2,'):rep(500):gmatch('(%a+)=(%d+)') do n = n + v end return n",
+        "1000",
+    ),
 ];
 
 #[test]
@@ -54,6 +75,9 @@ fn scripts_are_confined() {
             "{script}: {reply:?}"
         );
         client.check("EXISTS k", "0");
+    }
+    for (script, expected) in SUCCEEDING {
+        assert_eq!(client.call(&["EVAL", script, "0"]).text(), expected, "{script}");
     }
     client.check_error("EVAL return 2 a b", "only a script with one key");
     client.check("EVAL return{ok='a\\r\\n+forged'} 0", "a  +forged");

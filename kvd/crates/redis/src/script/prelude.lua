@@ -1,7 +1,8 @@
 -- Prepares the global environment of a script, and returns the function that runs it.
 --
 -- `execute` runs a Redis command. `check` raises an error if the script has exceeded a limit.
-local execute, check, sha1 = ...
+-- `load_matcher` compiles matcher.lua, which few scripts need.
+local execute, check, sha1, load_matcher = ...
 local _G, error, rawget, tonumber, tostring, type = _G, error, rawget, tonumber, tostring, type
 local protected_call, select, string, table = pcall, select, string, table
 
@@ -48,7 +49,8 @@ function xpcall(body, handler) return finish(handler, try(body)) end
 -- The hook cannot interrupt a library function, so the cost of each call is bounded in advance.
 
 local STEPS_MAX, PATTERN_BYTES_MAX, ELEMENTS_MAX = 2e8, 256, 2 ^ 21
-local gsub, sub = string.gsub, string.sub
+local find, gsub, sub, concat, raw_unpack = string.find, string.gsub, string.sub, table.concat, unpack
+local matcher
 
 -- A backtracking match tries at most every way to divide the subject among the repetitions.
 local function estimate_steps(subject, pattern, is_always_unanchored)
@@ -82,7 +84,16 @@ for _, name in ipairs({ "find", "match", "gmatch", "gsub" }) do
           return original(subject, pattern, function(...) return (replacement(...)) end, count)
         end
       end
-      if steps > STEPS_MAX then error("the pattern is too complex for a string of this length", 2) end
+      if steps > STEPS_MAX then
+        -- The worst case is rare, so the call continues in a matcher that the hook can interrupt.
+        -- A plain search that reaches this point always exceeds the second limit.
+        if #pattern > PATTERN_BYTES_MAX or #subject * #pattern > STEPS_MAX
+          or find(pattern, "%%[1-9]") or find(pattern, "%z") then
+          error("the pattern is too complex for a string of this length", 2)
+        end
+        matcher = matcher or load_matcher()(find, gsub, sub, concat, raw_unpack)
+        return matcher[name](subject, pattern, ...)
+      end
     end
     return original(subject, pattern, ...)
   end
@@ -93,7 +104,7 @@ local function check_index(index, lowest)
   if index and not (index >= lowest and index <= ELEMENTS_MAX) then error("index out of range", 3) end
 end
 
-local rep, raw_unpack, insert, remove, sort = string.rep, unpack, table.insert, table.remove, table.sort
+local rep, insert, remove, sort = string.rep, table.insert, table.remove, table.sort
 
 function string.rep(text, count)
   return rep(text, text == "" and 0 or count)

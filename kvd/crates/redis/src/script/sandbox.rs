@@ -2,6 +2,7 @@
 //!
 //! A script changes only a [`Slot`] in memory, so it can be repeated or abandoned without effect.
 //! `prelude.lua` removes the unsafe parts of the standard library and defines the `redis` table.
+//! `matcher.lua` matches the string patterns that could block in the library.
 
 use super::convert;
 use crate::command::Command;
@@ -131,12 +132,16 @@ fn setup_error(error: mlua::Error) -> Error {
 }
 
 fn compile(lua: &Lua, source: &[u8]) -> Result<Function, Error> {
+    let compiled = load_text(lua, "@user_script", source);
+    compiled.map_err(|error| Error::invalid(format!("Error compiling script: {error}")))
+}
+
+fn load_text(lua: &Lua, name: &'static str, source: &[u8]) -> mlua::Result<Function> {
     // Lua 5.1's parser does not protect all of its strings from the garbage collector.
     lua.gc_stop();
-    let compiled =
-        lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text).into_function();
+    let compiled = lua.load(source).set_name(name).set_mode(ChunkMode::Text).into_function();
     lua.gc_restart();
-    compiled.map_err(|error| Error::invalid(format!("Error compiling script: {error}")))
+    compiled
 }
 
 /// Returns whether the script succeeded, and its result or error value.
@@ -166,8 +171,10 @@ fn call_script(
         _ => shared.check_limits(),
     })?;
     let sha1 = lua.create_function(|_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
+    let load_matcher = lua
+        .create_function(|lua, (): ()| load_text(lua, "@matcher", include_bytes!("matcher.lua")))?;
     let prelude = lua.load(include_str!("prelude.lua")).set_name("@prelude");
-    let run: Function = prelude.call((execute, check, sha1))?;
+    let run: Function = prelude.call((execute, check, sha1, load_matcher))?;
     let shared = Rc::clone(execution);
     lua.set_hook(HookTriggers::new().every_nth_instruction(CHECK_INTERVAL), move |_, _| {
         shared.instructions.set(shared.instructions.get().saturating_add(CHECK_INTERVAL));
