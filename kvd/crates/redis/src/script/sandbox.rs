@@ -27,8 +27,8 @@ const MEMORY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The maximum number of Lua instructions that a script executes.
 const INSTRUCTIONS_MAX: u32 = 10_000_000;
 
-/// The maximum running time of the scripts in one command. It bounds the time in library functions,
-/// which count as one instruction.
+/// The maximum running time of one command's scripts for one key. It bounds the time in library
+/// functions, which count as one instruction.
 const RUNNING_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The number of instructions between two checks of the limits.
@@ -73,6 +73,10 @@ pub(crate) fn run(
     slot: &mut Slot,
     deadline: Instant,
 ) -> Result<Reply, Error> {
+    // A short script can finish before the hook runs, and a transaction can queue thousands of them.
+    if clock::now() > deadline {
+        return Err(stopped_error(&describe_time_limit()));
+    }
     let lua = create_state()?;
     let script = match compile(&lua, &invocation.source) {
         Ok(script) => script,
@@ -87,9 +91,7 @@ pub(crate) fn run(
     });
     let result = call_script(&lua, &execution, invocation, script);
     if let Some(reason) = execution.fatal.get() {
-        return Err(Error::invalid(format!(
-            "the script was stopped, because {reason}; it wrote no data"
-        )));
+        return Err(stopped_error(reason));
     }
     let reply = match result.map_err(setup_error)? {
         (true, value) => convert::to_reply(&value)?,
@@ -125,6 +127,14 @@ fn create_state() -> Result<Lua, Error> {
     let lua = Lua::new_with(libraries, LuaOptions::default()).map_err(setup_error)?;
     lua.set_memory_limit(MEMORY_BYTES_MAX).map_err(setup_error)?;
     Ok(lua)
+}
+
+fn stopped_error(reason: &str) -> Error {
+    Error::invalid(format!("the script was stopped, because {reason}; it wrote no data"))
+}
+
+fn describe_time_limit() -> String {
+    format!("it exceeded the time limit of {RUNNING_TIME_MAX:?}")
 }
 
 fn setup_error(error: mlua::Error) -> Error {
@@ -198,7 +208,7 @@ impl Execution {
         } else if self.instructions.get() > INSTRUCTIONS_MAX {
             Err(self.stop(format!("it exceeded the limit of {INSTRUCTIONS_MAX} instructions")))
         } else if clock::now() > self.deadline {
-            Err(self.stop(format!("it exceeded the time limit of {RUNNING_TIME_MAX:?}")))
+            Err(self.stop(describe_time_limit()))
         } else {
             Ok(())
         }
@@ -229,5 +239,22 @@ impl Execution {
                 Ok(Error::invalid(format!("'{name}' is not supported inside a script")).into())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::{Database, Entry};
+
+    #[test]
+    fn script_does_not_start_after_the_deadline() {
+        let source = Bytes::from_static(b"return 1");
+        let invocation =
+            Invocation { digest: String::new(), source, key: None, arguments: Vec::new() };
+        let mut slot = Slot::new(&Entry::default(), &Database::default(), 0);
+        let deadline = clock::now() - Duration::from_millis(1);
+        let error = run(&invocation, &mut slot, deadline).unwrap_err();
+        assert!(error.message.contains("time limit"), "{error}");
     }
 }
