@@ -124,6 +124,9 @@ const SCRIPTS: &[&str] = &[
     "local t = {3, 1, 2} table.sort(t) table.insert(t, 1, #ARGV[1]) return {unpack(t, 1, 3)}",
     "return (string.gsub(ARGV[1], '%d', function(digit) return digit + 1 end))",
     "return redis.error_reply('CUSTOM failure')",
+    "return redis.error_reply('-CUSTOM failure')",
+    "return redis.error_reply('failure')",
+    "return redis.status_reply(1)",
     "redis.call('persist', KEYS[1]) error('stop')",
     "return missing",
 ];

@@ -5,7 +5,7 @@ use tests::process::Cluster;
 use tests::redis::{RedisClient, Reply, create_database, enable_redis};
 
 /// Scripts that must be stopped, each with a part of the expected error.
-const STOPPED: [(&str, &str); 9] = [
+const STOPPED: [(&str, &str); 11] = [
     ("while true do end", "it exceeded the"),
     ("while true do pcall(function() while true do end end) end", "it exceeded the"),
     (
@@ -15,6 +15,8 @@ const STOPPED: [(&str, &str); 9] = [
     ("local s = 'x' while true do pcall(function() s = s .. s end) end", "memory limit"),
     ("pcall(redis.pcall, 'set', 'other', 'v')", "other than KEYS[1]"),
     ("local t = {} t[1] = t return t", "levels"),
+    ("return {double = 1.5}", "'double' table"),
+    ("return {map = {a = 1}}", "'map' table"),
     (
         "local t = {('x'):rep(100000)} for i = 1, 30 do t = {t, t} end return t",
         "reply would exceed",

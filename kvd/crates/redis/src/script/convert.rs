@@ -65,6 +65,19 @@ pub(super) fn get_field(table: &Table, name: &str) -> Option<Bytes> {
     }
 }
 
+/// Rejects a table that Redis converts to a RESP3 type, because it would become an empty array.
+fn check_is_array(table: &Table) -> Result<(), Error> {
+    for name in ["double", "map", "set", "big_number", "verbatim_string"] {
+        if !matches!(table.raw_get(name), Ok(Value::Nil)) {
+            return Err(Error::invalid(format!(
+                "the script returned a '{name}' table, which is not supported, so it wrote no data; \
+                 return a string or an array"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// `bytes` is the size so far. A small table can refer to the same large value many times.
 fn convert_result(value: &Value, depth: usize, bytes: &mut usize) -> Result<Reply, Error> {
     let reply = match value {
@@ -81,6 +94,7 @@ fn convert_result(value: &Value, depth: usize, bytes: &mut usize) -> Result<Repl
                 )));
             }
             (None, None) => {
+                check_is_array(table)?;
                 *bytes += OVERHEAD_BYTES;
                 check_reply_size(*bytes)?;
                 let items = table.sequence_values::<Value>().map(|item| {

@@ -136,6 +136,8 @@ end
 
 -- The Redis API
 
+local ARGUMENT_ERROR = "ERR wrong number or type of arguments"
+
 redis = {
   pcall = execute,
   call = function(...)
@@ -143,8 +145,16 @@ redis = {
     if is_error(reply) then error(reply) end
     return reply
   end,
-  error_reply = function(text) return { err = text } end,
-  status_reply = function(text) return { ok = text } end,
+  error_reply = function(text)
+    if type(text) ~= "string" then return { err = ARGUMENT_ERROR } end
+    if sub(text, 1, 1) == "-" then text = sub(text, 2) end
+    -- The first of several words is the error code.
+    return { err = find(text, " ", 1, true) and text or "ERR " .. text }
+  end,
+  status_reply = function(text)
+    if type(text) ~= "string" then return { err = ARGUMENT_ERROR } end
+    return { ok = text }
+  end,
   sha1hex = sha1,
   replicate_commands = function() return true end,
 }
