@@ -15,7 +15,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 /// The maximum number of requests that one connection has in flight, apart from batches.
 pub(crate) const CONCURRENCY_MAX: usize = 16;
 
-/// The way in which a pipelined command is executed.
+/// The execution route of a pipelined command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Route {
     BatchedRead,
@@ -32,13 +32,13 @@ impl<B: Backend> Executor<'_, B> {
     /// A linearizable database cannot use this, because its clients can observe the order of
     /// commands on different keys.
     pub(crate) async fn run_pipeline(&self, queue: &VecDeque<Command>) -> Vec<Reply> {
-        let mut wave = self.select_independent_commands(queue);
-        if wave.len() < 2 {
+        let mut batch = self.select_independent_commands(queue);
+        if batch.len() < 2 {
             return Vec::new();
         }
         // Reads run first, because the batch may end early to bound its memory.
         let is_read = |it: &&Pipelined<'_>| it.2 == Route::BatchedRead;
-        let keys: Vec<Bytes> = wave.iter().filter(is_read).map(|it| it.0.clone()).collect();
+        let keys: Vec<Bytes> = batch.iter().filter(is_read).map(|it| it.0.clone()).collect();
         let entries = match keys.is_empty() {
             true => Vec::new(),
             false => {
@@ -46,11 +46,11 @@ impl<B: Backend> Executor<'_, B> {
                 entries.unwrap_or_else(|error| vec![Err(error); keys.len()])
             }
         };
-        let unread = wave.iter().enumerate().filter(|(_, it)| is_read(it)).nth(entries.len());
-        wave.truncate(unread.map_or(usize::MAX, |(index, _)| index));
+        let unread = batch.iter().enumerate().filter(|(_, it)| is_read(it)).nth(entries.len());
+        batch.truncate(unread.map_or(usize::MAX, |(index, _)| index));
 
         let (mut sets, mut others) = (Vec::new(), Vec::new());
-        for (key, operation, route) in wave.iter().copied() {
+        for (key, operation, route) in batch.iter().copied() {
             match (route, operation) {
                 (Route::BatchedWrite, Operation::Set(set)) => sets.push((key, set)),
                 (Route::Individual, _) => others.push(Box::pin(self.run(key, operation))),
@@ -60,7 +60,7 @@ impl<B: Backend> Executor<'_, B> {
         let (written, others) = join(self.set_all(&sets), join_all(others)).await;
         let (mut entries, mut written, mut others) =
             (entries.into_iter(), written.into_iter(), others.into_iter());
-        let results = wave.into_iter().filter_map(|(_, operation, route)| match route {
+        let results = batch.into_iter().filter_map(|(_, operation, route)| match route {
             Route::BatchedRead => {
                 Some(entries.next()?.and_then(|entry| self.reply_to_read(&entry, operation)))
             }
@@ -72,7 +72,7 @@ impl<B: Backend> Executor<'_, B> {
 
     /// Returns the longest prefix of the queue in which no command depends on an earlier one.
     fn select_independent_commands<'a>(&self, queue: &'a VecDeque<Command>) -> Vec<Pipelined<'a>> {
-        let mut wave = Vec::with_capacity(queue.len());
+        let mut batch = Vec::with_capacity(queue.len());
         let (mut routes, mut individual) = (HashMap::with_capacity(queue.len()), 0);
         for command in queue {
             let Command::Key { name, key, operation } = command else { break };
@@ -89,9 +89,9 @@ impl<B: Backend> Executor<'_, B> {
             {
                 break;
             }
-            wave.push((key, operation, route));
+            batch.push((key, operation, route));
         }
-        wave
+        batch
     }
 
     /// Executes unconditional sets as one batch. Only the last set of each key is sent, and the

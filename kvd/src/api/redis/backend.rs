@@ -22,7 +22,7 @@ use proto::v1::{
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Extensions;
 
-/// The key-value store as one Redis connection sees it.
+/// The store backend of one Redis connection.
 pub(super) struct NodeBackend {
     daemon: Arc<Daemon>,
     /// The client's session and token, in the form that the request path expects.

@@ -79,8 +79,8 @@ impl Connection {
     async fn run(&mut self, daemon: &Daemon, age: Duration) -> io::Result<()> {
         // A child token, because polling the shared one would take a lock that all connections contend for.
         let stop = daemon.node.stop.child_token();
-        let (mut stopped, mut old) = (pin!(stop.cancelled()), pin!(sleep(age)));
-        let overdue_at = old.deadline() + QUIET_WAIT_MAX.min(age / 2);
+        let (mut stopped, mut max_age_timer) = (pin!(stop.cancelled()), pin!(sleep(age)));
+        let overdue_at = max_age_timer.deadline() + QUIET_WAIT_MAX.min(age / 2);
         loop {
             let mut has_replied = false;
             while !self.session.is_closed() && self.session.decode(&mut self.input) {
@@ -105,16 +105,16 @@ impl Connection {
                 self.stream.restart_stall_timeout();
             }
             self.client.set_pending_bytes(is_partial.into());
-            let is_old = old.is_elapsed();
-            if is_old && is_between_commands && kvd_runtime::clock::now() > overdue_at {
+            let is_past_max_age = max_age_timer.is_elapsed();
+            if is_past_max_age && is_between_commands && kvd_runtime::clock::now() > overdue_at {
                 return Ok(());
             }
             tokio::select! {
                 biased;
                 result = poll_fn(|context| self.poll_read(context)) => result?,
                 () = &mut stopped => return Ok(()),
-                () = &mut old, if !is_old => {}
-                () = async { sleep(QUIET_PERIOD).await }, if is_old && is_between_commands => return Ok(()),
+                () = &mut max_age_timer, if !is_past_max_age => {}
+                () = async { sleep(QUIET_PERIOD).await }, if is_past_max_age && is_between_commands => return Ok(()),
             }
         }
     }

@@ -146,6 +146,6 @@ fn unknown_command_error(name: &[u8]) -> Error {
             "unsupported command '{}': {feature} are out of scope, because kvd stores only strings",
             quote(name)
         ),
-        None => format!("unknown command '{}', see COMMAND LIST", quote(name)),
+        None => format!("unknown command '{}'; see COMMAND LIST", quote(name)),
     })
 }

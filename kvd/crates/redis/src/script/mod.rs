@@ -23,7 +23,7 @@ const CACHED_SCRIPTS_MAX: usize = 512;
 /// The maximum number of scripts that run concurrently on a node.
 const RUNNING_SCRIPTS_MAX: usize = 4;
 
-/// The maximum time that a script waits for its turn.
+/// The maximum time that a script waits for a permit.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The stack size of a script's thread. Lua allows 200 nested C calls, each with a large buffer.
