@@ -106,3 +106,16 @@ pub(super) fn print_urls(addresses: &[SocketAddr], uses_tls: bool) {
         print_line(&format!("Redis:  {}    (databases: kvctl redis list)", urls.join(" ")));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_port_depends_on_the_base_port() {
+        let flags = DevRedisFlags { is_enabled: true, port: None };
+        let choose = |base_port: u16| choose_port(&flags, (base_port, base_port + 3), 3).unwrap();
+        assert_eq!(choose(proto::DEFAULT_PORT), Some(DEFAULT_PORT));
+        assert_eq!(choose(9000), Some(9003));
+    }
+}
