@@ -25,6 +25,7 @@ mod otlp;
 mod prefix_deletes;
 mod python_client;
 pub(crate) mod python_library;
+mod redis;
 mod request_tracing;
 mod retries;
 mod rust_library;
