@@ -291,7 +291,6 @@ impl Change {
             ChangeKind::Spread(zones) => Self::Spread { zones },
             ChangeKind::Undo(op) => Self::Undo { op },
             ChangeKind::Cancel(op) => Self::Cancel { op },
-            ChangeKind::MapRedisDatabase(_) => return None,
         })
     }
 }
