@@ -232,7 +232,14 @@ pub(crate) fn restore_node(
     security: Security,
 ) -> anyhow::Result<Arc<Node>> {
     let (incarnation, start) = (directory.incarnation(), directory.start().count);
-    let node = Node::new(directory, address, store, security, config.protocol_level);
+    let node = Node::new(
+        directory,
+        address,
+        store,
+        security,
+        config.protocol_level,
+        config.write_buffer_bytes,
+    );
     node.admission.slow.set_threshold(config.log_slow_ms);
     spans::start(&node.address);
     tracing::info!(

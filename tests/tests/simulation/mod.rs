@@ -7,6 +7,7 @@
 mod disk;
 mod faults;
 mod forwarding;
+mod leases;
 mod network;
 mod node_down;
 mod regions;

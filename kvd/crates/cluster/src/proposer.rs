@@ -126,12 +126,20 @@ pub async fn decide(
             promises,
             failed: BTreeMap::new(),
             stale: None,
+            is_prior_expiry: false,
             until,
         };
         if let Some(decided) = attempt.run(&change, required, &mut sent).await {
             **guard = attempt.cacheable_decision(&decided).map(Box::new);
             attempt.propagate_decision(&decided);
-            return Ok(decided);
+            match attempt.is_prior_expiry {
+                false => return Ok(decided),
+                true if change.is_read() => return Ok(Decision { done: Outcome::Read, ..decided }),
+                true => {
+                    above = attempt.next;
+                    continue;
+                }
+            }
         }
         above = attempt.round.highest_ballot().max(ballot);
         if is_fast_path && attempt.stale.is_none() && clock::now() < until {
@@ -211,7 +219,14 @@ pub async fn expire_lease(
     origin: Dot,
     until: Instant,
 ) -> Result<(), Failure> {
-    let started = clock::now();
+    let (started, change) = (clock::now(), build_expiry(key, origin));
+    let mut guard = lock_key(node, key, until).await?;
+    decide(node, &mut guard, key, change, QuorumRequirement::Majority, (started, until))
+        .await
+        .map(drop)
+}
+
+fn build_expiry(key: &Key, origin: Dot) -> Change {
     let request = RequestId(clock::random_u128());
     let checksum = compute_value_checksum(key.bytes(), None);
     let tombstone = Record {
@@ -222,17 +237,12 @@ pub async fn expire_lease(
         expires_at_ms: None,
         forwarding_id: None,
     };
-    let condition = Condition::Leased(origin);
-    let change = Change {
+    Change {
         request,
         attempt: change::Attempt::First,
-        condition,
+        condition: Condition::Leased(origin),
         operation: Operation::Expire(tombstone),
-    };
-    let mut guard = lock_key(node, key, until).await?;
-    decide(node, &mut guard, key, change, QuorumRequirement::Majority, (started, until))
-        .await
-        .map(drop)
+    }
 }
 
 /// The state of one Paxos round.
@@ -254,6 +264,8 @@ struct RoundAttempt<'a> {
     failed: BTreeMap<Uid, String>,
     /// A replica that reported a newer layout than this node's, if any.
     stale: Option<Uid>,
+    /// Whether this round deletes an expired value instead of applying the request.
+    is_prior_expiry: bool,
     until: Instant,
 }
 
@@ -283,12 +295,23 @@ impl RoundAttempt<'_> {
             }
         }
         let (current, is_decided) = self.round.newest_accepted();
+        let expired = match current.lease() {
+            Some(lease) if self.node.leases.has_expired(self.key, lease).await => {
+                Some(lease.origin)
+            }
+            _ => None,
+        };
+        // Background expiry falls behind when many values expire together.
+        let expiry = expired.filter(|_| change.needs_prior_expiry());
+        let expiry = expiry.map(|origin| build_expiry(self.key, origin));
+        self.is_prior_expiry = expiry.is_some();
+        let change = expiry.as_ref().unwrap_or(change);
         let proposer = Proposer {
             ballot: self.ballot,
             now_ms: clock::now_ms(),
             keeps_history: self.node.has_feature(Feature::RequestHistory),
             keeps_ttl_origin: self.node.has_feature(Feature::CounterTtl),
-            expired: current.lease().and_then(|_| self.node.leases.expired_origin(self.key)),
+            expired,
             collected: self.collected,
             sent: *sent,
         };
@@ -305,6 +328,7 @@ impl RoundAttempt<'_> {
                 return Some(Decision { register: current, done, holders, behind });
             }
             Effect::None | Effect::History => {}
+            Effect::Value if self.is_prior_expiry => {}
             Effect::Value => *sent = Some(PriorProposal { after: current.last_request() }),
         }
         let promisers = self.round.propose();

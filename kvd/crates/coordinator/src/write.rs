@@ -395,6 +395,12 @@ impl ClientWrite {
         if fields.only_if != 0 || matches!(self, Self::Add(_)) {
             return Err(errors::keyspace_not_linearizable(&keyspace.name));
         }
+        if matches!(self, Self::Put(put) if put.keep_ttl) {
+            return Err(errors::invalid_argument(
+                "keep_ttl requires a linearizable keyspace",
+                "other keyspaces cannot read the expiry time and write the value atomically",
+            ));
+        }
         let key = fields.validate_key_and_value(&keyspace)?;
         let mut consistency = cluster.resolve_consistency(&keyspace, fields.locality)?;
         if action == WriteAction::Touch && keyspace.ttl_max_ms > 0 {

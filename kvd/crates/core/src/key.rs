@@ -52,6 +52,12 @@ impl Key {
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
+
+    /// Returns a copy with its own allocation. A long-lived clone would keep the whole network buffer
+    /// that contains the key in memory.
+    pub fn to_detached(&self) -> Self {
+        Self { bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
+    }
 }
 
 /// Returns the group prefix of `key`: the bytes up to and including the first separator. Returns

@@ -44,6 +44,9 @@ pub struct Write {
     pub value: Option<Bytes>,
     /// The time to live in milliseconds; 0 means no expiry.
     pub ttl_ms: u64,
+    /// Whether `ttl_ms` is the remainder of the current value's TTL. A linearizable keyspace then
+    /// keeps the expiry time exactly.
+    pub keeps_ttl: bool,
 }
 
 /// The precondition of a write. A last-write-wins keyspace supports only [`Self::Always`].

@@ -4,7 +4,7 @@
 //! operations reads the key, computes the new state and writes it. In a linearizable keyspace that
 //! write is a compare-and-set, which is repeated only if it is certain to have had no effect.
 
-use crate::backend::{Backend, Condition, Database, Entry, Write};
+use crate::backend::{Backend, Condition, Database, Entry};
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Change, ExpireFlags, Operation, SetCondition, Slot, add_integer};
 use crate::reply::{Reply, check_reply_size};
@@ -21,10 +21,6 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The maximum pause between two attempts of a compare-and-set, unless an attempt takes longer.
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
-
-/// The time for which a write that would keep an elapsed TTL waits for the key to expire. Expiry can
-/// be much later after all replicas have restarted, so the command then deletes the key itself.
-const EXPIRY_WAIT_MS: u64 = 3000;
 
 /// An operation or a script that applies to one key.
 #[derive(Clone)]
@@ -167,10 +163,7 @@ impl<B: Backend> Executor<'_, B> {
             let Some(key) = key.filter(|_| !is_noop) else {
                 return Ok(Some(Committed { replies, has_written: false }));
             };
-            if is_compared && slot.is_overdue() {
-                // Writing the value would restart its TTL, so a busy key would never expire.
-                self.expire_if_late(key, entry).await?;
-            } else if self.commit(key, &slot, is_compared.then_some(entry.version)).await? {
+            if self.commit(key, &slot, is_compared.then_some(entry.version)).await? {
                 return Ok(Some(Committed { replies, has_written: true }));
             }
             drop(guard);
@@ -193,22 +186,6 @@ impl<B: Backend> Executor<'_, B> {
                 backend.touch(database, key, write.ttl_ms).await
             }
             None => backend.write(database, write, Condition::Always).await.map(|_| true),
-        }
-    }
-
-    /// Deletes a key that its replicas have not expired within [`EXPIRY_WAIT_MS`]. Without that wait,
-    /// a small error in this node's clock could release a lock early.
-    async fn expire_if_late(&self, key: &Bytes, entry: Entry) -> Result<(), Error> {
-        let late_ms = entry.expires_at_ms.map_or(0, |at_ms| clock::now_ms().saturating_sub(at_ms));
-        if late_ms < EXPIRY_WAIT_MS {
-            return Ok(());
-        }
-        let delete = Write { key: key.clone(), value: None, ttl_ms: 0 };
-        match self.backend.write(&self.database, delete, Condition::Unchanged(entry.version)).await
-        {
-            // The command's own write has not been sent, so its outcome is not in doubt.
-            Err(error) if error.kind != ErrorKind::OutcomeUnknown => Err(error),
-            _ => Ok(()),
         }
     }
 
@@ -276,8 +253,5 @@ impl Retries {
 }
 
 fn contention_error() -> Error {
-    Error::new(
-        ErrorKind::TryAgain,
-        "the key kept changing, or is waiting to expire; no data was written",
-    )
+    Error::new(ErrorKind::TryAgain, "the key kept changing; no data was written")
 }

@@ -89,6 +89,8 @@ pub(crate) struct Slot {
     expires_at_ms: Option<u64>,
     /// Whether an operation set the expiry time as a duration, which starts at the write.
     is_expiry_relative: bool,
+    /// Whether the stored value has an expiry time that no operation has replaced.
+    keeps_ttl: bool,
     now_ms: u64,
     default_ttl_ms: u64,
     value_bytes_max: usize,
@@ -298,6 +300,7 @@ impl Slot {
             value: entry.value.clone(),
             expires_at_ms: entry.expires_at_ms,
             is_expiry_relative: false,
+            keeps_ttl: entry.expires_at_ms.is_some(),
             now_ms,
             default_ttl_ms: database.default_ttl_ms,
             value_bytes_max: database.value_bytes_max,
@@ -325,15 +328,10 @@ impl Slot {
         }
     }
 
-    /// Returns whether the value was modified and keeps an expiry time that has passed.
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.change == Change::Value && self.expires_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms)
-    }
-
     /// Returns the write that stores the slot's state.
     pub(crate) fn to_write(&self, key: &Bytes) -> Write {
         let ttl_ms = self.expires_at_ms.map_or(0, |at| at.saturating_sub(self.now_ms).max(1));
-        Write { key: key.clone(), value: self.value.clone(), ttl_ms }
+        Write { key: key.clone(), value: self.value.clone(), ttl_ms, keeps_ttl: self.keeps_ttl }
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), Error> {
@@ -356,12 +354,13 @@ impl Slot {
     }
 
     fn delete(&mut self) -> Option<Bytes> {
-        (self.expires_at_ms, self.change) = (None, Change::Value);
+        (self.expires_at_ms, self.keeps_ttl, self.change) = (None, false, Change::Value);
         self.value.take()
     }
 
     fn set_expiry(&mut self, deadline: Option<Deadline>) {
         let at_ms = deadline.map(|it| it.at_ms(self.now_ms));
+        self.keeps_ttl = false;
         self.is_expiry_relative = matches!(deadline, Some(Deadline::AfterMs(_)));
         if at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
             self.delete();
@@ -401,10 +400,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_write_that_keeps_an_elapsed_ttl_is_overdue() {
-        assert!(!apply_and_advance(&Operation::Increment(1), 4999).is_overdue());
-        assert!(apply_and_advance(&Operation::Increment(1), 5000).is_overdue());
-        assert!(apply_and_advance(&Operation::Increment(1), 60_000).is_overdue());
-        assert!(!apply_and_advance(&Operation::Delete, 60_000).is_overdue());
+    fn only_an_update_of_the_value_keeps_the_ttl() {
+        let keeps_ttl = |it| apply_and_advance(&it, 3000).to_write(&Bytes::new()).keeps_ttl;
+        assert!(keeps_ttl(Operation::Increment(1)));
+        assert!(!keeps_ttl(Operation::Persist));
+        assert!(!keeps_ttl(Operation::Set(Set::plain(Bytes::new()))));
+        assert!(!keeps_ttl(Operation::GetAndExpire(Some(Deadline::AfterMs(9)))));
     }
 }

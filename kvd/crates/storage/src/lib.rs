@@ -14,6 +14,7 @@
 //! | [`run`] | The format of a sorted run (pure) |
 //! | [`shards`] | The database: one redb file for each token range |
 //! | [`reserve`] | Disk space reserved for when the disk is full |
+//! | [`deadline_file`] | A temporary file of lease deadlines, which is separate from the store |
 //! | [`disk`] | The file interface, which tests replace with a simulated disk |
 //!
 //! Two invariants hold throughout:
@@ -23,6 +24,7 @@
 //!   a database handle cannot be trusted after a failure. The process logs the error and exits, and
 //!   its next start begins a new incarnation.
 
+pub mod deadline_file;
 pub mod disk;
 mod engine;
 mod error;

@@ -303,7 +303,8 @@ fn to_request(database: &Database, write: Write, condition: Condition) -> batch_
         Condition::Present => (OnlyIf::Present, Bytes::new()),
         Condition::Unchanged(version) => (OnlyIf::Unchanged, version),
     };
-    let Write { key, value, ttl_ms } = write;
+    let Write { key, value, ttl_ms, keeps_ttl } = write;
+    let keep_ttl = keeps_ttl && database.is_linearizable;
     let (keyspace, only_if, replace) = (database.keyspace.clone(), only_if.into(), true);
     match value {
         Some(value) => batch_write::Write::Put(PutRequest {
@@ -312,7 +313,9 @@ fn to_request(database: &Database, write: Write, condition: Condition) -> batch_
             value,
             context,
             replace,
-            ttl_ms: Some(ttl_ms),
+            // With clock skew, the remainder of a TTL could exceed the keyspace's maximum.
+            ttl_ms: (!keep_ttl).then_some(ttl_ms),
+            keep_ttl,
             only_if,
             ..Default::default()
         }),

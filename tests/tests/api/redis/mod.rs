@@ -4,6 +4,7 @@ mod clients;
 mod commands;
 mod connections;
 mod differential;
+mod expiry;
 mod failures;
 mod load;
 mod scripts;

@@ -93,7 +93,7 @@ pub struct Node {
     /// Per-key locks that serialize this node's proposals in linearizable keyspaces.
     pub key_locks: KeyLocks,
     /// The deadlines of values with a TTL in linearizable keyspaces.
-    pub leases: Leases,
+    pub leases: Arc<Leases>,
     /// The truncated keyspaces for which this process has raised the ballot floor.
     pub(crate) floored_keyspaces: Mutex<BTreeSet<KeyspaceId>>,
     /// Whether the node stores any keys for which it is not a replica. Such keys must eventually be
@@ -127,6 +127,7 @@ impl Node {
         store: Store,
         security: Security,
         protocol_level: Level,
+        lease_bytes_max: usize,
     ) -> Arc<Self> {
         let features = Features::new(protocol_level, directory.protocol_level());
         features.init_typed_counters_timestamp(&store);
@@ -135,6 +136,7 @@ impl Node {
             address,
             read_eligibility: ReadEligibility::from_directory(&directory),
             features,
+            leases: Leases::new(directory.path().into(), lease_bytes_max),
             identity: Identity::new(directory),
             store,
             layouts: Layouts::default(),
@@ -146,7 +148,6 @@ impl Node {
             stats: Arc::default(),
             events: EventLog::default(),
             key_locks: KeyLocks::default(),
-            leases: Leases::default(),
             floored_keyspaces: Mutex::default(),
             has_stray: AtomicBool::new(false),
             started_at_ms: clock::now_ms(),

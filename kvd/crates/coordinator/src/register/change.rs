@@ -31,14 +31,7 @@ pub(super) async fn build_change(
         || Ok::<_, Failure>(ttl::resolve_ttl_ms(keyspace, fields.ttl_ms)?.map(encode_ttl));
     let record = |value, ends_ms| {
         let checksum = compute_value_checksum(key.bytes(), fields.value.map(|value| &value[..]));
-        Operation::Write(Record {
-            value,
-            request,
-            checksum,
-            rank: None,
-            expires_at_ms: ends_ms,
-            forwarding_id: None,
-        })
+        Record { value, request, checksum, rank: None, expires_at_ms: ends_ms, forwarding_id: None }
     };
     let what = match write {
         ClientWrite::Put(put) if put.adds.is_some() => {
@@ -49,15 +42,16 @@ pub(super) async fn build_change(
         }
         ClientWrite::Put(put) => {
             let ends_ms = ends_ms()?;
-            record(
-                Some(
-                    value::encode_for_storage(keyspace.compression, put.value.clone(), until)
-                        .await?,
-                ),
-                ends_ms,
-            )
+            let value = value::encode_for_storage(keyspace.compression, put.value.clone(), until);
+            let record = record(Some(value.await?), ends_ms);
+            if put.keep_ttl {
+                node.require_feature(Feature::KeepTtl)?;
+                Operation::Update(record)
+            } else {
+                Operation::Write(record)
+            }
         }
-        ClientWrite::Delete(_) => record(None, None),
+        ClientWrite::Delete(_) => Operation::Write(record(None, None)),
         ClientWrite::Add(add) => {
             if add.ttl_ms.is_some() {
                 node.require_feature(Feature::CounterTtl)?;

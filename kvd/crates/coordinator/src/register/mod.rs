@@ -311,7 +311,9 @@ async fn read_register(
     (key, required): (&Key, QuorumRequirement),
     (started, until): (Instant, Instant),
 ) -> Result<(Register, Vec<Uid>), Failure> {
-    if let Some(found) = read_if_quorum_agrees(node, cluster, (key, required), until).await {
+    if let Some(found) = read_if_quorum_agrees(node, cluster, (key, required), until).await
+        && !is_expiry_pending(node, key, &found).await
+    {
         return Ok(found);
     }
     if required.quorum().is_none()
@@ -330,6 +332,19 @@ async fn read_register(
     let mut guard = lock_key(node, key, until).await.map_err(errors::into_read_failure)?;
     let decided = decide(node, &mut guard, key, Change::read(), required, (started, until)).await?;
     Ok((decided.register, decided.holders))
+}
+
+/// Returns whether the value that `holders` store appears to have expired. The read then needs a Paxos
+/// round, which deletes the value if the proposer's deadline has passed.
+async fn is_expiry_pending(
+    node: &Node,
+    key: &Key,
+    (register, holders): &(Register, Vec<Uid>),
+) -> bool {
+    match register.lease().filter(|lease| lease.may_have_expired(clock::now_ms())) {
+        Some(lease) if holders.contains(&node.uid) => node.leases.has_expired(key, lease).await,
+        lease => lease.is_some(),
+    }
 }
 
 /// Returns the register state if a quorum of replicas agrees on it. Returns `None` if no quorum

@@ -182,6 +182,9 @@ impl Scanner {
             return Ok((RoundResult::Page(merged.page), responses));
         }
         merged.truncate(keyspace, self.page.remaining_capacity(), self.page.now_ms);
+        if self.keyspace.is_linearizable() {
+            merged.mark_expired_leases(keyspace, self.page.now_ms);
+        }
         let node = &self.scans.node;
         let page =
             divergent::resolve_divergent_keys(node, &self.get, merged, self.deadline).await?;

@@ -95,6 +95,8 @@ pub enum Feature {
     Truncation,
     /// Redis database mappings, which use a layout encoding that older nodes cannot decode.
     RedisDatabases,
+    /// Linearizable puts that keep the expiry time of the current value.
+    KeepTtl,
 }
 
 impl Feature {
@@ -107,7 +109,7 @@ impl Feature {
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
             Self::Regions => Level(6),
             Self::Truncation => Level(7),
-            Self::RedisDatabases => Level(8),
+            Self::RedisDatabases | Self::KeepTtl => Level(8),
         }
     }
 
@@ -127,6 +129,7 @@ impl Feature {
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",
+            Self::KeepTtl => "a put that keeps the TTL",
             Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }

@@ -63,6 +63,9 @@ pub enum Operation {
     Read,
     /// Stores this value or tombstone.
     Write(Record),
+    /// Stores this value, but keeps the lease of the current value. The record's TTL applies only if
+    /// the key has no value.
+    Update(Record),
     /// Increments the register's integer value.
     Increment {
         /// The amount to add, which may be negative.
@@ -188,10 +191,21 @@ impl Change {
         matches!(self.operation, Operation::Read)
     }
 
+    /// Returns whether an expired value must be deleted before the request is applied, because the
+    /// result would otherwise depend on that value. An increment replaces an expired value itself.
+    pub fn needs_prior_expiry(&self) -> bool {
+        match self.operation {
+            Operation::Read => true,
+            Operation::Write(_) | Operation::Update(_) => self.condition != Condition::None,
+            Operation::Increment { .. } | Operation::Expire(_) => false,
+        }
+    }
+
     /// Returns the stored size of the value in the request, in bytes.
     pub fn value_size(&self) -> usize {
         match &self.operation {
-            Operation::Write(Record { value: Some(value), .. }) => value.stored_bytes().len(),
+            Operation::Write(Record { value: Some(value), .. })
+            | Operation::Update(Record { value: Some(value), .. }) => value.stored_bytes().len(),
             _ => 0,
         }
     }
@@ -241,8 +255,8 @@ impl Change {
         // counter whose TTL has already elapsed.
         let is_expired =
             current.lease().is_some_and(|lease| Some(lease.origin) == proposer.expired);
-        let counter = current.value().filter(|_| !is_expired);
-        let (verdict, record) = self.evaluate(current, counter, checksum);
+        let live = current.value().filter(|_| !is_expired);
+        let (verdict, record) = self.evaluate(current, live, checksum);
         let entry =
             Entry { request: self.request, fingerprint: self.fingerprint(verdict), verdict };
         history.record(entry);
@@ -251,9 +265,10 @@ impl Change {
         }
         match record {
             Some(record) => {
-                let keeps_lease = matches!(self.operation, Operation::Increment { .. })
-                    && !is_expired
-                    && (proposer.keeps_ttl_origin || history.ttl_origin.is_some());
+                let keeps_lease =
+                    matches!(self.operation, Operation::Increment { .. } | Operation::Update(_))
+                        && !is_expired
+                        && (proposer.keeps_ttl_origin || history.ttl_origin.is_some());
                 history.ttl_origin = current.lease().filter(|_| keeps_lease).map(|it| it.origin);
                 let history = keeps_history.then_some(&history);
                 let register =
@@ -323,11 +338,11 @@ impl Change {
     }
 
     /// Evaluates a new request against the register. Returns the result and the record to write, if
-    /// any. For an increment, `counter` is the current counter value.
+    /// any. `live` is the current value, unless it has expired.
     fn evaluate(
         &self,
         current: &Register,
-        counter: Option<&Record>,
+        live: Option<&Record>,
         checksum: impl Fn(&[u8]) -> u32,
     ) -> (RecordedResult, Option<Record>) {
         if !self.condition.is_satisfied_by(current) {
@@ -342,8 +357,12 @@ impl Change {
             Operation::Read | Operation::Write(_) | Operation::Expire(_) => {
                 (RecordedResult::NothingToDelete, None)
             }
+            Operation::Update(record) => {
+                let expires_at_ms = live.unwrap_or(record).expires_at_ms;
+                (RecordedResult::Written, Some(Record { expires_at_ms, ..record.clone() }))
+            }
             Operation::Increment { delta: by, ends_ms } => {
-                let number = counter.map_or(Some(0), object::parse_integer);
+                let number = live.map_or(Some(0), object::parse_integer);
                 let Some(sum) = number.and_then(|number| number.checked_add(*by)) else {
                     return (RecordedResult::NotANumber, None);
                 };
@@ -353,7 +372,7 @@ impl Change {
                     checksum: checksum(&text),
                     value: Some(Value::Plain(text)),
                     rank: None,
-                    expires_at_ms: counter.map_or(*ends_ms, |counter| counter.expires_at_ms),
+                    expires_at_ms: live.map_or(*ends_ms, |counter| counter.expires_at_ms),
                     forwarding_id: None,
                 };
                 (RecordedResult::Added { sum }, Some(record))
@@ -386,7 +405,7 @@ impl Change {
     fn fingerprint(&self, verdict: RecordedResult) -> u32 {
         let mut bytes = match &self.operation {
             Operation::Read => Vec::new(),
-            Operation::Write(record) | Operation::Expire(record) => {
+            Operation::Write(record) | Operation::Update(record) | Operation::Expire(record) => {
                 [&[u8::from(record.value.is_some())][..], &record.checksum.to_be_bytes()].concat()
             }
             Operation::Increment { delta: by, .. } => [&[2][..], &by.to_be_bytes()].concat(),

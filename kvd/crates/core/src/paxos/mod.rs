@@ -13,6 +13,7 @@
 //! | `change` | Client requests and their results |
 //! | `history` | Recent requests and their results |
 //! | `clients` | The older format of the request history |
+//! | `deadlines` | The lease deadlines that a replica tracks |
 //! | `round` | One Paxos round, from the proposer's side |
 //!
 //! A register is stored as an [`Object`] with one sibling, whose rank and dot encode the accepted
@@ -23,6 +24,7 @@
 
 pub mod change;
 mod clients;
+pub mod deadlines;
 mod history;
 pub mod round;
 #[cfg(test)]
@@ -89,6 +91,12 @@ impl Lease {
     /// informational, because replicas measure the lease on their monotonic clocks.
     pub fn expires_at_ms(self) -> u64 {
         self.origin.counter.ms() + self.ttl_ms
+    }
+
+    /// Returns whether the reported expiry time has passed on the wall clock. This is only a reason to
+    /// check a replica's deadline.
+    pub fn may_have_expired(self, now_ms: u64) -> bool {
+        self.expires_at_ms() <= now_ms
     }
 }
 

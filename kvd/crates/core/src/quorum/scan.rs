@@ -2,6 +2,7 @@
 
 use crate::id::KeyspaceId;
 use crate::key::{compute_token, extract_group_prefix};
+use crate::paxos::Register;
 use crate::version::object::Object;
 use bytes::Bytes;
 use proto_base::token::Token;
@@ -152,7 +153,27 @@ pub struct MergedPage {
     pub divergent: Vec<Bytes>,
 }
 
+/// The maximum number of expired registers in one page. Each of them can require a Paxos round.
+const EXPIRED_LEASES_MAX: usize = 32;
+
 impl MergedPage {
+    /// Marks the registers whose leases may have expired as divergent, so that they are read again.
+    /// Truncates the page if there are too many of them.
+    pub fn mark_expired_leases(&mut self, keyspace: KeyspaceId, now_ms: u64) {
+        let live = self.page.entries.iter().filter(|(_, object)| object.has_value(now_ms));
+        let expired = live.enumerate().filter(|(_, (_, object))| {
+            let lease = Register::from_object(object.clone()).lease();
+            lease.is_some_and(|lease| lease.may_have_expired(now_ms))
+        });
+        let mut expired = expired.map(|(index, (key, _))| (index, key.clone()));
+        self.divergent.extend(expired.by_ref().take(EXPIRED_LEASES_MAX).map(|(_, key)| key));
+        if let Some((index, _)) = expired.next() {
+            self.truncate(keyspace, index, now_ms);
+        }
+        self.divergent.sort_unstable();
+        self.divergent.dedup();
+    }
+
     /// Truncates the page after `remaining` live keys, to avoid rereading divergent keys that will
     /// not be returned.
     pub fn truncate(&mut self, keyspace: KeyspaceId, remaining: usize, now_ms: u64) {

@@ -2,12 +2,14 @@
 //!
 //! An expired value remains visible until it is deleted through consensus, so lock ownership never
 //! depends on a wall clock. The delete succeeds only if the key still has the lease that expired.
+//! This module deletes the values that no request has accessed since they expired.
 
 use super::merkle_tree::MerkleTree;
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::Node;
 use kvd_cluster::proposer;
 use kvd_core::membership::round_trip::pipeline_depth;
+use kvd_core::paxos::Register;
 use kvd_core::paxos::change::encode_ttl;
 use kvd_core::placement::layout::{Keyspace, Layout};
 use kvd_core::placement::preference;
@@ -24,22 +26,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// value still exists.
 const REPLICA_STAGGER: Duration = Duration::from_secs(1);
 
-/// Interval between scans of the store for untracked leases. A lease is untracked if this node was
-/// down when it was granted, or if the lease table was full.
+/// Minimum interval between scans of the store for untracked leases. A lease is untracked if this
+/// node has restarted, has received the key during rebalancing, or has failed to spill its deadline.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The pause after a long scan, as a multiple of its duration.
+const SCAN_PAUSE_FACTOR: u32 = 20;
 
 /// Maximum number of expired values that are deleted concurrently. The limit prevents expiry from
 /// starving client requests.
 const CONCURRENT_EXPIRIES_MAX: usize = 64;
 
 /// Maximum number of leases read per scan page.
-const SCAN_PAGE_SIZE: usize = 1024;
+const SCAN_PAGE_SIZE: usize = 256;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Expires leases until the node stops.
 pub async fn run_lease_expiry(node: Arc<Node>, tree: Arc<MerkleTree>) {
-    tokio::join!(run_expiry_loop(&node), run_lease_scan_loop(&node, &tree));
+    tokio::join!(run_expiry_loop(&node), run_spill_loop(&node), run_lease_scan_loop(&node, &tree));
 }
 
 /// Waits until an active layout has a linearizable keyspace. This avoids polling for expired leases
@@ -57,11 +62,34 @@ async fn run_lease_scan_loop(node: &Arc<Node>, tree: &MerkleTree) {
         wait_for_linearizable_keyspace(node).await;
         // The expiry index omits the memtable, which after a restart holds the most recent locks.
         if tree.refresh().await.is_ok() {
+            let started = clock::now();
             scan_for_leases(node, tree).await;
-            tokio::time::sleep(SCAN_INTERVAL).await;
+            tokio::time::sleep(SCAN_INTERVAL.max(SCAN_PAUSE_FACTOR * started.elapsed())).await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn run_spill_loop(node: &Node) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        wait_for_linearizable_keyspace(node).await;
+        if !spill_deadlines(node).await {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns whether the deadline file is usable.
+async fn spill_deadlines(node: &Node) -> bool {
+    let result = node.leases.spill_and_load().await;
+    if let Err(error) = &result {
+        tracing::warn!(
+            %error,
+            "failed to store TTL deadlines on disk; linearizable values may expire late"
+        );
+    }
+    result.is_ok()
 }
 
 async fn run_expiry_loop(node: &Arc<Node>) {
@@ -69,9 +97,8 @@ async fn run_expiry_loop(node: &Arc<Node>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         wait_for_linearizable_keyspace(node).await;
         let Ok(cluster) = node.cluster() else { continue };
-        let now = clock::now();
         let (mut due, mut longest_round) = (Vec::new(), Duration::ZERO);
-        for (key, lease) in node.leases.expired() {
+        for (key, origin, overdue) in node.leases.expired() {
             let replica_sets = preference::compute_replica_sets(
                 &cluster.history,
                 key.keyspace(),
@@ -81,54 +108,52 @@ async fn run_expiry_loop(node: &Arc<Node>) {
             let primaries =
                 replica_sets.map(|replica_sets| replica_sets.primaries).unwrap_or_default();
             let Some(rank) = primaries.iter().position(|uid| *uid == node.uid) else {
-                node.leases.remove(&key, lease.origin);
+                node.leases.remove(&key, origin);
                 continue;
             };
             // A Paxos round has two phases.
             let round = 2 * cluster.longest_round_trip(&primaries);
-            if now >= lease.expires_at + (REPLICA_STAGGER + round) * rank as u32 {
+            if overdue >= (REPLICA_STAGGER + round) * rank as u32 {
                 longest_round = longest_round.max(round);
-                due.push((key, lease));
+                due.push((rank, key, origin));
             }
         }
         let timeout = TIMEOUT + 2 * longest_round;
-        let ending: Vec<_> = due
-            .into_iter()
-            .map(|(key, lease)| async move {
-                match proposer::expire_lease(node, &key, lease.origin, clock::now() + timeout).await
-                {
-                    Ok(()) => node.leases.remove(&key, lease.origin),
-                    Err(why) => {
-                        tracing::debug!(why = why.what, "failed to delete an expired value")
-                    }
-                }
-            })
-            .collect();
+        // With a backlog, every replica's delay has passed. Each replica starts with its own keys and
+        // takes the others in a different order, so that their proposals rarely compete.
+        let salt = clock::random_u128();
+        due.sort_by_key(|(rank, key, _)| (*rank > 0).then(|| (*rank, key.token().0 ^ salt)));
+        let ending = due.into_iter().map(|(_, key, origin)| async move {
+            if !node.leases.is_due(&key, origin) {
+                return;
+            }
+            match proposer::expire_lease(node, &key, origin, clock::now() + timeout).await {
+                Ok(()) => node.leases.remove(&key, origin),
+                Err(why) => tracing::debug!(why = why.what, "failed to delete an expired value"),
+            }
+        });
         let concurrency = CONCURRENT_EXPIRIES_MAX * pipeline_depth(longest_round / 2);
         stream::iter(ending).buffer_unordered(concurrency).collect::<()>().await;
     }
 }
 
 async fn scan_for_leases(node: &Arc<Node>, tree: &MerkleTree) {
-    let mut after = None;
+    let (mut after, mut can_spill) = (None, true);
     loop {
-        let first_ms = encode_ttl(0);
+        let leases = Arc::clone(&node.leases);
         let read = move |store: &Store| {
-            let page =
-                store.expired_keys_from(first_ms, after.as_ref(), u64::MAX, SCAN_PAGE_SIZE)?;
-            let with_copy = |(at, key): (u64, _)| {
-                let copy = store.read(&key).ok().flatten();
-                ((at, key), copy)
-            };
-            Ok(page.into_iter().map(with_copy).collect::<Vec<_>>())
-        };
-        let Ok(page) = tree.run_blocking_read(read).await else { return };
-        let Some((last, _)) = page.last() else { return };
-        after = Some(last.clone());
-        for ((_, key), copy) in page {
-            if let Some(copy) = copy {
-                node.leases.record_copy(&key, &copy);
+            let mut page =
+                store.expired_keys_from(encode_ttl(0), after.as_ref(), u64::MAX, SCAN_PAGE_SIZE)?;
+            for (_, key) in page.iter().filter(|(_, key)| key.keyspace().is_linearizable()) {
+                if let Ok(Some(copy)) = store.read(key) {
+                    leases.record_stored(key, &Register::from_object(copy));
+                }
             }
-        }
+            Ok(page.pop())
+        };
+        let Ok(Some(last)) = tree.run_blocking_read(read).await else { return };
+        after = Some(last);
+        // The scan could otherwise overflow the table between two periodic spills.
+        can_spill = can_spill && spill_deadlines(node).await;
     }
 }

@@ -278,7 +278,7 @@ fn increment_restarts_ttl_only_below_protocol_level_4() {
 /// The wall clock jumps both forward and backward.
 #[test]
 fn lease_survives_increments_and_stale_expiry_is_ignored() {
-    let step = (0..8_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);
+    let step = (0..9_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);
     proptest!(|(steps in prop::collection::vec(step, 1..60))| {
         let mut key = TestRegister::new(true);
         key.proposer.keeps_ttl_origin = true;
@@ -314,6 +314,14 @@ fn lease_survives_increments_and_stale_expiry_is_ignored() {
                 6 => {
                     key.apply(&make_write(request, None, Condition::None));
                     model = None;
+                }
+                7 => {
+                    key.proposer.expired = origin;
+                    let put = make_put_with_ttl(request, ttl_ms);
+                    let Operation::Write(record) = put.operation else { unreachable!() };
+                    key.apply(&Change { operation: Operation::Update(record), ..put });
+                    let live = model.filter(|_| !is_named);
+                    model = Some((100, live.map_or(Some(leases.len()), |(_, lease)| lease)));
                 }
                 _ => {
                     key.proposer.expired = origin;
