@@ -326,9 +326,11 @@ impl KeyState {
             }
             Action::RemoveMember | Action::DeleteListed => vec![self.no_op_transition()],
             Action::Load(bytes) => {
-                let has_same = matches!(&self.visible_values()[..], [only] if only.bytes == bytes);
-                let kept =
-                    (has_same && call.request.ttl_ms.is_none()).then(|| self.no_op_transition());
+                // A load may skip a value that has the same expiry. A TTL, including the keyspace's
+                // default, always produces a new expiry time.
+                let is_same = |it: &Version| it.bytes == bytes && it.expires_at_ms == (0..=0);
+                let has_same = matches!(&self.visible_values()[..], [only] if is_same(only));
+                let kept = (has_same && call.ttl_ms() == 0).then(|| self.no_op_transition());
                 let loaded =
                     self.replace_values(call, vec![call.build_version(bytes, call.ttl_ms())]);
                 kept.into_iter().chain([loaded]).collect()

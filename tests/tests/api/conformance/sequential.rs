@@ -6,7 +6,9 @@ use super::coverage::Coverage;
 use super::generator::Generator;
 use super::runner::Runner;
 use super::spec::Spec;
-use super::step::{GC_AFTER_MS, Keyspace, REGIONS};
+use super::step::{
+    GC_AFTER_MS, HOUR_MS, Keyspace, Op, REGIONS, Setting, Step, Transport, TtlPolicy,
+};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use tests::process::{Cluster, run_ok};
@@ -59,6 +61,29 @@ fn every_response_matches_the_reference_model() {
     }
     assert!(progress.untested.is_complete(), "never exercised: {:?}", progress.untested);
     eprintln!("{} operations covered {size}", progress.operations);
+}
+
+/// Random sequences rarely load a value that the key already has.
+#[test]
+fn repeated_loads_match_the_reference_model() {
+    let (spec, cluster) = (Spec::read(), Cluster::start(3));
+    tests::topology::wait_until_protocol_level_active(&cluster);
+    let addresses = Vec::from_iter(cluster.nodes.iter().map(|node| node.address.clone()));
+    let mut clients = Clients::connect(&addresses);
+    let steps = [Some(0), Some(0), None, None, Some(HOUR_MS / 2), Some(0)].map(|ttl_ms| Step {
+        settings: Vec::from_iter(ttl_ms.map(Setting::Ttl)),
+        ..Step::new(Op::Load, Transport::Kvctl)
+    });
+    let mut keyspaces = Keyspace::all();
+    keyspaces.retain(|it| it.has_groups && it.ttl != TtlPolicy::Max);
+    keyspaces.iter().for_each(|keyspace| _ = run_ok(cluster.kvctl(&keyspace.create_args())));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    for keyspace in &keyspaces {
+        let mut runner = Runner { spec: &spec, keyspace, clients: &mut clients };
+        if let Err((at, reason)) = runner.run(&steps) {
+            panic!("step {at} in {keyspace:?}: {reason}");
+        }
+    }
 }
 
 fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<RunProgress>, operations: usize) {

@@ -391,3 +391,20 @@ pub(crate) struct Step {
     pub(crate) is_retry: bool,
     pub(crate) header: Option<ForeignHeader>,
 }
+
+impl Step {
+    /// Returns a step without options for the first key, at one of its replicas. If the step writes
+    /// a single value, that value is empty.
+    pub(crate) fn new(op: Op, transport: Transport) -> Self {
+        Self {
+            op,
+            transport,
+            at_replica: true,
+            key: 0,
+            variant: 0,
+            settings: Vec::new(),
+            is_retry: false,
+            header: None,
+        }
+    }
+}
