@@ -12,6 +12,7 @@ mod redis;
 mod source;
 mod table;
 mod target;
+mod unsettled;
 
 use super::tree::TreeFile;
 use crate::args::{IntegerOptions, LoadArgs, OnConflict, WriteQuorum};
@@ -321,6 +322,10 @@ impl Loader<'_> {
             let has_capacity = !at_end && loading.len() < parallel && queues.waiting < WAITING_MAX;
             tokio::select! {
                 item = items.recv(), if has_capacity => match item {
+                    Some(Ok(_)) if self.batcher.unsettled_keys().is_full() => {
+                        stopped = Some(unsettled_limit_error());
+                        at_end = true;
+                    }
                     Some(Ok(item)) => {
                         self.warn_about_unknown_fields(&item.0, &mut reported_fields, &progress);
                         checks_padding = checks_padding && !self.warn_if_padded(&item.0, &progress);
@@ -607,7 +612,7 @@ impl Loader<'_> {
 
     /// Sends a put and returns the number of siblings that the key has after the write.
     async fn put(&self, key: &Bytes, put: PlannedPut, only_if: OnlyIf) -> Result<usize, Failure> {
-        if self.batcher.is_unsettled(key) {
+        if self.batcher.unsettled_keys().contains(key) {
             return Err(unsettled_key_error(key));
         }
         let PlannedPut { value, expiry, context, fallback_context: instead, request_id } = put;
@@ -653,6 +658,13 @@ fn unsettled_key_error(key: &[u8]) -> Failure {
     Failure::new(Exit::Unreachable, "UNREACHABLE", what)
         .why("a node did not respond to an earlier write to the key, and may still apply it")
         .state("this value was not written")
+        .advice("repeat the load when all nodes are up")
+}
+
+fn unsettled_limit_error() -> Failure {
+    Failure::new(Exit::Unreachable, "UNREACHABLE", "load stopped: too many batches got no response")
+        .why("the nodes may still apply those batches, and the memory for tracking their keys is full")
+        .state("the rest of the source was not loaded")
         .advice("repeat the load when all nodes are up")
 }
 

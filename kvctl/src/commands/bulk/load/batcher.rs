@@ -4,6 +4,7 @@
 use super::expiry::Expiry;
 use super::queues::{Batch, Queues};
 use super::target::TargetKeyspace;
+use super::unsettled::UnsettledKeys;
 use crate::args::WriteQuorum;
 use crate::commands::data::put::strict_override;
 use crate::config::Settings;
@@ -16,9 +17,8 @@ use proto::v1::{
     GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, get_outcome,
     put_outcome,
 };
-use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
@@ -35,10 +35,6 @@ const PARTIAL_CALLS_MAX: usize = 2;
 
 /// Maximum size of a batched value. Larger values are sent individually.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
-
-/// The keys of a last-write-wins keyspace whose batch got no response. The node may still apply
-/// that batch, which would replace any later value.
-type UnsettledKeys = Arc<Mutex<HashSet<Bytes>>>;
 
 /// A get that is waiting to be batched.
 struct PendingGet {
@@ -58,7 +54,7 @@ struct PendingPut {
 pub(super) struct Batcher {
     gets: mpsc::UnboundedSender<PendingGet>,
     puts: mpsc::UnboundedSender<PendingPut>,
-    unsettled: UnsettledKeys,
+    unsettled: Arc<UnsettledKeys>,
 }
 
 /// The result of submitting a put to the batcher.
@@ -76,7 +72,7 @@ pub(super) enum BatchOutcome {
 pub(super) struct BatchQueue {
     gets: mpsc::UnboundedReceiver<PendingGet>,
     puts: mpsc::UnboundedReceiver<PendingPut>,
-    unsettled: UnsettledKeys,
+    unsettled: Arc<UnsettledKeys>,
 }
 
 /// Sends the batches of one load. Each method returns the requests that must be queued again.
@@ -85,21 +81,21 @@ struct Sender<'a> {
     target: &'a TargetKeyspace,
     keyspace: &'a str,
     r: u32,
-    unsettled: UnsettledKeys,
+    unsettled: Arc<UnsettledKeys>,
 }
 
 impl Batcher {
     pub(super) fn new() -> (Self, BatchQueue) {
         let ((gets, queued_gets), (puts, queued_puts)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        let unsettled = UnsettledKeys::default();
+        let unsettled = Arc::new(UnsettledKeys::default());
         let batcher = Self { gets, puts, unsettled: Arc::clone(&unsettled) };
         (batcher, BatchQueue { gets: queued_gets, puts: queued_puts, unsettled })
     }
 
-    /// Returns whether an earlier put could still replace a new value of `key`.
-    pub(super) fn is_unsettled(&self, key: &Bytes) -> bool {
-        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner).contains(key)
+    /// Returns the keys for which an earlier put could still replace a new value.
+    pub(super) fn unsettled_keys(&self) -> &UnsettledKeys {
+        &self.unsettled
     }
 
     /// Reads a key as part of a batch. Returns `None` if the caller must read it individually.
@@ -197,9 +193,7 @@ impl Sender<'_> {
         let (was_repeated, mut again) = (was_repeated.into_inner(), Vec::new());
         let is_in_doubt = was_repeated || reply.as_ref().is_err_and(|it| it.is_outcome_unknown());
         if is_in_doubt && !self.target.keeps_siblings() && !self.target.is_linearizable() {
-            // Copies, so that the set does not retain the buffers of the source.
-            let keys = items.iter().map(|put| Bytes::copy_from_slice(&put.request.key));
-            self.unsettled.lock().unwrap_or_else(PoisonError::into_inner).extend(keys);
+            items.iter().for_each(|put| self.unsettled.insert(&put.request.key));
         }
         let outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default();
         for (mut put, outcome) in items.into_iter().zip(outcomes) {
