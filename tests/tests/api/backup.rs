@@ -2,6 +2,7 @@
 
 mod proxy;
 mod prune;
+mod redis;
 mod restore;
 mod runbook;
 mod s3;

@@ -169,7 +169,7 @@ fn check_safety_overrides(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failu
 /// Asks the cluster to apply a plan. The request always names the operation, using a generated name
 /// if `--op-id` was not given. The name acts as an idempotency key, so the request can safely be
 /// retried after a lost connection.
-async fn send_apply_request(
+pub(super) async fn send_apply_request(
     connection: &Connection,
     plan: &Plan,
     apply: &ApplyOptions,

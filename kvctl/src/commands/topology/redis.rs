@@ -1,7 +1,7 @@
 //! `redis list`, `redis map` and `redis unmap`.
 
-use super::propose::propose;
-use crate::args::{RedisCommand, RedisMapArgs};
+use super::propose::{create_plan, propose, send_apply_request};
+use crate::args::{ApplyOptions, RedisCommand, RedisMapArgs};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -9,8 +9,10 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope};
-use proto::v1::RedisDatabase;
+use crate::poller::Poller;
+use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
+use proto::v1::{Change, RedisDatabase};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -69,18 +71,70 @@ pub(crate) async fn run(
     propose(settings, connection, vec![ChangeKind::MapRedisDatabase(mapping)], options).await
 }
 
+/// Maps a database without confirmation. Fails if the database is mapped to another keyspace.
+pub(crate) async fn map_if_free(
+    connection: &Connection,
+    mapping: &RedisDatabase,
+) -> Result<(), Failure> {
+    let mut poller = Poller::new(Some(connection.settings().timeout));
+    loop {
+        let Err(failure) = try_map_if_free(connection, mapping).await else { return Ok(()) };
+        // The previous layout may still be propagating, and a new cluster may not have activated its
+        // protocol level yet.
+        let may_be_transient =
+            matches!(failure.code(), "PLAN_REFUSED" | "PLAN_STALE" | "UPGRADE_REQUIRED");
+        if !may_be_transient || !poller.sleep_until_next_poll().await {
+            return Err(failure);
+        }
+    }
+}
+
+async fn try_map_if_free(connection: &Connection, mapping: &RedisDatabase) -> Result<(), Failure> {
+    let change = Change { change: Some(ChangeKind::MapRedisDatabase(mapping.clone())) };
+    // The plan is created before the check, so that a mapping added after the check makes it stale.
+    let plan = create_plan(connection, vec![change]).await?;
+    let databases = fetch_layout(connection).await?.redis_databases;
+    match databases.into_iter().find(|it| it.number == mapping.number) {
+        Some(current) if current.keyspace == mapping.keyspace => Ok(()),
+        Some(current) => {
+            let what = format!("the database is mapped to keyspace {}", current.keyspace);
+            Err(Failure::usage(what))
+        }
+        None => {
+            let apply = ApplyOptions {
+                dry_run: false,
+                force: Vec::new(),
+                op_id: None,
+                no_wait: true,
+                stall_timeout: std::time::Duration::ZERO,
+            };
+            send_apply_request(connection, &plan, &apply).await.map(drop)
+        }
+    }
+}
+
+/// Returns the command that creates `mapping`.
+pub(crate) fn format_map_command(mapping: &RedisDatabase) -> String {
+    let command = format!("kvctl redis map {} {}", mapping.number, quoted(&mapping.keyspace));
+    list_flags(mapping).into_iter().fold(command, |command, flag| format!("{command} --{flag}"))
+}
+
+fn list_flags(mapping: &RedisDatabase) -> Vec<&'static str> {
+    let flags = [
+        mapping.non_atomic_multi.then_some("non-atomic-multi"),
+        mapping.weak_conditions.then_some("weak-conditions"),
+        mapping.scripts.then_some("scripts"),
+    ];
+    flags.into_iter().flatten().collect()
+}
+
 async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.fetch_view().await?;
     let (mut table, mut databases) = (Table::new(&["DATABASE", "KEYSPACE", "OPTIONS"]), Vec::new());
     for mapping in fetch_layout(connection).await?.redis_databases {
+        let flags = list_flags(&mapping).join(", ");
         let RedisDatabase { number, keyspace, non_atomic_multi, weak_conditions, scripts } =
             mapping;
-        let flags = [
-            non_atomic_multi.then_some("non-atomic-multi"),
-            weak_conditions.then_some("weak-conditions"),
-            scripts.then_some("scripts"),
-        ];
-        let flags = Vec::from_iter(flags.into_iter().flatten()).join(", ");
         let flags = if flags.is_empty() { "-".to_owned() } else { flags };
         table.add_row(vec![number.to_string().into(), keyspace.as_str().into(), flags.into()]);
         databases.push(Database {

@@ -261,7 +261,12 @@ mod tests {
         let manifest = Manifest {
             complete,
             finished_at_ms: Some(at_ms + 5),
-            keyspaces: vec![KeyspaceBackup { policy, complete: None, partitions: Vec::new() }],
+            keyspaces: vec![KeyspaceBackup {
+                policy,
+                complete: None,
+                partitions: Vec::new(),
+                redis_databases: Vec::new(),
+            }],
             ..Manifest::new("test".to_owned(), cluster.to_owned(), at_ms)
         };
         let writer = catalog.storage.open_writer().unwrap();

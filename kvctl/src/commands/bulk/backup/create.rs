@@ -3,10 +3,11 @@
 
 use super::catalog::StoredBackup;
 use super::files::BackupFiles;
-use super::manifest::{KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup};
+use super::manifest::{KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, RedisMapping};
 use super::records::{self, DataFileWriter, Fingerprint};
 use super::storage::{Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
+use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
@@ -50,6 +51,7 @@ pub(super) async fn run(
     let catalog = super::open_catalog(settings, dir)?;
     let view = connection.fetch_view().await?;
     let keyspaces = select_keyspaces(settings, &view)?;
+    let databases = fetch_layout(connection).await?.redis_databases;
     let (storage, cluster_id) = (Arc::clone(&catalog.storage), hex(&view.id));
     let begin = run_blocking(move || {
         let writer = catalog.storage.open_writer()?;
@@ -86,7 +88,9 @@ pub(super) async fn run(
         }
         let complete = Some(copy.is_complete.into_inner());
         let partitions = partitions.map_err(mark_not_created)?;
-        manifest.keyspaces.push(KeyspaceBackup { policy, complete, partitions });
+        let mapped = databases.iter().filter(|database| database.keyspace == policy.name);
+        let redis_databases = mapped.map(RedisMapping::from_wire).collect();
+        manifest.keyspaces.push(KeyspaceBackup { policy, complete, partitions, redis_databases });
     }
     let seconds = progress.finish().as_secs_f64();
     if let Some(missing) = pages.unavailable_nodes() {

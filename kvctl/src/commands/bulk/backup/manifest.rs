@@ -6,7 +6,7 @@ use crate::exit::Exit;
 use crate::region::{
     RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
 };
-use proto::v1::{Compression, Conflicts, Keyspace, Mode};
+use proto::v1::{Compression, Conflicts, Keyspace, Mode, RedisDatabase};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -46,6 +46,19 @@ pub(super) struct KeyspaceBackup {
     pub complete: Option<bool>,
     /// Manifest entries for the keyspace's non-empty partitions.
     pub partitions: Vec<PartitionBackup>,
+    /// The Redis databases that were mapped to the keyspace. Backups from earlier releases lack this
+    /// field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redis_databases: Vec<RedisMapping>,
+}
+
+/// The number and the flags of a Redis database.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
+pub(super) struct RedisMapping {
+    number: u32,
+    non_atomic_multi: bool,
+    weak_conditions: bool,
+    scripts: bool,
 }
 
 /// The settings of a backed-up keyspace.
@@ -160,6 +173,19 @@ impl KeyspaceBackup {
     }
 }
 
+impl RedisMapping {
+    pub(super) fn from_wire(database: &RedisDatabase) -> Self {
+        let RedisDatabase { number, non_atomic_multi, weak_conditions, scripts, .. } = *database;
+        Self { number, non_atomic_multi, weak_conditions, scripts }
+    }
+
+    pub(super) fn to_wire(self, keyspace: &str) -> RedisDatabase {
+        let Self { number, non_atomic_multi, weak_conditions, scripts } = self;
+        let keyspace = keyspace.to_owned();
+        RedisDatabase { number, keyspace, non_atomic_multi, weak_conditions, scripts }
+    }
+}
+
 impl KeyspaceSettings {
     pub(super) fn from_keyspace(keyspace: &Keyspace) -> Self {
         Self {
@@ -259,6 +285,7 @@ mod tests {
                 policy: KeyspaceSettings::from_keyspace(&Keyspace::default()),
                 complete: None,
                 partitions: vec![part],
+                redis_databases: Vec::new(),
             };
             let bad = Manifest { keyspaces: vec![keyspace_backup], ..manifest.clone() };
             assert!(Manifest::parse(&text(&bad)).is_err(), "{name}");

@@ -7,6 +7,7 @@
 mod changes;
 mod compare;
 mod delete;
+mod mappings;
 mod selection;
 mod spool;
 
@@ -17,6 +18,7 @@ use super::storage::run_blocking;
 use super::verify;
 use crate::args::{OnConflict, RestoreArgs};
 use crate::commands::bulk::load::{self, Items, LoadOptions, Source, TargetKeyspace};
+use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::topology::keyspaces;
 use crate::config::{DEFAULT_KEYSPACE, Settings};
 use crate::confirm::{ConfirmationPrompt, confirm};
@@ -29,10 +31,11 @@ use crate::output::{CommandResult, Envelope, print_note};
 use crate::time::now_ms;
 use changes::Change;
 use compare::{Comparer, Comparison};
+use mappings::MappingPlan;
 use proto::duration;
 use proto::format::{counted, hex};
 use proto::region::format_counts;
-use proto::v1::{ClusterView, Keyspace};
+use proto::v1::{ClusterView, Keyspace, RedisDatabase};
 use selection::KeySelection;
 use std::time::Duration;
 
@@ -55,6 +58,7 @@ struct RestoreTarget {
     /// Whether the destination exists. If it does not, the restore creates it.
     exists: bool,
     comparison: Option<Comparison>,
+    mappings: MappingPlan,
 }
 
 impl RestoreTarget {
@@ -65,7 +69,9 @@ impl RestoreTarget {
     fn list_warnings(&self) -> Vec<String> {
         let is_linearizable = self.destination.is_linearizable();
         let comparison = self.comparison.iter().filter(|_| self.exists);
-        comparison.flat_map(|it| it.changes.list_warnings(self.name(), is_linearizable)).collect()
+        let warnings =
+            comparison.flat_map(|it| it.changes.list_warnings(self.name(), is_linearizable));
+        warnings.chain(self.mappings.warnings.iter().cloned()).collect()
     }
 }
 
@@ -87,9 +93,10 @@ pub(super) async fn run(
         warns_about_padded_keys: false,
     };
     let restore = Restore { settings, connection, stored, options, selection, is_exact: exact };
+    let databases = fetch_layout(connection).await?.redis_databases;
     let requested_ms = now_ms();
     let view = connection.fetch_view().await?;
-    let mut targets = restore.plan_targets(&view, requested_ms, into.as_deref())?;
+    let mut targets = restore.plan_targets(&view, requested_ms, &databases, into.as_deref())?;
     // Printed even with --yes and --quiet: a directory can hold backups of several clusters, and
     // the log of an unattended restore must show which one was used.
     let unmuted = Settings { quiet: false, ..settings.clone() };
@@ -247,6 +254,7 @@ impl Restore<'_> {
         &self,
         view: &ClusterView,
         requested_ms: u64,
+        databases: &[RedisDatabase],
         into: Option<&str>,
     ) -> Result<Vec<RestoreTarget>, Failure> {
         let nodes = u32::try_from(view.nodes.len()).unwrap_or(u32::MAX);
@@ -269,6 +277,7 @@ impl Restore<'_> {
                 destination: TargetKeyspace::new(keyspace, view.observed_at_ms, requested_ms),
                 exists: existing.is_some(),
                 comparison: None,
+                mappings: MappingPlan::new(backup, name, existing.is_some(), databases),
             });
         }
         Ok(targets)
@@ -339,6 +348,10 @@ impl Restore<'_> {
             let definition = describe_definition(&target.destination.keyspace);
             let note = format!("keyspace {} would be created: {definition}", target.name());
             print_note(self.settings, &note);
+            for RedisDatabase { number, keyspace, .. } in &target.mappings.additions {
+                let note = format!("Redis database {number} would be mapped to {keyspace}");
+                print_note(self.settings, &note);
+            }
         }
         print_note(self.settings, "dry run: nothing was changed");
         let mut exit = Exit::Ok;
@@ -369,6 +382,9 @@ impl Restore<'_> {
                 target.comparison.iter().map(|it| format!(" ({})", it.changes.summarize())),
             );
             details.push(line);
+            for RedisDatabase { number, keyspace, .. } in &target.mappings.additions {
+                details.push(format!("  Redis database {number} will be mapped to {keyspace}"));
+            }
         }
         if targets.iter().any(|target| target.exists) {
             let written = match self.options.on_conflict {
@@ -394,6 +410,8 @@ impl Restore<'_> {
             let source = Source { items: self.read_selected_items(target), total };
             let settings = self.settings_for(target);
             exits.push(load::load_source(&settings, self.connection, &self.options, source).await?);
+            // Mapping the databases last prevents Redis clients from using the keyspace during the load.
+            target.mappings.apply(self.settings, self.connection).await;
         }
         let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
         exits.retain(|exit| *exit != Exit::Ok);

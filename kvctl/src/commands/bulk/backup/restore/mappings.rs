@@ -1,0 +1,66 @@
+//! Restores the Redis database mappings of a keyspace.
+
+use crate::commands::bulk::backup::manifest::KeyspaceBackup;
+use crate::commands::topology::redis::{format_map_command, map_if_free};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::output::print_note;
+use proto::v1::RedisDatabase;
+
+/// The backed-up mappings of one keyspace that the cluster lacks.
+#[derive(Default)]
+pub(super) struct MappingPlan {
+    /// The mappings that the restore creates.
+    pub additions: Vec<RedisDatabase>,
+    /// A warning for each mapping that the restore does not create.
+    pub warnings: Vec<String>,
+}
+
+impl MappingPlan {
+    /// Compares the backup with the cluster's `current` mappings. `exists` is true if the keyspace
+    /// `destination` existed before the restore.
+    pub(super) fn new(
+        backup: &KeyspaceBackup,
+        destination: &str,
+        exists: bool,
+        current: &[RedisDatabase],
+    ) -> Self {
+        let (mut plan, original) = (Self::default(), backup.policy.name.as_str());
+        for mapping in backup.redis_databases.iter().map(|it| it.to_wire(destination)) {
+            let reason = match current.iter().find(|it| it.number == mapping.number) {
+                Some(it) if it.keyspace == destination || it.keyspace == original => continue,
+                Some(it) => format!("the database is mapped to keyspace {}", it.keyspace),
+                None if destination != original => "the keyspace has another name".to_owned(),
+                None if exists => "the keyspace already exists".to_owned(),
+                None => {
+                    plan.additions.push(mapping);
+                    continue;
+                }
+            };
+            let (number, command) = (mapping.number, format_map_command(&mapping));
+            plan.warnings.push(format!(
+                "the mapping of Redis database {number} is not restored, because {reason}; \
+                 to map it: {command}"
+            ));
+        }
+        plan
+    }
+
+    /// Creates the mappings. A failure does not stop the restore, but is printed even with `--quiet`.
+    pub(super) async fn apply(&self, settings: &Settings, connection: &Connection) {
+        for mapping in &self.additions {
+            let number = mapping.number;
+            match map_if_free(connection, mapping).await {
+                Ok(()) => print_note(settings, &format!("mapped Redis database {number}")),
+                Err(failure) => {
+                    let (reason, command) = (failure.summary(), format_map_command(mapping));
+                    let warning = format!(
+                        "warning: failed to map Redis database {number}: {reason}; \
+                         to map it: {command}"
+                    );
+                    print_note(&Settings { quiet: false, ..settings.clone() }, &warning);
+                }
+            }
+        }
+    }
+}
