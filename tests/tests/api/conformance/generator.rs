@@ -152,6 +152,7 @@ impl Generator<'_> {
                     Transport::Grpc => 3,
                     Transport::Kvctl if matches!(op, Op::Delete | Op::PrefixDelete) => 1,
                     Transport::Kvctl => 2,
+                    Transport::Redis => unreachable!("Redis steps are converted from other steps"),
                 };
                 self.pick(&all[..sendable])
             }

@@ -228,7 +228,8 @@ impl ExecutedItem<'_> {
             }
             _ => false,
         };
-        let is_unsupported = !spec.allows(op, keyspace)
+        let is_redis_touch = op == Op::Touch && request.transport == Transport::Redis;
+        let is_unsupported = !(spec.allows(op, keyspace) || is_redis_touch)
             || rejects_consistency
             || (is_whole && !request.options.iter().all(accepts))
             || (is_write && matches!(self.condition(), Some(Condition::Changed(_))))
@@ -317,8 +318,12 @@ impl KeyState {
 
     fn apply(&self, call: &ExecutedItem) -> Vec<Transition> {
         let mut codes = call.validation_errors();
+        let is_redis = call.request.transport == Transport::Redis;
         let valid = match call.action() {
             Action::Read => vec![self.read(call)],
+            Action::Touch if is_redis => vec![self.touch_through_redis(call)],
+            // Unlike other deletes, `DEL` reports whether the key existed.
+            Action::Delete if is_redis && !self.has_value() => vec![self.reject("KEY_UNKNOWN")],
             Action::Touch => vec![self.touch(call)],
             Action::AddMember => self.add_set_member(call),
             Action::RemoveMember | Action::DeleteListed if self.has_value() => {
@@ -424,6 +429,20 @@ impl KeyState {
             0 => self.reject("KEY_UNKNOWN"),
             1 => self.replace_values(call, self.values.iter().map(touched).collect()),
             _ => self.reject("TOO_MANY_SIBLINGS"),
+        }
+    }
+
+    /// Models a change of TTL as in docs/reference/redis.md. A linearizable keyspace writes the value
+    /// again.
+    fn touch_through_redis(&self, call: &ExecutedItem) -> Transition {
+        match &self.values[..] {
+            [only] if call.ttl_ms() == 0 && only.expires_at_ms == (0..=0) => {
+                self.no_op_transition()
+            }
+            [only] if call.keyspace.kind == KeyspaceKind::Linearizable => {
+                self.replace_values(call, vec![call.build_version(&only.bytes, call.ttl_ms())])
+            }
+            _ => self.touch(call),
         }
     }
 

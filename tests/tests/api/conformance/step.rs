@@ -252,13 +252,15 @@ pub(crate) enum Transport {
     Http,
     Grpc,
     Kvctl,
+    Redis,
 }
 
 impl Transport {
+    /// The transports listed in docs/reference/semantics.md. Redis has its own reference page.
     pub(crate) const ALL: [Self; 3] = [Self::Http, Self::Grpc, Self::Kvctl];
 
     pub(crate) fn name(self) -> &'static str {
-        ["HTTP", "gRPC", "kvctl"][self as usize]
+        ["HTTP", "gRPC", "kvctl", "Redis"][self as usize]
     }
 
     /// Returns whether this transport can carry `option` for `op`. HTTP and kvctl can send any

@@ -1,11 +1,12 @@
-//! Sends conformance requests over HTTP, gRPC or kvctl, and checks the transport-specific parts of
-//! each response.
+//! Sends conformance requests over HTTP, gRPC, Redis or kvctl, and checks the transport-specific
+//! parts of each response.
 
 mod grpc;
 mod http;
 mod kvctl;
 mod library;
 pub(crate) mod python;
+pub(crate) mod redis;
 
 use super::request::{Request, Response, Status, format_key_name};
 use super::step::{KEYS, Keyspace, KeyspaceKind, Transport, TtlPolicy};
@@ -47,6 +48,8 @@ const ERRORS: [(&str, u16, Code, i32); 9] = [
 pub(crate) struct Clients {
     /// If set, the Python library sends the HTTP requests that it can express.
     pub(crate) python: Option<python::PythonDriver>,
+    /// The connections for requests whose transport is Redis.
+    pub(crate) redis: Option<redis::RedisDriver>,
     addresses: Vec<String>,
     grpc: Vec<Client>,
     http: Vec<Connection>,
@@ -79,6 +82,7 @@ impl Clients {
         let (addresses, dir) = (addresses.to_vec(), TempDir::new().unwrap());
         Self {
             python: None,
+            redis: None,
             addresses,
             grpc,
             http,
@@ -110,6 +114,7 @@ impl Clients {
         match request.transport {
             Transport::Http => self.runtime.block_on(http::send(&mut self.http[node], request)),
             Transport::Grpc => self.runtime.block_on(grpc::send(&self.grpc[node], request)),
+            Transport::Redis => self.redis.as_mut().unwrap().send(request),
             Transport::Kvctl => {
                 let (responses, stdout) =
                     kvctl::send(self.dir.path(), &self.addresses[node], request)?;
@@ -202,8 +207,14 @@ impl Clients {
 
     /// Applies a change to a keyspace through `node`, and waits until the operation is complete.
     pub(crate) fn apply_change(&self, node: usize, change: &Change) {
+        self.apply_changes(node, std::slice::from_ref(change));
+    }
+
+    /// Applies several changes as one operation, and waits until the operation is complete.
+    pub(crate) fn apply_changes(&self, node: usize, changes: &[Change]) {
         let mut admin = self.grpc[node].admin();
-        let changes = vec![v1::Change { change: Some(change.clone()) }];
+        let changes =
+            Vec::from_iter(changes.iter().map(|it| v1::Change { change: Some(it.clone()) }));
         // Another worker's change can make the plan stale.
         let op = eventually("the plan to be applied", || {
             let request = MakePlanRequest { changes: changes.clone() };
