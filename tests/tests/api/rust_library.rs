@@ -1,5 +1,6 @@
 //! Tests of the Rust client library on real clusters. The conformance tests check its results.
 
+mod delays;
 mod locks;
 mod routing;
 #[expect(dead_code, reason = "the test calls the example without its main function")]

@@ -103,6 +103,7 @@ class FakeNode(ThreadingHTTPServer):
         self.address = f"127.0.0.1:{self.server_port}"
         self.ring, self.cluster_id, self.is_frozen = None, "ours", False
         self.script, self.requests, self.connections = [STORED], [], []
+        self.ring_headers = {}
         threading.Thread(target=self.serve_forever, args=[0.01], daemon=True).start()
 
     def reply(self, request):
@@ -114,6 +115,7 @@ class FakeNode(ThreadingHTTPServer):
             if self.ring is None:
                 return failure(404, "ARGUMENT_INVALID")
             headers = {"Kvd-Cluster-Id": self.cluster_id, "ETag": f'"{self.ring["version"]}"'}
+            headers |= self.ring_headers
             is_current = request.headers.get("If-None-Match") == headers["ETag"]
             return (304, headers, b"") if is_current else (200, headers, self.ring)
         self.requests.append(request)
