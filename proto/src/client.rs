@@ -5,11 +5,13 @@ use crate::bearer::{BearerToken, check_transport};
 use crate::dial::{Dial, DialError};
 use crate::rpc::{self, Rpc};
 use crate::v1::{admin_client::AdminClient, kv_client::KvClient};
+use crate::window::{ClockSample, NOT_AFTER_HEADER, NodeClock};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -25,6 +27,7 @@ pub struct Client {
     endpoint: String,
     /// The `authorization` metadata, which is marked as sensitive and therefore hidden from `Debug`.
     authorization: Option<MetadataValue<Ascii>>,
+    clock: Arc<NodeClock>,
 }
 
 /// The error returned when no endpoint is reachable. It lists each endpoint with its connection
@@ -101,7 +104,7 @@ impl Client {
                     }
                     let channel = dial.channel(&endpoint, timeout, enable_keepalive).await?;
                     let authorization = token.map(BearerToken::to_metadata);
-                    let client = Self { channel, endpoint, authorization };
+                    let client = Self { channel, endpoint, authorization, clock: Arc::default() };
                     accept(client.clone()).await.map(|()| client)
                 };
                 (position, connected.await)
@@ -154,7 +157,26 @@ impl Client {
         request: Box<dyn rpc::Request>,
         timeout: Option<Duration>,
     ) -> BoxFuture<'static, Result<Bytes, Status>> {
-        rpc::send(self.channel.clone(), self.metadata(), request, timeout)
+        self.send_in_window(request, timeout, None)
+    }
+
+    /// Makes a call like [`Self::send`], with the end of its [write window](crate::window).
+    pub fn send_in_window(
+        &self,
+        request: Box<dyn rpc::Request>,
+        timeout: Option<Duration>,
+        not_after_ms: Option<u64>,
+    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+        let mut metadata = self.metadata();
+        if let Some(ms) = not_after_ms {
+            metadata.insert(NOT_AFTER_HEADER, MetadataValue::<Ascii>::from(ms));
+        }
+        rpc::send(self.channel.clone(), Arc::clone(&self.clock), metadata, request, timeout)
+    }
+
+    /// Returns the node's clock, if a response to [`Self::call`] or [`Self::send`] has reported it.
+    pub fn clock(&self) -> Option<ClockSample> {
+        self.clock.sample()
     }
 
     /// Wraps `message` in a request for [`Self::kv`] or [`Self::admin`]. The request carries this

@@ -16,6 +16,7 @@
 //! - [`ttl`] parses and formats TTLs.
 //! - [`shell`] quotes and splits command lines.
 //! - [`rpc`] makes unary calls through one non-generic code path.
+//! - [`window`] limits how late a node may accept a write.
 //! - [`duration`] parses and formats durations.
 //! - [`mod@format`], [`plan`], [`natural`] and [`sort`] are the presentation code that kvctl and
 //!   kvtop share.
@@ -38,6 +39,7 @@ pub mod rpc;
 pub mod shell;
 pub mod sort;
 pub mod tls;
+pub mod window;
 
 pub use proto_base::{
     KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, duration,

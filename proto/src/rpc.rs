@@ -5,11 +5,14 @@
 //! decoding depend on the message type, and they are compiled once, in this crate. The entry point
 //! is [`Client::call`](crate::client::Client::call).
 
+use crate::window::NodeClock;
 use crate::{MESSAGE_BYTES_MAX, v1};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use prost::Message;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -98,6 +101,7 @@ methods! {
 /// server as the call's deadline.
 pub(crate) fn send(
     channel: Channel,
+    clock: Arc<NodeClock>,
     metadata: MetadataMap,
     message: Box<dyn Request>,
     timeout: Option<Duration>,
@@ -115,7 +119,13 @@ pub(crate) fn send(
         // The generated clients return the same status.
         let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
         grpc.ready().await.map_err(not_ready)?;
-        Ok(grpc.unary(request, path, ErasedCodec).await?.into_inner())
+        let sent_at = Instant::now();
+        let result = grpc.unary(request, path, ErasedCodec).await;
+        match &result {
+            Ok(response) => clock.record(response.metadata(), sent_at),
+            Err(status) => clock.record(status.metadata(), sent_at),
+        }
+        Ok(result?.into_inner())
     })
 }
 

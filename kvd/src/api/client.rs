@@ -16,6 +16,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_net::listener::admission::AdmissionPermit;
 use kvd_net::listener::memory::MemoryLease;
 use kvd_net::listener::timeout::effective_timeout_ms;
+use kvd_net::listener::window::WriteWindow;
 use kvd_net::listener::{failures, trace};
 use kvd_net::stats::requests::RequestKind;
 use kvd_runtime::{clock, panics};
@@ -55,7 +56,8 @@ pub(super) fn handle_put(
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key).await?;
         request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
-        tracker.record_outcome(put::put(&node, request, permits.admitted.since).await)
+        let window = WriteWindow::from_extensions(&extensions);
+        tracker.record_outcome(put::put(&node, request, window, permits.admitted.since).await)
     })
 }
 
@@ -85,7 +87,8 @@ pub(super) fn handle_touch(
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key).await?;
         request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
-        tracker.record_outcome(put::touch(&node, request, permits.admitted.since).await)
+        let window = WriteWindow::from_extensions(&extensions);
+        tracker.record_outcome(put::touch(&node, request, window, permits.admitted.since).await)
     })
 }
 
@@ -150,7 +153,8 @@ pub(super) async fn handle_write_many(
             record_key_access(&node, keyspace, key);
         }
         let timeout_ms = effective_timeout_ms(&extensions, timeout_ms);
-        let ended = batches.write(writes, timeout_ms, permits.admitted.since).await?;
+        let window = WriteWindow::from_extensions(&extensions);
+        let ended = batches.write(writes, timeout_ms, window, permits.admitted.since).await?;
         let outcomes =
             ended.into_iter().zip(kinds).zip(keyspaces).map(|((outcome, kind), keyspace)| {
                 let error = outcome.as_ref().err().map(|failure| failure.code());
@@ -190,7 +194,8 @@ pub(super) fn handle_delete(
         let tracker = RequestTracker::new(&node, RequestKind::Delete, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key).await?;
         request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
-        tracker.record_outcome(put::delete(&node, request, permits.admitted.since).await)
+        let window = WriteWindow::from_extensions(&extensions);
+        tracker.record_outcome(put::delete(&node, request, window, permits.admitted.since).await)
     })
 }
 
@@ -289,6 +294,9 @@ async fn admit_request<'a>(
         Some(session) => session.acquire_permit().await,
         None => None,
     };
+    if right == Permission::Write {
+        WriteWindow::from_extensions(extensions).check()?;
+    }
     let memory = extensions.get::<Arc<MemoryLease>>().cloned();
     if let (Some(memory), Permission::Write) = (&memory, right) {
         memory.begin_write();

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use proto::bearer::BearerToken;
 use proto::dial::Dial;
 use proto::tls::ClientTls;
+use proto::v1::LocateRequest;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +36,10 @@ pub struct ClientBuilder {
     discovers: bool,
 }
 
-struct FixedSeeds(Vec<String>);
+struct FixedSeeds {
+    endpoints: Vec<String>,
+    probe_timeout: Duration,
+}
 
 impl Client {
     /// Connects with the default settings. Each seed is the `host:port` of a node or a proxy.
@@ -126,7 +130,10 @@ impl ClientBuilder {
             return Err(Error::invalid("a region requires discovery"));
         }
         let cluster = Cluster::new(Config {
-            seeds: Arc::new(FixedSeeds(self.seeds)),
+            seeds: Arc::new(FixedSeeds {
+                endpoints: self.seeds,
+                probe_timeout: self.dialer.timeout,
+            }),
             dialer: self.dialer,
             retry_mode: RetryMode::UntilDeadline,
             region: self.region.clone(),
@@ -150,10 +157,20 @@ impl ClientBuilder {
 
 impl SeedSource for FixedSeeds {
     fn endpoints(&self) -> Vec<String> {
-        self.0.clone()
+        self.endpoints.clone()
     }
 
-    fn check<'a>(&'a self, _: &'a proto::client::Client) -> BoxFuture<'a, Result<(), Rejection>> {
-        Box::pin(std::future::ready(Ok(())))
+    fn check<'a>(
+        &'a self,
+        client: &'a proto::client::Client,
+    ) -> BoxFuture<'a, Result<(), Rejection>> {
+        Box::pin(async move {
+            // Write windows need the node's clock even without discovery. A rejection reports it too.
+            if client.clock().is_none() {
+                let probe = client.call(LocateRequest::default(), None);
+                let _ = tokio::time::timeout(self.probe_timeout, probe).await;
+            }
+            Ok(())
+        })
     }
 }

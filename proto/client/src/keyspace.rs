@@ -93,8 +93,8 @@ impl Keyspace {
 
     /// Replaces the current values of a key.
     ///
-    /// Unless the keyspace is linearizable, a retry or a delayed attempt can also replace a value
-    /// that was written later. In a siblings keyspace, [`Self::update`] prevents that.
+    /// Unless the keyspace is linearizable, a retry can also replace a value that was written
+    /// during the call. In a siblings keyspace, [`Self::update`] prevents that.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -107,8 +107,8 @@ impl Keyspace {
     ///
     /// In a siblings keyspace, a delete whose response is lost fails with an unknown outcome,
     /// because a retry could remove a value that was written later. A delete with a
-    /// [context](Write::context) is retried. In a last-write-wins keyspace, a retry or a delayed
-    /// attempt can remove a later value.
+    /// [context](Write::context) is retried. In a last-write-wins keyspace, a retry can remove a
+    /// value that was written during the call.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<WriteResult, Error> {
         self.write(Write::delete(key)).await
     }

@@ -16,6 +16,10 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// can no longer determine the outcome of a request ID reports an unknown outcome for every retry.
 const UNKNOWN_RESPONSES_MAX: u32 = 6;
 
+/// Maximum number of attempts of one call that miss their write window. The window doubles each
+/// time, so only an erratic clock reaches this limit.
+const EXPIRIES_MAX: u32 = 10;
+
 /// Whether a call may be sent again after an attempt with an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryPolicy {
@@ -75,6 +79,7 @@ pub(crate) struct Retries {
     is_in_doubt: bool,
     has_reconnected: bool,
     unknown_responses: u32,
+    expiries: u32,
 }
 
 impl Retries {
@@ -85,6 +90,7 @@ impl Retries {
             is_in_doubt: false,
             has_reconnected: false,
             unknown_responses: 0,
+            expiries: 0,
         }
     }
 
@@ -110,6 +116,15 @@ impl Retries {
             Fault::Transient | Fault::Outdated if is_routed => Decision::Seed,
             _ => Decision::Fail,
         }
+    }
+
+    /// Records an attempt that missed its write window, and returns whether to retry. The retry mode
+    /// is irrelevant, because the client's own choice of the window caused the failure.
+    pub(crate) fn record_expiry(&mut self, is_unknown: bool) -> bool {
+        self.is_in_doubt |= is_unknown;
+        self.expiries += 1;
+        let is_repeatable = !self.is_in_doubt || self.policy != RetryPolicy::Once;
+        is_repeatable && self.expiries < EXPIRIES_MAX
     }
 
     /// Uses the call's single reconnection. Returns false if it was already used.
@@ -262,6 +277,16 @@ mod tests {
         assert_eq!(write.record(Fault::Lost, true, false), NextNode);
         for fault in [Fault::Lost, Fault::Transient, Fault::Outdated, Fault::TimedOut] {
             assert_eq!(write.record(fault, false, false), Fail);
+        }
+    }
+
+    #[test]
+    fn missed_window_is_retried_in_every_mode() {
+        for mode in [Failover, UntilDeadline] {
+            assert!(Retries::new(RetryPolicy::OrderedWrite, mode).record_expiry(true));
+            let mut once = Retries::new(RetryPolicy::Once, mode);
+            assert!(once.record_expiry(false));
+            assert!(!once.record_expiry(true));
         }
     }
 

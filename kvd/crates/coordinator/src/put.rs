@@ -19,6 +19,7 @@ use kvd_core::value::Value;
 use kvd_core::version::object::{Rank, WriteAction, WriteRejection};
 use kvd_core::version::vector::Actor;
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
 use kvd_storage::StoreError;
 use proto::v1::{
@@ -36,9 +37,11 @@ const READS_MAX: u32 = 4;
 pub async fn put(
     node: &Arc<Node>,
     request: PutRequest,
+    window: WriteWindow,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    let result = write(node, ClientWrite::Put(request), Precedence::now(), true, started).await;
+    let result =
+        write(node, ClientWrite::Put(request), Precedence::now(window), true, started).await;
     node.stats.puts.increment();
     record_result(node, result, started)
 }
@@ -47,9 +50,11 @@ pub async fn put(
 pub async fn delete(
     node: &Arc<Node>,
     request: DeleteRequest,
+    window: WriteWindow,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    let result = write(node, ClientWrite::Delete(request), Precedence::now(), true, started).await;
+    let result =
+        write(node, ClientWrite::Delete(request), Precedence::now(window), true, started).await;
     node.stats.deletes.increment();
     record_result(node, result, started)
 }
@@ -81,7 +86,8 @@ pub async fn add(
             ClientWrite::Put(put)
         }
     };
-    let result = write(node, request, Precedence::now(), true, started).await;
+    // An increment replaces nothing, so the check of its window on arrival is sufficient.
+    let result = write(node, request, Precedence::now(WriteWindow::Unlimited), true, started).await;
     node.stats.puts.increment();
     let WriteReply { number, context, revision, .. } = record_result(node, result, started)?;
     Ok(AddReply { number, context, revision })
@@ -91,13 +97,15 @@ pub async fn add(
 pub async fn touch(
     node: &Arc<Node>,
     request: TouchRequest,
+    window: WriteWindow,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     let is_linearizable = node.cluster()?.keyspace(&request.keyspace)?.is_linearizable();
     if !is_linearizable && !node.has_feature(Feature::ObjectMetadata) {
-        return Box::pin(touch_by_rewriting(node, request, started)).await;
+        return Box::pin(touch_by_rewriting(node, request, window, started)).await;
     }
-    let result = write(node, ClientWrite::Touch(request), Precedence::now(), true, started).await;
+    let result =
+        write(node, ClientWrite::Touch(request), Precedence::now(window), true, started).await;
     record_result(node, result, started)
 }
 
@@ -107,6 +115,7 @@ pub async fn touch(
 async fn touch_by_rewriting(
     node: &Arc<Node>,
     request: TouchRequest,
+    window: WriteWindow,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     let TouchRequest { keyspace, key, ttl_ms, timeout_ms, consistency, region } = request;
@@ -118,6 +127,7 @@ async fn touch_by_rewriting(
     let [record] = &records[..] else {
         return Err(errors::touch_requires_one_value(&get.key, records.len()));
     };
+    window.check()?;
     let precedence = Precedence::just_above(record.rank);
     let stored_key = node.cluster()?.keyspace(&get.keyspace)?.id();
     let stored_key =
@@ -177,12 +187,17 @@ pub(crate) async fn write(
     let mut attempts = 0;
     let result = loop {
         let mut write = request.validate(node, precedence, started)?;
-        if is_replacing && write.intent.record.rank.is_none() {
+        if write.intent.record.rank.is_some() {
+            precedence.window.check()?;
+        } else if is_replacing {
             match Box::pin(write.read_current_context(node)).await? {
                 Some(context) if context.is_empty() && !write.is_put() => {
                     return Ok(WriteReply { coordinator: node.name(), ..Default::default() });
                 }
-                Some(context) => request.pin_context(context, &mut write)?,
+                Some(context) => {
+                    precedence.window.check()?;
+                    request.pin_context(context, &mut write)?;
+                }
                 None if write.is_put() => {}
                 None => return Err(errors::delete_quorum_unmet(write.key.bytes())),
             }
@@ -200,7 +215,7 @@ pub(crate) async fn write(
             result => break result,
         }
     };
-    finalize_write(node, &request, result, may_forward, started).await
+    finalize_write(node, &request, result, precedence.window, may_forward, started).await
 }
 
 /// Returns the final result of a write, retrying the write once if it lost to a stored value under
@@ -208,16 +223,19 @@ pub(crate) async fn write(
 ///
 /// A new write can lose to an older value if that value was written by a node whose clock is ahead.
 /// The retry uses an LWW rank above that of the stored value. Only the node that received the
-/// client's request performs the retry.
+/// client's request performs the retry. After the write's window, the stored value may be a later
+/// write by the same client, so the write fails instead.
 pub(crate) async fn finalize_write(
     node: &Arc<Node>,
     request: &ClientWrite,
     mut result: Result<WriteReply, Failure>,
+    window: WriteWindow,
     may_forward: bool,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     if may_forward && let Ok(WriteReply { outranked_by: rank @ 1.., .. }) = result {
-        result = match request.validate(node, Precedence::above(Rank(rank)), started) {
+        let precedence = Precedence::above(Rank(rank));
+        result = match window.check().and_then(|()| request.validate(node, precedence, started)) {
             Ok(write) => Box::pin(route_write(node, write, request, true)).await,
             Err(failure) => Err(failure),
         };

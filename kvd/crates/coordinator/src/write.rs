@@ -21,6 +21,7 @@ use kvd_core::quorum::write::WriteSpec;
 use kvd_core::value::{Codec, Value};
 use kvd_core::version::object::{ForwardingId, Rank, Record, WriteAction, WriteIntent};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
+use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
 use kvd_storage::record::compute_value_checksum;
 use proto::v1::{
@@ -42,6 +43,9 @@ pub(crate) struct Precedence {
     /// write with a higher rank must have happened later.
     is_above: bool,
     pub(crate) attempt: ForwardAttempt,
+    /// Limits when the rank or the replaced versions may be chosen. It is not forwarded, because the
+    /// node that received the client's request makes that choice.
+    pub(crate) window: WriteWindow,
 }
 
 /// Identifies one attempt to forward a write.
@@ -55,8 +59,8 @@ pub(crate) struct ForwardAttempt {
 
 impl Precedence {
     /// Returns the last-write-wins precedence for a new write, based on the current time.
-    pub(crate) fn now() -> Self {
-        Self { rank: Rank::now(clock::now_ms(), None).0, ..Self::default() }
+    pub(crate) fn now(window: WriteWindow) -> Self {
+        Self { rank: Rank::now(clock::now_ms(), None).0, window, ..Self::default() }
     }
 
     /// Returns whether the write has no last-write-wins rank.
@@ -182,7 +186,15 @@ impl ClientWrite {
         };
         let attempt =
             ForwardAttempt { id: ForwardingId::new(call.forwarding_id), is_retry: call.is_retry };
-        Ok((request, Precedence { rank: call.rank, is_above: call.is_above, attempt }))
+        Ok((
+            request,
+            Precedence {
+                rank: call.rank,
+                is_above: call.is_above,
+                attempt,
+                ..Precedence::default()
+            },
+        ))
     }
 
     /// Encodes the write for forwarding.
@@ -201,7 +213,8 @@ impl ClientWrite {
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
             Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
         };
-        let Precedence { rank, is_above, attempt: ForwardAttempt { id, is_retry } } = precedence;
+        let Precedence { rank, is_above, attempt: ForwardAttempt { id, is_retry }, .. } =
+            precedence;
         let forwarding_id = id.map_or(0, ForwardingId::get);
         CoordinateCall { write: Some(write), rank, is_above, forwarding_id, is_retry, generation }
     }
@@ -503,7 +516,7 @@ impl ValidatedWrite {
         let rank = self.intent.record.rank.map_or(0, |rank| rank.0);
         let attempt =
             ForwardAttempt { id: self.intent.record.forwarding_id, is_retry: self.intent.is_retry };
-        Precedence { rank, is_above: self.is_above, attempt }
+        Precedence { rank, is_above: self.is_above, attempt, ..Precedence::default() }
     }
 
     /// Returns whether the write is a blind delete. A blind delete has no context and removes

@@ -136,6 +136,15 @@ pub fn forwarded_write_expired() -> Failure {
     node_overloaded("the forwarded write was delayed for too long to be applied safely")
 }
 
+/// Returns the error for a write whose precedence was not chosen before its `Kvd-Not-After` time.
+pub fn write_window_expired() -> Failure {
+    let reason =
+        "the write was delayed past its Kvd-Not-After time and could replace a later write";
+    let mut expired = new_failure(ErrorCode::Overloaded, proto::window::EXPIRED, reason);
+    expired.advice = "retry the write".into();
+    mark_not_applied(expired)
+}
+
 /// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the
 /// watermark.
 pub fn disk_full(name: &str) -> Failure {

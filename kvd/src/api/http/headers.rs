@@ -6,6 +6,7 @@ use http::header::{CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::protocol::{CONTEXT, REQUEST_ID};
+use kvd_net::listener::window::NOT_AFTER;
 use proto::{context, ttl};
 
 /// Request header that marks a write as a retry of an earlier attempt that may or may not have been
@@ -18,8 +19,9 @@ const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 /// The recognized `Kvd-` header names, without the prefix. The list includes response headers,
 /// because a client may copy them into a request. Any other `Kvd-` header is assumed to be
 /// misspelled or to belong to a later release.
-const KNOWN_HEADERS: [&str; 10] = [
+const KNOWN_HEADERS: [&str; 12] = [
     "context",
+    "not-after",
     "request-id",
     "retry",
     "ttl",
@@ -28,6 +30,7 @@ const KNOWN_HEADERS: [&str; 10] = [
     "missing",
     "next",
     "revision",
+    "time",
     "values",
 ];
 
@@ -86,8 +89,8 @@ impl Options {
                 .is_some_and(|option| !KNOWN_HEADERS.contains(&option))
         };
         if let Some(name) = headers.keys().find(is_unknown) {
-            let reason =
-                "the supported headers are Kvd-Context, Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
+            let reason = "the supported headers are Kvd-Context, Kvd-Not-After, Kvd-Request-Id, \
+                          Kvd-Retry and Kvd-Ttl";
             return Err(errors::invalid_argument(&format!("unknown header {name}"), reason));
         }
         let request_id = parse_request_id_header(headers)?;
@@ -119,6 +122,11 @@ impl Options {
                 "Kvd-Ttl",
                 options.ttl_ms.is_some() && !takes_ttl,
                 "the header is supported only for PUT, PATCH, counter increments and batches",
+            ),
+            (
+                "Kvd-Not-After",
+                !is_write && headers.contains_key(NOT_AFTER),
+                "the header is supported only for writes",
             ),
             (
                 "Content-Range",

@@ -8,6 +8,7 @@ use kvd_cluster::node::Node;
 use kvd_cluster::node::wire::region_to_wire;
 use kvd_maintenance::admin::view::build_layout_view;
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::window::report_time;
 use proto::format::hex;
 use proto::v1::{Conflicts, Keyspace, LayoutView, Member, Mode, RegionReplicas, Table};
 use serde_json::{Value, json};
@@ -46,6 +47,7 @@ pub(super) fn handle_ring_request(
     }
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    report_time(headers);
     let region = region_to_wire(&cluster.region, &cluster.layout);
     for (name, text) in [(ETAG, tag), (CLUSTER_ID, cluster_id), (REGION, region)] {
         if let (false, Ok(value)) = (text.is_empty(), text.parse()) {

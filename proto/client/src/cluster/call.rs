@@ -2,15 +2,18 @@
 
 use super::link::Link;
 use super::seed::{ConnectFailure, SeedSource};
+use super::window::Windows;
 use super::{Cluster, REFRESH_INTERVAL_MIN};
 use crate::retry::{Decision, Fault, Retries, RetryMode, RetryPolicy, backoff, classify};
 use crate::ring::Route;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use proto::v1::{ErrorCode, Outcome};
+use prost::Message;
+use proto::v1::{ErrorCode, ErrorDetail, Outcome, PutManyReply, PutOutcome, put_outcome};
+use proto::window::is_expired;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
 /// The bounds of the idle time after which a node is probed. Within them, the interval is 1/8 of the
@@ -88,6 +91,7 @@ pub(super) struct Runner<'a> {
     rejection: Option<Status>,
     /// The seed that rejected the previous attempt.
     rejected_by: Option<String>,
+    windows: Option<&'a Windows>,
 }
 
 impl<'a> Runner<'a> {
@@ -107,10 +111,86 @@ impl<'a> Runner<'a> {
             rejecting: Vec::new(),
             rejection: None,
             rejected_by: None,
+            windows: None,
         }
     }
 
-    pub(super) async fn run<T>(mut self, start: StartAttempt<'_, T>) -> Result<T, CallError> {
+    /// Runs a unary call whose attempts `start` registers in `windows`.
+    pub(super) fn run_in_windows(
+        mut self,
+        start: StartAttempt<'a, Bytes>,
+        windows: &'a Windows,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        self.windows = Some(windows);
+        Box::pin(async move {
+            let mut result = self.run(start).await;
+            // The key-value API retries every transient failure of an item itself.
+            if !self.persists
+                && windows.is_batch()
+                && let Ok(reply) = &mut result
+            {
+                Box::pin(self.retry_expired_items(reply, start, windows)).await;
+            }
+            // A failed call waits too, because its caller may complete the write with another call.
+            if let Some(end) = windows.lost_until() {
+                sleep_until(end).await;
+            }
+            result
+        })
+    }
+
+    /// Resends the items of a batch that missed their window, and updates their outcomes in `reply`.
+    async fn retry_expired_items(
+        &mut self,
+        reply: &mut Bytes,
+        start: StartAttempt<'_, Bytes>,
+        windows: &Windows,
+    ) {
+        // `WriteManyReply` has the same encoding.
+        let Ok(mut merged) = PutManyReply::decode(reply.clone()) else { return };
+        loop {
+            let (mut expired, mut is_unknown) = (Vec::new(), false);
+            for (index, outcome) in merged.outcomes.iter_mut().enumerate() {
+                if let Some(detail) = item_error(outcome)
+                    && is_expired(detail)
+                {
+                    expired.push(index);
+                    is_unknown |= detail.outcome() == Outcome::Unknown;
+                }
+            }
+            if expired.is_empty() || !self.retries.record_expiry(is_unknown) {
+                return;
+            }
+            windows.widen();
+            windows.set_pending(expired.clone());
+            let (outcomes, is_in_doubt) = match self.run(start).await.map(PutManyReply::decode) {
+                Ok(Ok(retried)) if retried.outcomes.len() == expired.len() => {
+                    (retried.outcomes, self.retries.is_in_doubt())
+                }
+                Ok(_) => (Vec::new(), true),
+                Err(error) => (Vec::new(), error.is_in_doubt),
+            };
+            for (position, index) in expired.into_iter().enumerate() {
+                let outcome = &mut merged.outcomes[index];
+                if let Some(retried) = outcomes.get(position) {
+                    outcome.clone_from(retried);
+                }
+                if is_in_doubt
+                    && let Some(detail) = item_error(outcome)
+                    && detail.outcome() == Outcome::NotApplied
+                {
+                    detail.set_outcome(Outcome::Unknown);
+                    detail.state = "an earlier attempt may have been applied".into();
+                }
+            }
+            *reply = merged.encode_to_vec().into();
+            if outcomes.is_empty() {
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn run<T>(&mut self, start: StartAttempt<'_, T>) -> Result<T, CallError> {
         let mut previous = None;
         let cause = loop {
             let selected = match self.persists {
@@ -141,7 +221,8 @@ impl<'a> Runner<'a> {
             previous = Some(cause);
         };
         // The list is complete only if `explain_unreachable` took the rejection.
-        let unusable = if self.rejection.is_none() { self.rejecting } else { Vec::new() };
+        let unusable =
+            if self.rejection.is_none() { std::mem::take(&mut self.rejecting) } else { Vec::new() };
         Err(CallError { cause, unusable, is_in_doubt: self.retries.is_in_doubt() })
     }
 
@@ -215,6 +296,17 @@ impl<'a> Runner<'a> {
                 self.context.get_or_insert_with(|| detail.context.clone());
             }
         }
+        if let Some(windows) = self.windows {
+            if detail.as_ref().is_some_and(is_expired) {
+                windows.widen();
+                self.rejected_by = None;
+                self.tried.push(endpoint);
+                return self.retries.record_expiry(is_unknown);
+            }
+            if detail.is_none() && is_unknown {
+                windows.record_loss();
+            }
+        }
         let is_unusable = match fault {
             Fault::Lost | Fault::Rejecting(_) => true,
             // With a short timeout, the call ends before a probe can detect a frozen node.
@@ -281,6 +373,13 @@ impl<'a> Runner<'a> {
 /// Returns the time at which `timeout` elapses. A timeout of more than a year counts as a year.
 fn deadline_after(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(Duration::from_secs(365 * 86_400))
+}
+
+fn item_error(item: &mut PutOutcome) -> Option<&mut ErrorDetail> {
+    match &mut item.outcome {
+        Some(put_outcome::Outcome::Failed(detail)) => Some(detail),
+        _ => None,
+    }
 }
 
 fn timed_out() -> Status {

@@ -10,6 +10,7 @@ mod pool;
 mod region;
 mod seed;
 mod subscription;
+mod window;
 
 pub use crate::paging::PageSizer;
 pub use crate::retry::{RetryMode, RetryPolicy, may_succeed_elsewhere, server_timeout_ms};
@@ -29,6 +30,7 @@ use proto::rpc::Rpc;
 use seed::SeedLink;
 use std::sync::Arc;
 use std::time::Duration;
+use window::Windows;
 
 /// The default maximum number of connections to discovered nodes.
 pub const CONNECTIONS_DEFAULT: usize = 256;
@@ -115,6 +117,9 @@ impl Cluster {
 
     /// Performs a unary call. `request` builds the message for each attempt.
     ///
+    /// If an attempt of a write gets no response, the call returns only after that attempt's
+    /// [window](proto::window) has ended.
+    ///
     /// # Errors
     ///
     /// Fails if an error cannot be retried or the timeout expires.
@@ -123,10 +128,17 @@ impl Cluster {
         call: Call<'_>,
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, CallError> {
+        let windows = Windows::default();
         let start = |link: &Arc<Link>, attempt: &Attempt| {
-            link.client().send(Box::new(request(attempt)), Some(attempt.budget))
+            let (client, budget, mut request) = (link.client(), attempt.budget, request(attempt));
+            let not_after_ms = match call.policy {
+                RetryPolicy::Read => None,
+                _ => windows.open(&mut request, self.ring().as_deref(), client.clock(), budget),
+            };
+            client.send_in_window(Box::new(request), Some(budget), not_after_ms)
         };
-        R::decode_reply(self.run(call, &start).await?).map_err(|status| CallError {
+        let reply = Runner::new(self, call).run_in_windows(&start, &windows);
+        R::decode_reply(reply.await?).map_err(|status| CallError {
             cause: Cause::Status(status),
             unusable: Vec::new(),
             is_in_doubt: call.policy != RetryPolicy::Read,
@@ -144,7 +156,8 @@ impl Cluster {
         start: StartAttempt<'a, T>,
     ) -> BoxFuture<'a, Result<T, CallError>> {
         // Boxed, so that the retry loop is not inlined into every caller.
-        Runner::new(self, call).run(start).boxed()
+        let mut runner = Runner::new(self, call);
+        async move { runner.run(start).await }.boxed()
     }
 
     /// Returns the connection that a call with `route` would use first.

@@ -168,6 +168,7 @@ class Batch:
             sent = chunk[: chunk.index(pending[-1]) + 1] if is_write else pending
             body = _encode(sent, set(pending))
             request = Request("POST", self._scope.path(None), parameters, headers, body, is_write)
+            request.items = len(pending)
             call.unknown_attempts = 0  # each item keeps track of its earlier attempts
             try:
                 results = call.send(request, _ResultParser(sent, is_write))
@@ -225,6 +226,7 @@ def _record(item: _Item, result: Result, call: Call) -> bool:
     if not isinstance(result, Error):
         item.result = result
         return False
+    call.windows.record_failure(result)
     if result.outcome is Outcome.UNKNOWN:
         item.is_in_doubt = True
         if isinstance(context := result.details.get("context"), str):

@@ -22,6 +22,7 @@ from ._errors import (
     parse_error,
 )
 from ._node import Node
+from ._window import Windows, is_window_unsupported, parse_clock
 
 T = TypeVar("T")
 
@@ -65,6 +66,7 @@ class Request:
     is_increment: bool = False
     wait: float | None = None
     """The duration of a long poll."""
+    items: int = 1
 
 
 class Backoff:
@@ -97,6 +99,7 @@ class Call:
     def __init__(self, scope: Scope, key: bytes | None, wait: float = 0) -> None:
         self.unknown_attempts = 0
         self.backoff = Backoff(time.monotonic() + scope.timeout + wait, scope.interrupt)
+        self.windows = Windows(self.backoff.deadline)
         self._scope = scope
         self._route = Route(scope.keyspace, key)
         self._tried: set[Node] = set()
@@ -108,8 +111,12 @@ class Call:
         error: Error | None = None
         for node in self._iterate_nodes():
             try:
-                return self._attempt(node, request, parse)
+                result = self._attempt(node, request, parse)
             except Error as failure:
+                self.windows.record_failure(failure)
+                if is_window_unsupported(failure):
+                    node.clock = None
+                    continue
                 is_retryable = isinstance(failure, Unavailable | OutcomeUnknown | Unsupported)
                 is_retryable |= isinstance(failure.__cause__, NETWORK_ERRORS)
                 # A node's explanation is more useful than a later connection failure.
@@ -119,6 +126,9 @@ class Call:
                     is_retryable = self._prepare_retry(request, failure)
                 if not is_retryable or failure.outcome is Outcome.APPLIED:
                     break
+            else:
+                self.windows.wait_for_lost_attempts()
+                return result
         error = error or _fail_locally(
             Unavailable, "the timeout elapsed before any attempt", request
         )
@@ -217,11 +227,15 @@ class Call:
                 raise _fail_locally(kind, message, request) from cause
 
             timeout = self._attempt_timeout()
+            headers, clock = request.headers, node.clock if self._needs_window(request) else None
+            if clock is not None:
+                not_after = self.windows.open(clock, request.items, len(request.body))
+                headers = {**headers, "Kvd-Not-After": not_after}
             try:
-                return connection.exchange(
+                response = connection.exchange(
                     request.method,
                     self._format_target(request, timeout),
-                    request.headers,
+                    headers,
                     request.body,
                     stall_timeout=timeout + (request.wait or 0),
                     deadline=self.backoff.deadline,
@@ -234,6 +248,18 @@ class Call:
                     cluster.mark_down(node, cause)
                 message = f"no response from {node.address}: {cause}"
                 raise _fail_after_sending(message, request) from cause
+            if clock is not None:
+                node.clock = parse_clock(response.headers, clock.round_trip) or node.clock
+            return response
+
+    def _needs_window(self, request: Request) -> bool:
+        """Returns whether a delayed attempt of the request could replace a later write."""
+        if not request.is_write or request.is_increment or not self.windows.is_supported:
+            return False
+        if "If-Match" in request.headers or "If-None-Match" in request.headers:
+            return False
+        ring = self._scope.cluster.ring
+        return ring is None or not ring.is_linearizable(self._scope.keyspace)
 
     def _attempt_timeout(self) -> float:
         """Returns a third of the timeout, which leaves time to fail over from two frozen nodes."""

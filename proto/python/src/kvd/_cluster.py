@@ -24,6 +24,7 @@ from ._encoding import MALFORMED
 from ._node import Node
 from ._ring import Ring
 from ._security import Address, Credentials, parse_address
+from ._window import parse_clock
 
 REFRESH_INTERVAL_S = 10.0
 _EARLY_REFRESH_INTERVAL_S = 1.0
@@ -225,7 +226,9 @@ class Cluster:
     def _fetch_ring(self, node: Node, connection: Connection, deadline: float) -> None:
         known = self.ring
         headers = {"If-None-Match": known.etag} if known and known.etag else {}
+        sent_at = time.monotonic()
         response = _get(connection, "/v1/ring", headers, deadline)
+        node.clock = parse_clock(response.headers, time.monotonic() - sent_at) or node.clock
         cluster_id, region = (response.headers.get(it) for it in ("kvd-cluster-id", "kvd-region"))
         ring = _parse_ring(response) if cluster_id and response.status == 200 else None
         with self._mutex:

@@ -6,6 +6,7 @@ import time
 
 from ._connection import Connection
 from ._security import Address
+from ._window import ClockSample
 
 IDLE_MAX_S = 30.0
 """Proxies and NAT gateways drop idle connections, often without notice."""
@@ -23,6 +24,7 @@ class Node:
         self.is_seed = is_seed
         self.region: str | None = None
         self.is_up = False
+        self.clock: ClockSample | None = None
         self.probe_at = 0.0
         self.was_ever_up = False
         self._failures = 0

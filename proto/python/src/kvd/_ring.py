@@ -72,11 +72,13 @@ class Ring:
         columns = table.columns.get(region) or next(iter(table.columns.values()))
         return [self.members[slot] for slot in row[columns]]
 
+    def is_linearizable(self, keyspace: str) -> bool:
+        placement = self._placements.get(keyspace)
+        return placement is not None and placement.is_linearizable
+
     def has_request_history(self, keyspace: str) -> bool:
         """Returns whether a retry takes effect at most once and returns the original result."""
-        placement = self._placements.get(keyspace)
-        is_linearizable = placement is not None and placement.is_linearizable
-        return is_linearizable and self._level >= _REQUEST_HISTORY_LEVEL
+        return self.is_linearizable(keyspace) and self._level >= _REQUEST_HISTORY_LEVEL
 
     def _parse_table(self, document: Json) -> _Table:
         n, slots = int(document["n"]), array("H", document["slots"])

@@ -12,6 +12,7 @@ use crate::response::ReadPurpose;
 use crate::write::ClientWrite;
 use kvd_cluster::node::{Node, compute_deadline};
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::window::WriteWindow;
 use proto::v1::{
     CoordinateManyAnswer, CoordinateManyCall, DeleteRequest, GetManyReply, GetManyRequest,
     PutOutcome, PutRequest, WriteReply, answer, batch_write, put_outcome,
@@ -53,10 +54,12 @@ impl BatchExecutor {
         &self,
         writes: Vec<batch_write::Write>,
         timeout_ms: u32,
+        window: WriteWindow,
         started: Instant,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
         check_batch_size(writes.len())?;
         let _permit = self.acquire_permit(compute_deadline(started, timeout_ms)).await?;
+        window.check()?;
         let items = writes.into_iter().enumerate().map(|(index, write)| {
             let request = match write {
                 batch_write::Write::Put(put) => {
@@ -66,7 +69,7 @@ impl BatchExecutor {
                     ClientWrite::Delete(DeleteRequest { timeout_ms, explain: false, ..delete })
                 }
             };
-            BatchItem::new(index, request, None, started)
+            BatchItem::new(index, request, None, window, started)
         });
         Ok(writes::write_all(&self.node, items.collect()).await)
     }
@@ -90,7 +93,13 @@ impl BatchExecutor {
                     "",
                 ));
             };
-            items.push(BatchItem::new(index, request, Some(precedence), sent_at));
+            items.push(BatchItem::new(
+                index,
+                request,
+                Some(precedence),
+                WriteWindow::Unlimited,
+                sent_at,
+            ));
         }
         let outcomes = writes::write_all(&self.node, items).await.into_iter().map(|result| {
             let outcome = match result {

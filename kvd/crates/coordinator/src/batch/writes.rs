@@ -20,6 +20,7 @@ use kvd_core::value::Value;
 use kvd_core::version::object::WriteRejection;
 use kvd_core::version::vector::Actor;
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
 use kvd_storage::StoreError;
 use proto::v1::{Consistency, GetManyRequest, WriteReply, get_outcome};
@@ -42,6 +43,7 @@ pub(super) struct BatchItem {
     /// The precedence assigned by the node that forwarded this write, or `None` if
     /// the write came directly from a client.
     forwarded: Option<Precedence>,
+    window: WriteWindow,
     started: Instant,
     /// Whether the write is a delete whose read-before-write found no version of the key.
     has_nothing_to_delete: bool,
@@ -197,12 +199,15 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
 /// read-before-write, needs no fallback node, and has only one replica config.
 fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
     let (fields, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
+    let precedence = item.precedence();
+    // This covers the rank and the batched context read, whose result individual writes also use.
+    item.window.check()?;
     if node.cluster()?.keyspace(fields.keyspace)?.is_linearizable()
         || fields.value_len() > VALUE_BYTES_MAX
     {
         return Ok(WriteRoute::Individual);
     }
-    let write = item.request.validate(node, item.precedence(), item.started)?;
+    let write = item.request.validate(node, precedence, item.started)?;
     if is_forwarded && write.is_too_late_to_apply() {
         return Err(errors::forwarded_write_expired());
     }
@@ -347,9 +352,10 @@ impl BatchItem {
         index: usize,
         request: ClientWrite,
         forwarded: Option<Precedence>,
+        window: WriteWindow,
         started: Instant,
     ) -> Self {
-        Self { index, request, forwarded, started, has_nothing_to_delete: false }
+        Self { index, request, forwarded, window, started, has_nothing_to_delete: false }
     }
 
     fn is_delete(&self) -> bool {
@@ -368,7 +374,7 @@ impl BatchItem {
     }
 
     fn precedence(&self) -> Precedence {
-        self.forwarded.unwrap_or_else(Precedence::now)
+        self.forwarded.unwrap_or_else(|| Precedence::now(self.window))
     }
 
     async fn complete(self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
@@ -394,7 +400,7 @@ impl BatchItem {
                 RemainingWork::Replication(BatchedWriteResult::Acknowledged(reply)) => Ok(reply),
                 RemainingWork::Done(result) => result,
             };
-            put::finalize_write(node, request, result, is_from_client, started).await
+            put::finalize_write(node, request, result, self.window, is_from_client, started).await
         };
         if !is_from_client {
             return (self.index, result);

@@ -36,6 +36,7 @@ pub mod session;
 pub mod slow;
 pub mod timeout;
 pub mod trace;
+pub mod window;
 
 use crate::tls::Tls;
 use coalesce::CoalescingStream;

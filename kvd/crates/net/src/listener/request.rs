@@ -4,6 +4,7 @@ use super::browser::BrowserPolicy;
 use super::failures;
 use super::protocol::Protocol;
 use super::timeout::get_grpc_timeout;
+use super::window::{WriteWindow, report_time};
 use crate::errors::{self, Failure};
 use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
@@ -49,8 +50,14 @@ impl<S> Handler for S where
 pub(super) async fn handle_request(
     handler: impl Handler,
     browsers: Arc<BrowserPolicy>,
-    request: Request<Body>,
+    mut request: Request<Body>,
 ) -> Response<Body> {
+    // gRPC clients learn the clock from the admin calls with which they discover and probe nodes.
+    let mut reports_time = request.uri().path().starts_with("/kvd.v1.Admin/");
+    if let Some(window) = WriteWindow::from_headers(request.headers()) {
+        request.extensions_mut().insert(window);
+        reports_time = true;
+    }
     let protocol = Protocol::from_request(&request);
     let is_read = protocol.is_read(&request);
     let refuse = |failure| {
@@ -65,6 +72,9 @@ pub(super) async fn handle_request(
                     call_with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse)
                 }
             };
+            if reports_time {
+                report_time(response.headers_mut());
+            }
             sender.add_headers(response.headers_mut());
             response
         }
