@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use kvd_client::cluster::{
     Attempt, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config, ConnectFailure, Dialer,
-    Link, Rejection, RetryMode, SeedSource,
+    Link, Rejection, RetryMode, SeedSource, learn_clock,
 };
 use proto::client::Client;
 use proto::dial::Dial;
@@ -149,7 +149,13 @@ impl Connection {
     ) -> Result<R::Reply, Failure> {
         let Settings { locality, timeout, .. } = self.settings();
         let request = |attempt: &Attempt| locality.apply(request(attempt));
-        let reply = self.cluster.call(Call { route, policy, timeout: *timeout }, request).await;
+        let started = Instant::now();
+        if policy == RetryPolicy::OrderedWrite && !self.routing.initialized() {
+            let link = self.cluster.select(route).await.map_err(|it| connect_error(&it))?;
+            learn_clock(link.client(), connect_timeout(self.settings()).min(*timeout / 2)).await;
+        }
+        let timeout = timeout.saturating_sub(started.elapsed());
+        let reply = self.cluster.call(Call { route, policy, timeout }, request).await;
         reply.map_err(|error| call_error(&error, action))
     }
 

@@ -10,7 +10,6 @@ use futures_util::future::BoxFuture;
 use proto::bearer::BearerToken;
 use proto::dial::Dial;
 use proto::tls::ClientTls;
-use proto::v1::LocateRequest;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -165,11 +164,7 @@ impl SeedSource for FixedSeeds {
         client: &'a proto::client::Client,
     ) -> BoxFuture<'a, Result<(), Rejection>> {
         Box::pin(async move {
-            // Write windows need the node's clock even without discovery. A rejection reports it too.
-            if client.clock().is_none() {
-                let probe = client.call(LocateRequest::default(), None);
-                let _ = tokio::time::timeout(self.probe_timeout, probe).await;
-            }
+            crate::cluster::learn_clock(client, self.probe_timeout).await;
             Ok(())
         })
     }

@@ -9,6 +9,7 @@ use kvd_core::paxos::deadlines::{Deadline, LeaseState, entry_bytes};
 use kvd_core::version::hlc::Counter;
 use kvd_core::version::vector::{Actor, Dot};
 use kvd_runtime::permissions::private_file_options;
+use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use std::path::Path;
 
@@ -35,7 +36,11 @@ impl DeadlineFile {
             .truncate(true)
             .open(&path)?;
         std::fs::remove_file(path)?;
-        let file = Self(redb::Builder::new().set_cache_size(cache_bytes).create_file(file)?);
+        let file = Self(
+            redb::Builder::new()
+                .set_cache_size(cache_bytes)
+                .create_with_backend(FileBackend::new(file)?)?,
+        );
         file.merge(&[])?; // creates the tables
         Ok(file)
     }

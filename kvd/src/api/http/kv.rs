@@ -184,6 +184,7 @@ async fn handle_put(
         only_if: only_if.into(),
         retry: options.is_retry,
         adds: None,
+        keep_ttl: false,
         w: params.parse_number("w")?,
         strict: params.parse_flag("strict")?,
         timeout_ms: params.parse_timeout_ms()?,

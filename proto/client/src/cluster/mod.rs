@@ -19,6 +19,7 @@ pub use call::{Attempt, Call, CallError, Cause, StartAttempt};
 pub use link::{Dialer, Link};
 pub use seed::{ConnectFailure, Rejection, SeedSource};
 pub use subscription::Subscription;
+pub use window::learn_clock;
 
 use call::Runner;
 use discovery::{Discovery, REFRESH_INTERVAL, REFRESH_INTERVAL_MIN};

@@ -2,7 +2,8 @@
 
 use crate::ring::Ring;
 use proto::v1::{
-    DeleteRequest, PutManyRequest, PutRequest, TouchRequest, WriteManyRequest, batch_write,
+    DeleteRequest, LocateRequest, PutManyRequest, PutRequest, TouchRequest, WriteManyRequest,
+    batch_write,
 };
 use proto::window::ClockSample;
 use std::any::Any;
@@ -16,6 +17,14 @@ const WINDOW_MIN: Duration = Duration::from_secs(1);
 /// The additional time for each write in a request, and for each byte of its value.
 const ALLOWANCE_PER_WRITE_US: u64 = 1000;
 const ALLOWANCE_PER_BYTE_US: u64 = 1;
+
+/// Requests the node's clock unless it is known, so that writes have a window even without discovery.
+pub async fn learn_clock(client: &proto::client::Client, timeout: Duration) {
+    if client.clock().is_none() {
+        // A rejection reports the clock too, and the write itself reports a failed connection.
+        let _ = tokio::time::timeout(timeout, client.call(LocateRequest::default(), None)).await;
+    }
+}
 
 /// The windows of one call, shared by the retry loop and the function that starts its attempts.
 #[derive(Default)]

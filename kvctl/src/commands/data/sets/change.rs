@@ -121,7 +121,7 @@ impl SetChange<'_> {
         let was_sent = AtomicBool::new(false);
         let reply = self
             .connection
-            .call("sadd", RetryPolicy::Write, |budget| {
+            .call("sadd", RetryPolicy::OrderedWrite, |budget| {
                 let retry = was_sent.swap(true, Ordering::Relaxed);
                 let puts = puts.iter().map(|put| PutRequest { retry, ..put.clone() }).collect();
                 PutManyRequest { puts, timeout_ms: server_timeout_ms(budget) }
