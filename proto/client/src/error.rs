@@ -70,6 +70,12 @@ impl Error {
         self.detail().map(ErrorDetail::code)
     }
 
+    /// Returns whether a write with its own key's context failed because the key has changed. After a
+    /// truncation, the context no longer matches the keyspace.
+    pub(crate) fn is_stale_context(&self) -> bool {
+        self.kind() == ErrorKind::ConditionFailed || self.code() == Some(ErrorCode::ContextMismatch)
+    }
+
     /// Returns the node's description of the last attempt, such as the key's current value after a
     /// failed condition.
     pub fn detail(&self) -> Option<&ErrorDetail> {

@@ -149,7 +149,8 @@ impl Keyspace {
             };
             conflicts += 1;
             let pause = backoff(conflicts, crate::random::number());
-            if (error.kind(), error.outcome()) != (ErrorKind::ConditionFailed, Outcome::NotApplied)
+            if !error.is_stale_context()
+                || error.outcome() != Outcome::NotApplied
                 || remaining() < pause + self.timeout / 10
             {
                 return Err(error);

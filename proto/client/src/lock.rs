@@ -326,7 +326,7 @@ impl Claim {
             if self.finds_other_owner(&error) {
                 return gone(is_in_doubt);
             }
-            let may_retry = error.kind() == ErrorKind::ConditionFailed;
+            let may_retry = error.is_stale_context();
             result = Err(error.in_doubt_if(is_in_doubt));
             if !may_retry {
                 break;

@@ -144,7 +144,7 @@ def parse_error(document: Json, status: int | None, *, is_write: bool) -> Error:
     """
     code = document.get("code")
     parts = [document.get(name) for name in ("what", "why", "state", "advice")]
-    message = "; ".join(str(part) for part in parts if part)
+    message = "; ".join(str(part).replace("\n", "; ") for part in parts if part)
     kind = _CLASS_BY_CODE.get(code or "") or _CLASS_BY_STATUS.get(status or 0, Error)
     if status == 408:
         kind = Unavailable
@@ -165,6 +165,11 @@ def parse_error(document: Json, status: int | None, *, is_write: bool) -> Error:
     if outcome is Outcome.UNKNOWN:
         kind = OutcomeUnknown
     return kind(message, outcome=outcome, code=code, details=document if code else None)
+
+
+def is_from_truncation(error: Error) -> bool:
+    """Returns whether a write with its own key's context failed because of a truncation."""
+    return error.code == "CONTEXT_MISMATCH"
 
 
 def mark_unknown(error: Error) -> Error:

@@ -9,7 +9,7 @@ from . import _operations
 from ._batch import Batch, Delete, Get, Operation, Put, Result
 from ._call import Backoff, Scope
 from ._encoding import Data, Duration, to_bytes, to_seconds
-from ._errors import ConditionFailed, Error, Outcome
+from ._errors import ConditionFailed, Error, InvalidRequest, Outcome, is_from_truncation
 from ._lock import Lock
 from ._results import Entry, Written
 from ._watch import Watch
@@ -165,6 +165,9 @@ class Keyspace:
                     self.put(key, value, ttl=ttl, context=entry.context, w=w, strict=strict)
             except ConditionFailed:
                 if not backoff.pause():
+                    raise
+            except InvalidRequest as error:
+                if not (is_from_truncation(error) and backoff.pause()):
                     raise
             else:
                 return value

@@ -23,6 +23,7 @@ from ._errors import (
     OutcomeUnknown,
     Unavailable,
     Unsupported,
+    is_from_truncation,
     mark_unknown,
 )
 from ._watch import WAIT_S, Watch
@@ -126,6 +127,8 @@ class _Lease:
                 # The key was overwritten or deleted, unless it expired during a slow release.
                 return _now() >= self._expires_at
             except Error as error:
+                if is_from_truncation(error):
+                    return False
                 _log.warning("failed to release lock %r, which will expire: %s", self._key, error)
             break
         return True
@@ -168,6 +171,8 @@ class _Lease:
                 if not self._adopt_own_value(error):
                     break
             except Error as error:
+                if is_from_truncation(error):
+                    break
                 if backoff.pause():
                     _log.info("failed to renew lock %r: %s", self._key, error)
             else:

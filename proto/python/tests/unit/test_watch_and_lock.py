@@ -7,6 +7,7 @@ import kvd
 from fake_node import DISCONNECT, FREEZE, STORED, FakeClusterTest, eventually, failure
 
 HELD = failure(412, "CONDITION_FAILED", "not_applied", value="other", context="kvc1.theirs")
+TRUNCATED = failure(400, "CONTEXT_MISMATCH", "not_applied")
 NO_ENDPOINT = failure(404, "ARGUMENT_INVALID")
 
 
@@ -89,6 +90,18 @@ class LockTest(FakeClusterTest):
             client.close()
             self.assertRaises(kvd.LockLost, lock.check)
             self.assertTrue(lock.lost.wait(60))
+
+    def test_release_after_a_truncation_reports_the_loss(self):
+        lock = self.scripted_client(granted(1), TRUNCATED).lock("k", 600)
+        lock.acquire()
+        self.assertRaises(kvd.LockLost, lock.release)
+
+    def test_renewal_after_a_truncation_reports_the_loss(self):
+        lock = self.scripted_client(granted(1), TRUNCATED).lock("k", 600)
+        with mock.patch("kvd._lock._RENEWAL_SHARE", 0), self.assertLogs("kvd", "WARNING") as logs:
+            lock.acquire()
+            eventually(lambda: logs.records)
+        self.assertFalse(lock.held)
 
     def test_acquisition_that_was_overwritten_is_not_held(self):
         lock = self.scripted_client(DISCONNECT, STORED, HELD).lock("k", 600)

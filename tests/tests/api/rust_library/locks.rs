@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 use tests::WAIT_TIMEOUT;
 use tests::http::send_request;
-use tests::process::Cluster;
+use tests::process::{Cluster, run_ok};
 use tokio::time::timeout;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -62,6 +62,10 @@ fn lock_is_exclusive_renewed_and_reports_its_loss() {
         locks.delete("deleted").await.unwrap();
         assert_eq!(deleted.release().await.unwrap_err().kind(), ErrorKind::LockLost);
     });
+
+    let truncated = cluster.block_on(locks.lock("truncated", HOUR)).unwrap();
+    run_ok(cluster.kvctl(&["keyspaces", "truncate", "locks", "--yes", "--force=data-loss"]));
+    assert_eq!(cluster.block_on(truncated.release()).unwrap_err().kind(), ErrorKind::LockLost);
 
     // A holder that cannot reach any node is notified, and does not regain the lock.
     let lock = cluster.block_on(locks.lock("cut-off", TTL)).unwrap();
