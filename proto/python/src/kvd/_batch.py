@@ -117,8 +117,9 @@ class Batch:
                 rejected = sum(error.outcome is Outcome.NOT_APPLIED for _, error in failures)
                 key, first = failures[0]
                 raise BatchError(
-                    f"{len(failures)} of the first {consumed} writes failed, and no later ones were"
-                    f" sent; the error for key {key!r} was: {first}",
+                    f"{len(failures)} of {consumed} writes failed and the rest were applied; any"
+                    f" further input was not sent; first failure, for key {key!r}:"
+                    f" {first.details.get('what', first)}",
                     outcome=Outcome.NOT_APPLIED if rejected == consumed else Outcome.UNKNOWN,
                     failures=failures,
                     consumed=consumed,

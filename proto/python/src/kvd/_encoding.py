@@ -64,6 +64,10 @@ def format_query(parameters: Parameters) -> str:
 
 def check_context(context: str) -> str:
     """Rejects text that is not a causal context, before it is copied into a header."""
+    if not isinstance(context, str):
+        raise TypeError(f"a context must be str, not {type(context).__name__}")
+    if not context:
+        raise ValueError("the context is missing; a scan with keys_only returns no contexts")
     if not (context.startswith("kvc1.") and context.isascii() and context.isprintable()):
         raise ValueError("invalid context: expected the context of an earlier result")
     return context

@@ -219,7 +219,7 @@ class Keyspace:
     ) -> int:
         """Puts a mapping or a stream of pairs, and returns their number. Raises BatchError."""
         pairs = items.items() if isinstance(items, Mapping) else items
-        puts = (Put(key, value, ttl=ttl) for key, value in pairs)
+        puts = (Put(key, value, ttl=ttl) for key, value in map(_check_pair, pairs))
         return Batch(self._scope, w=w, strict=strict).write_all(puts)
 
     def delete_many(
@@ -244,8 +244,8 @@ class Keyspace:
         """Iterates over the keys that start with `prefix`, fetching pages as they are needed.
 
         A single key group is sorted, and supports `reverse` and the range from `prefix + start` up
-        to but excluding `prefix + end`. With `keys_only`, the entries have no values, and their
-        context is empty, so a delete with that context removes nothing.
+        to but excluding `prefix + end`. With `keys_only`, the entries have neither values nor a
+        usable context.
 
         If too few replicas respond, Unavailable is raised. With `on_missing`, the listing continues
         instead, and the function receives the names of the nodes that a page lacks.
@@ -268,6 +268,9 @@ class Keyspace:
             if page.missing and on_missing is not None:
                 on_missing(page.missing)
             entries = page.entries[:limit]
+            if keys_only:
+                # A write must reject this context. The empty context would replace nothing.
+                entries = [dataclasses.replace(entry, context="") for entry in entries]
             yield from entries
             if page.cursor is None:
                 return
@@ -304,3 +307,9 @@ def _check_collection(keys: Iterable[Data]) -> Iterable[Data]:
     if isinstance(keys, str | bytes):
         raise TypeError("expected a collection of keys, not a single key")
     return keys
+
+
+def _check_pair(pair: T) -> T:
+    if isinstance(pair, str | bytes):
+        raise TypeError("expected a (key, value) pair, not a single string")
+    return pair

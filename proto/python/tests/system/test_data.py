@@ -67,6 +67,12 @@ class DataTest(ClusterTest):
         self.assertTrue([entry.value for entry in entries] == list(rows.values()))
         self.assertTrue(all(entry.siblings[0].expires_at_ms for entry in entries))
         self.assertEqual(sum(1 for _ in client.scan("small", keys_only=True)), 2100)
+        listed = next(client.scan("small", keys_only=True))
+        self.assertRaises(ValueError, client.delete, listed.key, context=listed.context)
+        self.assertRaises(
+            ValueError, client.batch, [kvd.Delete(listed.key, context=listed.context)]
+        )
+        self.assertRaises(TypeError, client.put_many, ["ab"])
 
     def test_range_of_a_group_spans_pages(self):
         client = self.connect(keyspace="groups")
