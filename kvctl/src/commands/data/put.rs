@@ -14,7 +14,6 @@ use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteReply};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of attempts for a read-modify-write that conflicts with concurrent writes from
 /// other clients.
@@ -121,11 +120,10 @@ pub(crate) async fn send_put(
     write: PutParams<'_>,
     quorum: &WriteQuorum,
 ) -> Result<WriteReply, Failure> {
-    let (action, was_sent) =
-        (format!("put {}", key::to_display_string(write.key)), AtomicBool::new(write.retry));
+    let action = format!("put {}", key::to_display_string(write.key));
     let route = Route::Key { keyspace: &settings.keyspace, key: write.key };
     connection
-        .call_routed(&action, connection.write_policy(&settings.keyspace), route, |budget| {
+        .call_with_attempt(&action, connection.write_policy(&settings.keyspace), route, |attempt| {
             PutRequest {
                 keyspace: settings.keyspace.clone(),
                 key: write.key.clone(),
@@ -133,13 +131,13 @@ pub(crate) async fn send_put(
                 context: write.context.clone(),
                 w: quorum.w,
                 strict: strict_override(quorum),
-                timeout_ms: server_timeout_ms(budget),
+                timeout_ms: server_timeout_ms(attempt.budget),
                 request_id: write.request_id.clone(),
                 explain: write.explain,
                 replace: false,
                 ttl_ms: write.ttl_ms,
                 only_if: write.only_if.into(),
-                retry: was_sent.swap(true, Ordering::Relaxed),
+                retry: write.retry || attempt.is_retry,
                 adds: None,
                 ..Default::default()
             }

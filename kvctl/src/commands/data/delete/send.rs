@@ -8,11 +8,11 @@ use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kvd_client::cluster::may_succeed_elsewhere;
+use kvd_client::cluster::{Attempt, may_succeed_elsewhere};
 use proto::v1::{
     BatchWrite, DeleteRequest, PutOutcome, WriteManyRequest, WriteReply, batch_write, put_outcome,
 };
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of concurrent single deletes per batch, if the node does not accept deletes in
 /// batches.
@@ -130,29 +130,33 @@ impl<'a> BatchDeleter<'a> {
         Ok(results)
     }
 
-    /// Returns the outcomes of the last attempt, and whether there was an earlier attempt.
+    /// Returns the outcomes of the last attempt, and whether an earlier one may have been applied.
     async fn call(
         &self,
         deletes: &[DeleteRequest],
         route: Route<'_>,
     ) -> Result<(Vec<PutOutcome>, bool), Failure> {
-        let attempts = AtomicU32::new(0);
-        let request = |budget| {
-            let was_sent = attempts.fetch_add(1, Ordering::Relaxed) > 0;
+        let is_in_doubt = AtomicBool::new(false);
+        let request = |attempt: &Attempt| {
+            is_in_doubt.store(attempt.is_retry, Ordering::Relaxed);
             let writes = deletes.iter().map(|delete| {
-                let delete = DeleteRequest { retry: was_sent || delete.retry, ..delete.clone() };
+                let delete =
+                    DeleteRequest { retry: attempt.is_retry || delete.retry, ..delete.clone() };
                 BatchWrite { write: Some(batch_write::Write::Delete(delete)) }
             });
-            WriteManyRequest { writes: writes.collect(), timeout_ms: server_timeout_ms(budget) }
+            WriteManyRequest {
+                writes: writes.collect(),
+                timeout_ms: server_timeout_ms(attempt.budget),
+            }
         };
         let keyspace = deletes.first().map_or("", |delete| delete.keyspace.as_str());
         let policy = self.connection.write_policy(keyspace);
-        let reply = self.connection.call_routed("delete keys", policy, route, request);
+        let reply = self.connection.call_with_attempt("delete keys", policy, route, request);
         let outcomes = reply.await?.outcomes;
         if outcomes.len() != deletes.len() {
             return Err(missing_outcome_error());
         }
-        Ok((outcomes, attempts.load(Ordering::Relaxed) > 1))
+        Ok((outcomes, is_in_doubt.load(Ordering::Relaxed)))
     }
 }
 
@@ -161,13 +165,12 @@ async fn send_single(
     delete: DeleteRequest,
 ) -> Result<WriteReply, Failure> {
     let action = format!("delete {}", key::to_display_string(&delete.key));
-    let was_sent = AtomicBool::new(delete.retry);
     let route = Route::Key { keyspace: &delete.keyspace, key: &delete.key };
     connection
-        .call_routed(&action, connection.write_policy(&delete.keyspace), route, |budget| {
+        .call_with_attempt(&action, connection.write_policy(&delete.keyspace), route, |attempt| {
             DeleteRequest {
-                timeout_ms: server_timeout_ms(budget),
-                retry: was_sent.swap(true, Ordering::Relaxed),
+                timeout_ms: server_timeout_ms(attempt.budget),
+                retry: delete.retry || attempt.is_retry,
                 ..delete.clone()
             }
         })

@@ -17,7 +17,6 @@ use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeSet, HashSet};
 use std::slice::from_ref;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of members per batch.
 const BATCH: usize = 256;
@@ -118,13 +117,12 @@ impl SetChange<'_> {
                 ..PutRequest::default()
             });
         }
-        let was_sent = AtomicBool::new(false);
         let reply = self
             .connection
-            .call("sadd", RetryPolicy::OrderedWrite, |budget| {
-                let retry = was_sent.swap(true, Ordering::Relaxed);
+            .call_with_attempt("sadd", RetryPolicy::OrderedWrite, Route::Any, |attempt| {
+                let retry = attempt.is_retry;
                 let puts = puts.iter().map(|put| PutRequest { retry, ..put.clone() }).collect();
-                PutManyRequest { puts, timeout_ms: server_timeout_ms(budget) }
+                PutManyRequest { puts, timeout_ms: server_timeout_ms(attempt.budget) }
             })
             .await?;
         let mut outcomes = reply.outcomes.into_iter().map(put_outcome_to_result);
