@@ -409,9 +409,10 @@ impl Restore<'_> {
             let total = (self.selection == KeySelection::All).then(|| target.backup.value_bytes());
             let source = Source { items: self.read_selected_items(target), total };
             let settings = self.settings_for(target);
-            exits.push(load::load_source(&settings, self.connection, &self.options, source).await?);
+            let exit = load::load_source(&settings, self.connection, &self.options, source).await?;
+            exits.push(exit);
             // Mapping the databases last prevents Redis clients from using the keyspace during the load.
-            target.mappings.apply(self.settings, self.connection).await;
+            target.mappings.apply(self.settings, self.connection, exit == Exit::Ok).await;
         }
         let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
         exits.retain(|exit| *exit != Exit::Ok);

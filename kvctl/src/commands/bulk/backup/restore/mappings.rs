@@ -30,7 +30,9 @@ impl MappingPlan {
             let reason = match current.iter().find(|it| it.number == mapping.number) {
                 Some(it) if it.keyspace == destination || it.keyspace == original => continue,
                 Some(it) => format!("the database is mapped to keyspace {}", it.keyspace),
-                None if destination != original => "the keyspace has another name".to_owned(),
+                None if destination != original => {
+                    format!("keyspace {original} is being restored as {destination}")
+                }
                 None if exists => "the keyspace already exists".to_owned(),
                 None => {
                     plan.additions.push(mapping);
@@ -46,14 +48,24 @@ impl MappingPlan {
         plan
     }
 
-    /// Creates the mappings. A failure does not stop the restore, but is printed even with `--quiet`.
-    pub(super) async fn apply(&self, settings: &Settings, connection: &Connection) {
+    /// Creates the mappings if all values were loaded. A failure does not stop the restore,
+    /// but is printed even with `--quiet`.
+    pub(super) async fn apply(
+        &self,
+        settings: &Settings,
+        connection: &Connection,
+        is_loaded: bool,
+    ) {
         for mapping in &self.additions {
             let number = mapping.number;
-            match map_if_free(connection, mapping).await {
+            let result = match is_loaded {
+                true => map_if_free(connection, mapping).await.map_err(|it| it.summary()),
+                false => Err("some values were not restored".to_owned()),
+            };
+            match result {
                 Ok(()) => print_note(settings, &format!("mapped Redis database {number}")),
-                Err(failure) => {
-                    let (reason, command) = (failure.summary(), format_map_command(mapping));
+                Err(reason) => {
+                    let command = format_map_command(mapping);
                     let warning = format!(
                         "warning: failed to map Redis database {number}: {reason}; \
                          to map it: {command}"
