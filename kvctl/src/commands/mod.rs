@@ -149,6 +149,7 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
     let waits = matches!(
         command,
         Command::Check(_)
+            | Command::Watch(_)
             | Command::Rebalance(_)
             | Command::Plan(_)
             | Command::Ops(_)

@@ -170,9 +170,13 @@ fn check_invalid_requests(cluster: &Cluster) {
             ErrorCode::ArgumentInvalid
         );
     }
-    for (command, code) in
-        [("watch", 2), ("watch k --prefix k/", 2), ("watch --prefix k/", 2), ("-k no watch k", 3)]
-    {
+    for (command, code) in [
+        ("watch", 2),
+        ("watch k --prefix k/", 2),
+        ("watch --prefix k/", 2),
+        ("-k no watch k", 3),
+        ("watch k --count 1 --timeout 3s", 7),
+    ] {
         assert_exit_code(&run(cluster.kvctl(&Vec::from_iter(command.split(' ')))), code);
     }
 }

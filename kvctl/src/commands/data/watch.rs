@@ -60,7 +60,13 @@ pub(crate) async fn run(
     // The initial snapshot counts like a later one.
     let remaining = count.map(|count| count.saturating_add(1));
     let mut printer = Printer { settings, keys_only, remaining, is_in_snapshot: false };
-    follow(connection, request, |reply| printer.print_reply(&reply)).await?;
+    let watching = follow(connection, request, |reply| printer.print_reply(&reply));
+    let limit = settings.wait_timeout.unwrap_or(Duration::MAX);
+    tokio::time::timeout(limit, watching).await.map_err(|_| {
+        Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "the watch timed out")
+            .why(format!("--timeout limits the watch to {}", proto::duration::format(limit)))
+            .advice("omit --timeout to watch until interrupted")
+    })??;
     Ok(Exit::Ok)
 }
 
@@ -75,8 +81,13 @@ async fn follow(
     let timeout = connection.settings().timeout;
     let mut watch = Subscription::new(connection.cluster().clone(), request, timeout);
     let mut give_up_at = Some(Instant::now() + timeout);
+    let mut is_disconnected = false;
     loop {
-        let failure = match watch.next().await {
+        let next = watch.next().await;
+        if next.is_ok() && std::mem::take(&mut is_disconnected) {
+            output::print_note(connection.settings(), "watch resumed");
+        }
+        let failure = match next {
             Ok(reply) => match handle(reply)? {
                 ControlFlow::Break(()) => return Ok(()),
                 ControlFlow::Continue(()) => {
@@ -91,6 +102,10 @@ async fn follow(
         let now = Instant::now();
         if is_permanent || now >= *give_up_at.get_or_insert(now + RESUME_PERIOD) {
             return Err(failure);
+        }
+        if !std::mem::replace(&mut is_disconnected, true) {
+            let warning = format!("warning: watch disconnected, retrying: {}", failure.summary());
+            output::print_note(connection.settings(), &warning);
         }
         connection.switch_node().await;
     }
