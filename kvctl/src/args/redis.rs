@@ -11,7 +11,7 @@ pub(crate) enum RedisCommand {
     /// Map a Redis database to a last-write-wins or linearizable keyspace, replacing any earlier
     /// mapping and its options
     #[command(
-        after_help = "Examples:\n  kvctl redis map 0 counters --scripts --yes\n  kvctl redis map 1 counters --non-atomic-multi --dry-run"
+        after_help = "Examples:\n  kvctl redis map 0 counters --scripts --yes\n  kvctl redis map 0 counters --scripts --non-atomic-multi --dry-run"
     )]
     Map(RedisMapArgs),
     /// Remove the mapping of a Redis database, keeping its data
@@ -33,8 +33,8 @@ pub(crate) struct RedisMapArgs {
     /// Keyspace that stores the database
     #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: String,
-    /// Allow MSET, DEL, UNLINK and transactions with several keys. They are atomic only for each key,
-    /// and so is WATCH
+    /// Allow MSET, DEL, UNLINK and transactions with several keys. These commands and WATCH are
+    /// atomic per key, not across keys
     #[arg(long)]
     pub non_atomic_multi: bool,
     /// Allow conditions such as SET NX in a last-write-wins keyspace. Concurrent writes can all

@@ -4,7 +4,9 @@
 
 use bytes::Bytes;
 use kvd_core::key::KeyError;
-use kvd_core::placement::layout::{Keyspace, Layout, LayoutError, Mode, is_valid_name};
+use kvd_core::placement::layout::{
+    ConflictPolicy, Keyspace, Layout, LayoutError, Mode, is_valid_name,
+};
 use kvd_core::quorum::sizes::QuorumError;
 use kvd_core::value::Codec;
 use kvd_core::version::context::ContextError;
@@ -315,8 +317,22 @@ pub fn too_few_nodes_for_keyspace(requested: &Keyspace, nodes: u8) -> Failure {
             few.advice += &format!(" {flag} {}", size.min(nodes));
         }
     }
-    if requested.mode == Mode::Strict {
+    if requested.is_linearizable() {
+        few.advice += " --mode linearizable";
+    } else if requested.mode == Mode::Strict {
         few.advice += " --mode strict";
+    }
+    if requested.conflicts == ConflictPolicy::LastWriteWins {
+        few.advice += " --conflicts newest";
+    }
+    if let Some(separator) = requested.group_by {
+        few.advice += &format!(" --group-by {}", quoted(&char::from(separator).to_string()));
+    }
+    for (flag, ms) in [("--ttl", requested.ttl_ms), ("--ttl-max", requested.ttl_max_ms)] {
+        if ms > 0 {
+            let ttl = proto::duration::format(std::time::Duration::from_millis(ms));
+            few.advice += &format!(" {flag} {ttl}");
+        }
     }
     few.advice += match requested.compression {
         None => "",

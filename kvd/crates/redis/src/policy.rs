@@ -40,9 +40,10 @@ pub(crate) fn check_conditions(database: &Database, subject: &str) -> Result<(),
     }
     Err(Error::invalid(format!(
         "{subject} depends on the key's current state, which last-write-wins keyspace {} cannot \
-         check atomically; use a linearizable keyspace, or map database {} with --weak-conditions, \
-         which suits session IDs but is unsafe for locks",
-        database.keyspace, database.number
+         check atomically; use a linearizable keyspace, or allow weak conditions, which suit session \
+         IDs but are unsafe for locks: {}",
+        database.keyspace,
+        format_map_command(&Database { weak_conditions: true, ..database.clone() })
     )))
 }
 
@@ -52,9 +53,8 @@ pub(crate) fn check_several_keys(database: &Database, subject: &str) -> Result<(
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "{subject} with several keys cannot be atomic; to run it one key at a time, map database \
-         {} with --non-atomic-multi",
-        database.number
+        "{subject} with several keys cannot be atomic; to run it one key at a time: {}",
+        format_map_command(&Database { non_atomic_multi: true, ..database.clone() })
     )))
 }
 
@@ -62,9 +62,24 @@ pub(crate) fn check_several_keys(database: &Database, subject: &str) -> Result<(
 pub(crate) fn check_scripts(database: &Database) -> Result<(), Error> {
     match database.scripts {
         true => Ok(()),
+        false if database.is_linearizable => Err(Error::invalid(format!(
+            "scripts are disabled; to enable them: {}",
+            format_map_command(&Database { scripts: true, ..database.clone() })
+        ))),
         false => Err(Error::invalid(format!(
             "scripts are disabled; map database {} to a linearizable keyspace with --scripts",
             database.number
         ))),
     }
+}
+
+/// Returns the command that creates the mapping. It lists all flags, because it replaces the old ones.
+fn format_map_command(database: &Database) -> String {
+    let flags = [
+        (database.non_atomic_multi, " --non-atomic-multi"),
+        (database.weak_conditions, " --weak-conditions"),
+        (database.scripts, " --scripts"),
+    ];
+    let flags: String = flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect();
+    format!("kvctl redis map {} {}{flags}", database.number, database.keyspace)
 }

@@ -18,6 +18,8 @@ pub(super) fn to_error(failure: &ErrorDetail) -> Error {
         | ErrorCode::LayoutStale
         | ErrorCode::ReplicaClosed
         | ErrorCode::PlanStale
+        | ErrorCode::PlanRefused
+        | ErrorCode::Blank
         | ErrorCode::DiskFull
         | ErrorCode::StorageFailed => ErrorKind::TryAgain,
         _ => ErrorKind::Invalid,

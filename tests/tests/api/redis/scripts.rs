@@ -81,6 +81,7 @@ fn scripts_are_confined() {
     for (script, expected) in SUCCEEDING {
         assert_eq!(client.call(&["EVAL", script, "0"]).text(), expected, "{script}");
     }
+    client.check_error("MSET a 1 b 2", "kvctl redis map 0 db0 --non-atomic-multi --scripts");
     client.check_error("EVAL return 2 a b", "only a script with one key");
     client.check("EVAL return{ok='a\\r\\n+forged'} 0", "a  +forged");
 

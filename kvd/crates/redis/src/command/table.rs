@@ -143,7 +143,7 @@ fn unknown_command_error(name: &[u8]) -> Error {
         |names: &str| names.split(' ').any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
     Error::invalid(match OUT_OF_SCOPE.iter().find(|(_, names)| lists_name(names)) {
         Some((feature, _)) => format!(
-            "unsupported command '{}': {feature} are out of scope, because kvd stores only strings",
+            "unsupported command '{}': {feature} are out of scope; the Redis port supports only strings",
             quote(name)
         ),
         None => format!("unknown command '{}'; see COMMAND LIST", quote(name)),
