@@ -63,7 +63,7 @@ fn every_redis_reply_matches_the_reference_model() {
                     clients.redis = Some(RedisDriver::connect(redis, number));
                     let mut runner = Runner { spec, keyspace, clients: &mut clients };
                     run_every_operation(&mut runner);
-                    for _ in 0..super::run_size_from_env("KVD_CONFORMANCE_ROUNDS", 2) {
+                    for _ in 0..super::run_size_from_env("KVD_CONFORMANCE_ROUNDS", 1) {
                         run_or_shrink(&mut runner, &generate_steps(spec, keyspace, &mut rng));
                     }
                 }

@@ -21,6 +21,9 @@ use tokio::time::Instant;
 /// The time before a spilled deadline at which it is loaded back into memory.
 const PRELOAD_MS: u64 = 1000;
 
+/// The maximum time that a request waits for the file, which is locked while it is being written.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The lease deadlines that a node tracks.
 pub struct Leases {
     table: Mutex<DeadlineTable>,
@@ -99,8 +102,9 @@ impl Leases {
             return false;
         }
         let (leases, key) = (Arc::clone(self), key.clone());
-        let at_ms = blocking::spawn(move || leases.find_deadline_ms(&key, lease.origin)).await;
-        at_ms.ok().flatten().is_some_and(|at_ms| at_ms <= self.to_ms(clock::now()))
+        let lookup = blocking::spawn(move || leases.find_deadline_ms(&key, lease.origin));
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await;
+        matches!(found, Ok(Ok(Some(at_ms))) if at_ms <= self.to_ms(clock::now()))
     }
 
     /// Stops tracking the lease on `key` that was started by the write `origin`. Does nothing if

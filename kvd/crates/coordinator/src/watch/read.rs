@@ -145,8 +145,13 @@ impl<S> Reader<'_, S> {
         let (sets, prefix) = (self.source.replica_sets(&cluster)?, &self.source.target.key);
         let replicas = (&*cluster, &sets, cluster.keyspace(&self.source.keyspace)?.mode);
         let limits = (LISTED_KEYS_MAX, self.deadline(&cluster));
-        let (MergedPage { page, divergent }, covered) =
+        let (mut merged, covered) =
             read_group_page(scans, replicas, (prefix, after), limits).await?;
+        let keyspace = self.source.target.key.keyspace();
+        if keyspace.is_linearizable() {
+            merged.mark_expired_leases(keyspace, clock::now_ms());
+        }
+        let MergedPage { page, divergent } = merged;
         let mut through = page.through.map(|(_, key)| key);
         let mut reads = Vec::with_capacity(page.entries.len());
         for (key, merged) in page.entries {

@@ -11,7 +11,7 @@ pub const NOT_AFTER: HeaderName = HeaderName::from_static(proto::window::NOT_AFT
 
 const TIME: HeaderName = HeaderName::from_static(proto::window::TIME_HEADER);
 
-/// Longer than any request, and short enough not to overflow an instant.
+/// The maximum window length. It exceeds every request timeout, and cannot overflow an instant.
 const WINDOW_MAX: Duration = Duration::from_secs(86_400);
 
 /// The period in which a node may choose the precedence of a client's write.
