@@ -1,8 +1,13 @@
 //! The daemon's entry point. All other code is in the library crate, so that it is compiled only
 //! once.
 
-/// The global allocator. jemalloc uses slightly less CPU time per request than the system
-/// allocator, and returns freed memory to the operating system sooner.
+/// With glibc's allocator, many long-lived allocations such as idle watchers fragment the heap and
+/// slow down every request.
+#[cfg(not(feature = "jemalloc"))]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// jemalloc has background threads that return freed memory even while the node is idle.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
