@@ -27,7 +27,7 @@ use tests::topology::{parse_json_output, wait_until_all_up};
 const ROUNDS: usize = 3;
 
 /// The number of keys that `kvctl bench` writes before it starts to measure.
-const KEYS: &str = "2000";
+const KEYS: &str = "500";
 
 fn main() {
     let sections: [(&str, fn()); 4] = [
@@ -64,16 +64,28 @@ struct Counters {
     cpu_us: f64,
     machine_cpu_us: f64,
     packets: f64,
+    data_packets: f64,
     requests: f64,
 }
 
 impl Counters {
+    /// Subtracts the idle cost of the cluster.
+    fn without(self, idle: Self) -> Self {
+        Self {
+            cpu_us: self.cpu_us - idle.cpu_us,
+            packets: self.packets - idle.packets,
+            data_packets: self.data_packets - idle.data_packets,
+            ..self
+        }
+    }
+
     /// Returns the rates over `period`.
     fn sample_rates(cluster: &Cluster, period: Duration) -> Self {
         let read = || Self {
             cpu_us: ResourceUsage::from_cluster(cluster).cpu_us as f64,
             machine_cpu_us: machine_cpu_us() as f64,
             packets: count_loopback_packets() as f64,
+            data_packets: count_data_packets() as f64,
             requests: 0.0,
         };
         let (began, before) = (Instant::now(), read());
@@ -83,6 +95,7 @@ impl Counters {
             cpu_us: (after.cpu_us - before.cpu_us) / seconds,
             machine_cpu_us: (after.machine_cpu_us - before.machine_cpu_us) / seconds,
             packets: (after.packets - before.packets) / seconds,
+            data_packets: (after.data_packets - before.data_packets) / seconds,
             requests: 0.0,
         }
     }
@@ -93,6 +106,14 @@ fn count_loopback_packets() -> u64 {
     count.trim().parse().unwrap()
 }
 
+/// Returns the number of TCP segments with a payload. At a low load, each carries one message.
+fn count_data_packets() -> u64 {
+    let table = std::fs::read_to_string("/proc/net/netstat").unwrap();
+    let mut rows = table.lines().filter(|it| it.starts_with("TcpExt:")).map(str::split_whitespace);
+    let mut counters = rows.next().unwrap().zip(rows.next().unwrap());
+    counters.find(|(name, _)| *name == "TCPOrigDataSent").unwrap().1.parse().unwrap()
+}
+
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
@@ -100,25 +121,31 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 fn measure_requests() {
     let clusters = [3, 12].map(start_cluster);
-    let idle = clusters.each_ref().map(|it| Counters::sample_rates(it, Duration::from_secs(4)));
+    // New connections cause extra traffic, which must not count as idle cost.
+    clusters.iter().for_each(|cluster| _ = sample_under_load(cluster, "put", 100));
     let cores = std::thread::available_parallelism().unwrap().get() as f64;
-    println!("      nodes  requests/s  CPU us  packets  machine CPU");
-    for (mix, per_node) in [("put", 60), ("get", 200)] {
+    println!("      nodes  requests/s  CPU us  packets  with data  machine CPU");
+    // These rates keep two cores below 60% utilization with 12 nodes.
+    for (mix, per_node) in [("put", 25), ("get", 70)] {
         let mut rounds = [Vec::new(), Vec::new()];
         for _ in 0..ROUNDS {
             for (cluster, rounds) in clusters.iter().zip(&mut rounds) {
-                rounds.push(sample_under_load(cluster, mix, per_node * cluster.nodes.len()));
+                let idle = Counters::sample_rates(cluster, Duration::from_secs(3));
+                rounds.push(
+                    sample_under_load(cluster, mix, per_node * cluster.nodes.len()).without(idle),
+                );
             }
         }
         let cpu_us = [0, 1].map(|at| {
             let median_of =
                 |value: &dyn Fn(&Counters) -> f64| median(rounds[at].iter().map(value).collect());
-            let cpu_us = median_of(&|it| (it.cpu_us - idle[at].cpu_us) / it.requests);
+            let cpu_us = median_of(&|it| it.cpu_us / it.requests);
             println!(
-                "{mix}  {:>6}  {:>10.0}  {cpu_us:>6.0}  {:>7.1}  {:>10.0}%",
+                "{mix}  {:>6}  {:>10.0}  {cpu_us:>6.0}  {:>7.1}  {:>9.1}  {:>10.0}%",
                 clusters[at].nodes.len(),
                 median_of(&|it| it.requests),
-                median_of(&|it| (it.packets - idle[at].packets) / it.requests),
+                median_of(&|it| it.packets / it.requests),
+                median_of(&|it| it.data_packets / it.requests),
                 median_of(&|it| it.machine_cpu_us) / cores / 1e4,
             );
             cpu_us
