@@ -10,7 +10,7 @@
 //!
 //! Without arguments, all sections run. `KVD_BENCH_SECONDS` is the number of rounds per row, each of
 //! about one second. `KVD_BENCH_KEYS` is the number of expiring keys. It defaults to 1,000,000, or to
-//! 200,000 in a linearizable keyspace, where a million keys take several minutes.
+//! 200,000 in a linearizable keyspace, where a million keys take about ten minutes.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 #[path = "peers/connection.rs"]
@@ -50,8 +50,9 @@ const TTL: Duration = Duration::from_secs(5);
 /// The maximum time to wait for expiry, unless `KVD_BENCH_KEYS` is set.
 const EXPIRY_WAIT_MAX: Duration = Duration::from_secs(45);
 
-/// The maximum time for which the reclamation rate is measured.
-const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(25);
+/// The maximum time for which the reclamation rate is measured. A node reports its count only at the
+/// end of a pass, and needs two passes.
+const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(300);
 
 fn main() {
     let requested = Vec::from_iter(std::env::args().skip(1).filter(|it| !it.starts_with('-')));
