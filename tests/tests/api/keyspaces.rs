@@ -183,7 +183,9 @@ fn topology_file_creates_and_changes_every_setting() {
 #[test]
 fn command_suggested_for_a_small_cluster_keeps_the_requested_settings() {
     let cluster = Cluster::start(1);
-    for flags in ["--mode linearizable --group-by /", "--conflicts newest --ttl 1h --ttl-max 2h"] {
+    for flags in
+        ["--mode linearizable --group-by /", "--conflicts newest --ttl 1h30m --ttl-max 2h30m"]
+    {
         let output = run(kvctl(&cluster, &format!("keyspaces create k {flags}")));
         let message = to_string_lossy(&output.stderr);
         assert!(message.contains(&format!("kvctl keyspaces create k --n 1 {flags}")), "{message}");
