@@ -115,7 +115,8 @@ const SCRIPTS: &[&str] = &[
     "return redis.call('get', KEYS[1])",
     "return {redis.call('set', KEYS[1], ARGV[1]), redis.call('strlen', KEYS[1]), nil, 1}",
     "return redis.call('set', KEYS[1], 10 / 2, 'nx', 'get')",
-    "return redis.pcall('incrby', KEYS[1], ARGV[1])",
+    // Lua rounds the largest sums to 2^63, for which the reply of Redis depends on the processor.
+    "local n = redis.pcall('incrby', KEYS[1], ARGV[1]) return n == 2^63 and 'max' or n",
     "redis.call('append', KEYS[1], '1') return redis.call('incr', KEYS[1]) > 0",
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0",
     "return {pcall(redis.call, 'decr', KEYS[1])} ~= nil",
