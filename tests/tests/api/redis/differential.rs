@@ -227,6 +227,10 @@ impl Generator {
             match self.rng.below(20) {
                 0 => {
                     let template = self.pick(TOP_LEVEL_COMMANDS);
+                    if template == "DBSIZE" {
+                        // Redis counts an expired key until it is evicted, which an access forces.
+                        pipeline.extend(KEYS.iter().map(|&key| vec!["EXISTS".into(), key.into()]));
+                    }
                     pipeline.push(self.expand(template));
                 }
                 1 | 2 => pipeline.extend(self.generate_transaction()),
