@@ -34,6 +34,9 @@ const DEFAULT_REPAIR_INTERVAL: Option<Duration> = Some(Duration::from_secs(600))
 /// Default maximum lifetime of a connection.
 const DEFAULT_CONNECTION_AGE: Option<Duration> = Some(Duration::from_secs(3600));
 
+/// The default of `--hint-total-mib`, as a multiple of `--hint-mib`.
+const HINT_TOTAL_FACTOR: u32 = 16;
+
 /// Default for `--connects-per-second-max`.
 const CONNECTS_PER_SECOND: NonZeroU32 = NonZeroU32::new(256).unwrap();
 
@@ -260,6 +263,10 @@ pub struct Flags {
     /// for an unavailable node. Default: 1024.
     #[arg(long, env = "KVD_HINT_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=16_777_216))]
     pub hint_mib: Option<u32>,
+    /// Maximum total size of the hints stored for all peers together, in MiB. Default: 16 times
+    /// --hint-mib.
+    #[arg(long, env = "KVD_HINT_TOTAL_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=268_435_456))]
+    pub hint_total_mib: Option<u32>,
     /// Disk usage, in percent, at which the node logs a low disk space warning. Default: 85.
     #[arg(long, env = "KVD_DISK_WARN_PERCENT", value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub disk_warn_percent: Option<u8>,
@@ -381,6 +388,8 @@ struct ConfigFile {
     write_buffer_mib: Option<u32>,
     #[serde(default, deserialize_with = "deserialize_hint_mib")]
     hint_mib: Option<u32>,
+    #[serde(default, deserialize_with = "deserialize_hint_total_mib")]
+    hint_total_mib: Option<u32>,
     #[serde(default, deserialize_with = "deserialize_disk_warn_percent")]
     disk_warn_percent: Option<u8>,
     #[serde(default, deserialize_with = "deserialize_disk_full_percent")]
@@ -440,6 +449,8 @@ pub struct Config {
     pub write_buffer_bytes: usize,
     /// Maximum total size, in bytes, of the hints stored for each peer.
     pub hint_bytes_max: u64,
+    /// Maximum total size, in bytes, of the hints stored for all peers together.
+    pub hint_total_bytes_max: u64,
     /// The disk usage thresholds at which the node logs a warning and starts to reject puts.
     pub watermarks: Watermarks,
     /// The scrub interval and rate limit.
@@ -579,6 +590,9 @@ impl Config {
                 .unwrap_or(CONNECTS_PER_SECOND),
             age,
         };
+        let hint_mib = flags.hint_mib.or(file.hint_mib).unwrap_or(1024);
+        let hint_total_mib =
+            flags.hint_total_mib.or(file.hint_total_mib).unwrap_or(HINT_TOTAL_FACTOR * hint_mib);
         Ok(Self {
             listen,
             advertise,
@@ -600,9 +614,8 @@ impl Config {
                 as usize
                 * 1024
                 * 1024,
-            hint_bytes_max: u64::from(flags.hint_mib.or(file.hint_mib).unwrap_or(1024))
-                * 1024
-                * 1024,
+            hint_bytes_max: u64::from(hint_mib) * 1024 * 1024,
+            hint_total_bytes_max: u64::from(hint_total_mib) * 1024 * 1024,
             watermarks: Watermarks {
                 warn: flags.disk_warn_percent.or(file.disk_warn_percent).unwrap_or(85),
                 full: flags.disk_full_percent.or(file.disk_full_percent).unwrap_or(95),
@@ -702,6 +715,12 @@ fn deserialize_hint_mib<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
     deserialize_bounded_integer(deserializer, "hint_mib", 16_777_216)
+}
+
+fn deserialize_hint_total_mib<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    deserialize_bounded_integer(deserializer, "hint_total_mib", 268_435_456)
 }
 
 fn deserialize_transfer_mib_per_second<'de, D: Deserializer<'de>>(

@@ -11,6 +11,7 @@ use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{exchange, levels, own_address, propagation, witness};
+use kvd_cluster::node::links::OUTBOUND_CONNECTIONS_MAX;
 use kvd_cluster::node::{Node, Security, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
@@ -47,6 +48,7 @@ use proto::v1::admin_server::AdminServer;
 use proto::v1::kv_server::KvServer;
 use proto::v1::replica_server::ReplicaServer;
 use proto::v1::usage_server::UsageServer;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -74,6 +76,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// oversized value gets a descriptive error instead of a transport error.
 const CLIENT_REQUEST_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// The number of file descriptors reserved for storage files and listening sockets.
+const EXTRA_FILES: usize = 512;
+
 /// Connection limits for the separate metrics port.
 const METRICS_LIMITS: Limits = Limits {
     connections: 64,
@@ -97,7 +102,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // opened.
     let (tls, access) = config.load_security_files()?;
     let tls = tls.map(Arc::new);
-    raise_open_file_limit(config.limits.connections);
+    raise_open_file_limit(config.limits);
     // Bind the port before opening the data directory, so that nothing on disk changes if the port
     // is in use.
     let listener = TcpListener::bind(config.listen).await.with_context(|| {
@@ -136,6 +141,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let access = (access, config.access.clone());
     let security = Security::new(tls, access, directory.path(), config.limits.age, outgoing);
     let node = restore_node(&config, (directory, store.clone()), own_address, security)?;
+    warn_if_open_file_limit_is_low(&node, config.limits);
     node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
     let source = ConnectionSource::Socket(listener);
@@ -219,6 +225,7 @@ pub(crate) fn open_store(
         write_buffer_bytes: config.write_buffer_bytes,
         segment_bytes,
         hint_bytes_max: config.hint_bytes_max,
+        hint_total_bytes_max: config.hint_total_bytes_max,
     };
     let store = Store::open(&mut directory, open_disk()?, &options)?;
     Ok((directory, store))
@@ -381,20 +388,35 @@ fn select_source_address(listens_on: IpAddr, advertised: &str) -> Option<IpAddr>
     (advertised.ip() == listens_on && !listens_on.is_unspecified()).then_some(listens_on)
 }
 
-/// Raises the open file limit to cover all connections and storage files.
-fn raise_open_file_limit(connections: usize) {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    const EXTRA_FILES: u64 = 512;
-    // Allow for the client connections, and the same number again for peer connections.
-    let required = 2 * connections as u64 + EXTRA_FILES;
+/// Returns the number of file descriptors that a node with `peers` peers needs in normal operation.
+fn compute_required_files(limits: Limits, peers: usize) -> u64 {
+    // A linked peer uses two connections in each direction.
+    let links = (4 * peers).min(2 * OUTBOUND_CONNECTIONS_MAX);
+    (limits.connections + links.max(limits.connections) + EXTRA_FILES) as u64
+}
+
+/// Raises the open file limit to cover all connections and storage files, as far as the hard limit
+/// allows. The target does not depend on the cluster size, because the cluster can grow.
+fn raise_open_file_limit(limits: Limits) {
+    let connections = limits.connections + limits.node_connections() + OUTBOUND_CONNECTIONS_MAX;
     let now = getrlimit(Resource::Nofile);
-    if now.current.is_none_or(|current| current >= required) {
-        return;
+    // Some systems reject a large value even though it is below the hard limit.
+    for target in [(connections + EXTRA_FILES) as u64, compute_required_files(limits, 0)] {
+        let target = now.maximum.map_or(target, |maximum| maximum.min(target));
+        if now.current.is_none_or(|current| current >= target)
+            || setrlimit(Resource::Nofile, Rlimit { current: Some(target), ..now }).is_ok()
+        {
+            return;
+        }
     }
-    let current = now.maximum.map_or(required, |maximum| maximum.min(required));
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(current), ..now });
-    if raised.is_err() || current < required {
+}
+
+fn warn_if_open_file_limit_is_low(node: &Node, limits: Limits) {
+    let peers = node.cluster().map_or(0, |cluster| cluster.peers.len());
+    let (connections, required) = (limits.connections, compute_required_files(limits, peers));
+    if let Some(current) = getrlimit(Resource::Nofile).current.filter(|it| *it < required) {
         tracing::warn!(
+            peers,
             "the open file limit is {current}, but {connections} connections require {required}; \
              raise ulimit -n or lower --connections-max"
         );

@@ -19,11 +19,11 @@ pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
         ConfigCommand::Check(flags) => check_referenced_files(&Config::resolve(*flags)?),
         ConfigCommand::Show(flags) => {
             let path = flags.config.clone();
-            Config::resolve(*flags)?;
+            let config = Config::resolve(*flags)?;
             let matches = proto::env::matches::<Cli>();
             let matches = matches.subcommand().and_then(|(_, config)| config.subcommand());
             let (_, matches) = matches.context("missing config subcommand")?;
-            print!("{}", render_config(matches, path.as_deref()));
+            print!("{}", render_config(&config, matches, path.as_deref()));
             Ok(())
         }
     }
@@ -37,7 +37,7 @@ fn check_referenced_files(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Renders the configuration as TOML, with the source of each setting in a trailing comment.
-fn render_config(matches: &ArgMatches, file: Option<&Path>) -> String {
+fn render_config(config: &Config, matches: &ArgMatches, file: Option<&Path>) -> String {
     let mut text = String::new();
     let contents = file.and_then(|path| std::fs::read_to_string(path).ok());
     let contents: toml::Table = contents.and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -73,6 +73,10 @@ fn render_config(matches: &ArgMatches, file: Option<&Path>) -> String {
             (None, _, None) if let Some(mib) = reduced(key) => {
                 (format!("{key} = {mib}"), "default, reduced to fit the memory limit".to_owned())
             }
+            (None, _, None) if key == "hint_total_mib" => {
+                let mib = config.hint_total_bytes_max / (1024 * 1024);
+                (format!("{key} = {mib}"), "default, derived from hint_mib".to_owned())
+            }
             (None, _, None) => match extract_default_from_help(arg) {
                 Some(word) => (format_toml_line(key, &word), "default".to_owned()),
                 None => continue,
@@ -106,6 +110,19 @@ mod tests {
     use clap::FromArgMatches;
 
     #[test]
+    fn total_hint_limit_follows_the_limit_per_peer_unless_it_is_set() {
+        for (flag, mib) in [("--hint-mib", 48_u64), ("--hint-total-mib", 3)] {
+            let command = Flags::augment_args(Command::new("kvd"));
+            let matches = command.try_get_matches_from(["kvd", "--data-dir", "a", flag, "3"]);
+            let matches = matches.unwrap();
+            let config = Config::resolve(Flags::from_arg_matches(&matches).unwrap()).unwrap();
+            assert_eq!(config.hint_total_bytes_max, mib << 20);
+            let text = render_config(&config, &matches, None);
+            assert!(text.contains(&format!("hint_total_mib = {mib} ")), "{text}");
+        }
+    }
+
+    #[test]
     fn printed_configuration_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let (one, other) = (dir.path().join("kvd.toml"), dir.path().join("shown.toml"));
@@ -119,7 +136,7 @@ mod tests {
         let words =
             ["kvd", "--config", one.to_str().unwrap(), "--cache-mib", "8", "--data-dir", "a \"b\""];
         let (expected, matches) = resolve(&words);
-        let text = render_config(&matches, Some(&one));
+        let text = render_config(&expected, &matches, Some(&one));
         std::fs::write(&other, &text).unwrap();
         assert_eq!(resolve(&["kvd", "--config", other.to_str().unwrap()]).0, expected, "{text}");
         let origin = |key: &str| {

@@ -72,6 +72,7 @@ fn open_store(data_dir: &TempDir) -> (DataDirectory, Store) {
         write_buffer_bytes: 1 << 20,
         segment_bytes: 1 << 20,
         hint_bytes_max: 64 << 20,
+        hint_total_bytes_max: u64::MAX,
     };
     let mut directory = DataDirectory::open(data_dir.path()).unwrap();
     let disk = Arc::new(RealDisk::new(&data_dir.path().join(STORE_DIR)).unwrap());

@@ -202,6 +202,7 @@ impl KvdEngine {
             write_buffer_bytes: 32 << 20,
             segment_bytes: SEGMENT_BYTES,
             hint_bytes_max: 1 << 30,
+            hint_total_bytes_max: u64::MAX,
         };
         let store = Store::open(&mut directory, opened, &options).unwrap();
         Self { store, written, disk, _directory: directory }

@@ -12,6 +12,7 @@ mod network;
 mod node_down;
 mod regions;
 mod scale;
+mod scans;
 mod truncation;
 mod watches;
 

@@ -38,7 +38,7 @@ mod writer;
 pub use changes::ChangeQueue;
 pub use compaction::CompactionProgress;
 pub use hint_totals::HintTotals;
-pub use job::{Completion, PaxosResult, PrepareResult, PreparedWrite};
+pub use job::{Completion, KeyFilter, PaxosResult, PrepareResult, PreparedWrite};
 pub use merkle::{DigestPage, RecordState};
 pub use open::OpenError;
 pub use scan::VerifiedPage;

@@ -18,6 +18,13 @@ pub enum StoreError {
     /// The hint storage for the target node is full. The hint was not stored.
     #[error("hint storage for the target node is full (see --hint-mib)")]
     HintsFull,
+    /// The hints for all target nodes together have reached their limit. The hint was not stored.
+    #[error("hint storage on this node is full (see --hint-total-mib)")]
+    AllHintsFull,
+    /// The store's [key filter](crate::Store::set_key_filter) rejected a key. No part of the job
+    /// was applied.
+    #[error("this node may not store the key under its current layout; retry the request")]
+    NotHolder,
     /// A client write was rejected, for example because it exceeds a limit. The write was not
     /// applied.
     #[error(transparent)]

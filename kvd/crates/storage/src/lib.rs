@@ -43,7 +43,7 @@ pub mod sorted_map;
 pub mod wal;
 
 pub use engine::{
-    ChangeQueue, CompactionProgress, Completion, DigestPage, EncodedCopy, HintTotals,
+    ChangeQueue, CompactionProgress, Completion, DigestPage, EncodedCopy, HintTotals, KeyFilter,
     KeyspaceSample, OpenError, PaxosResult, PrepareResult, PreparedWrite, RecordState, Store,
     StoreMetrics, StoreOptions, StoreStats, VerifiedPage,
 };

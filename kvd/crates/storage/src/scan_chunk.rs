@@ -94,6 +94,11 @@ impl ScanChunk {
         Self { records, through }
     }
 
+    /// Returns the key of the first record, or the last key examined if the chunk has no records.
+    pub fn into_first_key(self) -> Option<Bytes> {
+        self.records.into_iter().next().map(|(key, _)| key).or(self.through)
+    }
+
     /// Returns the key at which the next chunk starts, or `None` if the scan is complete.
     pub fn next_start(&self) -> Option<Vec<u8>> {
         self.through.as_ref().map(|last| [&last[..], &[0]].concat())

@@ -336,6 +336,22 @@ impl Shards {
         })
     }
 
+    /// Returns the first hint key at or after `start`, which may belong to a removed hint. Every
+    /// shard is searched, because hints are sharded by token but sorted by target node.
+    pub fn next_hint_key(&self, start: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
+        catch_redb_panic(|| {
+            let mut keys: Vec<Bytes> = Vec::new();
+            for index in 0..SHARDS {
+                let shard = self.shard(index);
+                let (range, bounds) = ((start, Bound::Unbounded), (1, usize::MAX));
+                let view = shard.view(Namespace::Hints)?;
+                let found = view.scan_chunk(range, ScanFilter::All, bounds, LEAVES - 1)?;
+                keys.extend(found.into_first_key());
+            }
+            Ok(keys.into_iter().min())
+        })
+    }
+
     /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
     /// records or about `bytes_max` bytes. `high` must be greater than `low`, and both keys must
     /// have the same token.

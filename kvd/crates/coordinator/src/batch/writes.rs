@@ -291,6 +291,10 @@ async fn coordinate_group(
     let failed = |failure| RemainingWork::Done(Err(failure));
     let applied = match tokio::time::timeout_at(plans[0].write.deadline, &mut applied).await {
         Ok(Ok(Ok(applied))) => applied,
+        // The layout has changed and nothing was stored, so each write is routed again.
+        Ok(Ok(Err(StoreError::NotHolder))) => {
+            return items.into_iter().map(|item| (item, RemainingWork::Write)).collect();
+        }
         Ok(Ok(Err(error))) => return fail_all(items, &store_error_to_failure(&error)),
         Ok(Err(_)) => return fail_all(items, &errors::storage_writer_exited()),
         Err(_) => {

@@ -27,6 +27,11 @@ impl ScanTimeBudget {
         clock::now() >= if page.keys.is_empty() { self.end } else { self.half }
     }
 
+    /// Returns the time at which a round that starts now stops waiting for prefetched partitions.
+    pub(super) fn prefetch_deadline(self) -> Instant {
+        if self.is_overtime() { self.end } else { self.half }
+    }
+
     pub(super) fn is_overtime(self) -> bool {
         clock::now() >= self.half
     }

@@ -49,8 +49,8 @@ pub(crate) async fn read_group_page(
     while !requests.is_empty() {
         let reads = requests.iter().map(|&(replica, outlines)| {
             let (from, selection) = ((token, Bytes::new()), KeySelection::Group(range.clone()));
-            let limit = limit as u32;
-            let request = PageRequest { keyspace, from, to: token, selection, outlines, limit };
+            let (to, limit, bytes_max) = (token, limit as u32, None);
+            let request = PageRequest { keyspace, from, to, selection, outlines, limit, bytes_max };
             read_page(scans, cluster, (replica, sets.read_layout), request, until)
         });
         let responses = join_all(reads.collect::<Vec<_>>()).await;

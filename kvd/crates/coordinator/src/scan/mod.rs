@@ -4,6 +4,7 @@ mod budget;
 mod divergent;
 mod group;
 mod page;
+mod prefetch;
 mod replica;
 mod scanner;
 
@@ -14,7 +15,9 @@ use super::value;
 use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Node, compute_deadline};
 use kvd_core::key::{Key, extract_group_prefix};
+use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
+use kvd_core::quorum::prefetch::PrefetchWindow;
 use kvd_core::quorum::scan::{Order, Range, ScanPosition};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -23,7 +26,7 @@ use proto::token::Token;
 use proto::v1::{GetRequest, ScanReply, ScanRequest};
 use replica::KeySelection;
 use scanner::Scanner;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -31,8 +34,8 @@ use tokio::time::Instant;
 const LIMIT_DEFAULT: u32 = 256;
 const LIMIT_MAX: u32 = 1024;
 
-/// Approximate memory needed to build one page: the replica responses, the merged keys and the
-/// reply.
+/// Approximate memory needed to build one page: the current and prefetched replica responses, the
+/// merged keys and the reply.
 const PAGE_BUILD_BYTES: usize = 16 * 1024 * 1024;
 
 /// Maximum number of scan pages that are built concurrently. Additional scan requests are queued.
@@ -117,6 +120,11 @@ async fn scan_page(
             (KeySelection::Prefix(request.prefix), cursor.unwrap_or((first, Bytes::new())), last)
         }
     };
+    // Older replicas ignore the size limit of a prefetch.
+    let window = match node.has_feature(Feature::LargeClusters) {
+        true => PrefetchWindow::new(cluster.layout.members().len()),
+        false => PrefetchWindow::DISABLED,
+    };
     let mut scanner = Scanner {
         scans: Arc::clone(scans),
         cluster,
@@ -131,8 +139,11 @@ async fn scan_page(
         page,
         responses: ResponseSummary::default(),
         empty_ranges: BTreeMap::new(),
+        window,
+        prefetched: VecDeque::new(),
     };
     let next = scanner.run().await?;
+    scanner.prefetched.clear();
     let Scanner { cluster, keyspace, page, responses, .. } = scanner;
     let bytes = page.bytes;
     let reply = move || page.into_reply((&node, &cluster, &keyspace), &responses, next);

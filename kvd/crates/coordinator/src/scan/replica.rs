@@ -36,6 +36,8 @@ pub(super) struct PageRequest {
     /// Whether to omit the values, because another replica sends them.
     pub(super) outlines: bool,
     pub(super) limit: u32,
+    /// The size limit of a prefetch. A larger page is replaced by an empty page that ends at `from`.
+    pub(super) bytes_max: Option<u32>,
 }
 
 /// The filter that selects which keys a scan returns.
@@ -72,6 +74,7 @@ impl PageRequest {
             transfer: false,
             group,
             outline: self.outlines,
+            bytes_max: self.bytes_max.unwrap_or(0),
         }
     }
 
@@ -98,6 +101,7 @@ impl PageRequest {
             selection,
             outlines: wire_call.outline,
             limit: wire_call.limit,
+            bytes_max: (wire_call.bytes_max > 0).then_some(wire_call.bytes_max),
         })
     }
 }
@@ -205,7 +209,8 @@ async fn read_local_page(
 ) -> Result<PageResponse, StoreError> {
     let store = scans.node.store.clone();
     let _permit = scans.read_permits.acquire().await;
-    let PageRequest { keyspace, from, to, selection, outlines, limit } = request;
+    let PageRequest { keyspace, from, to, selection, outlines, limit, bytes_max } = request;
+    let start = from.clone();
     let limit = limit.min(LIMIT_MAX) as usize;
     // Use a blocking thread, because a page may read thousands of uncached records.
     let walk = tokio::task::spawn_blocking(move || match selection {
@@ -241,6 +246,9 @@ async fn read_local_page(
         if let Ok(healed) = healed {
             *copy = PageEntry::Full(healed);
         }
+    }
+    if bytes_max.is_some_and(|bytes_max| page.size() > bytes_max as usize) {
+        return Ok((Page { entries: Vec::new(), through: Some(start) }, None));
     }
     Ok((page, nothing_through))
 }

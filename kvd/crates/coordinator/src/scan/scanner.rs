@@ -29,19 +29,24 @@ use kvd_core::placement::layout::{Keyspace, Mode};
 use kvd_core::placement::preference::{self, ReplicaSets, WriteSet};
 use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::pages::PageCollector;
+use kvd_core::quorum::prefetch::PrefetchWindow;
 use kvd_core::quorum::route;
 use kvd_core::quorum::scan::{EmptyRange, Order, Page, ScanPosition, merge_pages};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::token::Token;
 use proto::v1::GetRequest;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Delay before retrying a scan round after a layout exchange that left the local layout unchanged.
 const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The number of rounds after which a scan yields to other tasks. A round in a range that is known
+/// to be empty never waits, and a ring can have a million partitions.
+const ROUNDS_PER_YIELD: u32 = 512;
 
 /// The state of one scan request.
 pub(super) struct Scanner {
@@ -66,6 +71,34 @@ pub(super) struct Scanner {
     /// The token range that each replica has reported as empty, with the ID of the layout under
     /// which it was reported. The scanner does not request these ranges.
     pub(super) empty_ranges: BTreeMap<Uid, (LayoutId, EmptyRange)>,
+    pub(super) window: PrefetchWindow,
+    /// The completed reads of the partitions that follow the current one, in token order.
+    pub(super) prefetched: VecDeque<QuorumRead>,
+}
+
+/// The responses of a partition's replicas for one scan position.
+pub(super) struct QuorumRead {
+    pub(super) from: ScanPosition,
+    pub(super) pages: Vec<Page>,
+    /// The total size of the responses.
+    pub(super) bytes: usize,
+    /// The replicas that failed, with their errors.
+    missing: BTreeMap<Uid, String>,
+    empty_ranges: Vec<(Uid, (LayoutId, EmptyRange))>,
+}
+
+impl QuorumRead {
+    /// Returns whether every page extends to the end of the partition.
+    pub(super) fn reaches_end(&self) -> bool {
+        self.pages.iter().all(|page| page.through.is_none())
+    }
+
+    /// Returns the number of pages that count toward the quorum. A page with corrupt copies does
+    /// not prove that a key is absent.
+    pub(super) fn intact_pages(&self) -> usize {
+        let is_intact = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
+        self.pages.iter().filter(is_intact).count()
+    }
 }
 
 /// The result of one scan round.
@@ -81,9 +114,14 @@ impl Scanner {
     pub(super) async fn run(&mut self) -> Result<Option<ScanPosition>, Failure> {
         let budget = ScanTimeBudget::from_deadline(self.deadline);
         let mut cursor = None;
+        let mut rounds = 0;
         loop {
+            rounds = (rounds + 1) % ROUNDS_PER_YIELD;
+            if rounds == 0 {
+                tokio::task::yield_now().await;
+            }
             let is_overtime = cursor.is_some() && budget.is_overtime();
-            let round = self.run_round();
+            let round = self.run_round(budget);
             let round =
                 if is_overtime { budget.run_in_overtime(round).await } else { Some(round.await?) };
             let Some((round, responses)) = round else { return Ok(cursor) };
@@ -92,7 +130,8 @@ impl Scanner {
                 RoundResult::Page(page) => {
                     let through = self.page.add_entries(page.entries).or(page.through);
                     cursor = self.advance(through);
-                    if cursor.is_none() || self.page.is_full || budget.is_exhausted(&self.page) {
+                    let is_late = self.prefetched.is_empty() && budget.is_exhausted(&self.page);
+                    if cursor.is_none() || self.page.is_full || is_late {
                         return Ok(cursor);
                     }
                 }
@@ -112,20 +151,25 @@ impl Scanner {
             *range = range.clone().after(&key);
             return Some((token, key));
         }
-        let (_, last) = self.round_token_range();
+        let (_, last) = self.token_range_at(self.from.0);
         self.from =
             through.or_else(|| (last < self.end).then(|| (Token(last.0 + 1), Bytes::new())))?;
         Some(self.from.clone())
     }
 
-    /// Returns the first and the last token of the partition or key group that the next round
-    /// reads.
-    fn round_token_range(&self) -> (Token, Token) {
+    /// Returns the first and the last token of the partition or key group that contains `token`.
+    pub(super) fn token_range_at(&self, token: Token) -> (Token, Token) {
         let bits = self.cluster.layout.partition_bits();
         match self.selection {
-            KeySelection::Prefix(_) => Token::range(self.from.0.partition(bits), bits),
+            KeySelection::Prefix(_) => Token::range(token.partition(bits), bits),
             KeySelection::Group(_) => (self.end, self.end),
         }
+    }
+
+    /// Returns the replicas of `token`, or `None` if the keyspace has been dropped.
+    pub(super) fn replica_sets_at(&self, token: Token) -> Option<ReplicaSets> {
+        let (history, keyspace) = (&self.cluster.history, self.keyspace.id());
+        preference::compute_replica_sets_at(history, (keyspace, token), None, &self.consistency)
     }
 
     fn is_group_scan(&self) -> bool {
@@ -147,25 +191,23 @@ impl Scanner {
             tokio::time::sleep(LAYOUT_RETRY_DELAY).await;
         }
         self.cluster = now;
+        self.prefetched.clear();
         Ok(())
     }
 
-    async fn run_round(&mut self) -> Result<(RoundResult, ResponseSummary), Failure> {
-        let (keyspace, (token, _)) = (self.keyspace.id(), self.round_token_range());
-        let replica_sets = preference::compute_replica_sets_at(
-            &self.cluster.history,
-            (keyspace, token),
-            None,
-            &self.consistency,
-        );
-        let replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
-        let (pages, missing) = match self.read_replicas(&replica_sets).await {
+    async fn run_round(
+        &mut self,
+        budget: ScanTimeBudget,
+    ) -> Result<(RoundResult, ResponseSummary), Failure> {
+        let (keyspace, (token, _)) = (self.keyspace.id(), self.token_range_at(self.from.0));
+        let replica_sets = self.replica_sets_at(token).ok_or_else(errors::keyspace_dropped)?;
+        let read = match self.read_with_prefetch(&replica_sets, budget.prefetch_deadline()).await {
             Ok(read) => read,
             Err(replica) => return Ok((RoundResult::Stale(replica), ResponseSummary::default())),
         };
-        // A page with corrupt copies does not prove that a key is absent.
-        let is_intact = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
-        let intact = pages.iter().filter(is_intact).count();
+        let intact = read.intact_pages();
+        let QuorumRead { pages, missing, empty_ranges, .. } = read;
+        self.empty_ranges.extend(empty_ranges);
         let responses =
             ResponseSummary { missing, complete: intact >= usize::from(replica_sets.r) };
         let is_strict = self.is_group_scan() && self.keyspace.mode == Mode::Strict;
@@ -200,10 +242,12 @@ impl Scanner {
     /// Reads a page from R replicas, substituting another replica for each one that fails. Returns
     /// the pages and the per-replica errors. If a replica reports a newer layout,
     /// returns that replica's UID as the error.
-    async fn read_replicas(
-        &mut self,
+    pub(super) async fn read_replicas(
+        &self,
+        from: ScanPosition,
         replica_sets: &ReplicaSets,
-    ) -> Result<(Vec<Page>, BTreeMap<Uid, String>), Uid> {
+        bytes_max: Option<u32>,
+    ) -> Result<QuorumRead, Uid> {
         let rank = |uid| rank_node(&self.scans.node, &self.cluster, uid, Peer::read_latency_us);
         let mode = self.keyspace.mode;
         let mut regions = route::select_regional_readers(replica_sets, (mode, None), rank);
@@ -213,23 +257,27 @@ impl Scanner {
         }
         let first = regions.iter().flat_map(|it| it.members.iter().take(it.needed.into()));
         let mut asked: Vec<Uid> = first.copied().collect();
-        let (layout, (_, last)) = (replica_sets.read_layout, self.round_token_range());
+        let (layout, (_, last)) = (replica_sets.read_layout, self.token_range_at(from.0));
+        let request = |uid: Uid, outlines: bool| {
+            self.request_page((uid, layout), from.clone(), outlines, bytes_max)
+        };
+        let (mut bytes, mut empty_ranges) = (0, Vec::new());
         let (mut pages, mut missing) =
             (PageCollector::new(self.keyspace.id(), self.order()), BTreeMap::new());
         // Only the first replica sends values, because most copies are equal.
         let first = asked.iter().copied().enumerate();
         let mut requests: FuturesUnordered<_> =
-            first.map(|(index, uid)| self.request_page(uid, layout, index > 0)).collect();
+            first.map(|(index, uid)| request(uid, index > 0)).collect();
         while let Some((uid, response)) = requests.next().await {
             let error = match response {
                 Ok((page, empty_through)) => {
+                    bytes += page.size();
                     let is_corrupt = page.entries.iter().any(|(_, copy)| copy.is_partial());
                     if !(is_corrupt && self.is_group_scan()) {
                         pages.add(uid, page);
                     }
                     if let Some(through) = empty_through {
-                        self.empty_ranges
-                            .insert(uid, (layout, EmptyRange { after: last, through }));
+                        empty_ranges.push((uid, (layout, EmptyRange { after: last, through })));
                     }
                     is_corrupt.then(|| "has corrupt copies".to_owned())
                 }
@@ -243,35 +291,32 @@ impl Scanner {
                 let next =
                     same_region.flat_map(|it| &it.members).copied().find(|it| !asked.contains(it));
                 asked.extend(next);
-                requests.extend(next.map(|uid| self.request_page(uid, layout, false)));
+                requests.extend(next.map(|uid| request(uid, false)));
             }
             if requests.is_empty() {
                 // These replicas have values that no other replica sent.
-                requests.extend(
-                    pages
-                        .fill_values()
-                        .into_iter()
-                        .map(|uid| self.request_page(uid, layout, false)),
-                );
+                requests.extend(pages.fill_values().into_iter().map(|uid| request(uid, false)));
             }
         }
-        Ok((pages.into_full_pages(), missing))
+        Ok(QuorumRead { from, pages: pages.into_full_pages(), bytes, missing, empty_ranges })
     }
 
     fn request_page(
         &self,
-        replica: Uid,
-        layout: LayoutId,
+        (replica, layout): (Uid, LayoutId),
+        from: ScanPosition,
         outlines: bool,
+        bytes_max: Option<u32>,
     ) -> impl Future<Output = (Uid, Result<PageResponse, CallError>)> + use<> {
         let (scans, cluster) = (Arc::clone(&self.scans), Arc::clone(&self.cluster));
         let request = PageRequest {
             keyspace: self.keyspace.id(),
-            from: self.from.clone(),
-            to: self.round_token_range().1,
+            to: self.token_range_at(from.0).1,
+            from,
             selection: self.selection.clone(),
             outlines,
             limit: self.page.fetch_limit(),
+            bytes_max,
         };
         // A replica that hangs must leave time for another.
         let until = clock::now() + self.deadline.saturating_duration_since(clock::now()) / 2;

@@ -12,9 +12,11 @@
 //! | [`value_source`] | Selection of the replica that sends the values for a get |
 //! | [`scan`] | Merging of scan pages from several replicas |
 //! | [`pages`] | Selection of the replica that sends the values for a scan page |
+//! | [`prefetch`] | The number of partitions that a scan reads concurrently |
 
 pub mod forward;
 pub mod pages;
+pub mod prefetch;
 pub mod read;
 pub mod read_many;
 pub mod route;

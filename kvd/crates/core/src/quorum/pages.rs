@@ -25,6 +25,25 @@ impl PageEntry {
     }
 }
 
+impl Page<PageEntry> {
+    /// Returns the approximate memory usage of the entries, in bytes.
+    pub fn size(&self) -> usize {
+        let mut buffer: Vec<u8> = Vec::new();
+        let size = |(key, copy): &(Bytes, PageEntry)| {
+            let encoded_len = match copy {
+                PageEntry::Full(object) => object.encoded_len(),
+                PageEntry::Outline(outline) => {
+                    buffer.clear();
+                    outline.encode_into(&mut buffer);
+                    buffer.len()
+                }
+            };
+            size_of::<(Bytes, PageEntry)>() + key.len() + encoded_len
+        };
+        self.entries.iter().map(size).sum()
+    }
+}
+
 impl From<Page> for Page<PageEntry> {
     fn from(page: Page) -> Self {
         let entries = page.entries.into_iter().map(|(key, object)| (key, PageEntry::Full(object)));

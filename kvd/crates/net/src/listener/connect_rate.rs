@@ -22,6 +22,10 @@ use tokio::time::Instant;
 /// rate.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// Maximum number of tracked addresses. Beyond this number the limiter resets, because rejecting
+/// new addresses would lock out well-behaved clients.
+const ADDRESSES_MAX: usize = 65_536;
+
 /// A per-address connection rate limiter.
 pub struct ConnectRateLimiter {
     interval: Duration,
@@ -53,6 +57,9 @@ impl ConnectRateLimiter {
         // Prune expired entries before the map would grow.
         if known.is_none() && arrival_times.len() == arrival_times.capacity() {
             arrival_times.retain(|_, at| *at > now);
+        }
+        if known.is_none() && arrival_times.len() >= ADDRESSES_MAX {
+            arrival_times.clear();
         }
         let at = known.map_or(now, |at| now.max(at)) + self.interval;
         let wait = at.duration_since(now).saturating_sub(self.burst);
@@ -92,6 +99,15 @@ mod tests {
         assert_eq!(connect(make_address(1), 100 * MS), ms(200));
         let waits: Vec<_> = (0..4).map(|_| connect(make_address(1), 600 * MS)).collect();
         assert_eq!(waits, [ms(0), ms(0), ms(0), ms(100)]);
+    }
+
+    #[test]
+    fn tracked_addresses_are_bounded() {
+        let (rate, now) = (ConnectRateLimiter::new(NonZeroU32::MIN, 1, 1), Instant::now());
+        for number in 0..=ADDRESSES_MAX as u32 {
+            assert_eq!(rate.reserve(make_address(number), now), Some(Duration::ZERO));
+        }
+        assert!(rate.arrival_times.lock().unwrap().len() <= ADDRESSES_MAX);
     }
 
     #[test]

@@ -73,7 +73,11 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Connections over the limit are closed immediately rather than queued, because a queue could be
 /// blocked by clients that deliberately stall their handshakes.
 const CLIENT_HANDSHAKES_MAX: usize = 256;
-const NODE_HANDSHAKES_MAX: usize = 256;
+const NODE_HANDSHAKES_MAX: usize = 2048;
+
+/// Maximum number of inbound peer connections. In a large cluster, any member may open a
+/// short-lived link to this node.
+const NODE_CONNECTIONS_MAX: usize = 16 * 1024;
 
 /// Maximum concurrent client handshakes per address, so that one stalling client cannot lock out
 /// the others.
@@ -85,7 +89,8 @@ const WAITING_PER_ADDRESS_MAX: u32 = 32;
 const WAITING_MAX: usize = 256;
 
 /// Number of additional connections allowed from a cluster member's address when TLS is disabled.
-/// The allowance is for that member's peer links.
+/// The allowance is for that member's peer links. With TLS, this is the maximum number of
+/// concurrent handshakes from the address.
 const LINKS_PER_ADDRESS_MAX: usize = 256;
 
 /// Capacity of each queue of accepted connections that are waiting to be served.
@@ -116,6 +121,14 @@ pub struct Limits {
     pub connects_per_second: NonZeroU32,
     /// Maximum lifetime of any connection, from a client or a peer.
     pub age: Duration,
+}
+
+impl Limits {
+    /// Returns the maximum number of connections from peers. It includes an allowance for clients,
+    /// because without TLS a client at a member's address counts as a peer.
+    pub fn node_connections(&self) -> usize {
+        NODE_CONNECTIONS_MAX + self.connections
+    }
 }
 
 /// A lookup that determines whether an IP address belongs to a known cluster member.
@@ -160,6 +173,7 @@ pub struct Listener {
     client_handshakes: Arc<Semaphore>,
     node_handshakes: Arc<Semaphore>,
     clients: Arc<Semaphore>,
+    nodes: Arc<Semaphore>,
     handshakes_by_address: AddressCounts,
     connect_rate: ConnectRateLimiter,
     waiting: Arc<Semaphore>,
@@ -195,6 +209,7 @@ impl Listener {
             client_handshakes: Arc::new(Semaphore::new(CLIENT_HANDSHAKES_MAX)),
             node_handshakes: Arc::new(Semaphore::new(NODE_HANDSHAKES_MAX)),
             clients: Arc::new(Semaphore::new(limits.connections)),
+            nodes: Arc::new(Semaphore::new(limits.node_connections())),
             handshakes_by_address: AddressCounts::default(),
             connect_rate: ConnectRateLimiter::new(
                 limits.connects_per_second,
@@ -408,7 +423,7 @@ impl Listener {
         is_member: bool,
     ) -> Result<HandshakeSlot, &'static str> {
         let (slots, limit) = match is_member {
-            true => (&self.node_handshakes, NODE_HANDSHAKES_MAX),
+            true => (&self.node_handshakes, LINKS_PER_ADDRESS_MAX),
             false => (&self.client_handshakes, HANDSHAKES_PER_ADDRESS_MAX),
         };
         let permit = Arc::clone(slots).try_acquire_owned();
@@ -481,7 +496,7 @@ impl Listener {
         if self.tls.as_ref().is_some_and(|tls| !tls.current().still_trusts(session.chain())) {
             return Err(format!("rejected: {NOT_TRUSTED}"));
         }
-        Ok(EstablishedConnection { stream, session, slot, is_node })
+        Ok(EstablishedConnection { stream, session, slot: Some(slot), is_node })
     }
 
     /// Prepares an established connection to be served on the current runtime. `changes_runtime`
@@ -518,30 +533,27 @@ impl Listener {
         sessions.push(Arc::downgrade(session));
     }
 
-    /// Reserves a connection slot. A node that authenticated with a certificate needs no slot,
-    /// because the cluster size bounds the number of such connections. Without TLS, connections
-    /// from a member's address are counted separately from client connections.
+    /// Reserves a connection slot. Peers and clients have separate slots. A node that authenticated
+    /// with a certificate is exempt from the per-address limit.
     fn reserve_connection_slot(
         self: &Arc<Self>,
         address: IpAddr,
         is_node: bool,
-    ) -> Result<Option<ConnectionSlot>, String> {
-        if is_node && self.tls.is_some() {
-            return Ok(None);
-        }
-        let permit = match is_node {
-            true => None,
-            false => Some(Arc::clone(&self.clients).try_acquire_owned().map_err(|_| {
-                let limit = self.limits.connections;
-                format!("rejected: the limit of {limit} client connections has been reached")
-            })?),
+    ) -> Result<ConnectionSlot, String> {
+        let (slots, limit, kind) = match is_node {
+            true => (&self.nodes, self.limits.node_connections(), "peer"),
+            false => (&self.clients, self.limits.connections, "client"),
         };
+        let permit = Arc::clone(slots).try_acquire_owned().map_err(|_| {
+            format!("rejected: the limit of {limit} {kind} connections has been reached")
+        })?;
         let (tally, limit) = match (is_node, self.limits.connections_per_address) {
+            (true, _) if self.tls.is_some() => (&self.nodes_by_address, usize::MAX),
             (true, limit) => (&self.nodes_by_address, limit + LINKS_PER_ADDRESS_MAX),
             (false, limit) => (&self.clients_by_address, limit),
         };
         match tally.try_increment(address, limit) {
-            Some(counted) => Ok(Some(ConnectionSlot { _permit: permit, _counted: counted })),
+            Some(counted) => Ok(ConnectionSlot { _permit: permit, _counted: counted }),
             None => Err(format!(
                 "rejected: the limit of {limit} connections per address has been reached"
             )),
@@ -584,7 +596,7 @@ enum ConnectionAdmission {
 /// The handshake slot or connection slot reserved for a connection that has passed the rate limit.
 enum Reservation {
     Handshake(HandshakeSlot),
-    Connection(Option<ConnectionSlot>),
+    Connection(ConnectionSlot),
 }
 
 /// A slot for one TLS handshake, released on drop.
@@ -595,7 +607,7 @@ struct HandshakeSlot {
 
 /// A slot for one connection, released on drop.
 struct ConnectionSlot {
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: OwnedSemaphorePermit,
     _counted: AddressCountGuard,
 }
 
@@ -689,4 +701,39 @@ async fn reject_plaintext(stream: &mut TcpStream, is_redis: bool) {
 
 fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::Ipv4Addr;
+
+    struct AllMembers;
+
+    impl MemberLookup for AllMembers {
+        fn is_member(&self, _: IpAddr) -> bool {
+            true
+        }
+    }
+
+    #[test]
+    fn peer_connections_are_bounded_and_leave_no_state() {
+        let limits = Limits {
+            connections: 1,
+            connections_per_address: 1,
+            connects_per_second: NonZeroU32::MIN,
+            age: Duration::ZERO,
+        };
+        let listener = Listener::new(None, limits, Arc::new(AllMembers));
+        let reserve = |number: usize, is_node| {
+            listener.reserve_connection_slot(Ipv4Addr::from(number as u32).into(), is_node)
+        };
+        let slots: Vec<_> =
+            (0..limits.node_connections()).map(|number| reserve(number, true).unwrap()).collect();
+        assert!(reserve(0, true).is_err());
+        assert!(reserve(0, false).is_ok(), "clients have their own slots");
+        drop(slots);
+        assert!(lock_ignoring_poison(&listener.nodes_by_address.0).is_empty());
+        assert!(reserve(0, true).is_ok());
+    }
 }

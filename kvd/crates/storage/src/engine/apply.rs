@@ -256,19 +256,22 @@ pub(super) fn store_hint(
     }
     let bytes = amendment.unwrap_or_else(|| record::encode(&hint_key, &hint).into());
     let bytes_now = hint_key.len() + record::full_record_length(&hint_key, &bytes);
-    let hint_bytes_max = store.options.hint_bytes_max;
+    // The subtractions saturate because the totals can be lost while the hints survive.
+    let resize = |total: u64| (total + bytes_now as u64).saturating_sub(bytes_before as u64);
+    let all_after = resize(*batch.all_hint_bytes(store));
     let totals = batch.hint_totals(store, target);
-    let after = totals.bytes + bytes_now as u64 - bytes_before as u64;
-    if after > hint_bytes_max {
-        totals.overflowed = true;
-        lock(&store.overflows).insert(target, clock::now());
-        return Err(StoreError::HintsFull);
+    let after = resize(totals.bytes);
+    let is_target_full = after > store.options.hint_bytes_max;
+    if is_target_full || all_after > store.options.hint_total_bytes_max {
+        record_lost_hint(store, batch, target);
+        return Err(if is_target_full { StoreError::HintsFull } else { StoreError::AllHintsFull });
     }
     if totals.keys == 0 {
         totals.since_ms = now_ms;
     }
     totals.keys += u64::from(bytes_before == 0);
     totals.bytes = after;
+    *batch.all_hint_bytes(store) = all_after;
     batch.hint_changes.push(HintChange {
         hint_key: hint_key.clone(),
         keys: i64::from(bytes_before == 0),
@@ -290,7 +293,7 @@ fn stored_hint_size(
     Ok(stored.map_or(0, |stored| hint_key.len() + record::full_record_length(hint_key, &stored)))
 }
 
-/// Records that a hint for the node `target` was lost to corruption. Sets that node's hint overflow
+/// Records that a hint for the node `target` was rejected or corrupt. Sets that node's overflow
 /// flag, which indicates that anti-entropy must repair the missing write.
 fn record_lost_hint(store: &StoreInner, batch: &mut Batch, target: Uid) {
     batch.hint_totals(store, target).overflowed = true;
@@ -319,6 +322,8 @@ pub(super) fn drop_hint(
     let totals = batch.hint_totals(store, target);
     totals.keys = totals.keys.saturating_sub(1);
     totals.bytes = totals.bytes.saturating_sub(length);
+    let all_bytes = batch.all_hint_bytes(store);
+    *all_bytes = all_bytes.saturating_sub(length);
     let removal =
         HintChange { hint_key: hint_key.clone(), keys: -1, bytes: -(length as i64), now_ms: 0 };
     batch.hint_changes.push(removal);

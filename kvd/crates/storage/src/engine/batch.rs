@@ -32,6 +32,8 @@ pub(super) struct Batch {
     pub(super) keys: [u64; SHARDS],
     /// The hint totals that each affected target node will have after this group commits.
     pub(super) hints: BTreeMap<Uid, HintTotals>,
+    /// The size of the hints for all target nodes after this group commits, computed on first use.
+    pub(super) all_hint_bytes: Option<u64>,
     /// The changes to individual hints in this commit group. They are used to update the hint
     /// counts for each token range (arc).
     pub(super) hint_changes: Vec<HintChange>,
@@ -147,6 +149,13 @@ impl Batch {
     pub(super) fn hint_totals(&mut self, store: &StoreInner, target: Uid) -> &mut HintTotals {
         let before = || lock(&store.hints).get(&target).copied().unwrap_or_default();
         self.hints.entry(target).or_insert_with(before)
+    }
+
+    /// Returns the size of the hints for all target nodes. Every change to a target's size must
+    /// also be applied to this sum.
+    pub(super) fn all_hint_bytes(&mut self, store: &StoreInner) -> &mut u64 {
+        let before = || lock(&store.hints).values().map(|totals| totals.bytes).sum::<u64>();
+        self.all_hint_bytes.get_or_insert_with(before)
     }
 
     pub(super) fn put_node_metadata(&mut self, name: &str, value: Bytes) {

@@ -29,8 +29,8 @@ const COUNT_PAGE_HINTS: usize = 256;
 impl Store {
     /// Stores `object` as a hint for `target`, merging it with any existing hint for the key.
     ///
-    /// Completes when the hint is durable. Fails with [`StoreError::HintsFull`] and records an
-    /// overflow if the target's hint storage is full.
+    /// Completes when the hint is durable. If hint storage is full, records an overflow for the
+    /// target and fails with [`StoreError::HintsFull`] or [`StoreError::AllHintsFull`].
     pub fn store_hint(&self, target: Uid, key: Key, object: Object, now_ms: u64) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         let bytes = object.encoded_len();
@@ -114,6 +114,13 @@ impl Store {
         }
     }
 
+    /// Returns the target nodes that have at least one stored hint, in ascending order. This reads
+    /// the hint keys from disk, because the [totals](Self::hint_totals) can be lost to corruption.
+    pub fn hint_targets(&self) -> Result<Vec<Uid>, StoreError> {
+        self.inner.check_running()?;
+        self.inner.find_hint_targets().map_err(|error| self.inner.stop(&error))
+    }
+
     /// Returns the last time that a hint for `target` was rejected or discarded. If that has not
     /// happened since the store was opened, returns the time at which the store was opened.
     pub fn overflowed_at(&self, target: Uid) -> Instant {
@@ -145,6 +152,40 @@ impl Store {
 }
 
 impl StoreInner {
+    fn find_hint_targets(&self) -> Result<Vec<Uid>, DatabaseError> {
+        let (mut targets, mut next) = (Vec::new(), Some(Uid(0)));
+        while let Some(from) = next {
+            let start = from.to_bytes();
+            let range = (&start[..], Bound::Unbounded);
+            // Read the memtables before the database, so that a concurrent flush cannot hide a hint.
+            let recent =
+                read(&self.memtables).scan_chunk(Namespace::Hints, range, ScanFilter::All, 1);
+            let older = self.shards.next_hint_key(&start)?;
+            let first = recent.into_first_key().into_iter().chain(older).min();
+            let Some(target) = first.and_then(|key| Uid::from_slice(key.get(..UID_BYTES)?)) else {
+                break;
+            };
+            if self.has_hints(target)? {
+                targets.push(target);
+            }
+            next = target.0.checked_add(1).map(Uid);
+        }
+        Ok(targets)
+    }
+
+    /// Returns whether `target` has a hint that has not been removed.
+    fn has_hints(&self, target: Uid) -> Result<bool, DatabaseError> {
+        let mut next = Some(target.to_bytes().to_vec());
+        while let Some(start) = next {
+            let found = self.scan_hints(target, &start, COUNT_PAGE_HINTS)?;
+            if found.records.iter().any(|(_, value)| !value.is_empty()) {
+                return Ok(true);
+            }
+            next = found.next_start();
+        }
+        Ok(false)
+    }
+
     /// Runs one step of the startup scan that counts existing hints, and returns whether more hints
     /// remain. The writer thread calls this between commit groups, so the hints cannot change
     /// concurrently.

@@ -12,6 +12,7 @@ use kvd_core::version::object::{
     AppliedWrite, CausalContext, Object, Outline, Rank, WriteAction, WriteIntent,
 };
 use kvd_core::version::vector::{Actor, Dot};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// The maximum number of writes in the writer's queue. Further writes fail with
@@ -65,6 +66,9 @@ impl PreparedWrite {
         }
     }
 }
+
+/// A predicate that returns whether this node may store a record or a hint for a key.
+pub type KeyFilter = Arc<dyn Fn(&Key) -> bool + Send + Sync>;
 
 /// The outcome of one write in a batch.
 pub type PrepareResult = Result<PreparedWrite, StoreError>;
@@ -194,6 +198,31 @@ pub(super) enum Job {
 }
 
 impl Job {
+    /// Returns whether `filter` accepts every key for which the job could create a record or hint.
+    pub(super) fn is_accepted_by(&self, filter: &KeyFilter) -> bool {
+        match self {
+            Self::Coordinate { key, .. }
+            | Self::MergeOutline { key, .. }
+            | Self::Paxos { key, .. }
+            | Self::StoreHint { key, .. } => filter(key),
+            Self::CoordinateAll { writes, .. } => writes.iter().all(|(key, ..)| filter(key)),
+            // A repair never creates a record, and a corrupt record needs one before its handoff.
+            Self::Merge { objects, is_repair, .. } => {
+                *is_repair || objects.iter().all(|(key, _)| filter(key))
+            }
+            Self::RaiseBallotFloor { .. }
+            | Self::Remove { .. }
+            | Self::Retire { .. }
+            | Self::DropHint { .. }
+            | Self::SetOverflow { .. }
+            | Self::PutNodeMetadata { .. }
+            | Self::Relocate { .. }
+            | Self::ExposeCorruption { .. }
+            | Self::CountHints { .. }
+            | Self::Checkpoint { .. } => true,
+        }
+    }
+
     pub(super) fn reject(self, error: StoreError) {
         match self {
             Self::Coordinate { prepared, synced, .. } => {

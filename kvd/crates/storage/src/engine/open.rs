@@ -221,6 +221,7 @@ impl Store {
             hints: Mutex::new(hints),
             ballots: Mutex::new(BallotBounds::from_entry(ballots)),
             incarnation: RwLock::new(directory.incarnation()),
+            key_filter: RwLock::new(None),
             jobs: Mutex::new(Some(jobs)),
             queue_permits: Arc::new(Semaphore::new(QUEUE_KIB_MAX)),
             compaction: watch::Sender::default(),

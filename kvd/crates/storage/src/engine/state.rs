@@ -5,7 +5,7 @@ use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
 use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
-use super::job::{Completion, CompletionSender, Job, QUEUE_KIB_MAX, QueuedJob};
+use super::job::{Completion, CompletionSender, Job, KeyFilter, QUEUE_KIB_MAX, QueuedJob};
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
@@ -50,6 +50,8 @@ pub struct StoreOptions {
     /// The maximum total size of the hints for one target node, in bytes. Further hints are
     /// rejected, and anti-entropy later repairs the missed writes.
     pub hint_bytes_max: u64,
+    /// The maximum total size of the hints for all target nodes together, in bytes.
+    pub hint_total_bytes_max: u64,
 }
 
 /// The counters and latency histograms of a store. They cover the time since the store was opened.
@@ -89,6 +91,7 @@ pub(super) struct StoreInner {
     /// The node incarnation that the writer thread uses in the dots of new writes. It is updated
     /// when peers confirm or reject the incarnation from before the restart.
     pub(super) incarnation: RwLock<Incarnation>,
+    pub(super) key_filter: RwLock<Option<KeyFilter>>,
     pub(super) jobs: Mutex<Option<mpsc::Sender<QueuedJob>>>,
     pub(super) queue_permits: Arc<Semaphore>,
     pub(super) compaction: watch::Sender<CompactionProgress>,

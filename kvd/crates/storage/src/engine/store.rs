@@ -3,7 +3,7 @@
 
 use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
-use super::job::{Completion, Job, PrepareResult, PreparedWrite};
+use super::job::{Completion, Job, KeyFilter, PrepareResult, PreparedWrite};
 use super::state::{StoreInner, StoreMetrics};
 use crate::disk::DiskSpace;
 use crate::error::StoreError;
@@ -239,6 +239,20 @@ impl Store {
     /// Sets the node incarnation to use in the dots (version IDs) of subsequent writes.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
         *write(&self.inner.incarnation) = incarnation;
+    }
+
+    /// Restricts the keys for which the store accepts records and hints. A job that contains a
+    /// rejected key stores nothing and fails with [`StoreError::NotHolder`]. Existing records can
+    /// still be read, repaired and removed. The filter is not persisted.
+    ///
+    /// The writer thread applies the filter in queue order. Once a job that was submitted after
+    /// this call has been reported as durable, no write that the filter rejects can still become
+    /// visible. A job that fails is not such a barrier, because it does not wait for its commit
+    /// group.
+    ///
+    /// The filter must not block, and must not own a handle to this store.
+    pub fn set_key_filter(&self, filter: Option<KeyFilter>) {
+        *write(&self.inner.key_filter) = filter;
     }
 
     /// Returns the queue of changes to watched records.

@@ -1,6 +1,7 @@
 //! Tests of the store on a real directory.
 
 mod hints;
+mod key_filter;
 mod merkle;
 mod opening;
 mod run_merger;
@@ -32,6 +33,7 @@ pub(super) const OPTIONS: StoreOptions = StoreOptions {
     write_buffer_bytes: 1 << 20,
     segment_bytes: 1 << 20,
     hint_bytes_max: 1 << 20,
+    hint_total_bytes_max: 2 << 20,
 };
 pub(super) const SHARD: &str = "store/shard-0.redb";
 
@@ -113,6 +115,34 @@ fn synced_writes_survive_a_reopen() {
     assert_eq!(store.node_metadata("colour").unwrap().unwrap(), b"blue");
     assert_eq!(store.stats().keys, 1);
     assert!(store.read(&make_key("other")).unwrap().is_none());
+}
+
+/// The layout of a cluster with 32,768 members is about 20 MiB.
+#[test]
+fn node_metadata_larger_than_a_segment_is_recovered() {
+    let layout = b"0123456789".repeat(2 << 20);
+    // The small write buffer flushes the entry, and the large one leaves it to be replayed.
+    for (segment_bytes, write_buffer_bytes) in
+        [(256 << 10, 1 << 20), (256 << 10, 32 << 20), (crate::wal::SEGMENT_BYTES, 32 << 20)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { segment_bytes, write_buffer_bytes, ..OPTIONS };
+        for start in 0..3 {
+            let mut directory = DataDirectory::open(dir.path()).unwrap();
+            let disk = Arc::new(RealDisk::new(&dir.path().join(STORE_DIR)).unwrap());
+            let store = Store::open(&mut directory, disk, &options).unwrap();
+            if start == 0 {
+                store.put_node_metadata("layout", layout.clone()).blocking_recv().unwrap().unwrap();
+                put(&store, "later", "v", 1);
+            }
+            assert!(store.node_metadata("layout").unwrap().unwrap() == layout, "start {start}");
+            assert!(store.read(&make_key("later")).unwrap().is_some());
+            if start > 0 {
+                assert!(store.close().is_some());
+            }
+            drop_and_wait(directory, store);
+        }
+    }
 }
 
 #[test]

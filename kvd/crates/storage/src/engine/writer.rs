@@ -159,8 +159,14 @@ impl Writer {
         group: &mut Vec<QueuedJob>,
         batch: &mut Batch,
     ) -> Result<(), StoreError> {
+        // The jobs are already dequeued, so none was submitted under a newer filter than this one.
+        let filter = read(&store.key_filter).clone();
         group.reverse(); // pop jobs one by one, so that those left after an error can be rejected
         while let Some((job, _permit)) = group.pop() {
+            if filter.as_ref().is_some_and(|filter| !job.is_accepted_by(filter)) {
+                job.reject(StoreError::NotHolder);
+                continue;
+            }
             match job {
                 Job::Coordinate {
                     key,
@@ -187,7 +193,11 @@ impl Writer {
                             batch.synced.push(synced);
                             let _ = prepared.send(Ok(done)); // the caller may have stopped waiting
                         }
-                        Err(refused @ (StoreError::Refused(_) | StoreError::HintsFull)) => {
+                        Err(
+                            refused @ (StoreError::Refused(_)
+                            | StoreError::HintsFull
+                            | StoreError::AllHintsFull),
+                        ) => {
                             let _ = prepared.send(Err(refused.clone()));
                             let _ = synced.send(Err(refused));
                         }
@@ -251,7 +261,9 @@ impl Writer {
                 Job::StoreHint { target, key, object, now_ms, synced } => {
                     match store_hint(store, batch, (target, &key), (&object, None), now_ms) {
                         Ok(()) => batch.synced.push(synced),
-                        Err(full @ StoreError::HintsFull) => drop(synced.send(Err(full))),
+                        Err(full @ (StoreError::HintsFull | StoreError::AllHintsFull)) => {
+                            let _ = synced.send(Err(full));
+                        }
                         Err(stopped) => {
                             batch.synced.push(synced);
                             return Err(stopped);

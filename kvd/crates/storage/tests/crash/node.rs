@@ -43,6 +43,7 @@ impl Node {
             write_buffer_bytes: 64 * 1024,
             segment_bytes: 1 << 20,
             hint_bytes_max: 64 << 10,
+            hint_total_bytes_max: u64::MAX,
         };
         let mut directory = DataDirectory::open(self.identity_dir.path())?;
         let store = Store::open(&mut directory, Arc::new(self.disk.clone()), &options)?;

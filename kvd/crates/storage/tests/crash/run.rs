@@ -107,6 +107,7 @@ impl CrashRun {
                 write_buffer_bytes,
                 segment_bytes,
                 hint_bytes_max: 64 << 10,
+                hint_total_bytes_max: u64::MAX,
             },
             keys: (0..20).map(key).collect(),
             copies: BTreeMap::new(),

@@ -139,3 +139,49 @@ fn hint_over_the_size_limit_is_rejected_and_the_overflow_is_persisted() {
     assert_eq!((totals.keys, totals.overflowed), (0, true));
     assert!(store.overflowed_at(Uid(1)) >= before);
 }
+
+#[test]
+fn node_wide_limit_covers_the_hints_of_all_targets() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open_store(dir.path());
+    put(&store, "k", &"x".repeat(600 << 10), 1);
+    let copy = store.read(&make_key("k")).unwrap().unwrap();
+    let submit =
+        |store: &Store, target| store.store_hint(Uid(target), make_key("k"), copy.clone(), 7);
+    let results = [1, 2, 3, 4].map(|it| submit(&store, it)).map(|it| it.blocking_recv().unwrap());
+    assert_eq!(results, [Ok(()), Ok(()), Ok(()), Err(StoreError::AllHintsFull)]);
+    store.close();
+    drop_and_wait(directory, store);
+    let (_directory, store) = open_store(dir.path());
+    let totals = store.hint_totals();
+    assert!(totals[&Uid(4)].overflowed && !totals[&Uid(3)].overflowed);
+    assert_eq!(submit(&store, 4).blocking_recv().unwrap(), Err(StoreError::AllHintsFull));
+    drop(store.drop_hint(Uid(1), make_key("k"), None));
+    assert_eq!(submit(&store, 4).blocking_recv().unwrap(), Ok(()));
+}
+
+#[test]
+fn hint_targets_are_found_without_the_totals() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open_store(dir.path());
+    assert_eq!(store.hint_targets(), Ok(Vec::new()));
+    put(&store, "k", "v", 1);
+    let copy = store.read(&make_key("k")).unwrap().unwrap();
+    // Different keys put the targets in different shards.
+    let key_of = |target: Uid| make_key(&format!("k{}", target.0));
+    let mut targets: Vec<Uid> = (0..12).chain([u128::MAX]).map(Uid).collect();
+    for &target in &targets {
+        store.store_hint(target, key_of(target), copy.clone(), 7).blocking_recv().unwrap().unwrap();
+        if target == Uid(8) {
+            store.checkpoint().blocking_recv().unwrap().unwrap();
+        }
+    }
+    crate::locks::lock(&store.inner.hints).clear();
+    assert_eq!(store.hint_targets().unwrap(), targets);
+    for target in [targets.remove(10), targets.remove(3)] {
+        store.drop_hint(target, key_of(target), None).blocking_recv().unwrap().unwrap();
+    }
+    assert_eq!(store.hint_targets().unwrap(), targets);
+    store.checkpoint().blocking_recv().unwrap().unwrap();
+    assert_eq!(store.hint_targets().unwrap(), targets);
+}
