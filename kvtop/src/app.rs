@@ -5,12 +5,14 @@ mod command;
 mod dialog;
 mod intake;
 mod order;
+mod paging;
 mod selection;
 mod shell;
 mod travel;
 
 pub use choices::{Choice, NextStep};
 pub use dialog::{Confirmation, Dialog, DialogStep};
+pub use paging::Paging;
 pub use shell::{CommandOutput, ScrollPosition, Shell};
 
 use crate::change::AdminRequest;
@@ -105,6 +107,17 @@ impl Screen {
             Self::Node => DetailQuery { partitions: true, safety: true, ..none },
         }
     }
+
+    /// Returns the query for a sparse cluster, in which most details cost a call to every member or
+    /// a scan of every partition.
+    fn required_sparse_details(self) -> DetailQuery {
+        let details = match self {
+            Self::Overview | Self::Lag | Self::Log => DetailQuery::default(),
+            Self::Ring => DetailQuery { safety: false, ..self.required_details() },
+            _ => self.required_details(),
+        };
+        DetailQuery { sparse: true, ..details }
+    }
 }
 
 /// The state of the connection to the cluster.
@@ -165,6 +178,7 @@ pub struct App {
     /// Number of admin requests sent so far, used to assign request IDs.
     requests: u64,
     pub shell: Shell,
+    pub paging: Paging,
     /// The sort column chosen by the user. `None` selects the view's default order.
     pub sort: Option<SortColumn>,
     /// Whether the sort order is reversed.
@@ -220,6 +234,7 @@ impl App {
             dialog: None,
             requests: 0,
             shell: Shell::default(),
+            paging: Paging::default(),
             sort: None,
             reversed: false,
             mouse: true,
@@ -328,15 +343,23 @@ impl App {
     /// cluster samples. The cluster layout is large, so it is requested only if its ID differs from
     /// that of the cached layout.
     pub fn required_details(&self) -> DetailQuery {
-        let details = self.screen.required_details();
+        let details = if self.is_sparse() {
+            DetailQuery { page: self.required_page(), ..self.screen.required_sparse_details() }
+        } else {
+            self.screen.required_details()
+        };
         let layout = details.layout && self.is_ring_outdated();
         let keyspace = self.selected_keyspace().filter(|_| self.screen == Screen::Keyspaces);
         DetailQuery { layout, keyspace: keyspace.map(str::to_owned), ..details }
     }
 
     /// Returns a query for the additional data that any screen may need. Used while recording, so
-    /// that every view works during replay.
+    /// that every view works during replay. That would overload a sparse cluster, for which the
+    /// query covers only the current screen.
     pub fn all_details(&self) -> DetailQuery {
+        if self.is_sparse() {
+            return self.required_details();
+        }
         DetailQuery {
             partitions: true,
             repair: true,
@@ -346,6 +369,7 @@ impl App {
             events: true,
             usage: true,
             keyspace: self.selected_keyspace().map(str::to_owned),
+            ..DetailQuery::default()
         }
     }
 
@@ -406,6 +430,7 @@ impl App {
             Action::Last => self.move_cursor(isize::MAX),
             Action::PageDown => self.move_cursor(PAGE_ROWS),
             Action::PageUp => self.move_cursor(-PAGE_ROWS),
+            Action::Page(action) => self.change_page(action),
             Action::NextProblem => self.select_next_problem(),
             Action::Filter if self.help.is_none() => {
                 self.filtering = true;

@@ -14,7 +14,7 @@ pub use replay::{ReplayClock, start_replay};
 use crate::args::ConnectOptions;
 use crate::change::AdminRequest;
 use crate::event::{Event, FeedEvent};
-use crate::state::{DetailQuery, HISTORY_SPAN, Millis};
+use crate::state::{DetailQuery, HISTORY_SPAN, Millis, PageQuery};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::bearer::TokenSource;
@@ -45,6 +45,13 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// intervals, whichever is longer.
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
+/// Minimum idle timeout in a sparse cluster, where the connected node may have to dial the nodes of
+/// a page before it can send a sample.
+const SPARSE_IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
+/// Maximum number of failover addresses that are remembered for a sparse cluster.
+const SPARSE_ADDRESSES_MAX: usize = 256;
+
 /// The maximum number of nodes for which kvtop fetches complete event logs. In larger clusters, it
 /// fetches only the last 30 minutes of events.
 const ALL_EVENTS_NODES_MAX: usize = 50;
@@ -56,6 +63,7 @@ pub struct FeedHandle {
     pub events: mpsc::Receiver<Event>,
     interval: watch::Sender<Millis>,
     details: watch::Sender<DetailQuery>,
+    page: watch::Sender<PageQuery>,
     /// A client for the connected node, if there is one.
     node: watch::Receiver<Option<Client>>,
     /// The channel on which admin responses are sent to the UI. The sender is weak so that it does
@@ -81,8 +89,11 @@ impl FeedHandle {
         self.interval.send_replace(interval);
     }
 
-    /// Selects the additional data that the network task polls beyond the periodic cluster samples.
+    /// Selects the nodes to sample, and the additional data that the network task polls.
     pub fn set_details(&self, requested: DetailQuery) {
+        if *self.page.borrow() != requested.page {
+            self.page.send_replace(requested.page.clone());
+        }
         self.details.send_if_modified(|now| {
             let changes = *now != requested;
             *now = requested;
@@ -96,6 +107,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (pace, paced) = watch::channel(interval);
     let (want, requested) = watch::channel(DetailQuery::default());
+    let (page, requested_page) = watch::channel(PageQuery::default());
     let (connected, node) = watch::channel(None);
     let responses = sender.downgrade();
     let follower = ClusterWatcher {
@@ -106,23 +118,25 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
         cluster: None,
         interval: paced,
         details: requested,
+        page: requested_page,
         connected,
         events: sender,
     };
     tokio::spawn(follower.run());
-    FeedHandle { events, interval: pace, details: want, node, responses }
+    FeedHandle { events, interval: pace, details: want, page, node, responses }
 }
 
 struct ClusterWatcher {
     configured: Vec<String>,
     tls: ClientFiles,
     token: Option<TokenSource>,
-    /// The addresses of all cluster members. Nodes that are up are listed first.
+    /// The addresses of the known members. Nodes that are up are listed first.
     discovered: Vec<String>,
     /// ID of the monitored cluster.
     cluster: Option<Vec<u8>>,
     interval: watch::Receiver<Millis>,
     details: watch::Receiver<DetailQuery>,
+    page: watch::Receiver<PageQuery>,
     /// Publishes the client for the connected node, for use by admin requests.
     connected: watch::Sender<Option<Client>>,
     events: mpsc::Sender<Event>,
@@ -174,6 +188,7 @@ impl ClusterWatcher {
     async fn connect_to_any(&self, lost: Option<&str>) -> Option<NodeConnection> {
         let endpoints = self.ordered_endpoints(lost);
         let total = endpoints.len();
+        let page = self.page.borrow().clone();
         let mut waiting = (1..).zip(endpoints).peekable();
         let mut racing = FuturesUnordered::new();
         let mut foreign_node = None;
@@ -186,7 +201,7 @@ impl ClusterWatcher {
                         total,
                     })
                     .await;
-                    racing.push(connect_to_node(endpoint, &self.tls, self.token.as_ref()));
+                    racing.push(connect_to_node(endpoint, &self.tls, self.token.as_ref(), &page));
                 }
                 None if racing.is_empty() => return foreign_node,
                 None => {}
@@ -217,25 +232,32 @@ impl ClusterWatcher {
             client,
             requested,
             choose_events_start_time(&found.view),
+            found.view.sparse,
             self.events.clone(),
         ));
+        let idle_min = if found.view.sparse { SPARSE_IDLE_TIMEOUT_MIN } else { IDLE_TIMEOUT_MIN };
         let mut last_event = self.forward_sample(found.view).await;
         let mut samples = 1;
         loop {
             let interval = *self.interval.borrow_and_update();
-            let request =
-                WatchClusterRequest { interval_ms: interval as u32, events_since: last_event };
+            let page = Some(self.page.borrow_and_update().to_proto());
+            let request = WatchClusterRequest {
+                interval_ms: interval as u32,
+                events_since: last_event,
+                page,
+            };
             let request = found.client.request(request);
             let mut stream = match timeout(RESPONSE_TIMEOUT, admin.watch_cluster(request)).await {
                 Ok(Ok(reply)) => reply.into_inner(),
                 Ok(Err(status)) => return (samples, status.message().to_owned()),
                 Err(_) => return (samples, "did not respond".into()),
             };
-            let silence = IDLE_TIMEOUT_MIN.max(Duration::from_millis(3 * interval));
+            let silence = idle_min.max(Duration::from_millis(3 * interval));
             loop {
                 let message = tokio::select! {
                     message = timeout(silence, stream.message()) => message,
                     Ok(()) = self.interval.changed() => break,
+                    Ok(()) = self.page.changed() => break,
                     () = self.events.closed() => return (samples, String::new()),
                 };
                 match message {
@@ -270,7 +292,14 @@ impl ClusterWatcher {
                 .filter(move |node| (node.state() == NodeState::Up) == requested)
                 .map(|node| node.address.clone())
         };
-        self.discovered = up(true).chain(up(false)).filter(|address| !address.is_empty()).collect();
+        // A page may list only failed nodes, so the addresses from earlier pages remain useful.
+        let mut earlier = std::mem::take(&mut self.discovered);
+        earlier.retain(|it| view.sparse && view.nodes.iter().all(|node| node.address != *it));
+        let addresses = up(true).chain(earlier).chain(up(false));
+        self.discovered = addresses.filter(|address| !address.is_empty()).collect();
+        if view.sparse {
+            self.discovered.truncate(SPARSE_ADDRESSES_MAX);
+        }
     }
 
     fn is_monitored_cluster(&self, view: &ClusterView) -> bool {
@@ -300,7 +329,7 @@ impl ClusterWatcher {
 /// Returns the start time for fetching log events. In a large cluster, only recent events are
 /// fetched, because the combined logs of all nodes would be too long to read.
 fn choose_events_start_time(view: &ClusterView) -> events::StartTime {
-    let all = view.nodes.len() <= ALL_EVENTS_NODES_MAX;
+    let all = !view.sparse && view.nodes.len() <= ALL_EVENTS_NODES_MAX;
     events::StartTime(if all { 0 } else { view.observed_at_ms.saturating_sub(HISTORY_SPAN) })
 }
 
@@ -310,6 +339,7 @@ async fn connect_to_node(
     endpoint: String,
     tls: &ClientFiles,
     token: Option<&TokenSource>,
+    page: &PageQuery,
 ) -> Result<NodeConnection, (String, String)> {
     let dial = match ClientTls::load(tls) {
         Ok(tls) => Dial { tls, from: None },
@@ -339,7 +369,8 @@ async fn connect_to_node(
             return Err((endpoint, reason));
         }
     };
-    let response = timeout(RESPONSE_TIMEOUT, client.call(GetClusterRequest::default(), None)).await;
+    let request = GetClusterRequest { page: Some(page.to_proto()), ..Default::default() };
+    let response = timeout(RESPONSE_TIMEOUT, client.call(request, None)).await;
     match response {
         Ok(Ok(view)) => Ok(NodeConnection { endpoint, client, view }),
         Ok(Err(status)) => Err((endpoint, status.message().to_owned())),
@@ -370,6 +401,7 @@ mod tests {
             cluster: None,
             interval: watch::channel(1_000).1,
             details: watch::channel(DetailQuery::default()).1,
+            page: watch::channel(PageQuery::default()).1,
             connected: watch::channel(None).0,
             events: mpsc::channel(1).0,
         }
@@ -387,6 +419,19 @@ mod tests {
             !follower.is_monitored_cluster(&of(b"")) && !follower.is_monitored_cluster(&of(b"1"))
         );
         assert!(follower.is_monitored_cluster(&of(b"2")));
+    }
+
+    #[test]
+    fn pages_of_failed_nodes_do_not_displace_live_addresses() {
+        let mut follower = make_watcher();
+        for port in 0..=SPARSE_ADDRESSES_MAX {
+            let state = i32::from(if port == 0 { NodeState::Up } else { NodeState::Down });
+            let address = format!("n:{port}");
+            let nodes = vec![NodeView { address, state, ..Default::default() }];
+            follower.discover_members(&ClusterView { nodes, sparse: true, ..Default::default() });
+        }
+        assert_eq!(follower.discovered[0], "n:0");
+        assert_eq!(follower.discovered.len(), SPARSE_ADDRESSES_MAX);
     }
 
     #[test]

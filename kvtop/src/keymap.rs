@@ -41,6 +41,18 @@ pub enum Action {
     ToggleMouse,
     Help,
     Quit,
+    Page(PageAction),
+}
+
+/// An action that selects another page of nodes in a sparse cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageAction {
+    Next,
+    Previous,
+    NextZone,
+    PreviousZone,
+    ToggleUnhealthy,
+    Reset,
 }
 
 /// An editing operation on a text input.
@@ -343,6 +355,52 @@ pub const BINDINGS: [Binding; 35] = [
     },
 ];
 
+/// The key bindings that apply only to a sparse cluster.
+pub const PAGE_BINDINGS: [Binding; 6] = [
+    Binding {
+        action: Action::Page(PageAction::Next),
+        keys: ">",
+        description: "show the next page of nodes",
+        hint: "",
+        codes: &[KeyCode::Char('>')],
+    },
+    Binding {
+        action: Action::Page(PageAction::Previous),
+        keys: "<",
+        description: "show the previous page of nodes",
+        hint: "",
+        codes: &[KeyCode::Char('<')],
+    },
+    Binding {
+        action: Action::Page(PageAction::NextZone),
+        keys: "o",
+        description: "show only the next region or zone",
+        hint: "",
+        codes: &[KeyCode::Char('o')],
+    },
+    Binding {
+        action: Action::Page(PageAction::PreviousZone),
+        keys: "O",
+        description: "show only the previous region or zone",
+        hint: "",
+        codes: &[KeyCode::Char('O')],
+    },
+    Binding {
+        action: Action::Page(PageAction::ToggleUnhealthy),
+        keys: "u",
+        description: "show only unhealthy nodes, or all nodes",
+        hint: "",
+        codes: &[KeyCode::Char('u')],
+    },
+    Binding {
+        action: Action::Page(PageAction::Reset),
+        keys: "0",
+        description: "return to the first page of all nodes",
+        hint: "",
+        codes: &[KeyCode::Char('0')],
+    },
+];
+
 /// Returns the action bound to `key`, if any.
 pub fn action_for_key(key: KeyEvent) -> Option<Action> {
     if key.kind == KeyEventKind::Release {
@@ -351,7 +409,8 @@ pub fn action_for_key(key: KeyEvent) -> Option<Action> {
     if key.modifiers.contains(KeyModifiers::CONTROL) {
         return (key.code == KeyCode::Char('c')).then_some(Action::Quit);
     }
-    BINDINGS.iter().find(|binding| binding.codes.contains(&key.code)).map(|binding| binding.action)
+    let mut bindings = BINDINGS.iter().chain(&PAGE_BINDINGS);
+    bindings.find(|binding| binding.codes.contains(&key.code)).map(|binding| binding.action)
 }
 
 /// Returns the editing operation that `key` performs during text input, if any.
@@ -380,7 +439,7 @@ mod tests {
 
     #[test]
     fn every_key_is_bound_to_one_action() {
-        for binding in &BINDINGS {
+        for binding in BINDINGS.iter().chain(&PAGE_BINDINGS) {
             for code in binding.codes {
                 let key = KeyEvent::new(*code, KeyModifiers::NONE);
                 assert_eq!(action_for_key(key), Some(binding.action), "{code:?}");

@@ -104,7 +104,7 @@ pub fn render_json(app: &App) -> Value {
     let verdict = view.verdict.clone().unwrap_or_default();
     let (rates, counted) = cluster.total_rates();
     let (from, to) = (cluster.received_at.saturating_sub(10_000), cluster.received_at);
-    json!({
+    let mut frame = json!({
         "cluster": view.name,
         "id": hex(&view.id),
         "viewpoint": view.viewpoint,
@@ -155,6 +155,26 @@ pub fn render_json(app: &App) -> Value {
             "at_ms": entry.at_ms, "level": view::health_name(entry.severity), "text": entry.text,
             "seen_by": entry.seen_by,
         })).collect::<Vec<_>>(),
+    });
+    if view.sparse {
+        frame["sparse"] = json!(true);
+        frame["zones"] = view.zones.iter().map(zone_to_json).collect();
+    }
+    frame
+}
+
+fn zone_to_json(zone: &proto::v1::ZoneView) -> Value {
+    json!({
+        "region": zone.region,
+        "zone": zone.zone,
+        "nodes": zone.nodes,
+        "nodes_up": zone.nodes_up,
+        "nodes_joining": zone.nodes_joining,
+        "nodes_leaving": zone.nodes_leaving,
+        "nodes_drained": zone.nodes_drained,
+        "nodes_disk_full": zone.nodes_disk_full,
+        "nodes_lost_data": zone.nodes_lost_data,
+        "share_ratio": zone.share_ratio,
     })
 }
 

@@ -13,6 +13,7 @@ mod links;
 mod log;
 mod moves;
 mod node_series;
+mod page;
 mod rates;
 mod ring;
 mod sample_history;
@@ -31,6 +32,7 @@ pub use links::LinkRates;
 pub use log::{Log, LogCoverage, LogEntry};
 pub use moves::{Operations, is_affected_by_operation, is_moving, is_transfer_complete};
 pub use node_series::{NodeMetric, NodeSeries};
+pub use page::PageQuery;
 use proto::natural;
 pub use rates::{Load, Rates};
 pub use ring::{Member, Ring};
@@ -104,7 +106,7 @@ pub struct Cluster {
     pub view: ClusterView,
     /// The local time at which the latest sample was received.
     pub received_at: Millis,
-    /// The nodes in natural name order (n2 before n10).
+    /// The nodes in natural name order (n2 before n10). In a sparse cluster, this is one page.
     pub nodes: Vec<Node>,
     pub history: History,
     pub log: Log,
@@ -164,6 +166,16 @@ impl Cluster {
         let mut point = Point::new(before, now);
         let seen = std::mem::take(&mut view.nodes);
         let members: BTreeSet<Uid> = seen.iter().map(node_uid).collect();
+        if view.sparse || self.view.sparse {
+            // A chart that spanned two sets of nodes would suggest a change in load.
+            if !members.iter().eq(self.lags.keys()) {
+                self.history = History::default();
+            }
+            // Stop safety is polled rarely, and an outdated "yes" could cause an outage.
+            if view.zones != self.view.zones || view.live_copies != self.view.live_copies {
+                self.details.safety = None;
+            }
+        }
         self.counters.retain(|uid, _| members.contains(uid));
         self.lags.retain(|uid, _| members.contains(uid));
         self.node_series.retain(|uid, _| members.contains(uid));
@@ -212,11 +224,6 @@ impl Cluster {
             .verdict
             .as_ref()
             .map_or(Severity::Unknown, |verdict| Severity::from_proto(verdict.level()))
-    }
-
-    /// Returns the number of nodes that are up.
-    pub fn up_count(&self) -> usize {
-        self.nodes.iter().filter(|node| node.state() == NodeState::Up).count()
     }
 
     /// Returns the total request rates across all nodes that report statistics, and the number of

@@ -42,7 +42,8 @@ impl App {
 }
 
 fn build_cluster_menu(cluster: &Cluster) -> Vec<Choice> {
-    let zones: BTreeSet<&String> = cluster.nodes.iter().map(|node| &node.view.zone).collect();
+    let mut zones: BTreeSet<&String> = cluster.nodes.iter().map(|node| &node.view.zone).collect();
+    zones.extend(cluster.view.zones.iter().map(|it| &it.zone));
     let zones = zones.into_iter().filter(|zone| !zone.is_empty()).cloned().collect();
     vec![make_form_choice("add a node", Form::Add { zones }), make_rebalance_choice()]
 }

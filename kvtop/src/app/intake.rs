@@ -1,6 +1,6 @@
 //! Updates the dashboard state from incoming cluster samples and connection events.
 
-use super::{App, ConnectAttempt, ConnectionState};
+use super::{App, ConnectAttempt, ConnectionState, Paging};
 use crate::event::FeedEvent;
 use crate::state::{Cluster, SampleHistory};
 
@@ -60,6 +60,7 @@ impl App {
                 self.samples += 1;
                 if self.live.as_ref().is_some_and(|live| live.view.id != view.id) {
                     self.past = SampleHistory::default(); // The history belongs to another cluster.
+                    self.paging = Paging::default();
                 }
                 self.past.record(&mut view, self.now);
                 match &mut self.live {

@@ -256,6 +256,8 @@ impl App {
     pub fn kvctl_endpoints(&self) -> Vec<String> {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         let mut nodes: Vec<_> = nodes.filter(|node| !node.view.address.is_empty()).collect();
+        // If a page has no live node, an empty list makes kvctl use the configured endpoints.
+        nodes.retain(|node| !self.is_sparse() || node.state() == proto::v1::NodeState::Up);
         proto::sort::by_key(&mut nodes, |node| {
             (node.state() != proto::v1::NodeState::Up, !node.is_connected)
         });

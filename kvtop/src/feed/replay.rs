@@ -3,7 +3,7 @@
 use super::FeedHandle;
 use crate::event::Event;
 use crate::record::RecordingReader;
-use crate::state::{DetailQuery, Millis};
+use crate::state::{DetailQuery, Millis, PageQuery};
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::path::Path;
@@ -66,6 +66,7 @@ pub fn start_replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayCl
         events,
         interval: watch::channel(0).0,
         details: watch::channel(DetailQuery::default()).0,
+        page: watch::channel(PageQuery::default()).0,
         node: watch::channel(None).1,
         responses: answers,
     };

@@ -2,16 +2,20 @@
 //! operations. This data is not part of the periodic cluster samples, and is fetched only while a
 //! view needs it.
 
-use super::{Cluster, Lag, Millis, Operations, QuorumOptions, Ring};
+use super::{Cluster, Lag, Millis, Operations, PageQuery, QuorumOptions, Ring};
 use proto::v1::{
     KeyspaceUsage, KeyspaceUsageReply, NodeSafety, PairView, PartitionView, PartitionsReply,
     RepairReply, SafetyReply,
 };
 use std::collections::BTreeMap;
+use std::mem::replace;
 
 /// The age, in milliseconds, after which a cached response is considered stale and is no longer
 /// shown.
 const AGE_MAX: Millis = 10_000;
+
+/// The equivalent of [`AGE_MAX`] for a sparse cluster, which is polled less often.
+const SPARSE_AGE_MAX: Millis = 90_000;
 
 /// A selection of the additional data to poll for a view, beyond the periodic cluster samples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,12 +29,40 @@ pub struct DetailQuery {
     pub usage: bool,
     /// The keyspace for which to evaluate alternative quorum settings.
     pub keyspace: Option<String>,
+    /// Whether the query is meant for a sparse cluster.
+    pub sparse: bool,
+    /// The nodes to sample. If the page names a node, only that node's partitions are requested.
+    pub page: PageQuery,
 }
 
 impl DetailQuery {
     /// Returns whether the query requests any additional data.
     pub fn is_any_requested(&self) -> bool {
-        *self != Self::default()
+        *self != Self { sparse: self.sparse, page: self.page.clone(), ..Self::default() }
+    }
+
+    /// Removes the requests that `fetched` lists, and adds the remaining ones to `fetched`.
+    pub fn skip_fetched(&mut self, fetched: &mut Self) {
+        if self.partitions && self.page != fetched.page {
+            fetched.partitions = false;
+            fetched.page.clone_from(&self.page);
+        }
+        for (is_due, is_fetched) in [
+            (&mut self.partitions, &mut fetched.partitions),
+            (&mut self.repair, &mut fetched.repair),
+            (&mut self.layout, &mut fetched.layout),
+            (&mut self.ops, &mut fetched.ops),
+            (&mut self.safety, &mut fetched.safety),
+            (&mut self.events, &mut fetched.events),
+            (&mut self.usage, &mut fetched.usage),
+        ] {
+            *is_due = *is_due && !replace(is_fetched, true);
+        }
+        if self.keyspace == fetched.keyspace {
+            self.keyspace = None;
+        } else if self.keyspace.is_some() {
+            fetched.keyspace.clone_from(&self.keyspace);
+        }
     }
 }
 
@@ -46,7 +78,7 @@ pub(super) struct Details {
     /// The usage of each keyspace, keyed by name.
     usage: Option<(BTreeMap<String, KeyspaceUsage>, Millis)>,
     /// Whether each node is safe to stop, keyed by node name.
-    safety: Option<(BTreeMap<String, NodeSafety>, Millis)>,
+    pub(super) safety: Option<(BTreeMap<String, NodeSafety>, Millis)>,
 }
 
 impl Cluster {
@@ -71,7 +103,7 @@ impl Cluster {
 
     /// Returns the size and request rates of the named keyspace, unless they are missing or stale.
     pub fn keyspace_usage(&self, name: &str, now: Millis) -> Option<&KeyspaceUsage> {
-        response_if_fresh(self.details.usage.as_ref(), now)?.get(name)
+        self.if_fresh(self.details.usage.as_ref(), now)?.get(name)
     }
 
     /// Stores the report of which nodes can be stopped safely.
@@ -83,34 +115,46 @@ impl Cluster {
     /// Returns the impact that stopping the named node would have on availability, or `None` if the
     /// data is missing or stale.
     pub fn stop_safety(&self, name: &str, now: Millis) -> Option<&NodeSafety> {
-        response_if_fresh(self.details.safety.as_ref(), now)?.get(name)
+        self.if_fresh(self.details.safety.as_ref(), now)?.get(name)
     }
 
     /// Returns whether kvtop has an up-to-date stop-safety report, which lists the nodes that can
     /// be stopped safely.
     pub fn has_stop_safety(&self, now: Millis) -> bool {
-        response_if_fresh(self.details.safety.as_ref(), now).is_some()
+        self.if_fresh(self.details.safety.as_ref(), now).is_some()
     }
 
     /// Returns the replica status of all partitions, unless it is missing or stale.
     pub fn partitions(&self, now: Millis) -> Option<&PartitionsReply> {
-        response_if_fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
+        self.if_fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
     }
 
     /// Returns the worst replica lag of each partition, in ring order, or `None` if the data is
     /// missing or stale.
     pub fn partition_lags(&self, now: Millis) -> Option<&[Lag]> {
-        response_if_fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
+        self.if_fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
     }
 
     /// Returns the anti-entropy status, unless it is missing or stale.
     pub fn repair_status(&self, now: Millis) -> Option<&RepairReply> {
-        response_if_fresh(self.details.repair.as_ref(), now)
+        self.if_fresh(self.details.repair.as_ref(), now)
     }
-}
 
-pub(super) fn response_if_fresh<T>(response: Option<&(T, Millis)>, now: Millis) -> Option<&T> {
-    response.filter(|(_, at)| now.saturating_sub(*at) <= AGE_MAX).map(|(response, _)| response)
+    /// Returns a fresh replica status that covers the partitions of `node`. In a sparse cluster,
+    /// the latest response may be for another node.
+    pub fn partitions_covering(&self, node: &str, now: Millis) -> Option<&PartitionsReply> {
+        let holds = |it: &PartitionView| it.replicas.iter().any(|replica| replica.node == node);
+        self.partitions(now).filter(|reply| !self.view.sparse || reply.partitions.iter().all(holds))
+    }
+
+    pub(super) fn if_fresh<'a, T>(
+        &self,
+        response: Option<&'a (T, Millis)>,
+        now: Millis,
+    ) -> Option<&'a T> {
+        let age_max = if self.view.sparse { SPARSE_AGE_MAX } else { AGE_MAX };
+        response.filter(|(_, at)| now.saturating_sub(*at) <= age_max).map(|(response, _)| response)
+    }
 }
 
 /// Finds the partition's most lagging replica. Returns its lag and the name of its node.

@@ -65,6 +65,9 @@ impl Log {
     /// sent the previous sample.
     pub(super) fn add_sample(&mut self, view: &ClusterView, before: &str) {
         self.add_node_events(&view.viewpoint, &view.events);
+        if view.sparse {
+            self.coverage = None; // The other nodes' logs are not polled.
+        }
         if !before.is_empty() && before != view.viewpoint {
             self.coverage = None;
             let via = &view.viewpoint;

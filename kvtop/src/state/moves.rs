@@ -110,7 +110,7 @@ impl Cluster {
 
     /// Returns the operations, unless the data is missing or stale.
     pub fn operations(&self, now: Millis) -> Option<&Operations> {
-        super::details::response_if_fresh(self.details.moves.as_ref(), now)
+        self.if_fresh(self.details.moves.as_ref(), now)
     }
 
     /// Returns how the latest running operation changes the named node's share of the data. The
@@ -124,6 +124,8 @@ impl Cluster {
     pub fn departing_nodes(&self, now: Millis) -> Vec<&MoveNode> {
         let members: BTreeSet<&str> = self.nodes.iter().map(|it| it.view.name.as_str()).collect();
         let named = self.operations(now).into_iter().flat_map(|moves| moves.nodes.values());
+        // A node outside the page of a sparse cluster is usually still a member.
+        let named = named.filter(|node| !self.view.sparse || node.share_after <= 0.0);
         named.filter(|node| is_moving(node) && !members.contains(node.node.as_str())).collect()
     }
 

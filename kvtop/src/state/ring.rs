@@ -118,7 +118,8 @@ impl Ring {
 
     fn count_zones(&mut self, spread: usize) {
         let zones: BTreeSet<&str> = self.members.iter().map(|it| it.zone.as_str()).collect();
-        let zone_index = |member: &Member| zones.iter().position(|zone| *zone == member.zone);
+        let zones = Vec::from_iter(zones);
+        let zone_index = |member: &Member| zones.binary_search(&member.zone.as_str()).ok();
         let zone_of: Vec<Option<usize>> = self.members.iter().map(zone_index).collect();
         self.required_zones = spread.max(1).min(self.n).min(zones.len());
         let touched = |row: &&[usize]| {

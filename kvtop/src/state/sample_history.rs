@@ -100,7 +100,9 @@ impl SampleHistory {
 /// Encodes a sample as protobuf. For a large cluster, the per-peer liveness states are left out of
 /// the encoding. They are removed from `view` temporarily and restored before returning.
 fn encode_sample(view: &mut ClusterView) -> Vec<u8> {
-    if view.nodes.len() <= LIVENESS_NODES_MAX {
+    // Each node of a sparse cluster reports on about 100 peers, however short the page is.
+    let nodes_max = if view.sparse { 1 } else { LIVENESS_NODES_MAX };
+    if view.nodes.len() <= nodes_max {
         return view.encode_to_vec();
     }
     let opinions = |node: &mut NodeView| {

@@ -60,7 +60,7 @@ impl Cluster {
     /// Returns the availability of `keyspace` under each evaluated quorum setting, starting with
     /// the current setting. Returns `None` if the data is missing or stale.
     pub fn quorum_options(&self, keyspace: &str, now: Millis) -> Option<&[QuorumMeaning]> {
-        let options = super::details::response_if_fresh(self.details.quorum_options.as_ref(), now)?;
+        let options = self.if_fresh(self.details.quorum_options.as_ref(), now)?;
         (options.keyspace == keyspace).then_some(&options.all)
     }
 }

@@ -28,19 +28,20 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMa
     }
     let mut canvas = Canvas::new(buf);
     let on = &mut canvas;
+    let body = widgets::page_line::draw(app, theme, area, on);
     match app.help {
-        Some(from) => help::render(app, from, theme, area, on),
+        Some(from) => help::render(app, from, theme, body, on),
         None => match app.screen {
-            Screen::Overview => overview::render(app, theme, area, on),
-            Screen::Ring => ring::render(app, theme, area, on),
-            Screen::Lag => lag::render(app, theme, area, on),
-            Screen::Nodes => nodes::render_list(app, theme, area, on),
-            Screen::Keyspaces => keyspaces::render(app, theme, area, on),
-            Screen::Requests => requests::render(app, theme, area, on),
-            Screen::Log => log::render(app, theme, area, on),
-            Screen::Regions => screens::regions::render(app, theme, area, on),
-            Screen::Moves => moves::render(app, theme, area, on),
-            Screen::Node => node::render(app, theme, area, on),
+            Screen::Overview => overview::render(app, theme, body, on),
+            Screen::Ring => ring::render(app, theme, body, on),
+            Screen::Lag => lag::render(app, theme, body, on),
+            Screen::Nodes => nodes::render_list(app, theme, body, on),
+            Screen::Keyspaces => keyspaces::render(app, theme, body, on),
+            Screen::Requests => requests::render(app, theme, body, on),
+            Screen::Log => log::render(app, theme, body, on),
+            Screen::Regions => screens::regions::render(app, theme, body, on),
+            Screen::Moves => moves::render(app, theme, body, on),
+            Screen::Node => node::render(app, theme, body, on),
         },
     }
     if let Some(output) = &app.shell.output {

@@ -34,7 +34,8 @@ pub fn format_share_value(ratio: f64, node_count: usize) -> String {
     let decimals = match node_count {
         ..50 => 1,
         50..500 => 2,
-        _ => 3,
+        500..5_000 => 3,
+        _ => 4,
     };
     format!("{:.decimals$}", ratio * 100.0)
 }

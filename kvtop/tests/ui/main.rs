@@ -10,3 +10,4 @@ mod input;
 mod live;
 mod recording;
 mod session;
+mod sparse;

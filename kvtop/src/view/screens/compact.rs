@@ -57,7 +57,7 @@ pub(crate) fn draw_tiny(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'
         format!("get  {:>8}", format_rate_per_s(rates.map(|rates| rates.gets))),
         format!("put  {:>8}", format_rate_per_s(rates.map(|rates| rates.puts))),
         format!("fail {:>8}", format_rate_per_s(rates.map(|rates| rates.failures))),
-        format!("up {}/{}", cluster.up_count(), cluster.nodes.len()),
+        format!("up {}/{}", cluster.up_count(), cluster.node_count()),
     ];
     let mut rest = area_below(area, 1);
     for line in lines.iter().filter(|line| width(line) <= usize::from(area.width)) {
@@ -84,9 +84,9 @@ fn draw_unhealthy_nodes(
         .into_iter()
         .filter(|node| node.severity() > Severity::Ok || selected == Some(&node.uid))
         .collect();
-    if listed.is_empty() {
+    if listed.is_empty() && (!cluster.view.sparse || cluster.up_count() == cluster.node_count()) {
         let text =
-            format!("{} all {} nodes up", severity_symbol(Severity::Ok), cluster.nodes.len());
+            format!("{} all {} nodes up", severity_symbol(Severity::Ok), cluster.node_count());
         if width(&text) <= usize::from(area.width) && !cluster.nodes.is_empty() {
             draw_text(buf, area, area.x, area.y, &text, Style::new());
         }

@@ -1,7 +1,7 @@
 //! The help screen, which explains the key bindings, symbols, table columns and warning thresholds.
 
 use crate::app::App;
-use crate::keymap::BINDINGS;
+use crate::keymap::{BINDINGS, PAGE_BINDINGS};
 use crate::state::{
     CHECKED_WARN_AGE, DISK_WARN_PERCENT, LAG_THRESHOLDS, SHARE_THRESHOLDS, STATS_AGE_MAX, Severity,
 };
@@ -44,9 +44,8 @@ pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut 
 
 fn build_help_lines(app: &App) -> Vec<String> {
     let mut lines = vec!["Keys".to_owned()];
-    lines.extend(
-        BINDINGS.iter().map(|binding| format!("  {:<10} {}", binding.keys, binding.description)),
-    );
+    let bindings = PAGE_BINDINGS.iter().filter(|_| app.is_sparse()).chain(&BINDINGS);
+    lines.extend(bindings.map(|binding| format!("  {:<10} {}", binding.keys, binding.description)));
     lines.push("Symbols".into());
     lines.push(format!(
         "  {} ok   {} warning   {} critical   ? unknown (never shown as 0)",

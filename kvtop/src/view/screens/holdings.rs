@@ -119,7 +119,15 @@ pub(crate) fn format_share_change(change: &MoveNode, context: &RenderContext<'_>
 }
 
 pub(crate) fn format_share(ratio: f64, context: &RenderContext<'_>) -> String {
-    number::format_share_value(ratio, context.cluster.nodes.len()) + "%"
+    number::format_share_value(ratio, context.cluster.node_count()) + "%"
+}
+
+/// Formats a node's current share. One decimal place would round it to 0 in a sparse cluster.
+pub(crate) fn format_node_share(node: &Node, context: &RenderContext<'_>) -> String {
+    match context.cluster.view.sparse {
+        true => format_share(node.view.share_ratio, context),
+        false => number::format_percentage(node.view.share_ratio),
+    }
 }
 
 /// Draws the table of a node's partitions, with their replicas and live replica counts.
@@ -137,7 +145,9 @@ pub(crate) fn draw_partitions(
     let member = |slot: &usize| by_uid.get(&ring.members[*slot].uid[..]).copied();
     let joins =
         |slot: &usize| member(slot).is_some_and(|node| node.membership() == Membership::Joining);
-    let is_up = |slot: &&usize| member(slot).is_some_and(|node| node.state() == NodeState::Up);
+    // In a sparse cluster, a member that the sample omits is merely on another page.
+    let sparse = context.cluster.view.sparse;
+    let is_up = |slot: &&usize| member(slot).map_or(sparse, |node| node.state() == NodeState::Up);
     // The layout describes the placement after the current change. A joining node may have almost
     // no data yet, while the previous replicas still serve. Prefer the connected node's counts,
     // which cover the replicas that serve now.
@@ -149,6 +159,7 @@ pub(crate) fn draw_partitions(
             Some(NodeState::Up) if joins(slot) => MOVING,
             Some(NodeState::Up) => "",
             Some(NodeState::Down) => severity_symbol(Severity::Critical),
+            None if sparse => "",
             _ => UNKNOWN,
         };
         format!(

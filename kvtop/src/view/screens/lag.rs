@@ -235,7 +235,9 @@ pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) 
         let names = truncate_to_width(&reported.unheard.join(" "), max_width.saturating_sub(10));
         rows_of_text.push((format!("? no reply from {names}"), Severity::Unknown));
     }
-    if reported.more {
+    if cluster.view.sparse && cluster.nodes.len() > 1 {
+        rows_of_text.push(("? incomplete; Enter polls all peers".into(), Severity::Unknown));
+    } else if reported.more {
         rows_of_text.push((
             format!("{} some missing writes have no hint", severity_symbol(Severity::Warn)),
             Severity::Warn,
@@ -310,6 +312,10 @@ fn build_anti_entropy_lines(
         _ => format!("{matched}; {} unknown", never.len()),
     };
     let mut rows_of_text = vec![(matched, Severity::Ok)];
+    if cluster.view.sparse {
+        rows_of_text.push(("running       ? not polled".into(), Severity::Unknown));
+        return rows_of_text;
+    }
     let Some(rounds) = cluster.repair_status(app.displayed_time()).map(RepairSummary::from_reply)
     else {
         rows_of_text.push(("running       ? waiting for status".into(), Severity::Unknown));
@@ -354,6 +360,11 @@ fn format_strip_title(partitions_per_cell: usize, max_width: usize) -> String {
 /// represents one partition or a group of adjacent partitions.
 fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let now = cluster.connected_node_time(app.displayed_time());
+    if cluster.view.sparse {
+        let text = "? not polled in a sparse cluster; open a node for its complete lag";
+        draw_text(buf, area, area.x + 1, area.y, text, theme.dim());
+        return;
+    }
     let shown = app.displayed_time();
     let (Some(reply), Some(lags)) = (cluster.partitions(shown), cluster.partition_lags(shown))
     else {

@@ -1,6 +1,7 @@
 //! The node detail screen, which shows one node's state, load, lag and events, and its liveness as
 //! reported by its peers.
 
+use super::holdings::format_node_share;
 use super::lag::{build_hint_lines, format_sparkline_cell, join_to_fit};
 use crate::app::App;
 use crate::state::{
@@ -8,9 +9,7 @@ use crate::state::{
     partitions_below_quorum_if_stopped,
 };
 use crate::view::canvas::Canvas;
-use crate::view::number::{
-    UNKNOWN, bytes, clock, count, format_millis, format_percentage, latency, rate,
-};
+use crate::view::number::{UNKNOWN, bytes, clock, count, format_millis, latency, rate};
 use crate::view::text::{area_below, draw_text, truncate_to_width, width, wrap};
 use crate::view::theme::{Theme, severity_symbol};
 use crate::view::widgets::cells::{
@@ -124,7 +123,7 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let mut bands = vec![
         PaneRow::pair("State as seen by peers", format_load_title(node, now), PANE_HEIGHT),
-        PaneRow::pair(format_replicas_title(node), "Lag", below_panes),
+        PaneRow::pair(format_replicas_title(node, &at), "Lag", below_panes),
     ];
     bands.extend(charts);
     bands.push(PaneRow::single(format!("Events that mention {}", node.view.name), events - taken));
@@ -218,7 +217,7 @@ fn build_stop_impact_lines(node: &Node, at: &RenderContext<'_>, max_width: u16) 
 /// stopped. The list is empty if the replica status has not been fetched.
 fn list_partitions_at_risk(node: &Node, at: &RenderContext<'_>) -> Vec<String> {
     let quorum = at.cluster.default_quorum_size();
-    let reply_data = at.cluster.partitions(at.local_now).zip(quorum);
+    let reply_data = at.cluster.partitions_covering(&node.view.name, at.local_now).zip(quorum);
     let at_risk = reply_data
         .map(|(reply, quorum)| partitions_below_quorum_if_stopped(reply, &node.view.name, quorum));
     at_risk.into_iter().flatten().map(|partition| format!("#{partition}")).collect()
@@ -232,11 +231,7 @@ fn build_metric_lines(node: &Node, at: &RenderContext<'_>) -> TextLines {
         (format_lag_cell(node.lag(), now), format_last_verified_cell(node, at));
     let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
     let missing = keys.map(|lag| format!(", {} keys, {}", count(lag.keys), bytes(lag.bytes)));
-    let copies = format!(
-        "replicas {}, share {}",
-        node.view.copies,
-        format_percentage(node.view.share_ratio)
-    );
+    let copies = format!("replicas {}, share {}", node.view.copies, format_node_share(node, at));
     let mut text_lines = vec![
         (format!("lag      {lag}{}", missing.unwrap_or_default()), level),
         (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
@@ -345,14 +340,14 @@ fn build_load_lines(node: &Node, now: Millis) -> TextLines {
     text_lines
 }
 
-fn format_replicas_title(node: &Node) -> String {
-    format!("Replicas: {}, {} of total", node.view.copies, format_percentage(node.view.share_ratio))
+fn format_replicas_title(node: &Node, at: &RenderContext<'_>) -> String {
+    format!("Replicas: {}, {} of total", node.view.copies, format_node_share(node, at))
 }
 
 /// Computes a histogram of the node's partitions by the number of live replicas on other nodes.
 /// Returns an empty histogram if the replica status has not been fetched.
 fn count_partitions_by_other_replicas(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
-    let reply_data = cluster.partitions(app.displayed_time());
+    let reply_data = cluster.partitions_covering(&node.view.name, app.displayed_time());
     reply_data.map(|reply| count_by_other_live_replicas(reply, &node.view.name)).unwrap_or_default()
 }
 

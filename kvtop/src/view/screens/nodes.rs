@@ -1,10 +1,11 @@
 //! The node table. If the terminal is too narrow, the least important columns are dropped first.
 
 use super::compact;
+use super::holdings::format_node_share;
 use crate::app::App;
 use crate::state::{Cluster, Load, Millis, Node, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, bytes, count, format_millis, format_percentage, latency, rate};
+use crate::view::number::{UNKNOWN, bytes, count, format_millis, latency, rate};
 use crate::view::text::{draw_text, truncate_to_width, width};
 use crate::view::theme::Theme;
 use crate::view::widgets::cells::{
@@ -51,7 +52,7 @@ const COLUMNS: [Column; 23] = [
         rank: 4,
         min_width: 5,
         align_right: true,
-        cell: |node, _| (format_percentage(node.view.share_ratio), Severity::Ok),
+        cell: |node, at| (format_node_share(node, at), Severity::Ok),
     },
     Column {
         title: "dev  ",

@@ -12,7 +12,7 @@ use crate::view::widgets::chrome::{
 };
 use crate::view::widgets::frame::{self, PaneRow};
 use crate::view::widgets::trends::Trends;
-use crate::view::widgets::{event_log, request_rates, ring_health};
+use crate::view::widgets::{event_log, request_rates, ring_health, zones};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
@@ -59,6 +59,7 @@ fn draw_single_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) 
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
+    let body = zones::draw(app, cluster, theme, body, buf);
     draw_summary_and_table(app, cluster, theme, false, body, buf);
 }
 
@@ -103,6 +104,7 @@ fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
+    let body = zones::draw(app, cluster, theme, body, buf);
     let copies = ring_health::replicas_pane_height(cluster).clamp(4, 6);
     let strip = 1;
     if body.height < 5 + copies + strip + TABLE_MIN {
@@ -136,10 +138,14 @@ fn draw_with_charts(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) 
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
+    let body = zones::draw(app, cluster, theme, body, buf);
     let copies = ring_health::replicas_pane_height(cluster).clamp(4, 8);
     let strip = ring_health::strip_height(cluster, body.width.saturating_sub(2)).min(8);
     // Subtract the borders of all panes except the charts.
     let free = body.height.saturating_sub(4 + copies + strip);
+    if cluster.view.sparse && free < TABLE_MIN + CHARTS_MIN {
+        return draw_summary_and_table(app, cluster, theme, true, body, buf);
+    }
     let table = nodes::preferred_height(app).min(free.saturating_sub(CHARTS_MIN)).max(TABLE_MIN);
     let trends = Trends::for_cluster(app, cluster);
     let charts = trends.build_pane_rows(body.width, free.saturating_sub(table));

@@ -66,7 +66,9 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
             draw_text(buf, body, body.x, body.y, &text, theme.severity_style(level));
             let rest = area_below(body, 1);
             match cluster.nodes.len() {
-                ..=NODES_MAX => draw_standard(app, &context, theme, rest, buf),
+                ..=NODES_MAX if !cluster.view.sparse => {
+                    draw_standard(app, &context, theme, rest, buf)
+                }
                 _ => shares::render(app, &context, theme, rest, buf),
             }
             dim_if_stale(app, body, buf);

@@ -210,7 +210,7 @@ fn format_share_cell(
 ) -> (String, Severity) {
     let change = context.cluster.share_change(&node.view.name, context.local_now);
     let ratio = change.map_or(node.view.share_ratio, select);
-    (number::format_share_value(ratio, context.cluster.nodes.len()), Severity::Ok)
+    (number::format_share_value(ratio, context.cluster.node_count()), Severity::Ok)
 }
 
 fn format_pending_replicas_cell(node: &Node, context: &RenderContext<'_>) -> (String, Severity) {

@@ -7,6 +7,7 @@ use crate::view::canvas::Canvas;
 use crate::view::number::{clock, format_millis};
 use crate::view::text::{draw_text, width};
 use crate::view::theme::{Theme, severity_symbol};
+use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
@@ -43,7 +44,7 @@ fn build_left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
         return segments;
     };
     let name = if cluster.view.name.is_empty() { "(no cluster)" } else { &cluster.view.name };
-    let nodes = match cluster.nodes.len() {
+    let nodes = match cluster.node_count() {
         1 => "1 node".to_owned(),
         n => format!("{n} nodes"),
     };
@@ -65,6 +66,15 @@ fn format_layout_agreement(cluster: &Cluster) -> (String, Severity) {
     let Some(layout) = &cluster.view.layout else {
         return ("ring ?".into(), Severity::Unknown);
     };
+    if cluster.view.sparse {
+        // The layouts of the nodes outside the page are unknown.
+        let (depth, mark) = (layout.depth, severity_symbol(Severity::Warn));
+        let differing = cluster.nodes.iter().filter(|node| node.ring_differs);
+        return match differing.filter(|node| node.state() == NodeState::Up).count() {
+            0 => (format!("ring {depth}"), Severity::Ok),
+            nodes => (format!("ring {depth} differs on {nodes}+ {mark}"), Severity::Warn),
+        };
+    }
     let (agreed, up) = (cluster.view.layout_agreed as usize, cluster.up_count());
     let level = if agreed < up { Severity::Warn } else { Severity::Ok };
     let mark =

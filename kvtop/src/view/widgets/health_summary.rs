@@ -173,12 +173,13 @@ fn build_short_summary_candidates(app: &App) -> (Severity, Vec<String>) {
     let not_up: Vec<&Node> =
         cluster.nodes.iter().filter(|node| node.state() != NodeState::Up).collect();
     let now = cluster.connected_node_time(app.displayed_time());
+    let down = cluster.node_count().saturating_sub(cluster.up_count());
     let forms = match not_up[..] {
-        [] => vec![
+        _ if down == 0 => vec![
             format!("{}  {} up", health_name(level), cluster.up_count()),
             format!("{} up", cluster.up_count()),
         ],
-        [node] => {
+        [node] if down == 1 => {
             let (name, age) = (&node.view.name, now.saturating_sub(node.view.since_ms));
             let long = match node.state() {
                 NodeState::Down => format!("{name} down {}", format_millis(age)),
@@ -192,10 +193,7 @@ fn build_short_summary_candidates(app: &App) -> (Severity, Vec<String>) {
                 "1 down".into(),
             ]
         }
-        _ => vec![
-            format!("{} of {} down", not_up.len(), cluster.nodes.len()),
-            format!("{} down", not_up.len()),
-        ],
+        _ => vec![format!("{down} of {} down", cluster.node_count()), format!("{down} down")],
     };
     (level, forms)
 }

@@ -24,6 +24,9 @@ const RATE_WIDTH: usize = 7;
 pub(crate) fn format_title(app: &App, cluster: &Cluster) -> String {
     let (counted, nodes) = (cluster.total_rates().1, cluster.nodes.len());
     let when = format_window_label(app);
+    if cluster.view.sparse {
+        return format!("Requests on this page, {when}");
+    }
     if counted == nodes || counted == 0 {
         return format!("Requests, {when}");
     }
@@ -70,8 +73,9 @@ pub(crate) fn render(
 /// in `max_width` columns are omitted.
 pub(crate) fn format_summary_line(app: &App, cluster: &Cluster, max_width: usize) -> String {
     let rates = cluster.total_rates().0;
+    let scope = if cluster.view.sparse { "this page: " } else { "" };
     let parts = [
-        format!("get {}", format_rate_per_s(rates.map(|r| r.gets))),
+        format!("{scope}get {}", format_rate_per_s(rates.map(|r| r.gets))),
         format!("put {}", format_rate_per_s(rates.map(|r| r.puts))),
         format!("fail {}", format_rate_per_s(rates.map(|r| r.failures))),
         format!("p99 get {}", format_latency_quantile(app, cluster, false, 0.99)),

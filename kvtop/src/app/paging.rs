@@ -1,0 +1,91 @@
+//! Navigation between the node pages of a sparse cluster.
+
+use super::{App, Permissions, Screen};
+use crate::keymap::PageAction;
+use crate::state::{Cluster, PageQuery};
+use std::mem::{replace, take};
+
+/// Maximum number of pages that can precede the current one. This covers 100,000 nodes.
+const EARLIER_PAGES_MAX: usize = 1_000;
+
+/// The page that the user has chosen.
+#[derive(Clone, Debug, Default)]
+pub struct Paging {
+    pub query: PageQuery,
+    /// The cursors of the preceding pages, which are kept because the server pages only forward.
+    earlier: Vec<String>,
+}
+
+impl Paging {
+    /// Returns the one-based page number.
+    pub fn number(&self) -> usize {
+        self.earlier.len() + 1
+    }
+
+    fn apply(&mut self, action: PageAction, cluster: &Cluster) {
+        match action {
+            PageAction::Next => {
+                let next = &cluster.view.next_page;
+                let has_next = !next.is_empty() && *next != self.query.after;
+                if has_next && self.earlier.len() < EARLIER_PAGES_MAX {
+                    self.earlier.push(replace(&mut self.query.after, next.clone()));
+                }
+            }
+            PageAction::Previous => self.query.after = self.earlier.pop().unwrap_or_default(),
+            PageAction::NextZone | PageAction::PreviousZone => {
+                let mut rows = cluster.zone_summary();
+                let here = rows.iter().position(|row| self.query.is_narrowed_to(row));
+                let step = if action == PageAction::NextZone { 1 } else { rows.len() - 1 };
+                let next = here.map_or(0, |here| (here + step) % rows.len());
+                let row = take(&mut rows[next]);
+                (self.query.region, self.query.zone) = (row.region, row.zone);
+                self.rewind();
+            }
+            PageAction::ToggleUnhealthy => {
+                self.query.unhealthy = !self.query.unhealthy;
+                self.rewind();
+            }
+            PageAction::Reset => *self = Self::default(),
+        }
+    }
+
+    fn rewind(&mut self) {
+        self.query.after.clear();
+        self.earlier.clear();
+    }
+}
+
+impl App {
+    /// Returns whether the latest sample came from a sparse cluster.
+    pub fn is_sparse(&self) -> bool {
+        self.live.as_ref().is_some_and(|cluster| cluster.view.sparse)
+    }
+
+    /// Returns the nodes to request. The detail view requests its node by name, because only then
+    /// does the server collect the node's complete lag and liveness reports.
+    pub(super) fn required_page(&self) -> PageQuery {
+        match self.selected_node().filter(|_| self.screen == Screen::Node) {
+            Some(node) => PageQuery { node: Some(node.view.name.clone()), ..PageQuery::default() },
+            None => self.paging.query.clone(),
+        }
+    }
+
+    pub(super) fn change_page(&mut self, action: PageAction) {
+        let Some(live) = self.live.as_mut().filter(|live| live.view.sparse) else { return };
+        if self.permissions == Permissions::None {
+            self.notice = Some(("a replay shows only the recorded pages".into(), self.now));
+            return;
+        }
+        if self.screen == Screen::Node {
+            return;
+        }
+        let before = self.paging.query.clone();
+        self.paging.apply(action, live);
+        if self.paging.query != before {
+            // The cursor belongs to the old page, so following it would skip nodes.
+            live.view.next_page.clear();
+            (self.frozen, self.range) = (None, None);
+            self.select_node(None);
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The table that summarizes a sparse cluster by region and zone.
+
+use super::cells::append_severity_symbol;
+use super::table::{Column, RenderContext, RowTable};
+use crate::app::App;
+use crate::state::{Cluster, Severity};
+use crate::view::canvas::Canvas;
+use crate::view::number::format_percentage;
+use crate::view::text::{area_below, truncate_to_width};
+use crate::view::theme::Theme;
+use proto::v1::ZoneView;
+use ratatui_core::layout::Rect;
+
+type Cell = (String, Severity);
+
+/// The height of the header, one row and the line that counts the omitted rows.
+const HEIGHT_MIN: u16 = 3;
+
+const COLUMNS: [Column<ZoneView>; 10] = [
+    column("region", 0, |it, _| format_name(&it.region)),
+    column("zone", 0, |it, _| format_name(&it.zone)),
+    column("nodes", 0, |it, _| (it.nodes.to_string(), Severity::Ok)),
+    column("not up", 0, |it, _| format_problems(it.nodes.saturating_sub(it.nodes_up))),
+    column("disk full", 1, |it, _| format_problems(it.nodes_disk_full)),
+    column("syncing", 2, |it, _| format_problems(it.nodes_lost_data)),
+    column("drained", 3, |it, _| (it.nodes_drained.to_string(), Severity::Ok)),
+    column("joining", 4, |it, _| (it.nodes_joining.to_string(), Severity::Ok)),
+    column("leaving", 4, |it, _| (it.nodes_leaving.to_string(), Severity::Ok)),
+    column("share", 5, |it, _| (format_percentage(it.share_ratio), Severity::Ok)),
+];
+
+const fn column(
+    title: &'static str,
+    rank: u8,
+    cell: fn(&ZoneView, &RenderContext<'_>) -> Cell,
+) -> Column<ZoneView> {
+    Column { title, rank, min_width: 5, align_right: false, cell }
+}
+
+fn format_name(name: &str) -> Cell {
+    (truncate_to_width(if name.is_empty() { "(all)" } else { name }, 16), Severity::Ok)
+}
+
+fn format_problems(nodes: u32) -> Cell {
+    match nodes {
+        0 => ("0".into(), Severity::Ok),
+        _ => append_severity_symbol(nodes.to_string(), Severity::Warn),
+    }
+}
+
+/// Draws the table in at most 40% of `body` if the cluster is sparse. Returns the remaining area.
+pub(crate) fn draw(
+    app: &App,
+    cluster: &Cluster,
+    theme: &Theme,
+    body: Rect,
+    buf: &mut Canvas<'_>,
+) -> Rect {
+    let height_max = body.height.saturating_mul(2) / 5;
+    if !cluster.view.sparse || height_max < HEIGHT_MIN {
+        return body;
+    }
+    let rows = cluster.zone_summary();
+    let height = (rows.len() + 1).min(usize::from(height_max)) as u16;
+    let selected = rows.iter().position(|row| app.paging.query.is_narrowed_to(row));
+    let table = RowTable { rows: &rows, from: 0, selected, noun: "rows", columns: &COLUMNS };
+    table.draw(&RenderContext::new(app, cluster), theme, Rect { height, ..body }, buf);
+    area_below(body, height)
+}
