@@ -3,6 +3,8 @@
 //! The connection is established lazily. Requests go to one node unless a bulk command enables
 //! routing, so that a command with few requests does not pay for discovery.
 
+pub(crate) mod views;
+
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -12,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use kvd_client::cluster::{
     Attempt, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config, ConnectFailure, Dialer,
-    Link, Rejection, RetryMode, SeedSource, learn_clock,
+    Rejection, RetryMode, SeedSource, learn_clock,
 };
 use proto::client::Client;
 use proto::dial::Dial;
@@ -20,12 +22,13 @@ use proto::format::hex;
 use proto::natural;
 use proto::rpc::Rpc;
 use proto::shell;
-use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, GetClusterRequest};
+use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 use tonic::Status;
+use views::{fetch_page_within, fetch_seed_view, include_viewpoint, select_no_nodes};
 
 pub(crate) use kvd_client::cluster::{RetryPolicy, Route, server_timeout_ms};
 
@@ -38,6 +41,8 @@ pub(crate) struct Connection {
     endpoints: Arc<Endpoints>,
     /// Whether the current command has already fetched the member list.
     seen: AtomicBool,
+    /// Whether the last view came from a full mesh.
+    is_full_mesh: AtomicBool,
     routing: OnceCell<()>,
 }
 
@@ -77,7 +82,8 @@ impl Connection {
             region,
             connections_max: CONNECTIONS_DEFAULT,
         });
-        Self { cluster, endpoints, seen: AtomicBool::new(false), routing: OnceCell::new() }
+        let (seen, is_full_mesh) = (AtomicBool::new(false), AtomicBool::new(false));
+        Self { cluster, endpoints, seen, is_full_mesh, routing: OnceCell::new() }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -113,7 +119,11 @@ impl Connection {
             return Ok(false);
         }
         let link = self.cluster.select(Route::Any).await.map_err(|it| connect_error(&it))?;
-        let view = fetch_view_within(link.client(), connect_timeout(settings)).await;
+        let limit = connect_timeout(settings);
+        let Ok(view) = fetch_page_within(link.client(), select_no_nodes(), limit).await else {
+            return Ok(true);
+        };
+        let view = include_viewpoint(link.client(), view, limit).await;
         Ok(!view.is_ok_and(|view| view.nodes.iter().any(|node| node.address == link.endpoint())))
     }
 
@@ -198,42 +208,13 @@ impl Connection {
         }
         let link = self.cluster.select(Route::Any).await;
         let link = link.map_err(|failure| connect_error(&failure).with_unknown_outcome())?;
-        let view = fetch_view_within(link.client(), connect_timeout(self.settings())).await;
+        let limit = connect_timeout(self.settings());
+        let view = fetch_page_within(link.client(), select_no_nodes(), limit).await;
         if view.map_or(true, |it| crate::region::find_regional(&it, &request.keyspace).is_some()) {
             return Err(first);
         }
         let reply = send(RetryPolicy::Once, true).await;
         reply.map_err(|error| call_error(&error, action).with_unknown_outcome())
-    }
-
-    /// Fetches the connected node's view of the cluster, without events.
-    pub(crate) async fn fetch_view(&self) -> Result<ClusterView, Failure> {
-        self.request_view(false).boxed().await
-    }
-
-    /// Fetches the cluster view, asking the connected node to probe every other node first. Older
-    /// nodes ignore the probe request.
-    pub(crate) async fn fetch_probed_view(&self) -> Result<ClusterView, Failure> {
-        self.request_view(true).boxed().await
-    }
-
-    async fn request_view(&self, probe: bool) -> Result<ClusterView, Failure> {
-        let start = |link: &Arc<Link>, attempt: &Attempt| {
-            let at = link.endpoint().to_owned();
-            let request = GetClusterRequest { events_since: u64::MAX, ask: probe };
-            let view = link.client().call(request, Some(attempt.budget));
-            view.map(move |view| match view {
-                Ok(view) if view.id.is_empty() => Err(blank_node_status(&at, &view)),
-                other => other,
-            })
-            .boxed()
-        };
-        let (policy, timeout) = (RetryPolicy::Read, self.settings().timeout);
-        let view = self.cluster.run(Call { route: Route::Any, policy, timeout }, &start).await;
-        let mut view = view.map_err(|error| call_error(&error, "fetching the cluster state"))?;
-        sort_view_by_name(&mut view);
-        self.cache_seeds(&view);
-        Ok(view)
     }
 
     /// Updates the on-disk cache of member addresses that later kvctl invocations use as seeds.
@@ -243,8 +224,15 @@ impl Connection {
         if self.seen.load(Ordering::Relaxed) || self.settings().seeds.is_none() || is_fresh {
             return;
         }
+        self.learn_seeds().await;
+    }
+
+    /// Fetches member addresses for failover, unless the current command has already tried to.
+    pub(crate) async fn learn_seeds(&self) {
+        let region = self.endpoints.cached().map(|it| it.region).unwrap_or_default();
         if let Some(link) = self.cluster.seed()
-            && let Ok(view) = fetch_view_within(link.client(), SEED_REFRESH_TIMEOUT).await
+            && !self.seen.swap(true, Ordering::Relaxed)
+            && let Ok(view) = fetch_seed_view(link.client(), region, SEED_REFRESH_TIMEOUT).await
         {
             self.cache_seeds(&view);
         }
@@ -298,7 +286,8 @@ impl Endpoints {
         else {
             return Ok(());
         };
-        let view = fetch_view_within(client, connect_timeout(&self.settings)).await;
+        let limit = connect_timeout(&self.settings);
+        let view = fetch_page_within(client, select_no_nodes(), limit).await;
         let view = view.map_err(Rejection::NoClusterId)?;
         let found = hex(&view.id);
         if found.is_empty() {
@@ -307,7 +296,10 @@ impl Endpoints {
         if expected.is_empty() || !found.starts_with(expected.as_str()) {
             return Err(Rejection::WrongCluster { expected, found });
         }
-        if let Some(warning) = kept.and_then(|kept| kept.describe_region_change(&view)) {
+        if let Some(kept) = kept.filter(|kept| !kept.region.is_empty())
+            && let Ok(view) = include_viewpoint(client, view, limit).await
+            && let Some(warning) = kept.describe_region_change(&view)
+        {
             crate::output::print_note(&self.settings, &warning);
         }
         Ok(())
@@ -340,7 +332,7 @@ pub(crate) async fn find_member_endpoints(settings: &Settings, view: &ClusterVie
             Settings { endpoints: vec![endpoint.clone()], seeds: None, ..settings.clone() };
         checks.push(async move {
             let connection = Connection::without_seed_cache(&settings);
-            let found = connection.fetch_view().await;
+            let found = connection.fetch_metadata().await;
             found.is_ok_and(|found| found.id == view.id).then_some(endpoint)
         });
     }
@@ -429,13 +421,6 @@ fn blank_node_status(at: &str, view: &ClusterView) -> Status {
 
 fn connect_timeout(settings: &Settings) -> Duration {
     settings.connect_timeout.min(settings.timeout)
-}
-
-/// Fetches one node's view of the cluster, without retries.
-async fn fetch_view_within(client: &Client, limit: Duration) -> Result<ClusterView, Status> {
-    let view = client.call(GetClusterRequest { events_since: u64::MAX, ask: false }, Some(limit));
-    let view = tokio::time::timeout(limit, view).await;
-    view.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
 }
 
 /// Suggests a fix for a failed TLS handshake, depending on whether kvctl rejected the server's

@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 /// How long cached member addresses remain valid without a refresh, in milliseconds.
 const FRESH_MS: u64 = 60_000;
 
+/// Maximum number of cached addresses, all of which kvctl may try when it connects.
+const ADDRESSES_MAX: usize = 128;
+
 /// The cached member addresses for one set of endpoints, and the ID of their cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seeds {
@@ -33,6 +36,7 @@ impl Seeds {
             cached.map(|it| &it.region[..]).filter(exists).unwrap_or(connected_region(view));
         let mut nodes = Vec::from_iter(&view.nodes);
         nodes.sort_by_key(|node| node.region != region);
+        nodes.truncate(ADDRESSES_MAX);
         let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
         (!view.id.is_empty() && !addresses.is_empty()).then(|| Self {
             cluster_id: hex(&view.id),

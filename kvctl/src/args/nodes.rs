@@ -1,25 +1,15 @@
 //! Command-line arguments for `kvctl nodes`.
 
 use super::{AddNodesArgs, DrainArgs, RemoveNodesArgs, ReplaceNodeArgs, SetNodeArgs, WaitNodeArgs};
-use clap::{Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodesCommand {
     /// List the nodes
     #[command(
-        after_help = "Examples:\n  kvctl nodes list\n  kvctl nodes list --state down -o name\n  kvctl nodes list --sort dev"
+        after_help = "Examples:\n  kvctl nodes list\n  kvctl nodes list --state down -o name\n  kvctl nodes list --sort dev\n  kvctl nodes list --region eu --unhealthy\n  kvctl nodes list --limit 50 --after n50"
     )]
-    List {
-        /// List only nodes in this state
-        #[arg(long, value_enum, value_name = "STATE")]
-        state: Option<NodeStateFilter>,
-        /// List only nodes in this zone
-        #[arg(long, value_name = "ZONE")]
-        zone: Option<String>,
-        /// Column to sort by
-        #[arg(long, value_enum, value_name = "COLUMN", default_value_t = NodeOrder::Name)]
-        sort: NodeOrder,
-    },
+    List(ListNodesArgs),
     /// Show detailed information about a node
     #[command(
         after_help = "Examples:\n  kvctl nodes show n2\n  kvctl nodes show n2 -o json | jq .data.latency"
@@ -48,6 +38,31 @@ pub(crate) enum NodesCommand {
     },
     /// Wait until a node is up, is in sync, or has left the cluster
     Wait(WaitNodeArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ListNodesArgs {
+    /// List only nodes in this state
+    #[arg(long, value_enum, value_name = "STATE")]
+    pub state: Option<NodeStateFilter>,
+    /// List only nodes in this region
+    #[arg(long, value_name = "REGION")]
+    pub region: Option<String>,
+    /// List only nodes in this zone
+    #[arg(long, value_name = "ZONE")]
+    pub zone: Option<String>,
+    /// List only nodes that are not up, are drained, have a full disk or have lost data
+    #[arg(long)]
+    pub unhealthy: bool,
+    /// Maximum number of nodes [default: all, or 100 in a table of a sparse cluster]
+    #[arg(long, value_name = "N", conflicts_with = "sort", value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: Option<u32>,
+    /// Start after this node, in name order
+    #[arg(long, value_name = "NODE", conflicts_with = "sort")]
+    pub after: Option<String>,
+    /// Column to sort by
+    #[arg(long, value_enum, value_name = "COLUMN", default_value_t = NodeOrder::Name)]
+    pub sort: NodeOrder,
 }
 
 /// A node state accepted by `nodes list --state`.

@@ -154,7 +154,7 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
             | Command::Plan(_)
             | Command::Ops(_)
             | Command::Redis(_)
-    ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List { .. } | NodesCommand::Show { .. }))
+    ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List(_) | NodesCommand::Show { .. }))
         || matches!(
             command,
             Command::Keyspaces(
@@ -291,9 +291,7 @@ fn dispatch_nodes_command<'a>(
     command: NodesCommand,
 ) -> CommandFuture<'a> {
     match command {
-        NodesCommand::List { state, zone, sort } => {
-            nodes::list(settings, connection, state, zone, sort).boxed()
-        }
+        NodesCommand::List(args) => nodes::list(settings, connection, args).boxed(),
         NodesCommand::Show { node } => {
             async move { nodes::show(settings, connection, &node).await }.boxed()
         }

@@ -13,6 +13,7 @@ mod readiness;
 mod rebalancing;
 mod regions;
 mod replication;
+mod sparse_status;
 mod tombstone_gc;
 mod topology;
 mod upgrade;

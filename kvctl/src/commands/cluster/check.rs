@@ -7,6 +7,7 @@ use crate::args::rule::Rule;
 use crate::commands::cluster::{fresh_view, lag, nodes};
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
@@ -17,7 +18,11 @@ use proto::format::counted;
 use proto::v1::{ClusterView, Keyspace, Level, NodeSafety, NodeState, NodeView};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// The largest page of named nodes for which a sparse cluster reports complete lag.
+const DETAILED_NODES_MAX: usize = 4;
 
 /// The JSON output for one evaluated health rule.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -39,6 +44,8 @@ struct CheckInputs {
     view: ClusterView,
     safety: Vec<NodeSafety>,
     margins: Vec<Margin>,
+    /// In a sparse cluster, the first violation of each per-node rule, keyed by rule.
+    violations: BTreeMap<String, String>,
 }
 
 /// The number of additional replica failures that a keyspace can tolerate. Computed as the lowest
@@ -81,7 +88,22 @@ pub(crate) async fn run(
 }
 
 async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckInputs, Failure> {
-    let view = fresh_view::fetch(connection).await?;
+    let targets = list_stop_targets(rules);
+    let view = if targets.is_empty() {
+        fresh_view::fetch(connection).await?
+    } else {
+        let view = fresh_view::fetch_nodes(connection, &targets).await?;
+        fresh_view::add_co_replicas(connection, view).await?
+    };
+    let mut violations = BTreeMap::new();
+    for rule in rules {
+        if view.sparse
+            && matches!(rule, Rule::Lag(_) | Rule::Checked(_))
+            && let Some(violation) = confirm_first_violation(connection, &view, rule).await?
+        {
+            violations.insert(rule.to_string(), violation);
+        }
+    }
     let needs = |required: fn(&Rule) -> bool| rules.iter().any(required);
     let safety = match needs(|rule| matches!(rule, Rule::SafeToStop(_))) {
         true => safety::fetch_node_safety(connection).await?.nodes,
@@ -91,7 +113,43 @@ async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckIn
         true => fetch_margins(connection, &view).await?,
         false => Vec::new(),
     };
-    Ok(CheckInputs { view, safety, margins })
+    Ok(CheckInputs { view, safety, margins, violations })
+}
+
+/// Returns the nodes of the `safe-to-stop` rules, or nothing if another rule needs every node.
+fn list_stop_targets(rules: &[Rule]) -> Vec<&str> {
+    let mut names = Vec::new();
+    for rule in rules {
+        match rule {
+            Rule::SafeToStop(name) => names.push(name.as_str()),
+            Rule::NoOps => {}
+            _ => return Vec::new(),
+        }
+    }
+    names
+}
+
+/// Finds the first node of a sparse cluster that violates a per-node rule. A large page lacks the
+/// reports of co-replicas on other pages, so nodes that do not clearly pass are fetched again.
+async fn confirm_first_violation(
+    connection: &Connection,
+    view: &ClusterView,
+    rule: &Rule,
+) -> Result<Option<String>, Failure> {
+    let mut candidates = Vec::new();
+    for node in &view.nodes {
+        let is_known = node.lag.as_ref().is_some_and(lag::is_known);
+        if !is_known || find_violation(view, node, rule).is_some() {
+            candidates.push(node.name.as_str());
+        }
+    }
+    for names in candidates.chunks(DETAILED_NODES_MAX) {
+        let page = fresh_view::fetch_nodes(connection, names).await?;
+        if let Some(found) = page.nodes.iter().find_map(|node| find_violation(&page, node, rule)) {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
 }
 
 /// Fetches the availability margin (the number of replica failures that can be tolerated) of each
@@ -160,16 +218,10 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
             (agreed >= up, format!("agreed by {agreed} of {up} live nodes"))
         }
         Rule::Margin(required) => check_margin(&inputs.margins, *required),
-        Rule::Lag(limit) => check_each_node(
-            view,
-            |node| find_lag_violation(view, node, *limit),
-            "every node's lag is within the limit",
-        ),
-        Rule::Checked(limit) => check_each_node(
-            view,
-            |node| find_sync_age_violation(view, node, *limit),
-            "every node was verified in sync within the limit",
-        ),
+        Rule::Lag(_) => check_each_node(inputs, rule, "every node's lag is within the limit"),
+        Rule::Checked(_) => {
+            check_each_node(inputs, rule, "every node was verified in sync within the limit")
+        }
         Rule::NoOps => match view.ops.as_slice() {
             // Other nodes may know of an operation that the connected node has not seen yet.
             [] if count_agreeing_nodes(view) < count_live_nodes(view) => {
@@ -226,21 +278,26 @@ fn check_margin(margins: &[Margin], required: u32) -> (bool, String) {
 }
 
 /// Evaluates a health rule on every node. Returns whether all nodes pass, and an explanation. If
-/// the rule fails, the explanation lists each failing node and its violation.
-fn check_each_node(
-    view: &ClusterView,
-    violations: impl Fn(&NodeView) -> Option<String>,
-    pass_reason: &str,
-) -> (bool, String) {
-    let violations: Vec<String> = view
-        .nodes
-        .iter()
-        .filter_map(|node| violations(node).map(|problem| format!("{} {problem}", node.name)))
-        .collect();
+/// the rule fails, the explanation lists each failing node, or the first one in a sparse cluster.
+fn check_each_node(inputs: &CheckInputs, rule: &Rule, pass_reason: &str) -> (bool, String) {
+    let view = &inputs.view;
+    let violations: Vec<String> = match view.sparse {
+        true => inputs.violations.get(&rule.to_string()).cloned().into_iter().collect(),
+        false => view.nodes.iter().filter_map(|node| find_violation(view, node, rule)).collect(),
+    };
     match violations.is_empty() {
         true => (true, pass_reason.to_owned()),
         false => (false, violations.join(", ")),
     }
+}
+
+fn find_violation(view: &ClusterView, node: &NodeView, rule: &Rule) -> Option<String> {
+    let problem = match rule {
+        Rule::Lag(limit) => find_lag_violation(view, node, *limit),
+        Rule::Checked(limit) => find_sync_age_violation(view, node, *limit),
+        _ => None,
+    };
+    problem.map(|problem| format!("{} {problem}", node.name))
 }
 
 /// Returns a description of the violation if the node's replication lag is at least `limit`.
@@ -257,7 +314,7 @@ fn find_lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> O
 
 fn find_sync_age_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     // A single node has no peers to compare with.
-    if view.nodes.len() == 1 {
+    if count_nodes(view) == 1 {
         return None;
     }
     match node.lag.as_ref().map_or(0, |lag| lag.checked_at_ms) {
@@ -334,7 +391,14 @@ mod tests {
             }),
             ..Default::default()
         };
-        CheckInputs { view, safety: Vec::new(), margins: Vec::new() }
+        CheckInputs { view, safety: Vec::new(), margins: Vec::new(), violations: BTreeMap::new() }
+    }
+
+    #[test]
+    fn cluster_wide_rule_prevents_a_partial_probe() {
+        let stop = || Rule::SafeToStop("n1".into());
+        assert_eq!(list_stop_targets(&[Rule::NoOps, stop()]), ["n1"]);
+        assert!(list_stop_targets(&[stop(), Rule::Margin(1)]).is_empty());
     }
 
     fn parse_and_evaluate(inputs: &CheckInputs, rule: &str) -> (bool, String) {

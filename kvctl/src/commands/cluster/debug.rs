@@ -3,6 +3,7 @@
 use crate::args::Cli;
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::connection::views::Freshness;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http::HttpDialer;
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use clap::Parser;
 use hyper::Method;
 use proto::bearer::TokenSource;
+use proto::v1::NodePage;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -43,6 +45,10 @@ const CLUSTER_COMMANDS: [&str; 16] = [
 /// The kvctl commands that the debug bundle runs against every node, because their output may
 /// differ between nodes.
 const PER_NODE_COMMANDS: [&str; 2] = ["status", "events"];
+
+/// Number of nodes that are queried individually in a sparse cluster, where each per-node command
+/// contacts the whole cluster.
+const SPARSE_NODES_MAX: u32 = 10;
 
 /// Timeout for each command or metrics request.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,7 +84,8 @@ pub(crate) async fn collect_bundle(
     settings: &Settings,
     connection: &Connection,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let page = NodePage { limit: SPARSE_NODES_MAX, ..Default::default() };
+    let view = connection.fetch_page_or_mesh(Freshness::Recent, &page).await?;
     let (mut answers, mut metrics) = (Vec::new(), Vec::new());
     for command in CLUSTER_COMMANDS {
         answers.push(run_command(settings, command, None).await);

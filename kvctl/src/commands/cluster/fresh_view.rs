@@ -1,11 +1,15 @@
-//! Fetches an up-to-date cluster view by probing every node.
+//! Fetches an up-to-date cluster view by probing nodes.
 //!
 //! A regular cluster view can be several seconds old and may show a dead node as up. Such a view
 //! cannot safely be used to decide whether another node can be stopped.
 
-use crate::connection::Connection;
+use crate::connection::views::{
+    Freshness, PAGE_NODES_MAX, append_page, recount_layout_agreement, select_nodes,
+};
+use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
-use proto::v1::{ClusterView, NodeState, NodeView};
+use proto::v1::{ClusterView, GetLayoutRequest, LayoutView, NodeState, NodeView};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Time to wait for fresh status from every node. Nodes exchange their status every second.
@@ -15,8 +19,62 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Fetches a cluster view after probing every node. The `silent` field is set for each node that
 /// did not respond.
 pub(crate) async fn fetch(connection: &Connection) -> Result<ClusterView, Failure> {
-    let mut view = connection.fetch_probed_view().await?;
-    if view.asked {
+    ensure_fresh(connection, connection.fetch_all_nodes(Freshness::Probed).await?).await
+}
+
+/// Like [`fetch`], but returns only the named nodes if the cluster is sparse.
+pub(crate) async fn fetch_nodes(
+    connection: &Connection,
+    names: &[&str],
+) -> Result<ClusterView, Failure> {
+    let view = connection.fetch_page_or_mesh(Freshness::Probed, &select_nodes(names)).await?;
+    connection.learn_seeds().await;
+    ensure_fresh(connection, view).await
+}
+
+/// Probes the nodes that share a partition with a node in a sparse view, and adds them to the view.
+pub(crate) async fn add_co_replicas(
+    connection: &Connection,
+    mut view: ClusterView,
+) -> Result<ClusterView, Failure> {
+    if !view.sparse || view.nodes.is_empty() {
+        return Ok(view);
+    }
+    let layout =
+        connection.call("fetching the ring", RetryPolicy::Read, |_| GetLayoutRequest {}).await?;
+    let known: BTreeSet<String> = view.nodes.iter().map(|node| node.name.clone()).collect();
+    if view.ops.is_empty() && layout.layout == view.layout {
+        let co_replicas = list_co_replicas(&layout, &known);
+        for names in co_replicas.chunks(PAGE_NODES_MAX as usize) {
+            let page = connection.fetch_page(Freshness::Probed, &select_nodes(names)).await?;
+            view = append_page(view, page);
+        }
+    } else {
+        // During a transition, the newest layout does not list every replica.
+        let mut others = fetch(connection).await?;
+        others.nodes.retain(|node| !known.contains(&node.name));
+        view = append_page(view, others);
+    }
+    recount_layout_agreement(&mut view);
+    Ok(view)
+}
+
+/// Returns the other members that share a partition with one of the named nodes.
+fn list_co_replicas<'a>(layout: &'a LayoutView, names: &BTreeSet<String>) -> Vec<&'a str> {
+    let named = Vec::from_iter(layout.members.iter().map(|member| names.contains(&member.name)));
+    let is_named = |slot: &u32| named.get(*slot as usize) == Some(&true);
+    let rows = layout.tables.iter().flat_map(|table| table.slots.chunks(table.n.max(1) as usize));
+    let shared = rows.filter(|row| row.iter().any(is_named)).flatten().copied();
+    let slots: BTreeSet<u32> = shared.filter(|slot| !is_named(slot)).collect();
+    let members = slots.into_iter().filter_map(|slot| layout.members.get(slot as usize));
+    members.map(|member| member.name.as_str()).collect()
+}
+
+async fn ensure_fresh(
+    connection: &Connection,
+    mut view: ClusterView,
+) -> Result<ClusterView, Failure> {
+    if view.asked || view.sparse {
         return Ok(view);
     }
     // Older kvd versions do not probe their peers, so wait for status newer than this request.
@@ -25,7 +83,7 @@ pub(crate) async fn fetch(connection: &Connection) -> Result<ClusterView, Failur
         && Instant::now() < until
     {
         tokio::time::sleep(POLL_INTERVAL).await;
-        view = connection.fetch_probed_view().await?;
+        view = connection.fetch_all_nodes(Freshness::Probed).await?;
     }
     let late: Vec<bool> =
         view.nodes.iter().map(|node| has_stale_status(&view, node, since_ms)).collect();
@@ -66,7 +124,19 @@ pub(crate) fn describe_unreliability(node: &NodeView) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::NodeStats;
+    use proto::v1::{Member, NodeStats, Table};
+
+    #[test]
+    fn co_replicas_come_from_every_partition_table() {
+        let member = |number| Member { name: format!("n{number}"), ..Default::default() };
+        let table = |n, slots| Table { n, slots, ..Default::default() };
+        let layout = LayoutView {
+            members: (0..6).map(member).collect(),
+            tables: vec![table(2, vec![0, 1, 2, 3]), table(3, vec![1, 2, 3, 4, 5, 0])],
+            ..Default::default()
+        };
+        assert_eq!(list_co_replicas(&layout, &["n0".to_owned()].into()), ["n1", "n4", "n5"]);
+    }
 
     #[test]
     fn node_without_a_newer_status_report_is_stale() {

@@ -37,7 +37,7 @@ pub(crate) struct RingVersion {
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let ops = op_calls::send_action(connection, OpsAction::List, "", None).await?.ops;
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let rings = build_ring_history(&view, &ops);
     let mut table = Table::new(&["RING", "LAYOUT", "SINCE", "OP", "STATE", "BY", "CHANGES"])
         .with_tsv_name("CHANGES", "what")

@@ -39,7 +39,10 @@ pub(crate) async fn run(
     connection: &Connection,
     args: args::HotArgs,
 ) -> Result<Exit, Failure> {
-    let mut view = fresh_view::fetch(connection).await?;
+    let mut view = match &args.node {
+        Some(name) => fresh_view::fetch_nodes(connection, &[name.as_str()]).await?,
+        None => fresh_view::fetch(connection).await?,
+    };
     if let Some(name) = &args.node {
         if !view.nodes.iter().any(|node| node.name == *name) {
             return Err(unknown_node_error(&view, name));

@@ -1,15 +1,16 @@
 //! `nodes list|show`: shows the state of each node, as reported by the node that kvctl is connected
 //! to.
 
+use super::node_filter;
 use super::safety::SafeToStop;
-use crate::args::{NodeOrder, NodeStateFilter};
+use crate::args::{ListNodesArgs, NodeOrder};
 use crate::commands::cluster::lag;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, print_note};
 use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use proto::duration;
@@ -19,6 +20,7 @@ use proto::natural;
 use proto::v1::{ClusterView, Histogram, Membership, NodeState, NodeStats, NodeView, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Threshold for highlighting a node whose share of the ring deviates from its fair share, as a
@@ -141,17 +143,11 @@ struct LatencyJson {
 pub(crate) async fn list(
     settings: &Settings,
     connection: &Connection,
-    state: Option<NodeStateFilter>,
-    zone: Option<String>,
-    order: NodeOrder,
+    args: ListNodesArgs,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
-    let matches_filter = |node: &&NodeView| {
-        state.is_none_or(|state| filter_to_node_state(state) == node.state())
-            && zone.as_ref().is_none_or(|zone| *zone == node.zone)
-    };
-    let mut nodes: Vec<NodeView> = view.nodes.iter().filter(matches_filter).cloned().collect();
-    sort_nodes(&mut nodes, order);
+    let mut view = node_filter::fetch_selected(connection, &args, settings.format).await?;
+    let mut nodes = std::mem::take(&mut view.nodes);
+    sort_nodes(&mut nodes, args.sort);
     let data: Vec<Node> =
         nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
     let answer = CommandResult {
@@ -161,6 +157,10 @@ pub(crate) async fn list(
         names: nodes.iter().map(|node| node.name.clone()).collect(),
     };
     answer.print(settings)?;
+    if !view.next_page.is_empty() {
+        let command = node_filter::format_next_command(&args, &view.next_page);
+        print_note(settings, &format!("next page: {command}"));
+    }
     Ok(Exit::Ok)
 }
 
@@ -169,7 +169,7 @@ pub(crate) async fn show(
     connection: &Connection,
     name: &str,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_node_view(name).await?;
     let node = find_node(&view, name)?;
     let answer = CommandResult {
         envelope: &Envelope::from_view(
@@ -340,17 +340,13 @@ fn compute_deviation(share: f64, fair: f64) -> Option<f64> {
 }
 
 pub(crate) fn unknown_node_error(view: &ClusterView, name: &str) -> Failure {
-    let names: Vec<&str> = view.nodes.iter().map(|node| node.name.as_str()).collect();
-    Failure::new(Exit::NotFound, "NODE_UNKNOWN", format!("node {name} does not exist"))
-        .why(format!("cluster {} has these nodes: {}", view.name, names.join(", ")))
-}
-
-fn filter_to_node_state(filter: NodeStateFilter) -> NodeState {
-    match filter {
-        NodeStateFilter::Up => NodeState::Up,
-        NodeStateFilter::Down => NodeState::Down,
-        NodeStateFilter::Unknown => NodeState::Unknown,
+    let message = format!("node {name} does not exist");
+    let failure = Failure::new(Exit::NotFound, "NODE_UNKNOWN", message);
+    if view.sparse {
+        return failure.advice("kvctl nodes list");
     }
+    let names: Vec<&str> = view.nodes.iter().map(|node| node.name.as_str()).collect();
+    failure.why(format!("cluster {} has these nodes: {}", view.name, names.join(", ")))
 }
 
 /// Sorts nodes by the given column. The sort is stable, so nodes that compare equal remain ordered
@@ -508,9 +504,9 @@ fn format_peer_views(settings: &Settings, report: &[SeenBy], names_max: usize) -
 /// Returns one line for each node that some live members consider up while others consider it down
 /// or cannot reach it. Returns an empty string if there are no such nodes.
 pub(crate) fn describe_disagreements(settings: &Settings, view: &ClusterView) -> String {
-    let is_up = |name: &str| {
-        view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Up)
-    };
+    let nodes_up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let names_up: BTreeSet<&str> = nodes_up.map(|node| node.name.as_str()).collect();
+    let is_up = |name: &str| names_up.contains(name);
     let mut lines = String::new();
     for node in &view.nodes {
         let live: Vec<SeenBy> =

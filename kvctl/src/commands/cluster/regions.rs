@@ -4,13 +4,14 @@
 use super::lag::{format_age_cell, format_lag_cell};
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::connection::views::{count_nodes, count_nodes_up};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
 use proto::duration;
 use proto::format::size;
-use proto::v1::{ClusterView, NodeState, RegionLink, RegionView};
+use proto::v1::{ClusterView, RegionLink, RegionView};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
@@ -71,8 +72,8 @@ fn list_regions(view: &ClusterView) -> Vec<RegionView> {
     };
     vec![RegionView {
         name: "default".into(),
-        nodes: view.nodes.len() as u32,
-        nodes_up: view.nodes.iter().filter(|node| node.state() == NodeState::Up).count() as u32,
+        nodes: count_nodes(view) as u32,
+        nodes_up: count_nodes_up(view) as u32,
         keyspaces: names(false),
         failing_keyspaces: names(true),
         needed_by: names(false),
@@ -137,7 +138,7 @@ pub(crate) fn build_region_table(regions: &[RegionView]) -> Table {
 }
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let regions = list_regions(&view);
     let data: Vec<Region> = regions.iter().map(Region::from_view).collect();
     let answer = CommandResult {
@@ -154,7 +155,7 @@ pub(crate) async fn list_links(
     settings: &Settings,
     connection: &Connection,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let links =
         view.regions.iter().flat_map(|from| from.links.iter().map(move |link| (from, link)));
     let now_ms = view.observed_at_ms;

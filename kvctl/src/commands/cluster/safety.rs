@@ -91,7 +91,7 @@ pub(crate) async fn fetch_with_view(
     flags: QuorumFlags,
 ) -> Result<(ClusterView, SafetyReply), Failure> {
     let reply = fetch_quorum_safety(connection, keyspace, flags).await?;
-    Ok((connection.fetch_view().await?, reply))
+    Ok((connection.fetch_metadata().await?, reply))
 }
 
 async fn fetch_safety_report(

@@ -4,10 +4,13 @@
 use super::nodes::{Node, build_node_table, describe_disagreements};
 use super::op_view::{StallJson, describe_stall};
 use super::safety::SafeToStop;
+use super::summary::{self, ZoneJson};
 use crate::advice;
+use crate::args::format::Format;
 use crate::commands::cluster::safety;
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::connection::views::{count_nodes, count_nodes_up, has_all_nodes};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
@@ -17,9 +20,10 @@ use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use proto::format::hex;
 use proto::op::summary_progress;
-use proto::v1::{ClusterView, Level, NodeSafety, NodeState, OpSummary, Verdict};
+use proto::v1::{ClusterView, Level, NodeSafety, OpSummary, Verdict};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Status {
@@ -33,6 +37,9 @@ pub(crate) struct Status {
     /// State of each region. Omitted if the cluster has never named a region.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     regions: Vec<super::regions::Region>,
+    /// Node counts for each zone. Present only if the cluster is sparse.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    zones: Vec<ZoneJson>,
 }
 
 /// An admin operation in progress, as seen by the node that kvctl is connected to. Use `ops show`
@@ -61,22 +68,30 @@ struct VerdictJson {
     next: String,
 }
 
+type SafetyByName = BTreeMap<String, NodeSafety>;
+
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = match settings.format {
+        Format::Table | Format::Wide | Format::Name => summary::fetch(connection).await?,
+        _ => connection.fetch_view().await?,
+    };
     let text = render(settings, connection, &view).await?;
     output::write(text.as_bytes())?;
     Ok(Exit::Ok)
 }
 
-/// Renders the cluster status in the selected output format.
+/// Renders the cluster status in the selected output format. For tables, `view` must come from
+/// [`summary::fetch`]. For JSON and TSV, it must contain every node.
 pub(crate) async fn render(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
 ) -> Result<String, Failure> {
+    let is_summary = view.sparse && matches!(settings.format, Format::Table | Format::Wide);
     // Show the status even if the node cannot report which nodes are safe to stop.
-    let safety =
-        safety::fetch_node_safety(connection).await.map(|reply| reply.nodes).unwrap_or_default();
+    let reply = if is_summary { None } else { safety::fetch_node_safety(connection).await.ok() };
+    let nodes = reply.unwrap_or_default().nodes;
+    let safety: SafetyByName = nodes.into_iter().map(|it| (it.node.clone(), it)).collect();
     let answer = CommandResult {
         envelope: &Envelope::from_view("kvctl.status/v1", view, build_status_report(view, &safety)),
         heading: format_cluster_header(view)
@@ -84,10 +99,14 @@ pub(crate) async fn render(
             + &format_op_lines(settings, &view.ops, view.observed_at_ms)
             + &describe_disagreements(settings, view)
             + &format_region_lines(view),
-        table: build_status_table(settings, view, &safety),
+        table: match is_summary {
+            true => summary::build_zone_table(view),
+            false => build_status_table(settings, view, &safety),
+        },
         names: vec![view.name.clone()],
     };
-    answer.render(settings)
+    let footer = if is_summary { summary::render_footer(settings, view) } else { String::new() };
+    Ok(answer.render(settings)? + &footer)
 }
 
 /// Formats one line per region, if there are several.
@@ -106,19 +125,20 @@ fn format_region_lines(view: &ClusterView) -> String {
     view.regions.iter().filter(|_| view.regions.len() > 1).map(line).collect()
 }
 
-fn build_status_report(view: &ClusterView, safety: &[NodeSafety]) -> Status {
+fn build_status_report(view: &ClusterView, safety: &SafetyByName) -> Status {
     let verdict = view.verdict.clone().unwrap_or_default();
     let node = |node: &proto::v1::NodeView| {
-        let safe = find_safety(safety, &node.name).map(SafeToStop::from_proto).unwrap_or_default();
+        let safe = safety.get(&node.name).map(SafeToStop::from_proto).unwrap_or_default();
         Node::from_view(node, view.observed_at_ms).with_safety(safe)
     };
     Status {
-        nodes_up: count_live_nodes(view),
+        nodes_up: count_nodes_up(view),
         layout_agreed: view.layout_agreed,
         version: view.version.clone(),
         nodes: view.nodes.iter().map(node).collect(),
         keyspaces: view.keyspaces.iter().map(|it| KeyspaceJson::from_view(it, None)).collect(),
         regions: view.regions.iter().map(super::regions::Region::from_view).collect(),
+        zones: view.zones.iter().filter(|_| view.sparse).map(ZoneJson::from_view).collect(),
         ops: view.ops.iter().map(OpJson::from_summary).collect(),
         verdict: VerdictJson {
             level: severity_style(verdict.level()).0,
@@ -148,7 +168,7 @@ impl OpJson {
 /// Builds the node table for `kvctl status`, with an extra column that shows whether each node can
 /// be stopped safely. That column's header includes the read and write quorums of the `default`
 /// keyspace.
-fn build_status_table(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
+fn build_status_table(settings: &Settings, view: &ClusterView, safety: &SafetyByName) -> Table {
     let mut table = build_node_table(settings, view.observed_at_ms, &view.nodes);
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let mut default = keyspaces.filter(|keyspace| keyspace.name == "default");
@@ -159,13 +179,9 @@ fn build_status_table(settings: &Settings, view: &ClusterView, safety: &[NodeSaf
     let cells = view
         .nodes
         .iter()
-        .map(|node| safety::format_stop_safety_cell(find_safety(safety, &node.name)));
+        .map(|node| safety::format_stop_safety_cell(safety.get(&node.name)));
     table.insert_column("ADDRESS", title, cells.collect());
     table
-}
-
-fn find_safety<'a>(safety: &'a [NodeSafety], name: &str) -> Option<&'a NodeSafety> {
-    safety.iter().find(|safety| safety.node == name)
 }
 
 /// Formats one line per operation in progress, such as `» op-7f3a1b2c + n13 zone a, 2 more  62%
@@ -204,12 +220,16 @@ pub(crate) fn format_cluster_header(view: &ClusterView) -> String {
     let id = hex(&view.id);
     let depth =
         view.layout.as_ref().map_or_else(|| "?".to_owned(), |layout| layout.depth.to_string());
+    let up = count_nodes_up(view);
+    // The ring of a node that was not polled is unknown.
+    let nodes = match has_all_nodes(view) {
+        true => format!("agreed by {} of {up} live nodes", view.layout_agreed),
+        false => format!("{up} of {} nodes up", count_nodes(view)),
+    };
     format!(
-        "cluster {} ({})  ring {depth}, agreed by {} of {} live nodes  seen via {}\n",
+        "cluster {} ({})  ring {depth}, {nodes}  seen via {}\n",
         escape_control_chars(&view.name),
         id.get(..8).unwrap_or(&id),
-        view.layout_agreed,
-        count_live_nodes(view),
         escape_control_chars(&view.viewpoint),
     )
 }
@@ -236,11 +256,6 @@ fn format_health_summary(settings: &Settings, verdict: &Verdict) -> String {
     text
 }
 
-fn count_live_nodes(view: &ClusterView) -> usize {
-    let up = |node: &&proto::v1::NodeView| node.state() == NodeState::Up;
-    view.nodes.iter().filter(up).count()
-}
-
 /// Returns the name, Unicode symbol, ASCII symbol and colour tone for a severity level.
 fn severity_style(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
     match level {
@@ -255,7 +270,7 @@ fn severity_style(level: Level) -> (&'static str, &'static str, &'static str, To
 mod tests {
     use super::*;
     use crate::args::GlobalArgs;
-    use proto::v1::{LayoutRef, NodeView, Stuck};
+    use proto::v1::{LayoutRef, NodeState, NodeView, Stuck};
 
     #[test]
     fn each_running_operation_is_shown_on_its_own_line() {

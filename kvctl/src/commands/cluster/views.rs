@@ -10,9 +10,10 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
 use proto::format::hex;
-use proto::v1::{ClusterView, NodeState, SeenBy};
+use proto::v1::{ClusterView, NodeState, NodeView, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// The JSON output for one node's view of the cluster. Fields are null or empty if the node has not
 /// reported its view.
@@ -32,8 +33,7 @@ pub(crate) struct PeerStates {
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = fresh_view::fetch(connection).await?;
-    let reports: Vec<PeerStates> =
-        view.nodes.iter().map(|node| collect_peer_states(&view, &node.name)).collect();
+    let reports = collect_peer_states(&view);
     let answer = CommandResult {
         heading: format_cluster_header(&view),
         table: build_views_table(settings, &view, &reports),
@@ -44,14 +44,20 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     Ok(Exit::Ok)
 }
 
-fn collect_peer_states(view: &ClusterView, name: &str) -> PeerStates {
-    let own = view.nodes.iter().find(|node| node.name == name);
-    let report: Vec<(&str, &SeenBy)> = view
-        .nodes
-        .iter()
-        .flat_map(|of| of.seen_by.iter().map(|report| (of.name.as_str(), report)))
-        .filter(|(_, report)| report.node == name)
-        .collect();
+fn collect_peer_states(view: &ClusterView) -> Vec<PeerStates> {
+    let mut by_observer: BTreeMap<&str, Vec<(&str, &SeenBy)>> = BTreeMap::new();
+    for node in &view.nodes {
+        for report in &node.seen_by {
+            by_observer.entry(report.node.as_str()).or_default().push((node.name.as_str(), report));
+        }
+    }
+    let group = |node: &NodeView| {
+        group_by_state(node, &by_observer.remove(node.name.as_str()).unwrap_or_default())
+    };
+    view.nodes.iter().map(group).collect()
+}
+
+fn group_by_state(observer: &NodeView, report: &[(&str, &SeenBy)]) -> PeerStates {
     let of = |expected_state: NodeState| {
         let same = report
             .iter()
@@ -60,10 +66,10 @@ fn collect_peer_states(view: &ClusterView, name: &str) -> PeerStates {
     };
     let has_no_link = |report: &SeenBy| !report.linked && report.since_ms > 0;
     let unlinked = report.iter().filter(|(_, report)| has_no_link(report));
-    let layout = own.and_then(|node| node.layout.as_ref());
+    let layout = observer.layout.as_ref();
     PeerStates {
-        node: name.to_owned(),
-        state: own.map_or("unknown", |node| state_name(node.state())),
+        node: observer.name.clone(),
+        state: state_name(observer.state()),
         ring: layout.map(|layout| layout.depth.to_string()),
         layout: layout.map(|layout| hex(&layout.id)),
         up: of(NodeState::Up),
@@ -104,7 +110,7 @@ fn build_views_table(settings: &Settings, view: &ClusterView, reports: &[PeerSta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{LayoutRef, NodeView};
+    use proto::v1::LayoutRef;
 
     #[test]
     fn views_are_grouped_by_reporting_node() {
@@ -131,14 +137,14 @@ mod tests {
             ],
             ..Default::default()
         };
-        let first = collect_peer_states(&view, "n1");
+        let first = collect_peer_states(&view).remove(0);
         assert_eq!(
             (first.up, first.down, first.unlinked),
             (vec!["n3".into()], vec!["n2".into()], vec!["n2".into()])
         );
-        let second = collect_peer_states(&view, "n2");
+        let second = collect_peer_states(&view).remove(1);
         assert_eq!((second.up.len(), second.unlinked), (2, vec!["n3".to_owned()]));
         assert_eq!(second.ring.as_deref(), Some("3"));
-        assert!(collect_peer_states(&view, "n3").up.is_empty(), "n3 has not reported any view");
+        assert!(collect_peer_states(&view).remove(2).up.is_empty(), "n3 has not reported any view");
     }
 }

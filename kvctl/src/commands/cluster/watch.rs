@@ -1,6 +1,6 @@
 //! `status --watch`: displays the cluster status continuously.
 
-use super::{differences, status};
+use super::{differences, status, summary};
 use crate::args::format::Format;
 use crate::config::{Settings, StreamProperties};
 use crate::connection::Connection;
@@ -37,20 +37,29 @@ pub(crate) async fn watch_status(
     let mut before: Option<ClusterView> = None;
     let mut seen = Instant::now();
     loop {
-        let answer = connection.fetch_view().await;
-        let view = poller.handle_poll_result(connection, answer).await?;
+        let answer = summary::fetch(connection).await;
+        let mut view = poller.handle_poll_result(connection, answer).await?;
         match &view {
             Some(view) if is_drawn => {
                 (drawn, seen) = (render_frame(settings, connection, view).await?, Instant::now());
                 draw(&mut screen, &drawn)?;
             }
-            Some(view) => report_changes(settings, connection, before.as_ref(), view).await?,
+            Some(now) => {
+                let report = report_changes(settings, connection, before.as_ref(), now).await;
+                if poller.handle_poll_result(connection, report).await?.is_none() {
+                    // Report the same changes again after the next poll.
+                    view = None;
+                }
+            }
             None if is_drawn => {
                 let (age, reason) = (duration::format(seen.elapsed()), poller.last_error());
                 let late = format!("STALE {age}, no response: {}\n", escape_control_chars(reason));
                 draw(&mut screen, &(late + &drawn))?;
             }
             None => {}
+        }
+        if view.is_some() {
+            connection.learn_seeds().await;
         }
         before = view.or(before);
         tokio::time::sleep(interval).await;
@@ -88,13 +97,15 @@ async fn report_changes(
     view: &ClusterView,
 ) -> Result<(), Failure> {
     let changes = match before {
-        Some(before) => differences::describe_changes(before, view, settings.ascii),
+        Some(before) => summary::describe_changes(before, view, settings.ascii),
         None => vec![differences::format_verdict(&view.verdict.clone().unwrap_or_default())],
     };
     if changes.is_empty() {
         return Ok(());
     }
     if settings.format == Format::Jsonl {
+        let complete = if view.sparse { Some(connection.fetch_view().await?) } else { None };
+        let view = complete.as_ref().unwrap_or(view);
         return output::write(status::render(settings, connection, view).await?.as_bytes());
     }
     let at = format_rfc3339(view.observed_at_ms);

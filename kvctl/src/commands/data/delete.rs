@@ -141,7 +141,7 @@ async fn is_regional_last_write_wins(
     settings: &Settings,
     connection: &Connection,
 ) -> Result<bool, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_metadata().await?;
     Ok(region::find_regional(&view, &settings.keyspace)
         .is_some_and(|it| it.conflicts() == Conflicts::Newest))
 }

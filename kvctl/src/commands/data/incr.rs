@@ -68,7 +68,7 @@ pub(crate) async fn run(
 /// Returns an error if the cluster does not support a TTL on counter increments. Older nodes would
 /// silently ignore the TTL and create a counter that never expires.
 async fn require_ttl_support(connection: &Connection) -> Result<(), Failure> {
-    let view = connection.fetch_view().await.map_err(|it| it.state("nothing was changed"))?;
+    let view = connection.fetch_metadata().await.map_err(|it| it.state("nothing was changed"))?;
     if view.protocol_level >= TTL_LEVEL {
         return Ok(());
     }

@@ -77,7 +77,7 @@ async fn follow(
     mut handle: impl FnMut(WatchReply) -> Result<ControlFlow<()>, Failure>,
 ) -> Result<(), Failure> {
     // The member list provides the addresses for failover.
-    connection.fetch_view().await?;
+    connection.fetch_overview().await?;
     let timeout = connection.settings().timeout;
     let mut watch = Subscription::new(connection.cluster().clone(), request, timeout);
     let mut give_up_at = Some(Instant::now() + timeout);

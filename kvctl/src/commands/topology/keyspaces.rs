@@ -28,7 +28,7 @@ use std::time::Duration;
 const DEFAULT_N: u32 = 3;
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let usage = fetch_usage(settings, connection).await;
     let to_json = |view| KeyspaceJson::from_view(view, usage.get(keyspace_name(view)));
     let data: Vec<KeyspaceJson> = view.keyspaces.iter().map(to_json).collect();
@@ -47,7 +47,7 @@ pub(crate) async fn show(
     connection: &Connection,
     name: &str,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let named = |found: &&KeyspaceView| keyspace_name(found) == name;
     let Some(found) = view.keyspaces.iter().find(named) else {
         let known: Vec<&str> = view.keyspaces.iter().map(keyspace_name).collect();

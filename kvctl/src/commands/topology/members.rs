@@ -151,7 +151,7 @@ pub(crate) async fn drain(
     connection: &Connection,
     args: DrainArgs,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_node_view(&args.node).await?;
     nodes::find_node(&view, &args.node)?;
     let safe = safety::fetch_node_safety(connection).await.ok();
     let safe = safe.and_then(|reply| reply.nodes.into_iter().find(|node| node.node == args.node));
@@ -186,7 +186,7 @@ pub(crate) async fn undrain(
     connection: &Connection,
     node: String,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_node_view(&node).await?;
     nodes::find_node(&view, &node)?;
     let question = ConfirmationPrompt {
         action: format!("undraining {node}"),
@@ -240,7 +240,7 @@ pub(crate) async fn wait(
     let mut poller = Poller::awaiting_startup(settings.wait_timeout);
     let mut noted = start;
     loop {
-        let view = fresh_view::fetch(connection).await;
+        let view = fetch_wait_view(connection, &args).await;
         let mut missing = "no node is responding".to_owned();
         if let Some(view) = poller.handle_poll_result(connection, view).await? {
             match find_unmet_condition(&view, &args)? {
@@ -270,6 +270,19 @@ pub(crate) async fn wait(
                 .advice(format!("increase --timeout\nkvctl nodes show {}", quoted(&args.node))));
         }
     }
+}
+
+/// Probes the awaited node. Its co-replicas matter only once the node itself appears to be in sync.
+async fn fetch_wait_view(
+    connection: &Connection,
+    args: &WaitNodeArgs,
+) -> Result<ClusterView, Failure> {
+    let view = fresh_view::fetch_nodes(connection, &[args.node.as_str()]).await?;
+    let is_met = matches!(find_unmet_condition(&view, args), Ok(None));
+    if is_met && args.target == WaitCondition::InSync {
+        return fresh_view::add_co_replicas(connection, view).await;
+    }
+    Ok(view)
 }
 
 /// Returns the reason why the wait condition is not met yet, or `None` if it is met.

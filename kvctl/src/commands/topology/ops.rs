@@ -26,7 +26,7 @@ pub(crate) async fn run(
         }
         args::OpsCommand::Wait { op, stall_timeout } => {
             let op = fetch_op(connection, &op).await?;
-            let view = connection.fetch_view().await?;
+            let view = connection.fetch_overview().await?;
             let ended = wait::wait_for_op(settings, connection, op, stall_timeout).await?;
             print_op(settings, &view, &ended)?;
             Ok(propose::exit_code_for_op(&ended))
@@ -46,7 +46,7 @@ pub(crate) async fn run(
 
 async fn list_ops(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let reply = send_action(connection, OpsAction::List, "", None).await?;
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let data: Vec<OpJson> = reply.ops.iter().map(OpJson::from_proto).collect();
     let answer = CommandResult {
         names: reply.ops.iter().map(|op| op.id.clone()).collect(),
@@ -75,7 +75,7 @@ async fn apply_op_action(
     if action != OpsAction::List && op.state() == OpState::Done {
         print_note(settings, &format!("{} has already finished; nothing was changed", op.id));
     }
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     print_op(settings, &view, &op)?;
     Ok(Exit::Ok)
 }

@@ -56,7 +56,7 @@ async fn run_create(
     out: Option<PathBuf>,
 ) -> Result<Exit, Failure> {
     let declared = source.file.as_deref().map(Topology::read).transpose()?;
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let mut changes: Vec<v1::Change> = source
         .undo
         .map(|op| v1::Change { change: Some(ChangeKind::Undo(op)) })
@@ -120,7 +120,7 @@ async fn run_diff(
     exit_code: bool,
 ) -> Result<Exit, Failure> {
     let declared = Topology::read(file)?;
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let layout = ring::fetch_layout(connection).await?;
     declared.check_fixed_settings(&layout)?;
     let found = declared.diff(&layout);
@@ -157,7 +157,7 @@ async fn run_apply(
     if let Some(done) = propose::attach_to_existing_op(settings, connection, &apply).await? {
         return Ok(done);
     }
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     saved.check_cluster(&view)?;
     propose::review_and_apply(settings, connection, &view, &saved.plan, &apply, None).await
 }

@@ -50,7 +50,7 @@ pub(crate) async fn plan_and_apply(
     if let Some(done) = attach_to_existing_op(settings, connection, &apply).await? {
         return Ok(done);
     }
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let mut changes = Vec::new();
     if let Some(saved) = &saved {
         saved.check_cluster(&view)?;
@@ -81,7 +81,7 @@ pub(crate) async fn attach_to_existing_op(
         settings,
         &format!("{name} already exists as {}; no new operation was started", op.id),
     );
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     wait_and_print_op(settings, connection, &view, op, apply).await.map(Some)
 }
 

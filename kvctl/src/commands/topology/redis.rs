@@ -61,7 +61,7 @@ pub(crate) async fn run(
         }
     };
     // An older node would report only that it does not know the type of the change.
-    if connection.fetch_view().await?.protocol_level < REDIS_LEVEL {
+    if connection.fetch_overview().await?.protocol_level < REDIS_LEVEL {
         let what = "the cluster does not support Redis databases yet";
         return Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
             .why(format!("they require protocol level {REDIS_LEVEL} on every node"))
@@ -129,7 +129,7 @@ fn list_flags(mapping: &RedisDatabase) -> Vec<&'static str> {
 }
 
 async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let (mut table, mut databases) = (Table::new(&["DATABASE", "KEYSPACE", "OPTIONS"]), Vec::new());
     for mapping in fetch_layout(connection).await?.redis_databases {
         let flags = list_flags(&mapping).join(", ");

@@ -15,7 +15,7 @@ const REGIONS_LEVEL: u32 = 6;
 
 /// Fails unless the cluster supports regions. An older node would ignore them.
 pub(super) async fn require_region_support(connection: &Connection) -> Result<(), Failure> {
-    let level = connection.fetch_view().await?.protocol_level;
+    let level = connection.fetch_metadata().await?.protocol_level;
     if level >= REGIONS_LEVEL {
         return Ok(());
     }

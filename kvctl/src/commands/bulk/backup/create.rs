@@ -49,7 +49,7 @@ pub(super) async fn run(
     is_full: bool,
 ) -> Result<Exit, Failure> {
     let catalog = super::open_catalog(settings, dir)?;
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let keyspaces = select_keyspaces(settings, &view)?;
     let databases = fetch_layout(connection).await?.redis_databases;
     let (storage, cluster_id) = (Arc::clone(&catalog.storage), hex(&view.id));

@@ -23,6 +23,7 @@ use crate::commands::topology::keyspaces;
 use crate::config::{DEFAULT_KEYSPACE, Settings};
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::Connection;
+use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -95,7 +96,7 @@ pub(super) async fn run(
     let restore = Restore { settings, connection, stored, options, selection, is_exact: exact };
     let databases = fetch_layout(connection).await?.redis_databases;
     let requested_ms = now_ms();
-    let view = connection.fetch_view().await?;
+    let view = connection.fetch_overview().await?;
     let mut targets = restore.plan_targets(&view, requested_ms, &databases, into.as_deref())?;
     // Printed even with --yes and --quiet: a directory can hold backups of several clusters, and
     // the log of an unattended restore must show which one was used.
@@ -185,7 +186,7 @@ async fn select_backup(
     query.finished_by_ms = args.at;
     query.skips_incomplete = args.at.is_some() && !is_forced;
     if query.name.is_none() && (args.exact || args.at.is_some()) {
-        query.preferred_cluster = Some(hex(&connection.fetch_view().await?.id));
+        query.preferred_cluster = Some(hex(&connection.fetch_overview().await?.id));
     }
     let required_cluster = query.preferred_cluster.clone().filter(|_| args.exact);
     let stored = run_blocking(move || {
@@ -257,7 +258,7 @@ impl Restore<'_> {
         databases: &[RedisDatabase],
         into: Option<&str>,
     ) -> Result<Vec<RestoreTarget>, Failure> {
-        let nodes = u32::try_from(view.nodes.len()).unwrap_or(u32::MAX);
+        let nodes = u32::try_from(count_nodes(view)).unwrap_or(u32::MAX);
         let mut targets = Vec::new();
         for backup in &self.stored.manifest.keyspaces {
             let name = into.unwrap_or(&backup.policy.name);
@@ -437,7 +438,10 @@ impl Restore<'_> {
 /// Checks that the regions of a new keyspace have enough nodes. Data must not move to other regions
 /// unless the operator chooses them.
 fn check_regions(keyspace: &Keyspace, view: &ClusterView) -> Result<(), Failure> {
-    let size = |name: &str| view.nodes.iter().filter(|node| node.region == name).count();
+    let size = |name: &str| match view.regions.iter().find(|region| region.name == name) {
+        Some(region) if view.sparse => region.nodes as usize,
+        _ => view.nodes.iter().filter(|node| node.region == name).count(),
+    };
     let Some(missing) = keyspace.regions.iter().find(|it| size(&it.region) < it.n as usize) else {
         return Ok(());
     };

@@ -64,7 +64,7 @@ impl Throttle {
         loop {
             // Ignore errors and retry at the next sample. The copy itself reports a lasting
             // failure.
-            if let Ok(view) = connection.fetch_view().await {
+            if let Ok(view) = connection.fetch_overview().await {
                 let now = sum_latency_histograms(&view);
                 if let Some(before) = before.replace(now) {
                     let parallel = estimate.next_concurrency(

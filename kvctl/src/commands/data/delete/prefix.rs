@@ -68,7 +68,7 @@ pub(super) async fn run(
         require_confirmable(settings, &action)?;
     }
     if settings.locality.consistency == Consistency::Unspecified
-        && region::find_regional(&connection.fetch_view().await?, &settings.keyspace).is_some()
+        && region::find_regional(&connection.fetch_metadata().await?, &settings.keyspace).is_some()
     {
         let warning = "warning: keys that have not reached this region are not deleted; to include them, add --consistency each";
         output::print_note(settings, warning);

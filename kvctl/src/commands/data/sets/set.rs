@@ -3,6 +3,7 @@
 use crate::args::SetMemberArgs;
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, value};
@@ -30,7 +31,7 @@ impl Set {
         connection: &Connection,
         name: &OsStr,
     ) -> Result<Self, Failure> {
-        let delimiter = find_group_delimiter(&connection.fetch_view().await?, &settings.keyspace)?;
+        let delimiter = find_group_delimiter(&connection.fetch_metadata().await?, &settings.keyspace)?;
         Self::new(name.as_bytes(), &delimiter)
     }
 
@@ -88,7 +89,7 @@ impl Set {
 fn find_group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failure> {
     let keyspaces = || view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let has_groups = |keyspace: &&Keyspace| !keyspace.group_by.is_empty();
-    let copies = match view.nodes.len() {
+    let copies = match count_nodes(view) {
         few @ 1..3 => format!(" --n {few}"),
         _ => String::new(),
     };
