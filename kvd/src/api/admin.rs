@@ -18,6 +18,8 @@ use kvd_coordinator::{dot_to_wire, value};
 use kvd_core::key::Key;
 use kvd_core::placement::preference::build_preference_list;
 use kvd_core::version::object::Object;
+use kvd_maintenance::admin::offload::offload;
+use kvd_maintenance::admin::page::check_page;
 use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
 use kvd_maintenance::repair::partitions;
@@ -149,10 +151,13 @@ impl Admin for AdminService {
     ) -> Result<Response<ClusterView>, Status> {
         check_status_access(&self.daemon.node, &request)?;
         let node = &self.daemon.node;
-        let GetClusterRequest { events_since, ask } = *request.get_ref();
+        let GetClusterRequest { events_since, ask, ref page } = *request.get_ref();
+        if let Err(invalid) = check_page(node, page.as_ref()) {
+            return respond_to_read(Err(invalid));
+        }
         let view = match ask {
-            true => rollcall::poll_cluster_view(node, events_since).await,
-            false => rollcall::detailed_cluster_view(node, events_since).await,
+            true => rollcall::poll_cluster_view(node, events_since, page.as_ref()).await,
+            false => rollcall::detailed_cluster_view(node, events_since, page.as_ref()).await,
         };
         respond_to_read(Ok(redact_for_caller(node, &request, view)))
     }
@@ -164,6 +169,8 @@ impl Admin for AdminService {
         request: Request<WatchClusterRequest>,
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
         check_status_access(&self.daemon.node, &request)?;
+        check_page(&self.daemon.node, request.get_ref().page.as_ref())
+            .map_err(|invalid| proto::error::status(&errors::into_read_failure(invalid)))?;
         let Ok(permit) = Arc::clone(&self.watches).try_acquire_owned() else {
             let failure = errors::node_overloaded("too many open cluster watch streams");
             return Err(proto::error::status(&errors::into_read_failure(failure)));
@@ -189,7 +196,8 @@ impl Admin for AdminService {
         request: Request<GetLayoutRequest>,
     ) -> Result<Response<LayoutView>, Status> {
         check_status_access(&self.daemon.node, &request)?;
-        respond_to_read(self.daemon.node.cluster().map(|cluster| view::build_layout_view(&cluster)))
+        let node = &self.daemon.node;
+        respond_to_read(node.cluster().map(|it| offload(node, || view::build_layout_view(&it))))
     }
 
     async fn locate(
@@ -340,7 +348,8 @@ impl Admin for AdminService {
         request: Request<GetSafetyRequest>,
     ) -> Result<Response<SafetyReply>, Status> {
         check_status_access(&self.daemon.node, &request)?;
-        respond_to_read(safety::build_safety_report(&self.daemon.node, &request.into_inner()))
+        let node = &self.daemon.node;
+        respond_to_read(offload(node, || safety::build_safety_report(node, request.get_ref())))
     }
 
     async fn read_copy(
@@ -384,6 +393,7 @@ async fn stream_cluster_views(
     request: Request<WatchClusterRequest>,
 ) {
     let mut seen = request.get_ref().events_since;
+    let page = request.get_ref().page.clone();
     let request = retain_credentials(request);
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -397,7 +407,7 @@ async fn stream_cluster_views(
             let _ = views.send(Err(refused)).await; // the client may have disconnected
             return;
         }
-        let view = rollcall::detailed_cluster_view(&node, seen).await;
+        let view = rollcall::detailed_cluster_view(&node, seen, page.as_ref()).await;
         let view = redact_for_caller(&node, &request, view);
         seen = view.events.last().map_or(seen, |event| event.seq);
         if views.send(Ok(view)).await.is_err() {

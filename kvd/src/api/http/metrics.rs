@@ -8,6 +8,7 @@ mod regions;
 use crate::api::daemon::Daemon;
 use crate::health;
 use kvd_core::id::Uid;
+use kvd_maintenance::admin::offload::offload;
 use kvd_maintenance::admin::view::build_local_view;
 use kvd_net::stats::requests::{OutcomeStats, RequestKind};
 use kvd_runtime::metrics::LatencyHistogram;
@@ -60,7 +61,7 @@ impl Collector for MetricsCollector {
         redis::encode(&mut writer, &self.0.redis)?;
         self.encode_storage(&mut writer)?;
         keyspaces::encode(&mut writer, &self.0)?;
-        self.encode_cluster(&mut writer)?;
+        offload(&self.0.node, || self.encode_cluster(&mut writer))?;
         encode_process(&mut writer)
     }
 }
@@ -237,13 +238,17 @@ impl MetricsCollector {
         let (me, others): (Vec<&NodeView>, Vec<_>) =
             view.nodes.iter().partition(|it| Uid::from_slice(&it.uid) == Some(node.uid));
         peers::encode_links(writer, &others)?;
+        let (permanent, on_demand) = cluster.links.counts();
+        let links = [("permanent", permanent), ("on_demand", on_demand)];
+        let links = links.map(|(kind, count)| ([("kind", kind)], count as f64));
+        writer.write_gauges("kvd_peer_links", "Open links from this node to its peers", links)?;
 
         let Some(me) = me.first() else { return Ok(()) };
         let stats = me.stats.clone().unwrap_or_default();
         let name =
             |uid: &[u8]| Uid::from_slice(uid).map_or_else(String::new, |uid| cluster.name_of(uid));
         peers::encode_hints_and_repair(writer, &stats, others.len(), name)?;
-        regions::encode(writer, &view, me)?;
+        regions::encode(writer, &cluster, &view, me)?;
         let is_stuck = f64::from(u8::from(stats.stuck.is_some()));
         writer.write_gauge(
             "kvd_moves_stuck",

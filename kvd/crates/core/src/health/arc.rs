@@ -2,7 +2,7 @@
 //! every node reports for each arc (fixed-size segment) of the ring.
 
 use crate::health::lag::{
-    HintStats, LagReport, SyncStatus, collect_sync_status_by_peer, earliest_nonzero_time,
+    HintStats, LagIndex, LagReport, SyncStatus, collect_sync_status_by_peer, earliest_nonzero_time,
 };
 use crate::id::Uid;
 use std::collections::BTreeMap;
@@ -55,7 +55,9 @@ pub struct ReplicaLag {
 /// The combined lag reports of all members, which can be queried for any partition.
 #[derive(Debug)]
 pub struct PartitionLags<'a> {
-    reports: &'a [MemberReport],
+    /// The reports of the nodes that hold hints for each node.
+    holders: BTreeMap<Uid, Vec<&'a (LagReport, HintsByArc)>>,
+    unresponsive: Vec<Uid>,
     /// The anti-entropy status of each pair of nodes.
     checks: BTreeMap<Uid, BTreeMap<Uid, SyncStatus>>,
 }
@@ -69,11 +71,22 @@ impl<'a> PartitionLags<'a> {
                 (it.node, it.name.clone(), it.report.as_ref().map(|(report, _)| report.clone()))
             })
             .collect();
+        let index = LagIndex::new(&report);
         let checks = member_reports
             .iter()
-            .map(|it| (it.node, collect_sync_status_by_peer(it.node, &report)))
+            .map(|it| (it.node, collect_sync_status_by_peer(it.node, index.reports_about(it.node))))
             .collect();
-        Self { reports: member_reports, checks }
+        let (mut holders, mut unresponsive) = (BTreeMap::<Uid, Vec<_>>::new(), Vec::new());
+        for member in member_reports {
+            let Some(report) = &member.report else {
+                unresponsive.push(member.node);
+                continue;
+            };
+            for target in report.0.hints.keys().filter(|target| **target != member.node) {
+                holders.entry(*target).or_default().push(report);
+            }
+        }
+        Self { holders, unresponsive, checks }
     }
 
     /// Returns the replication lag of node `target` in `partition`. The ring has 2^`bits`
@@ -83,14 +96,8 @@ impl<'a> PartitionLags<'a> {
     /// attributed to each of them.
     pub fn lag(&self, target: Uid, partition: u32, bits: u32, replicas: &[Uid]) -> ReplicaLag {
         let mut lag = ReplicaLag { is_complete: true, ..ReplicaLag::default() };
-        let mut lacks_reports = false;
-        for member_reports in
-            self.reports.iter().filter(|member_reports| member_reports.node != target)
-        {
-            let Some((report, arcs)) = &member_reports.report else {
-                lacks_reports = true;
-                continue;
-            };
+        let lacks_reports = self.unresponsive.iter().any(|node| *node != target);
+        for (report, arcs) in self.holders.get(&target).into_iter().flatten() {
             let Some(total) = report.hints.get(&target) else { continue };
             lag.is_complete &= !total.overflowed;
             match arcs.get(&target) {

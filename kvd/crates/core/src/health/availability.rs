@@ -10,12 +10,13 @@
 
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::History;
-use crate::placement::layout::{Keyspace, Mode};
+use crate::placement::layout::{Keyspace, Layout, Mode};
 use crate::placement::preference::WriteSet;
 use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets};
 use crate::placement::region::{Consistency, RegionId};
 use proto_base::token::Token;
-use std::collections::BTreeSet;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The current state of the cluster's nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,6 +32,9 @@ pub struct NodeStates {
     pub drained: BTreeSet<Uid>,
 }
 
+/// For each region in which a member is up, the number of members that can coordinate puts.
+pub(super) type RegionCensus<'a> = BTreeMap<&'a RegionId, i32>;
+
 /// A view of [`NodeStates`] that can treat one additional node as down.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeStatesView<'a> {
@@ -38,6 +42,8 @@ pub struct NodeStatesView<'a> {
     stopped: Option<Uid>,
     /// The number of nodes that accept client requests.
     serving: i32,
+    /// Precomputed counts that avoid a scan of all members for each partition.
+    census: Option<&'a RegionCensus<'a>>,
 }
 
 impl<'a> NodeStatesView<'a> {
@@ -45,7 +51,7 @@ impl<'a> NodeStatesView<'a> {
     pub fn new(node_states: &'a NodeStates) -> Self {
         let serving =
             node_states.up.iter().filter(|uid| !node_states.drained.contains(uid)).count();
-        Self { states: node_states, stopped: None, serving: serving as i32 }
+        Self { states: node_states, stopped: None, serving: serving as i32, census: None }
     }
 
     /// Returns a view in which the given node is down.
@@ -53,8 +59,24 @@ impl<'a> NodeStatesView<'a> {
         Self {
             stopped: Some(uid),
             serving: self.serving - i32::from(self.accepts_clients(uid)),
+            census: None,
             ..self
         }
+    }
+
+    /// Counts the members of `layout` by region.
+    pub(super) fn take_census<'l>(&self, layout: &'l Layout) -> RegionCensus<'l> {
+        let mut census = RegionCensus::new();
+        for member in layout.members().iter().filter(|member| self.is_up(member.uid)) {
+            *census.entry(&member.region).or_default() +=
+                i32::from(self.can_coordinate(member.uid));
+        }
+        census
+    }
+
+    /// Returns a view that uses `census`, which must describe the newest layout.
+    pub(super) fn with_census(self, census: &'a RegionCensus<'a>) -> Self {
+        Self { census: Some(census), ..self }
     }
 
     fn is_up(&self, uid: Uid) -> bool {
@@ -131,6 +153,22 @@ pub struct Partition<'a> {
 }
 
 impl<'a> Partition<'a> {
+    /// Creates the availability model for `partition`. See [`iter_partitions`].
+    pub(super) fn new(history: &'a History, keyspace: &'a Keyspace, partition: u32) -> Self {
+        let view = |region| PartitionView::new(history, keyspace, partition, region);
+        Self { views: iter_view_regions(keyspace).map(view).collect() }
+    }
+
+    /// Returns whether any result so far depended on the partition's fallbacks.
+    pub(super) fn has_used_fallbacks(&self) -> bool {
+        self.views.iter().any(|view| view.has_used_fallbacks.get())
+    }
+
+    /// Returns whether the partition is below quorum in any region that can receive requests.
+    pub(super) fn is_below_quorum(&self, nodes: &NodeStatesView<'_>) -> bool {
+        self.reachable_views(nodes).any(|view| view.is_below_quorum(nodes))
+    }
+
     /// Returns the views of the partition.
     pub fn views(&self) -> &[PartitionView<'a>] {
         &self.views
@@ -174,11 +212,17 @@ impl<'a> Partition<'a> {
     ) -> impl Iterator<Item = &PartitionView<'a>> {
         let mut is_used = vec![false; self.views.len()];
         if self.views.len() > 1 {
-            let members = self.views[0].history.head().members().iter();
-            for member in members.filter(|member| nodes.is_up(member.uid)) {
-                let own = self.views.iter().position(|view| view.region == Some(&member.region));
+            // Returns whether all views are in use, which ends the search.
+            let mut mark = |region: &RegionId| {
+                let own = self.views.iter().position(|view| view.region == Some(region));
                 is_used[own.unwrap_or(0)] = true;
-            }
+                !is_used.contains(&false)
+            };
+            let members = self.views[0].history.head().members();
+            _ = match nodes.census {
+                Some(census) => census.keys().any(|region| mark(region)),
+                None => members.iter().any(|it| nodes.is_up(it.uid) && mark(&it.region)),
+            };
         }
         is_used[0] |= !is_used.contains(&true);
         self.views.iter().zip(is_used).filter_map(|(view, is_used)| is_used.then_some(view))
@@ -197,24 +241,25 @@ pub struct PartitionView<'a> {
     /// The number of responses that a get waits for.
     r: u8,
     replica_sets: ReplicaSets,
+    has_used_fallbacks: Cell<bool>,
 }
 
 /// Returns an iterator over the partitions of a keyspace, in ring order. `keyspace` must be the
 /// definition from the newest layout, but the caller may override its R, W or mode.
+///
+/// [`super::sweep`] is much faster on a large ring.
 pub fn iter_partitions<'a>(
     history: &'a History,
     keyspace: &'a Keyspace,
 ) -> impl Iterator<Item = Partition<'a>> + 'a {
-    let regions: Vec<Option<&RegionId>> = match keyspace.is_global {
-        true => vec![None],
-        false => keyspace.region_counts().map(|(region, _)| Some(region)).collect(),
-    };
-    (0..1_u32 << history.partition_bits()).map(move |partition| {
-        let view = |region: &Option<&'a RegionId>| {
-            PartitionView::new(history, keyspace, partition, *region)
-        };
-        Partition { views: regions.iter().map(view).collect() }
-    })
+    (0..1_u32 << history.partition_bits()).map(move |at| Partition::new(history, keyspace, at))
+}
+
+/// Returns the region of each view of the keyspace's partitions.
+pub(super) fn iter_view_regions(keyspace: &Keyspace) -> impl Iterator<Item = Option<&RegionId>> {
+    let is_global = keyspace.is_global;
+    let regional = keyspace.region_counts().filter(move |_| !is_global);
+    is_global.then_some(None).into_iter().chain(regional.map(|(region, _)| Some(region)))
 }
 
 impl<'a> PartitionView<'a> {
@@ -247,7 +292,8 @@ impl<'a> PartitionView<'a> {
         };
         let replica_count = replica_sets.write[0].members.len() as u8;
         let r = if is_default_quorum { replica_sets.r } else { keyspace.r.min(replica_count) };
-        Self { region, history, keyspace: id, token, mode: keyspace.mode, r, replica_sets }
+        let (mode, has_used_fallbacks) = (keyspace.mode, Cell::new(false));
+        Self { region, history, keyspace: id, token, mode, r, replica_sets, has_used_fallbacks }
     }
 
     /// Returns the primary replicas of all active replica sets.
@@ -263,7 +309,12 @@ impl<'a> PartitionView<'a> {
         }
     }
 
-    fn get_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+    /// Returns whether fewer than R or W primary replicas are available.
+    pub(super) fn is_below_quorum(&self, nodes: &NodeStatesView<'_>) -> bool {
+        self.count_spare_readers(nodes) < 0 || self.count_spare_writers(nodes) < 0
+    }
+
+    fn count_spare_readers(&self, nodes: &NodeStatesView<'_>) -> i32 {
         let (read, r) = (&self.replica_sets.read, i32::from(self.r));
         if self.mode == Mode::Strict {
             let voters = count_matching(&self.replica_sets.strict_read_candidates(self.r), |uid| {
@@ -272,19 +323,28 @@ impl<'a> PartitionView<'a> {
             // A result must be stored on W replicas of every other set before it is returned.
             let others = self.replica_sets.write[1..].iter();
             let held = others.map(|set| compute_quorum_surplus(set, |uid| nodes.is_up(uid)));
-            let spare = held.chain([voters - r, nodes.serving - 1]).min().unwrap_or(0);
-            return RequestAvailability { fail: spare < 0, spare };
+            return held.chain([voters - r, nodes.serving - 1]).min().unwrap_or(0);
         }
         // Only a replica that counts toward read quorums can confirm that a key is absent.
         let voters = count_matching(read, |uid| nodes.is_read_eligible(uid));
         let readers = count_matching(read, |uid| nodes.is_up(uid));
-        let spare = (readers - r).min(voters - 1).min(nodes.serving - 1);
-        let refused = voters < 1 || nodes.serving < 1 || (read.len() as i32) < r;
-        let is_short = || readers + count_matching(&self.fallbacks(), |uid| nodes.is_up(uid)) < r;
-        RequestAvailability { fail: spare < 0 && (refused || is_short()), spare }
+        (readers - r).min(voters - 1).min(nodes.serving - 1)
     }
 
-    fn put_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+    fn get_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+        let spare = self.count_spare_readers(nodes);
+        if spare >= 0 || self.mode == Mode::Strict {
+            return RequestAvailability { fail: spare < 0, spare };
+        }
+        let (read, r) = (&self.replica_sets.read, i32::from(self.r));
+        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid));
+        let readers = count_matching(read, |uid| nodes.is_up(uid));
+        let refused = voters < 1 || nodes.serving < 1 || (read.len() as i32) < r;
+        let is_short = || readers + count_matching(&self.fallbacks(), |uid| nodes.is_up(uid)) < r;
+        RequestAvailability { fail: refused || is_short(), spare }
+    }
+
+    fn count_spare_writers(&self, nodes: &NodeStatesView<'_>) -> i32 {
         let primaries = &self.replica_sets.primaries;
         let coordinators = count_matching(primaries, |uid| nodes.can_coordinate(uid));
         let stored = self
@@ -292,11 +352,16 @@ impl<'a> PartitionView<'a> {
             .write
             .iter()
             .map(|set| compute_quorum_surplus(set, |uid| nodes.accepts_puts(uid)));
-        let spare = stored.chain([coordinators - 1]).min().unwrap_or(0);
+        stored.chain([coordinators - 1]).min().unwrap_or(0)
+    }
+
+    fn put_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
+        let (primaries, spare) = (&self.replica_sets.primaries, self.count_spare_writers(nodes));
+        let has_coordinator = || primaries.iter().any(|uid| nodes.can_coordinate(*uid));
         let fail = match self.mode {
             _ if spare >= 0 => false,
             Mode::Strict => true,
-            Mode::Sloppy if coordinators > 0 => !self.reaches_quorum_with(
+            Mode::Sloppy if has_coordinator() => !self.reaches_quorum_with(
                 nodes,
                 count_matching(&self.fallbacks(), |uid| nodes.accepts_puts(uid)),
             ),
@@ -312,11 +377,14 @@ impl<'a> PartitionView<'a> {
     /// Returns the minimum number of fallback nodes that store a put when all replicas are down.
     /// The minimum is taken over all possible coordinators.
     fn count_fallback_only_copies(&self, nodes: &NodeStatesView<'_>) -> i32 {
+        if self.count_other_coordinators(nodes) == 0 {
+            return 0;
+        }
         let fallback_nodes = self.fallbacks();
         let stored = count_matching(&fallback_nodes, |uid| nodes.accepts_puts(uid));
         match fallback_nodes.iter().any(|uid| nodes.can_coordinate(*uid)) {
             true => stored,
-            false if self.non_replicas().any(|uid| nodes.can_coordinate(uid)) => stored + 1,
+            false if self.history.head().fallbacks_max().is_none() => stored + 1,
             false => 0,
         }
     }
@@ -345,13 +413,27 @@ impl<'a> PartitionView<'a> {
         members.filter(|uid| !self.replica_sets.primaries.contains(uid))
     }
 
+    /// Returns the number of non-replicas in the replicas' regions that can coordinate a put.
+    fn count_other_coordinators(&self, nodes: &NodeStatesView<'_>) -> i32 {
+        let Some(census) = nodes.census else {
+            return self.non_replicas().filter(|uid| nodes.can_coordinate(*uid)).count() as i32;
+        };
+        let (sets, head) = (&self.replica_sets, self.history.head());
+        let regions = census.iter().filter(|(region, _)| sets.has_primary_in(region));
+        let is_counted = |uid| nodes.can_coordinate(uid) && head.member(uid).is_some();
+        regions.map(|(_, count)| *count).sum::<i32>() - count_matching(&sets.primaries, is_counted)
+    }
+
     /// Returns the nodes that may act as fallbacks for this partition, in no particular order.
     fn fallbacks(&self) -> Vec<Uid> {
-        let others: Vec<Uid> = self.non_replicas().collect();
-        if others.len() <= FALLBACKS_MAX {
-            return others; // faster than computing the preference order
-        }
+        self.has_used_fallbacks.set(true);
         let head = self.history.head();
+        if head.fallbacks_max().is_none() {
+            let others: Vec<Uid> = self.non_replicas().take(FALLBACKS_MAX + 1).collect();
+            if others.len() <= FALLBACKS_MAX {
+                return others; // faster than computing the preference order
+            }
+        }
         preference::find_fallbacks(head, self.keyspace, self.token, &self.replica_sets.primaries)
     }
 
@@ -388,12 +470,12 @@ impl<'a> PartitionView<'a> {
         let coordinators = count_matching(primaries, |uid| nodes.can_coordinate(uid));
         // Non-replicas coordinate only if no replica is up.
         let all_do = coordinators == count_matching(primaries, |uid| nodes.is_up(uid));
-        let others = if all_do {
-            self.non_replicas().filter(|uid| nodes.can_coordinate(*uid)).count()
-        } else {
-            0
+        let others = match self.history.head().fallbacks_max() {
+            _ if !all_do => 0,
+            Some(_) => count_matching(&self.fallbacks(), |uid| nodes.can_coordinate(uid)),
+            None => self.count_other_coordinators(nodes),
         };
-        store.min(coordinators + others as i32 - 1)
+        store.min(coordinators + others - 1)
     }
 }
 

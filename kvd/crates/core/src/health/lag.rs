@@ -2,7 +2,7 @@
 //! results.
 
 use crate::id::Uid;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Statistics about the hints that one node holds for another, as last reported by the holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -67,9 +67,63 @@ pub struct Lag {
     pub differing: u64,
 }
 
+/// A member's ID, its name and its report, which is `None` if it has not responded recently.
+pub type NamedReport = (Uid, String, Option<LagReport>);
+
+/// The reports of all members, indexed so that a query reads only those that concern its target.
+#[derive(Debug)]
+pub struct LagIndex<'a> {
+    /// Each node's own report and the reports that mention the node.
+    by_target: BTreeMap<Uid, Vec<&'a NamedReport>>,
+    unresponsive: Vec<&'a NamedReport>,
+}
+
+impl<'a> LagIndex<'a> {
+    /// Indexes the latest report of every member.
+    pub fn new(reports: &'a [NamedReport]) -> Self {
+        let mut by_target = BTreeMap::<Uid, Vec<&NamedReport>>::new();
+        for named in reports {
+            let mentioned = named.2.iter().flat_map(|it| it.hints.keys().chain(it.sync_status.keys()));
+            for target in mentioned.chain([&named.0]) {
+                let list = by_target.entry(*target).or_default();
+                if list.last().is_none_or(|last| last.0 != named.0) {
+                    list.push(named);
+                }
+            }
+        }
+        Self { by_target, unresponsive: reports.iter().filter(|it| it.2.is_none()).collect() }
+    }
+
+    /// Estimates the lag of `target`, like [`estimate_lag`]. If `holders` is set, only those nodes
+    /// are expected to report. The result names at most `names_max` unresponsive nodes, which must
+    /// not be zero.
+    pub fn estimate(&self, target: Uid, holders: Option<&BTreeSet<Uid>>, names_max: usize) -> Lag {
+        let is_expected = |uid: Uid| uid != target && holders.is_none_or(|it| it.contains(&uid));
+        let mut reports = self.reports_about(target).to_vec();
+        let unresponsive = self.unresponsive.iter().copied().filter(|it| is_expected(it.0));
+        reports.extend(unresponsive.take(names_max));
+        combine_reports(target, &reports)
+    }
+
+    /// Looks for data that `target` lacks, like [`find_data_gap`].
+    pub fn find_data_gap(&self, target: Uid, (other, received_at_ms): (Uid, u64)) -> Option<DataGap> {
+        let own = |uid: Uid| self.reports_about(uid).iter().copied().find(|it| it.0 == uid);
+        let pair = [target.min(other), target.max(other)].into_iter().filter_map(own);
+        find_gap_in(target, (other, received_at_ms), &Vec::from_iter(pair))
+    }
+
+    pub(super) fn reports_about(&self, target: Uid) -> &[&'a NamedReport] {
+        self.by_target.get(&target).map(Vec::as_slice).unwrap_or_default()
+    }
+}
+
 /// Estimates the lag of `target` from the latest report of every member. A report is `None` if the
 /// member has not responded recently.
-pub fn estimate_lag(target: Uid, reports: &[(Uid, String, Option<LagReport>)]) -> Lag {
+pub fn estimate_lag(target: Uid, reports: &[NamedReport]) -> Lag {
+    LagIndex::new(reports).estimate(target, None, usize::MAX)
+}
+
+fn combine_reports(target: Uid, reports: &[&NamedReport]) -> Lag {
     let mut lag = Lag::default();
     for (_, name, reports) in reports.iter().filter(|(node, ..)| *node != target) {
         let Some(reports) = reports else {
@@ -106,7 +160,7 @@ pub fn estimate_lag(target: Uid, reports: &[(Uid, String, Option<LagReport>)]) -
 /// status uses the later in-sync time and the divergent key count from the later round.
 pub(super) fn collect_sync_status_by_peer(
     target: Uid,
-    reports: &[(Uid, String, Option<LagReport>)],
+    reports: &[&NamedReport],
 ) -> BTreeMap<Uid, SyncStatus> {
     let mut checks: BTreeMap<Uid, SyncStatus> = BTreeMap::new();
     let mut add = |other: Uid, check: &SyncStatus| {
@@ -155,7 +209,15 @@ pub enum Evidence {
 pub fn find_data_gap(
     target: Uid,
     (other, received_at_ms): (Uid, u64),
-    reports: &[(Uid, String, Option<LagReport>)],
+    reports: &[NamedReport],
+) -> Option<DataGap> {
+    LagIndex::new(reports).find_data_gap(target, (other, received_at_ms))
+}
+
+fn find_gap_in(
+    target: Uid,
+    (other, received_at_ms): (Uid, u64),
+    reports: &[&NamedReport],
 ) -> Option<DataGap> {
     let check =
         collect_sync_status_by_peer(target, reports).get(&other).copied().unwrap_or_default();
@@ -305,5 +367,13 @@ mod tests {
             estimate_lag(Uid(9), &reports).differing
         };
         assert_eq!((differing(80), differing(100)), (4, 0));
+    }
+
+    #[test]
+    fn only_possible_hint_holders_count_as_unresponsive() {
+        let reports: Vec<NamedReport> = (0..9).map(|at| (Uid(at), format!("n{at}"), None)).collect();
+        let (index, holders) = (LagIndex::new(&reports), BTreeSet::from([Uid(7)]));
+        assert_eq!(index.estimate(Uid(0), None, 2).unresponsive, ["n1", "n2"]);
+        assert_eq!(index.estimate(Uid(0), Some(&holders), 2).unresponsive, ["n7"]);
     }
 }

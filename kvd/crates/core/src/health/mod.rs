@@ -5,13 +5,17 @@
 //! | [`lag`] | The estimated lag of a replica |
 //! | [`arc`] | Replica lag by partition |
 //! | [`availability`] | Which requests a partition can serve |
+//! | [`sweep`] | Evaluating all partitions of a large ring |
+//! | [`holders`] | The nodes whose reports determine the lag of a replica |
 //! | [`safety`] | Whether a node can be stopped safely |
 //! | [`summary`] | The health summary: severity, impact and next step |
 //! | [`usage`] | The number and size of a keyspace's live keys |
 
 pub mod arc;
 pub mod availability;
+pub mod holders;
 pub mod lag;
 pub mod safety;
 pub mod summary;
+pub mod sweep;
 pub mod usage;

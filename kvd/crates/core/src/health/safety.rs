@@ -2,8 +2,11 @@
 //! data would be lost by removing dead nodes. During rebalancing, every active replica set is taken
 //! into account.
 
-use crate::health::availability::{NodeStates, NodeStatesView, iter_partitions};
+use crate::health::availability::{
+    NodeStates, NodeStatesView, Partition, PartitionView, iter_view_regions,
+};
 use crate::health::lag::{DataGap, Evidence};
+use crate::health::sweep::{map_keyspaces, map_partitions, to_mask};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::{History, ReplicaConfig};
 use crate::placement::layout::{Keyspace, Layout, Mode, RegionId};
@@ -49,35 +52,49 @@ pub fn compute_stop_impact_by_node(
     let mut already_below = BTreeMap::<Option<&RegionId>, PartitionsBelowQuorum>::new();
     let mut by_node = BTreeMap::<Uid, PartitionsBelowQuorum>::new();
     for keyspace in history.head().keyspaces().values() {
-        for (at, partition) in (0..).zip(iter_partitions(history, keyspace)) {
-            for view in partition.views() {
-                if view.availability(&nodes).is_below_quorum() {
-                    record_below_quorum(
-                        already_below.entry(view.region).or_default(),
-                        at,
-                        keyspace,
-                    );
-                    continue;
+        let risks = map_partitions(history, keyspace, node_states, |partition, nodes| {
+            let views = partition.views();
+            let below = to_mask(views.iter().map(|view| view.is_below_quorum(nodes)));
+            (below, views.iter().any(|view| !find_critical_replicas(view, nodes).is_empty()))
+        });
+        let risks = (0_u32..).zip(risks).filter(|(_, risk)| *risk != (0, false));
+        for (at, (below, has_critical_replica)) in risks {
+            for (view, region) in iter_view_regions(keyspace).enumerate() {
+                if (below >> view) & 1 == 1 {
+                    record_below_quorum(already_below.entry(region).or_default(), at, keyspace);
                 }
-                // Stopping a non-replica does not affect this partition.
-                for uid in view.primaries().iter().filter(|uid| node_states.up.contains(uid)) {
-                    if view.availability(&nodes.without(*uid)).is_below_quorum() {
-                        record_below_quorum(by_node.entry(*uid).or_default(), at, keyspace);
-                    }
+            }
+            if has_critical_replica {
+                let partition = Partition::new(history, keyspace, at);
+                let views = partition.views().iter();
+                for uid in views.flat_map(|view| find_critical_replicas(view, &nodes)) {
+                    record_below_quorum(by_node.entry(uid).or_default(), at, keyspace);
                 }
             }
         }
     }
+    let global = already_below.remove(&None).unwrap_or_default();
+    for regional in already_below.values_mut() {
+        regional.0.extend(&global.0);
+        regional.1.extend(global.1.iter().cloned());
+    }
     let safety = |uid: &Uid| {
-        let (mut partitions, mut keyspaces) = by_node.remove(uid).unwrap_or_default();
-        let scopes = [None, history.region_of(*uid)];
-        for below in scopes.iter().filter_map(|region| already_below.get(region)) {
-            partitions.extend(&below.0);
-            keyspaces.extend(below.1.iter().cloned());
-        }
-        (*uid, StopImpact { partitions: partitions.len() as u32, keyspaces })
+        let (own, mut keyspaces) = by_node.remove(uid).unwrap_or_default();
+        let shared = already_below.get(&history.region_of(*uid)).unwrap_or(&global);
+        let partitions = shared.0.len() + own.difference(&shared.0).count();
+        keyspaces.extend(shared.1.iter().cloned());
+        (*uid, StopImpact { partitions: partitions as u32, keyspaces })
     };
     node_states.up.iter().map(safety).collect()
+}
+
+/// Returns the replicas without which a partition would lose the quorum that it has now.
+fn find_critical_replicas(view: &PartitionView<'_>, nodes: &NodeStatesView<'_>) -> Vec<Uid> {
+    if view.is_below_quorum(nodes) {
+        return Vec::new();
+    }
+    let replicas = view.primaries().iter().copied();
+    replicas.filter(|uid| view.is_below_quorum(&nodes.without(*uid))).collect()
 }
 
 /// Returns the keyspaces that would be below quorum for the remaining nodes if `region` were lost.
@@ -88,17 +105,16 @@ pub fn find_keyspaces_needing_region(
 ) -> Vec<String> {
     let mut left = node_states.clone();
     left.up.retain(|uid| history.region_of(*uid) != Some(region));
-    let nodes = NodeStatesView::new(&left);
-    let is_below_quorum = |keyspace: &&Keyspace| {
+    let is_below_quorum = |keyspace: &Keyspace| {
         // A keyspace that is moving out of the region still needs it.
         let mut versions =
             history.layouts().iter().filter_map(|it| it.keyspace_by_id(keyspace.id()));
         versions.any(|it| it.is_in_region(region))
-            && iter_partitions(history, keyspace)
-                .any(|it| it.availability(&nodes).is_below_quorum())
+            && map_partitions(history, keyspace, &left, |it, nodes| it.is_below_quorum(nodes))
+                .contains(&true)
     };
-    let keyspaces = history.head().keyspaces().values().filter(is_below_quorum);
-    BTreeSet::from_iter(keyspaces.map(|keyspace| keyspace.name.clone())).into_iter().collect()
+    let keyspaces = map_keyspaces(history, is_below_quorum).into_iter().filter(|it| it.1);
+    BTreeSet::from_iter(keyspaces.map(|(keyspace, _)| keyspace.name.clone())).into_iter().collect()
 }
 
 /// The availability of a keyspace with given R and W values, under the current node states.
@@ -121,15 +137,15 @@ pub fn compute_quorum_availability(
     keyspace: &Keyspace,
     node_states: &NodeStates,
 ) -> QuorumAvailability {
-    let nodes = NodeStatesView::new(node_states);
     let start = QuorumAvailability {
         get_fault_tolerance: u8::MAX,
         put_fault_tolerance: u8::MAX,
         ..QuorumAvailability::default()
     };
-    iter_partitions(history, keyspace).fold(start, |all, partition| {
-        let (service, (gets, puts)) =
-            (partition.availability(&nodes), partition.fault_tolerance(&nodes));
+    let partitions = map_partitions(history, keyspace, node_states, |partition, nodes| {
+        (partition.availability(nodes), partition.fault_tolerance(nodes))
+    });
+    partitions.into_iter().fold(start, |all, (service, (gets, puts))| {
         QuorumAvailability {
             gets_fail: all.gets_fail + u32::from(service.gets.fail),
             puts_fail: all.puts_fail + u32::from(service.puts.fail),
@@ -141,7 +157,8 @@ pub fn compute_quorum_availability(
 
 /// Returns the number of live, complete replicas of each partition of a keyspace.
 pub fn count_live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -> Vec<u8> {
-    iter_partitions(history, keyspace).map(|partition| partition.count_live_copies(up)).collect()
+    let states = NodeStates { up: up.clone(), ..NodeStates::default() };
+    map_partitions(history, keyspace, &states, |partition, _| partition.count_live_copies(up))
 }
 
 /// Returns the minimum number of live replicas across all partitions and keyspaces. A replica is

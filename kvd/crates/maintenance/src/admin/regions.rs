@@ -1,29 +1,31 @@
 //! Reports the state of each region and of the links between regions.
 
+use super::view::Detail;
 use kvd_cluster::node::Cluster;
-use kvd_core::health::availability::{NodeStates, NodeStatesView, iter_partitions};
+use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::find_keyspaces_needing_region;
+use kvd_core::health::sweep::find_failing_keyspaces;
 use kvd_core::id::Uid;
-use kvd_core::placement::layout::{Keyspace, RegionId};
+use kvd_core::placement::layout::RegionId;
 use proto::v1::{NodeState, NodeStats, NodeView, RegionLink, RegionTraffic, RegionView, Verdict};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Summarizes this node's connections to each other region.
 pub fn collect_traffic(cluster: &Cluster) -> Vec<RegionTraffic> {
-    let mut regions = BTreeMap::<&RegionId, RegionTraffic>::new();
-    for peer in cluster.peers.values() {
-        let Some(region) = &peer.remote_region else { continue };
-        let traffic = regions.entry(region).or_insert_with(|| RegionTraffic {
-            region: cluster.layout.region_name(region).to_owned(),
-            ..RegionTraffic::default()
-        });
-        traffic.sent_bytes += peer.sent_bytes();
-        if peer.is_usable() {
-            traffic.round_trip_us =
-                min_nonzero(traffic.round_trip_us, peer.round_trip().as_micros() as u64);
-        }
+    if cluster.regions.len() < 2 {
+        return Vec::new();
     }
-    regions.into_values().collect()
+    let linked = cluster.linked_peers();
+    let traffic = |region: &RegionId| {
+        let peers = linked.iter().filter(|peer| peer.remote_region.as_ref() == Some(region));
+        let round_trips = peers.filter(|peer| peer.is_connected()).map(|peer| peer.round_trip());
+        RegionTraffic {
+            region: cluster.layout.region_name(region).to_owned(),
+            round_trip_us: round_trips.map(|it| it.as_micros() as u64).fold(0, min_nonzero),
+            sent_bytes: cluster.links.sent_bytes(region),
+        }
+    };
+    cluster.regions.iter().filter(|region| **region != cluster.region).map(traffic).collect()
 }
 
 /// Builds the view of each region from the views of its nodes. The result is empty if the cluster
@@ -32,12 +34,13 @@ pub(super) fn build_region_views(
     cluster: &Cluster,
     nodes: &[NodeView],
     states: &NodeStates,
+    detail: Detail,
 ) -> Vec<RegionView> {
     let (layout, history) = (&cluster.layout, &cluster.history);
     if nodes.iter().all(|node| node.region.is_empty()) {
         return Vec::new();
     }
-    let failing = find_failing_keyspaces(cluster, states);
+    let failing = find_failing_keyspaces(history, states, &cluster.regions);
     let view = |region: &RegionId| {
         let name = layout.region_name(region);
         let members: Vec<&NodeView> = nodes.iter().filter(|node| node.region == name).collect();
@@ -56,38 +59,16 @@ pub(super) fn build_region_views(
                 .into_iter()
                 .collect(),
             failing_keyspaces: failing.collect(),
-            needed_by: find_keyspaces_needing_region(history, states, region),
+            needed_by: match detail {
+                Detail::Status => find_keyspaces_needing_region(history, states, region),
+                Detail::Metrics => Vec::new(),
+            },
             links,
         }
     };
     let mut views: Vec<RegionView> = cluster.regions.iter().map(view).collect();
     views.sort_by(|a, b| a.name.cmp(&b.name));
     views
-}
-
-/// Returns the pairs of a keyspace and a region in which some of that keyspace's requests fail.
-fn find_failing_keyspaces<'a>(
-    cluster: &'a Cluster,
-    states: &NodeStates,
-) -> BTreeSet<(&'a str, &'a RegionId)> {
-    let (nodes, mut failing) = (NodeStatesView::new(states), BTreeSet::new());
-    let mut check = |keyspace: &'a Keyspace| {
-        for partition in iter_partitions(&cluster.history, keyspace) {
-            let views = partition.views();
-            for (at, _) in
-                views.iter().enumerate().filter(|(_, it)| it.availability(&nodes).has_failures())
-            {
-                let serves = |region: &&RegionId| {
-                    views.iter().position(|it| it.region == Some(*region)).unwrap_or(0) == at
-                };
-                failing.extend(
-                    cluster.regions.iter().filter(serves).map(|it| (&keyspace.name[..], it)),
-                );
-            }
-        }
-    };
-    cluster.layout.keyspaces().values().for_each(&mut check);
-    failing
 }
 
 /// Combines the reports of `senders`, which are the nodes of one region, about the region `to`.

@@ -1,23 +1,37 @@
-//! Builds an up-to-date cluster view by polling every node, instead of relying on the last
+//! Builds an up-to-date cluster view by polling nodes, instead of relying on the last
 //! heartbeats. A dead node is still considered up for a few seconds, and a rolling restart must not
 //! act on that stale state.
 
+use super::offload::offload;
+use super::page::{Selection, select_nodes};
 use super::view;
 use futures_util::stream::{self, StreamExt};
-use kvd_cluster::node::Node;
 use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::peer::Peer;
+use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
-use proto::v1::{ClusterView, StatsCall, answer, call};
-use std::collections::BTreeMap;
+use proto::v1::{ClusterView, NodePage, StatsCall, answer, call};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Timeout for a node's response to a status poll. The only disk access that a poll needs is a
 /// free-space query, so a node that exceeds this timeout is assumed to be unable to serve client
 /// requests.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout for a poll in a sparse cluster, which may first have to connect to another region. It
+/// also limits the total polling time of an ordinary status request.
+const SPARSE_POLL_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Limit on the total polling time for a fresh page of a sparse cluster. The first responses must
+/// still be valid when the last one arrives.
+const PAGE_POLLING_MAX: Duration = Duration::from_secs(4);
+
+/// Limit on the total polling time of any request.
+const POLLING_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of status polls in flight for one request.
 const POLLS_MAX: usize = 256;
@@ -25,43 +39,81 @@ const POLLS_MAX: usize = 256;
 /// Age up to which polled statistics are reused for an ordinary status request.
 const STATS_AGE_MAX: Duration = Duration::from_millis(500);
 
-/// Polls every node and returns a cluster view with fresh statistics. Nodes that do not respond are
-/// marked as unresponsive in the view.
-pub async fn poll_cluster_view(node: &Node, events_since: u64) -> ClusterView {
+/// Returns a cluster view with fresh statistics, in which the nodes that do not respond are marked
+/// as unresponsive. `page` must have passed [`super::page::check_page`].
+pub async fn poll_cluster_view(
+    node: &Node,
+    events_since: u64,
+    page: Option<&NodePage>,
+) -> ClusterView {
     let Ok(cluster) = node.cluster() else { return view::build_cluster_view(node, events_since) };
-    let silent = poll_peers(cluster.peers.values().cloned().collect()).await;
-    let mut view = view::build_cluster_view(node, events_since);
-    view.asked = true;
-    for node in &mut view.nodes {
-        if let Some(reason) = Uid::from_slice(&node.uid).and_then(|uid| silent.get(&uid)) {
-            node.silent.clone_from(reason);
-        }
-    }
-    view
+    let (mut selection, peers) = plan_polls(node, &cluster, page);
+    let limit = if cluster.is_sparse && page.is_some() { PAGE_POLLING_MAX } else { POLLING_MAX };
+    selection.silent = poll_peers(&cluster, peers, limit).await;
+    ClusterView { asked: true, ..view::build_selected_view(node, events_since, &selection) }
 }
 
-/// Returns a cluster view with full statistics, polling only the peers that send brief heartbeats.
-pub async fn detailed_cluster_view(node: &Node, events_since: u64) -> ClusterView {
-    if let Ok(cluster) = node.cluster() {
-        let _polling = node.stats_poll.lock().await;
-        let usable = cluster.peers.values().filter(|peer| peer.is_usable());
-        let stale = usable.filter(|peer| peer.needs_stats_poll(STATS_AGE_MAX));
-        poll_peers(stale.cloned().collect()).await;
+/// Returns a cluster view with full statistics, polling only the peers that have not sent them
+/// recently. `page` must have passed [`super::page::check_page`].
+pub async fn detailed_cluster_view(
+    node: &Node,
+    events_since: u64,
+    page: Option<&NodePage>,
+) -> ClusterView {
+    let Ok(cluster) = node.cluster() else { return view::build_cluster_view(node, events_since) };
+    let (selection, mut peers) = plan_polls(node, &cluster, page);
+    if cluster.is_sparse && page.is_none() {
+        peers.truncate(POLLS_MAX);
     }
-    view::build_cluster_view(node, events_since)
+    // Requests in a full mesh poll the same peers, so they wait for each other and share the results.
+    let (polling, limit) = match cluster.is_sparse {
+        true => (None, SPARSE_POLL_TIMEOUT),
+        false => (Some(node.stats_poll.lock().await), POLLING_MAX),
+    };
+    peers.retain(|peer| peer.is_usable() && peer.needs_stats_poll(STATS_AGE_MAX));
+    poll_peers(&cluster, peers, limit).await;
+    drop(polling);
+    view::build_selected_view(node, events_since, &selection)
+}
+
+/// Returns the nodes to list and the peers to poll, starting with the listed ones.
+fn plan_polls(
+    node: &Node,
+    cluster: &Cluster,
+    page: Option<&NodePage>,
+) -> (Selection, Vec<Arc<Peer>>) {
+    let selection = page.map(|page| offload(node, || select_nodes(node, cluster, page)));
+    let selection = selection.unwrap_or_default();
+    let Some(listed) = selection.page.as_ref().filter(|_| cluster.is_sparse) else {
+        return (selection, cluster.peers.values().cloned().collect());
+    };
+    let holders: BTreeSet<Uid> = selection.holders.values().flatten().copied().collect();
+    let uids = listed.iter().chain(holders.difference(listed));
+    let peers = uids.filter_map(|uid| cluster.peers.get(uid).cloned()).collect();
+    (selection, peers)
 }
 
 /// Requests statistics from `peers`, and records each response as that peer's latest heartbeat.
-/// Returns the error message for each peer that did not respond.
-async fn poll_peers(peers: Vec<Arc<Peer>>) -> BTreeMap<Uid, String> {
-    let poll = |peer: Arc<Peer>| async move { Some((peer.uid, poll_peer(&peer).await?)) };
+/// Returns the error message for each peer that did not respond. `limit` bounds the total time.
+async fn poll_peers(
+    cluster: &Cluster,
+    peers: Vec<Arc<Peer>>,
+    limit: Duration,
+) -> BTreeMap<Uid, String> {
+    let timeout = if cluster.is_sparse { SPARSE_POLL_TIMEOUT } else { POLL_TIMEOUT };
+    let deadline = clock::now() + limit;
+    let poll = |peer: Arc<Peer>| async move {
+        Some((peer.uid, poll_peer(&peer, deadline.min(clock::now() + timeout)).await?))
+    };
     let polls: Vec<_> = peers.into_iter().map(poll).collect();
     let errors: Vec<_> = stream::iter(polls).buffer_unordered(POLLS_MAX).collect().await;
     errors.into_iter().flatten().collect()
 }
 
-async fn poll_peer(peer: &Peer) -> Option<String> {
-    let until = clock::now() + POLL_TIMEOUT;
+async fn poll_peer(peer: &Peer, until: Instant) -> Option<String> {
+    if until <= clock::now() {
+        return Some("was not polled because the request ran out of time".into());
+    }
     match peer.call(call::Body::Stats(StatsCall {}), 0, until).await {
         Ok(answer::Body::Stats(beat)) => {
             peer.record_polled_heartbeat(*beat);

@@ -2,16 +2,17 @@
 //!
 //! Keys are counted on demand from a sample of bounded size, so the write path does no extra work.
 
+use super::offload::offload;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::health::usage::{Usage, fraction_through};
-use kvd_core::id::KeyspaceId;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
 use kvd_net::stats::requests::{NAMED_MAX, RequestKind};
 use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
 use proto::v1::{GetKeyspaceUsageRequest, KeyspaceUsage, KeyspaceUsageReply, answer, call};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -21,6 +22,9 @@ const RATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of storage pages that the samples of all keyspaces share.
 const SAMPLED_PAGES: usize = 256;
+
+/// The approximate number of nodes that a sparse cluster polls. The results are extrapolated.
+const POLLED_NODES: usize = 256;
 
 /// A sample is cached for this multiple of the sampling time, which limits sampling to 2% of a core
 /// regardless of the polling rate.
@@ -61,7 +65,7 @@ impl UsageTracker {
         }
     }
 
-    /// Polls every node, and returns the usage of one copy of each keyspace.
+    /// Polls the nodes, and returns the usage of one copy of each keyspace.
     pub async fn collect(self: &Arc<Self>) -> Result<KeyspaceUsageReply, Failure> {
         let (node, cluster) = (&self.node, self.node.cluster()?);
         let extract = |answer| match answer {
@@ -69,14 +73,18 @@ impl UsageTracker {
             _ => None,
         };
         let body = call::Body::Usage(GetKeyspaceUsageRequest {});
-        let peers = survey::call_all_members(node, &cluster, body, Default::default, extract);
+        let (polled, rate_scale) = offload(node, || sample_members(&cluster));
+        let peers = survey::call_selected(node, &cluster, &polled, body, Default::default, extract);
         let (own, peers) = tokio::join!(self.report_local(), peers);
         let mut by_keyspace: BTreeMap<String, Vec<(Option<u16>, KeyspaceUsage)>> = BTreeMap::new();
         let reports = peers.into_iter().filter_map(|(name, report)| Some((name, report.ok()?)));
+        let slots: BTreeMap<String, Option<u16>> =
+            polled.iter().map(|uid| (cluster.name_of(*uid), cluster.layout.slot(*uid))).collect();
         for (name, report) in reports.chain([(node.name(), own?)]) {
-            let slot =
-                cluster.layout.member_named(&name).and_then(|it| cluster.layout.slot(it.uid));
-            for usage in report.keyspaces {
+            let Some(&slot) = slots.get(&name) else { continue };
+            for mut usage in report.keyspaces {
+                usage.reads_per_second = usage.reads_per_second.map(|rate| rate * rate_scale);
+                usage.writes_per_second = usage.writes_per_second.map(|rate| rate * rate_scale);
                 by_keyspace.entry(usage.name.clone()).or_default().push((slot, usage));
             }
         }
@@ -84,7 +92,8 @@ impl UsageTracker {
             let reports = by_keyspace.get(&keyspace.name).map_or(&[][..], Vec::as_slice);
             combine_reports(&cluster, keyspace, reports)
         };
-        let mut keyspaces = Vec::from_iter(cluster.layout.keyspaces().values().map(combine));
+        let mut keyspaces =
+            offload(node, || Vec::from_iter(cluster.layout.keyspaces().values().map(combine)));
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(KeyspaceUsageReply { keyspaces })
     }
@@ -143,12 +152,27 @@ impl UsageTracker {
             let records = store.merkle_record_count(keyspace.id())?.max(sample.records).max(1);
             return Ok(sample.usage.extrapolate(sample.records as f64 / records as f64));
         }
-        let (table, slot) = (keyspace.table(), layout.slot(self.node.uid));
+        let (table, slot) = (&layout.tables()[&keyspace.table()], layout.slot(self.node.uid));
         let is_owned =
-            |partition: &u32| slot.is_some_and(|it| layout.row(&table, *partition).contains(&it));
+            |partition: &u32| slot.is_some_and(|it| table.row(*partition).contains(&it));
         let owned: Vec<u32> = (0..layout.partitions()).filter(is_owned).collect();
         Ok(sample.usage.extrapolate(fraction_through(&owned, layout.partition_bits(), through)))
     }
+}
+
+/// Returns the members to poll, and the number of members that each of them represents. Every region
+/// is sampled, because a keyspace may be stored in only one.
+fn sample_members(cluster: &Cluster) -> (BTreeSet<Uid>, f64) {
+    let mut members = cluster.history.members();
+    members.retain(|member| cluster.is_usable(member.uid));
+    let step = if cluster.is_sparse { members.len().div_ceil(POLLED_NODES).max(1) } else { 1 };
+    let mut polled = BTreeSet::new();
+    for region in &cluster.regions {
+        let inside = members.iter().filter(|member| member.region == *region);
+        polled.extend(inside.step_by(step).map(|member| member.uid));
+    }
+    let scale = members.len() as f64 / polled.len().max(1) as f64;
+    (polled, scale)
 }
 
 fn count_requests(node: &Node) -> RequestCounts {

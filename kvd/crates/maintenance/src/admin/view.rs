@@ -1,27 +1,28 @@
 //! Builds this node's view of the cluster, which kvctl and kvtop display.
 
+use super::observations::{add_observations, estimate_local_lag};
+use super::offload::offload;
+use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views};
+use super::zones::build_zone_views;
 use crate::change::ops;
-use crate::repair::partitions::to_lag_report;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::wire::{
-    keyspace_to_wire, kvd_version, layout_to_ref, region_to_wire, regions_to_wire,
-};
+use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire};
 use kvd_cluster::node::{Cluster, Node, presence};
-use kvd_core::health::availability::{self, NodeStates, NodeStatesView};
-use kvd_core::health::lag::{self, Lag, LagReport};
+use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::count_live_copies;
 use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
+use kvd_core::health::sweep::{compute_keyspace_margins, map_keyspaces};
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use kvd_core::placement::layout::{Keyspace, Layout, Member, TableKey};
 use kvd_runtime::clock;
 use proto::v1::{
-    self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeStats, NodeView,
-    OpSummary, SeenBy, Verdict,
+    self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeView, OpSummary,
+    Verdict,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The keyspace whose replica placement is used for the cluster-wide ring statistics.
 const REFERENCE_KEYSPACE: &str = "default";
@@ -29,61 +30,62 @@ const REFERENCE_KEYSPACE: &str = "default";
 /// Builds this node's view of the cluster. The view includes the events whose sequence numbers are
 /// greater than `events_since`.
 pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
-    build_view(node, events_since, Detail::AllNodes)
+    build_selected_view(node, events_since, &Selection::default())
 }
 
-/// Builds a cluster view without events, `seen_by` lists and the lag of other nodes. The omitted
-/// parts grow with the square of the cluster size, and a metrics scrape does not need them.
+/// Builds a cluster view that lists only the selected nodes. Its other parts cover all nodes.
+pub(super) fn build_selected_view(
+    node: &Node,
+    events_since: u64,
+    selection: &Selection,
+) -> ClusterView {
+    let Ok(cluster) = node.cluster() else { return build_blank_node_view(node, events_since) };
+    offload(node, || {
+        let mut view = build_view(node, &cluster, events_since, Detail::Status);
+        if let Some(page) = &selection.page {
+            view.nodes.retain(|it| Uid::from_slice(&it.uid).is_some_and(|uid| page.contains(&uid)));
+            view.nodes.shrink_to_fit();
+            proto::natural::sort_by_name(&mut view.nodes, |it| &it.name);
+        }
+        add_observations(node, &cluster, selection, &mut view.nodes);
+        ClusterView { next_page: selection.next_page.clone(), ..view }
+    })
+}
+
+/// Builds the cluster view for a metrics scrape. It omits events, `seen_by` lists, the lag of other
+/// nodes, live copies and the keyspaces that need each region. The caller must [`offload`] the call.
 pub fn build_local_view(node: &Node) -> ClusterView {
-    build_view(node, u64::MAX, Detail::LocalNode)
+    let Ok(cluster) = node.cluster() else { return build_blank_node_view(node, u64::MAX) };
+    let mut view = build_view(node, &cluster, u64::MAX, Detail::Metrics);
+    if let Some(own) = view.nodes.iter_mut().find(|it| it.uid[..] == node.uid.to_bytes()) {
+        own.lag = Some(estimate_local_lag(node, &cluster));
+    }
+    view
 }
 
-/// The nodes for which a cluster view combines the reports of all members.
+/// The purpose of a cluster view, which determines the parts that are computed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Detail {
-    AllNodes,
-    LocalNode,
+pub(super) enum Detail {
+    Status,
+    Metrics,
 }
 
-fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
-    let Ok(cluster) = node.cluster() else {
-        return build_blank_node_view(node, events_since);
-    };
-    let layout = &cluster.layout;
+fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail) -> ClusterView {
+    let (layout, history) = (&cluster.layout, &cluster.history);
     let reference =
         layout.keyspace(REFERENCE_KEYSPACE).expect("every layout has the default keyspace");
-    let mut nodes = build_node_views(node, &cluster, &reference.table(), detail);
-    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut nodes = build_node_views(node, cluster, &reference.table());
+    proto::sort::by(&mut nodes, |a, b| a.name.cmp(&b.name));
     let up = nodes.iter().filter(|n| n.state() == NodeState::Up);
     let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
-    let present = presence::classify_members(node, &cluster, up);
+    let present = presence::classify_members(node, cluster, up);
     let ours = layout_to_ref(layout);
-    let agreed =
-        nodes.iter().filter(|n| n.state() == NodeState::Up && n.layout.as_ref() == Some(&ours));
-    let seen = NodeStatesView::new(&present);
-    // Keyspaces that are not in transition have the same margins if their settings are the same.
-    let mut known: Vec<(&Keyspace, QuorumMargins)> = Vec::new();
-    let of_keyspace = |keyspace| {
-        let settings = |it: &Keyspace| {
-            cluster.history.stable_origin(it.id()).map(|_| (it.replication(), it.mode))
-        };
-        let own = settings(keyspace);
-        let same = known.iter().find(|(other, _)| own.is_some() && settings(other) == own);
-        if let Some((_, margins)) = same {
-            return (keyspace, *margins);
-        }
-        let partitions = availability::iter_partitions(&cluster.history, keyspace);
-        let services = partitions.map(|partition| partition.availability(&seen));
-        let margins = summary::compute_margins(keyspace, services);
-        known.push((keyspace, margins));
-        (keyspace, margins)
-    };
-    let keyspaces: Vec<(&Keyspace, QuorumMargins)> =
-        layout.keyspaces().values().map(of_keyspace).collect();
-    let members = collect_member_health(&nodes, &present);
+    let agreed = nodes.iter().filter(|n| n.state() == NodeState::Up && has_layout(cluster, n, &ours));
+    let keyspaces = map_keyspaces(history, |it| compute_keyspace_margins(history, it, &present));
+    let members = collect_member_health(&nodes, &present, cluster.is_sparse);
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
-    let ops = ops::summarize_operations(node, &cluster, stuck.min_by_key(|stuck| stuck.since_ms));
-    let regions = build_region_views(&cluster, &nodes, &present);
+    let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
+    let regions = build_region_views(cluster, &nodes, &present, detail);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict = add_unreachable_regions(verdict, &regions);
     ClusterView {
@@ -94,10 +96,16 @@ fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
         layout_agreed: agreed.count() as u32,
         layout: Some(ours),
         verdict: Some(add_hot_key_warning(add_stalled_operation_warning(verdict, &ops), &nodes)),
-        live_copies: count_live_copies(&cluster.history, reference, &present.up).into(),
+        live_copies: match detail {
+            Detail::Status => count_live_copies(history, reference, &present.up).into(),
+            Detail::Metrics => Default::default(),
+        },
         keyspaces: build_keyspace_views(&keyspaces, layout),
         regions,
+        zones: build_zone_views(&nodes, &present),
         nodes,
+        next_page: String::new(),
+        sparse: cluster.is_sparse,
         events: node.events.since(events_since),
         version: kvd_version(),
         ops,
@@ -107,14 +115,26 @@ fn build_view(node: &Node, events_since: u64, detail: Detail) -> ClusterView {
     }
 }
 
+/// Returns whether a node is known to use the layout `ours`. Most members of a sparse cluster do not
+/// report to this node, so their acknowledgements in the layout history count too.
+fn has_layout(cluster: &Cluster, view: &NodeView, ours: &v1::LayoutRef) -> bool {
+    let has_acknowledged =
+        |uid| cluster.history.is_settled() || cluster.history.has_acknowledged_head(uid);
+    match &view.layout {
+        Some(reported) if reported.depth >= ours.depth => reported == ours,
+        _ => cluster.is_sparse && Uid::from_slice(&view.uid).is_some_and(has_acknowledged),
+    }
+}
+
 /// Builds the admin API representation of the complete cluster layout.
 pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
     let layout = &cluster.layout;
+    let is_named = layout.uses_regions();
     let member = |m: &Member| v1::Member {
         uid: m.uid.to_bytes().to_vec().into(),
         name: m.name.clone(),
         address: m.address.clone(),
-        region: region_to_wire(&m.region, layout),
+        region: if is_named { layout.region_name(&m.region).into() } else { String::new() },
         zone: m.zone.clone(),
         weight: m.weight,
     };
@@ -137,6 +157,7 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
         tables: layout.tables().keys().map(table).collect(),
         spread: layout.spread().into(),
         redis_databases: crate::change::redis::list_databases(layout),
+        settings: Some(crate::change::settings_to_wire(layout)),
     }
 }
 
@@ -160,21 +181,10 @@ fn build_blank_node_view(node: &Node, events_since: u64) -> ClusterView {
     }
 }
 
-fn build_node_views(
-    node: &Node,
-    cluster: &Cluster,
-    table: &TableKey,
-    detail: Detail,
-) -> Vec<NodeView> {
+fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<NodeView> {
     let layout = &cluster.layout;
     let (copies, fair) = (layout.copies_by_slot(table), layout.fair_shares(table));
     let all = f64::from(layout.partitions()) * f64::from(table.n);
-    let member_stats = collect_member_stats(node, cluster);
-    let lag_reports = collect_lag_reports(&member_stats);
-    let observers = match detail {
-        Detail::AllNodes => index_observations(&member_stats),
-        Detail::LocalNode => Vec::new(),
-    };
     let is_named = cluster.history.layouts().iter().any(|layout| layout.uses_regions());
     // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
@@ -203,12 +213,9 @@ fn build_node_views(
                 None => build_local_node_view(node, cluster, base_view),
                 Some(peer) => build_peer_view(node, cluster, peer, base_view),
             };
-            let needs_lag = detail == Detail::AllNodes || member.uid == node.uid;
-            let lag = needs_lag.then(|| lag_to_wire(lag::estimate_lag(member.uid, &lag_reports)));
-            let draining = view.stats.as_ref().is_some_and(|stats| stats.draining);
+            let draining = view.stats.as_ref().map_or(view.draining, |stats| stats.draining);
             let membership = classify_membership(cluster, member.uid).into();
-            let seen_by = collect_liveness_observations(member.uid, &observers);
-            NodeView { lag, seen_by, membership, draining, ..view }
+            NodeView { membership, draining, ..view }
         })
         .collect()
 }
@@ -231,82 +238,6 @@ fn classify_membership(cluster: &Cluster, uid: Uid) -> Membership {
     }
 }
 
-/// A member's ID, its name, and its latest statistics with their timestamp. The statistics are
-/// `None` if they are stale.
-type MemberStats = (Uid, String, Option<(NodeStats, u64)>);
-
-fn collect_member_stats(node: &Node, cluster: &Cluster) -> Vec<MemberStats> {
-    let members = list_members_and_leaving_nodes(cluster).into_iter();
-    let member_stats = members.map(|member| {
-        let stats = match cluster.peers.get(&member.uid) {
-            None => Some((node.status(), clock::now_ms())),
-            Some(peer) => peer.detailed_stats(),
-        };
-        (member.uid, member.name, stats)
-    });
-    member_stats.collect()
-}
-
-/// Builds one replication lag report per member from that member's statistics. Each report
-/// describes how far the other members lag behind the reporting member.
-fn collect_lag_reports(member_stats: &[MemberStats]) -> Vec<(Uid, String, Option<LagReport>)> {
-    let to_report = |(uid, name, stats): &MemberStats| {
-        (
-            *uid,
-            name.clone(),
-            stats.as_ref().map(|(it, at_ms)| to_lag_report(&it.hints, &it.checks, *at_ms)),
-        )
-    };
-    member_stats.iter().map(to_report).collect()
-}
-
-fn lag_to_wire(lag: Lag) -> v1::Lag {
-    let Lag {
-        since_ms,
-        keys,
-        bytes,
-        exceeds_hints: more,
-        unresponsive: unheard,
-        checked_at_ms,
-        differing,
-    } = lag;
-    let checked_at_ms = checked_at_ms.unwrap_or(0);
-    v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing }
-}
-
-/// A member's ID, its name, and its latest observation of each other member.
-type Observer<'a> = (Uid, &'a String, BTreeMap<Uid, &'a v1::Opinion>);
-
-/// Indexes the liveness observations of all members, ordered by the observer's name.
-fn index_observations(member_stats: &[MemberStats]) -> Vec<Observer<'_>> {
-    let mut observers = Vec::with_capacity(member_stats.len());
-    for (uid, name, stats) in member_stats {
-        let opinions = stats.iter().flat_map(|(stats, _)| &stats.opinions);
-        let by_target = opinions.filter_map(|it| Some((Uid::from_slice(&it.uid)?, it)));
-        observers.push((*uid, name, by_target.collect()));
-    }
-    observers.sort_by_key(|(_, name, _)| *name);
-    observers
-}
-
-/// Returns the liveness state of `target` as observed by each other member. The state is unknown if
-/// the observing member has not reported recently.
-fn collect_liveness_observations(target: Uid, observers: &[Observer<'_>]) -> Vec<SeenBy> {
-    let others = observers.iter().filter(|(uid, ..)| *uid != target);
-    let to_seen_by = |(_, name, opinions): &Observer<'_>| {
-        let opinion = opinions.get(&target);
-        let unknown = SeenBy { state: NodeState::Unknown.into(), ..Default::default() };
-        let reported = opinion.map_or(unknown, |opinion| SeenBy {
-            state: opinion.state,
-            since_ms: opinion.since_ms,
-            linked: opinion.linked,
-            ..Default::default()
-        });
-        SeenBy { node: (*name).clone(), ..reported }
-    };
-    others.map(to_seen_by).collect()
-}
-
 fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) -> NodeView {
     NodeView {
         state: NodeState::Up.into(),
@@ -323,9 +254,11 @@ fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) ->
 
 fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeView) -> NodeView {
     let health = peer.health();
-    let (beat, stats_at_ms) = health.detailed_beat().cloned().unzip();
     let opinion = node.liveness.get(peer.uid);
     let state = opinion.state.suspect_as_up();
+    // Nothing refreshes the result of an old poll, so its warnings would otherwise never clear.
+    let is_outdated = cluster.is_sparse && state == State::Up && peer.stats().is_none();
+    let (beat, stats_at_ms) = health.detailed_beat().filter(|_| !is_outdated).cloned().unzip();
     let why = match (state, opinion.linked) {
         (State::Up, true) => String::new(),
         (State::Up, false) => {
@@ -342,7 +275,8 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
         state: state_to_wire(state).into(),
         since_ms: opinion.since_ms,
         why,
-        layout: health.layout,
+        layout: health.layout.filter(|_| !is_outdated),
+        draining: peer.is_draining(),
         stats: beat.stats,
         stats_at_ms: stats_at_ms.unwrap_or(0),
         latency_us: peer.latency_us(),
@@ -355,10 +289,10 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
 
 /// Groups the members by health condition, such as down, drained or out of disk space. The result
 /// is the input to the health summary.
-fn collect_member_health(nodes: &[NodeView], present: &NodeStates) -> MemberHealth {
-    let names_where = |predicate: &dyn Fn(Uid) -> bool| {
+fn collect_member_health(nodes: &[NodeView], present: &NodeStates, is_sparse: bool) -> MemberHealth {
+    let names_where = |predicate: &dyn Fn(&NodeView, Uid) -> bool| {
         let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
-        let up = up.filter(|(_, uid)| present.up.contains(uid) && predicate(*uid));
+        let up = up.filter(|(node, uid)| predicate(node, *uid) && present.up.contains(uid));
         up.map(|(node, _)| node.name.clone()).collect()
     };
     MemberHealth {
@@ -366,31 +300,28 @@ fn collect_member_health(nodes: &[NodeView], present: &NodeStates) -> MemberHeal
         missing: nodes
             .iter()
             .filter(|n| n.state() != NodeState::Up)
-            .map(to_missing_member)
+            .map(|n| to_missing_member(n, is_sparse))
             .collect(),
-        lost_data: names_where(&|uid| !present.read_eligible.contains(&uid)),
-        full: names_where(&|uid| present.full.contains(&uid)),
-        drained: names_where(&|uid| {
-            present.drained.contains(&uid) && !is_stopping_or_leaving(nodes, uid)
+        lost_data: names_where(&|_, uid| !present.read_eligible.contains(&uid)),
+        full: names_where(&|_, uid| present.full.contains(&uid)),
+        drained: names_where(&|node, uid| {
+            present.drained.contains(&uid) && !is_stopping_or_leaving(node)
         }),
     }
 }
 
 /// Returns whether a node is stopping or leaving the cluster. Such a node rejects requests like a
 /// drained node, but the operator should not be advised to undrain it.
-fn is_stopping_or_leaving(nodes: &[NodeView], uid: Uid) -> bool {
-    let node = nodes.iter().find(|node| node.uid[..] == uid.to_bytes());
-    node.is_some_and(|node| {
-        let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
-        is_stopping || node.membership() == Membership::Leaving
-    })
+fn is_stopping_or_leaving(node: &NodeView) -> bool {
+    let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
+    is_stopping || node.membership() == Membership::Leaving
 }
 
-fn to_missing_member(view: &NodeView) -> MissingMember {
+fn to_missing_member(view: &NodeView, is_sparse: bool) -> MissingMember {
     MissingMember {
         name: view.name.clone(),
         for_ms: clock::now_ms().saturating_sub(view.since_ms),
-        was_seen: view.state() == NodeState::Down && view.stats.is_some(),
+        was_seen: view.state() == NodeState::Down && (is_sparse || view.stats.is_some()),
     }
 }
 
@@ -469,6 +400,7 @@ fn health_summary_to_wire(verdict: summary::HealthSummary) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::v1::NodeStats;
 
     #[test]
     fn stalled_operation_degrades_the_health_summary() {

@@ -2,14 +2,16 @@
 //! hints on all members. Also determines which writes exist only on dead nodes.
 
 use super::scheduler::RepairScheduler;
+use crate::admin::offload::offload;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::presence::get_member_state;
 use kvd_cluster::node::wire::layout_to_ref;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::health::arc::{ARC_BITS, HintsByArc, MemberReport, PartitionLags, ReplicaLag};
-use kvd_core::health::lag::{self, DataGap, HintStats, LagReport, SyncStatus};
+use kvd_core::health::holders::find_hint_holders;
+use kvd_core::health::lag::{DataGap, HintStats, LagIndex, LagReport, SyncStatus};
 use kvd_core::id::Uid;
-use kvd_core::placement::layout::Member;
+use kvd_core::placement::layout::{Keyspace, Member};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_storage::{HintTotals, StoreError};
@@ -38,8 +40,8 @@ pub async fn count_existing_hints(node: Arc<Node>) {
     }
 }
 
-/// Handles a `GetPartitions` request. Collects a report from every member and returns the status of
-/// each partition in the keyspace.
+/// Handles a `GetPartitions` request. Collects the members' reports and returns the status of each
+/// partition in the keyspace.
 pub async fn handle_partitions_request(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     request: GetPartitionsRequest,
@@ -51,12 +53,26 @@ pub async fn handle_partitions_request(
         "" => None,
         name => Some(layout.member_named(name).ok_or_else(|| errors::node_not_found(name))?.uid),
     };
-    let reports = collect_reports((node, repair), &cluster).await?;
-    let joined = PartitionLags::new(&reports);
+    let reports = collect_reports((node, repair), &cluster, node_filter).await?;
+    Ok(offload(node, || build_partitions_reply(node, &cluster, keyspace, node_filter, &reports)))
+}
+
+fn build_partitions_reply(
+    node: &Node,
+    cluster: &Cluster,
+    keyspace: &Keyspace,
+    node_filter: Option<Uid>,
+    reports: &[MemberReport],
+) -> PartitionsReply {
+    let layout = &cluster.layout;
+    let joined = PartitionLags::new(reports);
+    // For one node of a sparse cluster, the fallbacks in other regions are not queried.
+    let queried_region =
+        node_filter.filter(|_| cluster.is_sparse).and_then(|uid| cluster.history.region_of(uid));
     let states: BTreeMap<Uid, NodeState> = layout
         .members()
         .iter()
-        .map(|it| (it.uid, get_member_state(node, &cluster, it.uid)))
+        .map(|it| (it.uid, get_member_state(node, cluster, it.uid)))
         .collect();
     let (bits, n) = (layout.partition_bits(), keyspace.n);
     let table = &keyspace.table();
@@ -64,7 +80,10 @@ pub async fn handle_partitions_request(
         let members: Vec<&Member> = layout.replicas(table, partition).collect();
         let uids: Vec<Uid> = members.iter().map(|member| member.uid).collect();
         let replica = |member: &&Member| {
-            let lag = joined.lag(member.uid, partition, bits, &uids);
+            let mut lag = joined.lag(member.uid, partition, bits, &uids);
+            if lag.is_complete && queried_region.is_some_and(|it| *it != member.region) {
+                (lag.is_complete, lag.lacks_only_reports) = (false, true);
+            }
             build_replica_view(member, states[&member.uid], lag)
         };
         let replicas: Vec<ReplicaView> = members.iter().map(replica).collect();
@@ -81,7 +100,7 @@ pub async fn handle_partitions_request(
     let holds = |p: &u32| {
         node_filter.is_none_or(|uid| layout.replicas(table, *p).any(|member| member.uid == uid))
     };
-    Ok(PartitionsReply {
+    PartitionsReply {
         viewpoint: node.name(),
         observed_at_ms: clock::now_ms(),
         layout: Some(layout_to_ref(layout)),
@@ -95,7 +114,7 @@ pub async fn handle_partitions_request(
             .map(|it| it.name.clone())
             .collect(),
         partitions: (0..layout.partitions()).filter(holds).map(view).collect(),
-    })
+    }
 }
 
 /// Builds this node's contribution to the partition status report: its hint counts and anti-entropy
@@ -122,7 +141,7 @@ fn collect_last_known_stats(node: &Node) -> Vec<LastWord> {
     let Ok(cluster) = node.cluster() else { return Vec::new() };
     let away = cluster.peers.values().filter(|peer| !peer.is_usable());
     let to_last_report = |peer: &Arc<Peer>| {
-        let (beat, at_ms) = peer.health().beat?;
+        let (beat, at_ms) = Arc::unwrap_or_clone(peer.health().beat?);
         let stats = beat.stats?;
         Some(LastWord {
             uid: peer.uid.to_bytes().to_vec().into(),
@@ -159,41 +178,52 @@ pub async fn find_data_gaps(
             last_reports.insert(uid, (at_ms, to_lag_report(&entry.hints, &entry.checks, at_ms)));
         }
     }
+    let answers: BTreeMap<String, _> = answers.into_iter().collect();
     let report = members.iter().map(|member| {
-        let answer = answers.iter().find(|(name, _)| *name == member.name);
-        let answer = answer.and_then(|(_, answer)| answer.as_ref().ok());
+        let answer = answers.get(&member.name).and_then(|answer| answer.as_ref().ok());
         let report = match dead.contains(&member.uid) {
             true => last_reports.get(&member.uid).map(|(_, report)| report.clone()),
             false => answer.map(|it| to_lag_report(&it.hints, &it.checks, now_ms)),
         };
         (member.uid, member.name.clone(), report)
     });
-    let report: Vec<(Uid, String, Option<LagReport>)> = report.collect();
+    let report: Vec<(Uid, String, Option<LagReport>)> = offload(node, || report.collect());
+    let index = offload(node, || LagIndex::new(&report));
     let left = members.iter().map(|member| member.uid).filter(|uid| !dead.contains(uid));
     let pairs = left.flat_map(|of| dead.iter().map(move |dead| (of, *dead)));
     let found = pairs.filter_map(|(of, dead)| {
         let reported_at_ms = last_reports.get(&dead).map_or(0, |(at_ms, _)| *at_ms);
-        Some(((of, dead), lag::find_data_gap(of, (dead, reported_at_ms), &report)?))
+        Some(((of, dead), index.find_data_gap(of, (dead, reported_at_ms))?))
     });
-    found.collect()
+    offload(node, || found.collect())
 }
 
 async fn collect_reports(
     (node, repair): (&Arc<Node>, &RepairScheduler),
     cluster: &Cluster,
+    node_filter: Option<Uid>,
 ) -> Result<Vec<MemberReport>, Failure> {
     let extract = |answer| match answer {
         answer::Body::Partitions(report) => Some(report),
         _ => None,
     };
     let body = call::Body::Partitions(PartitionsCall {});
-    let answers =
-        survey::call_members(node, "", body, || build_local_report(node, repair), extract).await?;
+    let local = || build_local_report(node, repair);
+    let answers = match node_filter.filter(|_| cluster.is_sparse) {
+        Some(uid) => {
+            let mut queried = offload(node, || find_hint_holders(&cluster.history, uid));
+            queried.insert(uid);
+            survey::call_selected(node, cluster, &queried, body, local, extract).await
+        }
+        None => survey::call_members(node, "", body, local, extract).await?,
+    };
+    let uids: BTreeMap<&str, Uid> =
+        cluster.layout.members().iter().map(|it| (it.name.as_str(), it.uid)).collect();
     let reports = answers.into_iter().filter_map(|(name, outcome)| {
-        let uid = cluster.layout.member_named(&name)?.uid;
+        let uid = *uids.get(name.as_str())?;
         Some(MemberReport { node: uid, name, report: outcome.ok().map(parse_report) })
     });
-    Ok(reports.collect())
+    Ok(offload(node, || reports.collect()))
 }
 
 fn parse_report(answer: NodePartitions) -> (LagReport, HintsByArc) {

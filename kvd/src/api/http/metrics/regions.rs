@@ -1,6 +1,8 @@
 //! Metrics that describe the regions, and this node's replication to the other regions.
 
 use super::{EncodeResult, MetricWriter};
+use kvd_cluster::node::Cluster;
+use kvd_core::id::Uid;
 use kvd_runtime::clock;
 use proto::v1::{ClusterView, HintTotal, NodeView, RegionView};
 
@@ -8,6 +10,7 @@ use proto::v1::{ClusterView, HintTotal, NodeView, RegionView};
 /// region.
 pub(super) fn encode(
     writer: &mut MetricWriter<'_>,
+    cluster: &Cluster,
     view: &ClusterView,
     me: &NodeView,
 ) -> EncodeResult {
@@ -19,7 +22,8 @@ pub(super) fn encode(
     };
     let hints = |region: &RegionView| {
         let is_inside = |hints: &&HintTotal| {
-            view.nodes.iter().any(|node| node.uid == hints.target_uid && node.region == region.name)
+            let home = Uid::from_slice(&hints.target_uid).and_then(|it| cluster.history.region_of(it));
+            home.is_some_and(|home| cluster.layout.region_name(home) == region.name)
         };
         (region.name != me.region).then(|| Vec::from_iter(stats.hints.iter().filter(is_inside)))
     };
