@@ -8,7 +8,7 @@ use crate::region::{
 };
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
-    self, ConfigureKeyspace, Keyspace, NewMember, Rebalance, RedisDatabase, RemoveNode,
+    self, ClusterSettings, ConfigureKeyspace, Keyspace, NewMember, Rebalance, RedisDatabase, RemoveNode,
     SetKeyspace, SetNode,
 };
 use schemars::JsonSchema;
@@ -93,6 +93,12 @@ pub(crate) enum Change {
         weak_conditions: bool,
         scripts: bool,
     },
+    /// Changes the cluster settings. A null setting is unchanged.
+    SetCluster {
+        /// Number of fallbacks per region that may store hints, or 0 for any node.
+        fallbacks_max: Option<u32>,
+        full_mesh_max: Option<u32>,
+    },
     Rebalance {},
     /// Renames a region.
     RenameRegion {
@@ -139,6 +145,7 @@ impl Change {
                 | Self::SetKeyspace { .. }
                 | Self::ConfigureKeyspace { .. }
                 | Self::MapRedisDatabase { .. }
+                | Self::SetCluster { .. }
                 | Self::Spread { .. }
                 | Self::RenameRegion { .. }
         )
@@ -223,6 +230,9 @@ impl Change {
                 weak_conditions,
                 scripts,
             }),
+            Self::SetCluster { fallbacks_max, full_mesh_max } => {
+                ChangeKind::SetCluster(ClusterSettings { fallbacks_max, full_mesh_max })
+            }
             Self::Rebalance {} => ChangeKind::Rebalance(Rebalance {}),
             Self::Spread { zones } => ChangeKind::Spread(zones),
             Self::Undo { op } => ChangeKind::Undo(op),
@@ -287,6 +297,9 @@ impl Change {
                 weak_conditions: mapping.weak_conditions,
                 scripts: mapping.scripts,
             },
+            ChangeKind::SetCluster(ClusterSettings { fallbacks_max, full_mesh_max }) => {
+                Self::SetCluster { fallbacks_max, full_mesh_max }
+            }
             ChangeKind::Rebalance(Rebalance {}) => Self::Rebalance {},
             ChangeKind::Spread(zones) => Self::Spread { zones },
             ChangeKind::Undo(op) => Self::Undo { op },
@@ -357,6 +370,7 @@ mod tests {
                 ..Default::default()
             }),
             ChangeKind::Rebalance(Rebalance {}),
+            ChangeKind::SetCluster(ClusterSettings { fallbacks_max: Some(0), full_mesh_max: None }),
             ChangeKind::Spread(3),
             ChangeKind::Undo(name()),
             ChangeKind::Cancel(name()),

@@ -91,6 +91,9 @@ pub(crate) struct BaseLayout {
 pub(crate) struct Node {
     pub name: String,
     pub address: String,
+    /// Region of the node. Omitted if the cluster has never named a region.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub region: String,
     pub zone: String,
     pub zone_after: String,
     pub weight: u32,
@@ -304,6 +307,7 @@ impl Node {
         v1::PlanNode {
             node: self.name.clone(),
             address: self.address.clone(),
+            region: self.region.clone(),
             zone: self.zone.clone(),
             zone_after: self.zone_after.clone(),
             weight: self.weight,
@@ -325,6 +329,7 @@ impl Node {
         Self {
             name: node.node.clone(),
             address: node.address.clone(),
+            region: node.region.clone(),
             zone: node.zone.clone(),
             zone_after: node.zone_after.clone(),
             weight: node.weight,

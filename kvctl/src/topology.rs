@@ -2,14 +2,16 @@
 
 mod keyspace;
 
+use crate::args::parse_fallbacks_max;
 use crate::error::Failure;
 use keyspace::DeclaredKeyspace;
 use proto::natural;
+use proto::plan::format_limit;
 use proto::profile::with_port;
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{Change, LayoutView, Member, NewMember, RemoveNode, SetNode};
+use proto::v1::{Change, ClusterSettings, LayoutView, Member, NewMember, RemoveNode, SetNode};
 use serde::Deserialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Name of the default keyspace, which exists in every cluster.
@@ -22,8 +24,24 @@ const DEFAULT: &str = "default";
 #[serde(deny_unknown_fields)]
 pub(crate) struct Topology {
     spread: Option<u32>,
+    fallbacks_max: Option<FallbackLimit>,
+    full_mesh_max: Option<u32>,
     nodes: Option<Vec<DeclaredNode>>,
     keyspaces: Option<Vec<DeclaredKeyspace>>,
+}
+
+/// A fallback limit, written as a number or `"any"`. Holds the protobuf value.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "toml::Value")]
+struct FallbackLimit(u32);
+
+impl TryFrom<toml::Value> for FallbackLimit {
+    type Error = String;
+
+    fn try_from(value: toml::Value) -> Result<Self, String> {
+        let number = value.as_integer().map(|number| number.to_string());
+        parse_fallbacks_max(number.as_deref().or(value.as_str()).unwrap_or_default()).map(Self)
+    }
 }
 
 /// A node entry in the topology file. If the zone or weight is omitted, an existing node keeps its
@@ -69,8 +87,10 @@ impl Topology {
         let keyspaces = topology.keyspaces.iter().flatten();
         check_unique("keyspace", keyspaces.clone().map(|keyspace| &keyspace.name))?;
         keyspaces.clone().try_for_each(|keyspace| keyspace.options().map(drop))?;
-        if topology.spread.is_none() && topology.nodes.is_none() && topology.keyspaces.is_none() {
-            return Err("the file declares nothing; expected nodes, keyspaces or spread".into());
+        let has_setting =
+            topology.spread.or(topology.full_mesh_max).is_some() || topology.fallbacks_max.is_some();
+        if !has_setting && topology.nodes.is_none() && topology.keyspaces.is_none() {
+            return Err("the file declares nothing; expected nodes, keyspaces or a setting".into());
         }
         Ok(topology)
     }
@@ -80,8 +100,10 @@ impl Topology {
     pub(crate) fn diff(&self, layout: &LayoutView) -> Vec<Difference> {
         let mut found = Vec::new();
         if let Some(nodes) = &self.nodes {
-            found.extend(nodes.iter().filter_map(|node| node.diff(&layout.members)));
-            let listed = |member: &&Member| nodes.iter().any(|node| node.name == member.name);
+            let members = index_members(layout);
+            found.extend(nodes.iter().filter_map(|node| node.diff(&members)));
+            let names = BTreeSet::from_iter(nodes.iter().map(|node| node.name.as_str()));
+            let listed = |member: &&Member| names.contains(member.name.as_str());
             let mut gone: Vec<&Member> = layout.members.iter().filter(|it| !listed(it)).collect();
             natural::sort_by_name(&mut gone, |member| &member.name);
             found.extend(gone.into_iter().map(|member| {
@@ -105,7 +127,24 @@ impl Topology {
             let description = format!("~ spread {} -> {spread}", layout.spread);
             found.push(Difference::new(ChangeKind::Spread(spread), description));
         }
+        found.extend(self.diff_settings(layout.settings.unwrap_or_default()));
         found
+    }
+
+    fn diff_settings(&self, current: ClusterSettings) -> Option<Difference> {
+        let (fallbacks, mesh) = (current.fallbacks_max(), current.full_mesh_max());
+        let set = ClusterSettings {
+            fallbacks_max: self.fallbacks_max.map(|it| it.0).filter(|max| *max != fallbacks),
+            full_mesh_max: self.full_mesh_max.filter(|max| *max != mesh),
+        };
+        let desired = set.fallbacks_max.map(format_limit);
+        let description = format!(
+            "~ cluster{}{}",
+            describe_change("fallbacks_max", &format_limit(fallbacks), desired.as_ref()),
+            describe_change("full_mesh_max", &mesh, set.full_mesh_max.as_ref()),
+        );
+        (set != ClusterSettings::default())
+            .then(|| Difference::new(ChangeKind::SetCluster(set), description))
     }
 }
 
@@ -116,8 +155,9 @@ impl Topology {
         for keyspace in self.keyspaces.iter().flatten() {
             keyspace.check_fixed_settings(&layout.keyspaces)?;
         }
+        let members = index_members(layout);
         for node in self.nodes.iter().flatten() {
-            let Some(member) = layout.members.iter().find(|it| it.name == node.name) else {
+            let Some(member) = members.get(node.name.as_str()) else {
                 continue;
             };
             let current = if member.region.is_empty() { DEFAULT } else { &member.region };
@@ -134,10 +174,10 @@ impl Topology {
 }
 
 impl DeclaredNode {
-    fn diff(&self, members: &[Member]) -> Option<Difference> {
+    fn diff(&self, members: &BTreeMap<&str, &Member>) -> Option<Difference> {
         let name = self.name.clone();
         let address = with_port(&self.address);
-        let Some(member) = members.iter().find(|member| member.name == name) else {
+        let Some(member) = members.get(name.as_str()) else {
             let zone = self.zone.clone().unwrap_or_default();
             let weight = self.weight.unwrap_or_default();
             let shown = if zone.is_empty() { DEFAULT } else { &zone };
@@ -163,6 +203,10 @@ impl DeclaredNode {
         let same = set == SetNode { node: name, ..Default::default() };
         (!same).then(|| Difference::new(ChangeKind::Set(set), description))
     }
+}
+
+fn index_members(layout: &LayoutView) -> BTreeMap<&str, &Member> {
+    layout.members.iter().map(|member| (member.name.as_str(), member)).collect()
 }
 
 fn describe_change<T: std::fmt::Display>(
@@ -206,6 +250,7 @@ mod tests {
             members: vec![member("n1", "a", 1), member("n2", "b", 1)],
             keyspaces: vec![keyspace("default"), keyspace("logs")],
             spread: 2,
+            settings: Some(ClusterSettings { fallbacks_max: Some(4), full_mesh_max: Some(128) }),
             ..Default::default()
         }
     }
@@ -282,6 +327,15 @@ mod tests {
     }
 
     #[test]
+    fn cluster_settings_are_compared() {
+        assert_eq!(describe_differences("fallbacks_max = 4\nfull_mesh_max = 128"), [""; 0]);
+        assert_eq!(
+            describe_differences("fallbacks_max = 'any'\nfull_mesh_max = 64"),
+            ["~ cluster fallbacks_max 4 -> any full_mesh_max 128 -> 64"]
+        );
+    }
+
+    #[test]
     fn default_keyspace_is_kept_even_if_unlisted() {
         assert_eq!(describe_differences("keyspaces = []"), ["- keyspace logs"]);
     }
@@ -292,6 +346,8 @@ mod tests {
             "",
             "# only a comment\n",
             "colour = 1",
+            "fallbacks_max = 0",
+            "fallbacks_max = true",
             "keyspaces = [{ name = \"k\", ttl = \"soon\" }]",
             "keyspaces = [{ name = \"k\", compression = \"gzip\" }]",
             "keyspaces = [{ name = \"k\", group_by = \"//\" }]",

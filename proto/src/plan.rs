@@ -5,10 +5,18 @@ use crate::format::{counted, percent, size};
 use crate::v1::{Plan, PlanLoss, PlanNode};
 use crate::{duration, sort};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The `--force` value required to apply a plan that loses data.
 const DATA_LOSS: &str = "data-loss";
+
+/// The number of nodes above which a plan is summarized by zone.
+pub const SUMMARIZED_ABOVE_NODES: usize = 32;
+
+/// Formats the value of a cluster setting, in which 0 means that there is no limit.
+pub fn format_limit(limit: u32) -> String {
+    if limit == 0 { "any".to_owned() } else { limit.to_string() }
+}
 
 /// Summarizes the effects of a plan. Each returned pair holds the label and the description of one
 /// output line.
@@ -140,6 +148,43 @@ pub fn node_row(node: &PlanNode, ascii: bool) -> [String; 5] {
     ]
 }
 
+/// Summarizes a plan by zone, with the largest change first. The columns are the zone (preceded by
+/// its region, if named), its node count, its share of the ring, its replica count, its projected
+/// data size, and the highest known disk usage. Returns no rows if the plan has few nodes.
+pub fn zone_rows(plan: &Plan, ascii: bool) -> Vec<[String; 6]> {
+    if plan.nodes.len() <= SUMMARIZED_ABOVE_NODES {
+        return Vec::new();
+    }
+    let mut zones: BTreeMap<(&str, &str), ([u32; 2], PlanNode)> = BTreeMap::new();
+    for node in &plan.nodes {
+        if !node.zone.is_empty() {
+            let (nodes, sum) = zones.entry((&node.region[..], &node.zone[..])).or_default();
+            nodes[0] += 1;
+            sum.share_ratio += node.share_ratio;
+            sum.copies = sum.copies.saturating_add(node.copies);
+        }
+        if !node.zone_after.is_empty() {
+            let (nodes, sum) = zones.entry((&node.region[..], &node.zone_after[..])).or_default();
+            nodes[1] += 1;
+            sum.share_ratio_after += node.share_ratio_after;
+            sum.copies_after = sum.copies_after.saturating_add(node.copies_after);
+            sum.bytes_after = sum.bytes_after.saturating_add(node.bytes_after);
+            sum.disk_ratio_after = sum.disk_ratio_after.max(node.disk_ratio_after);
+        }
+    }
+    let mut zones = Vec::from_iter(zones);
+    sort::by_key(&mut zones, |(_, (nodes, sum))| {
+        Reverse((nodes[0].abs_diff(nodes[1]), sum.copies.abs_diff(sum.copies_after)))
+    });
+    let rows = zones.into_iter().map(|((region, zone), (nodes, sum))| {
+        let name = if region.is_empty() { zone.to_owned() } else { format!("{region}/{zone}") };
+        let nodes = becomes(&nodes[0].to_string(), &nodes[1].to_string(), ascii);
+        let [_, share, copies, data, disk] = node_row(&sum, ascii);
+        [name, nodes, share, copies, data, disk]
+    });
+    rows.collect()
+}
+
 /// Formats a before-and-after pair, such as `36 → 26`. Returns only `after` if `before` is empty or
 /// the two are equal.
 pub fn becomes(before: &str, after: &str, ascii: bool) -> String {
@@ -147,4 +192,29 @@ pub fn becomes(before: &str, after: &str, ascii: bool) -> String {
         return after.to_owned();
     }
     format!("{before} {} {after}", if ascii { "->" } else { "→" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_plan_is_summarized_by_region_and_zone() {
+        let node = |region: &str, zone: &str, zone_after: &str| PlanNode {
+            region: region.into(),
+            zone: zone.into(),
+            zone_after: zone_after.into(),
+            copies: 2,
+            copies_after: 2,
+            ..PlanNode::default()
+        };
+        let mut plan = Plan { nodes: vec![node("eu", "a", "a"); 32], ..Plan::default() };
+        assert!(zone_rows(&plan, true).is_empty());
+        plan.nodes.extend([node("us", "a", "b"), node("us", "", "b")]);
+        let rows = zone_rows(&plan, true);
+        assert_eq!(
+            Vec::from_iter(rows.iter().map(|row| [0, 1, 3].map(|at: usize| row[at].as_str()))),
+            [["us/b", "0 -> 2", "0 -> 4"], ["us/a", "1 -> 0", "2 -> 0"], ["eu/a", "32", "64"]]
+        );
+    }
 }

@@ -1,12 +1,53 @@
 //! Command-line arguments for `kvctl cluster`.
 
-use super::KeyspaceOptions;
+use super::{KeyspaceOptions, ProposeOptions};
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Create a cluster from blank (uninitialized) nodes
     Init(InitArgs),
+    /// Show the cluster-wide settings
+    #[command(after_help = "Examples:\n  kvctl cluster settings\n  kvctl cluster settings -o json")]
+    Settings,
+    /// Change the cluster-wide settings
+    #[command(after_help = "\
+With a fallback limit, tombstone collection continues while unrelated nodes are down. In exchange,
+a sloppy write fails if too few of its key's replicas and fallbacks are reachable.
+
+Examples:
+  kvctl cluster set --fallbacks-max 4 --dry-run
+  kvctl cluster set --fallbacks-max any --full-mesh-max 256 --yes")]
+    Set {
+        #[command(flatten)]
+        values: ClusterSettingFlags,
+        #[command(flatten)]
+        propose: ProposeOptions,
+    },
+}
+
+/// The settings that `cluster set` can change.
+#[derive(Clone, Copy, Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct ClusterSettingFlags {
+    /// Number of fallbacks per region that may store hints for a partition, from 1 to 16. `any`
+    /// removes the limit
+    #[arg(long, value_name = "N|any", value_parser = parse_fallbacks_max)]
+    pub fallbacks_max: Option<u32>,
+    /// Largest number of nodes for which every node stays connected to every other node, from 9 to
+    /// 1024
+    #[arg(long, value_name = "N")]
+    pub full_mesh_max: Option<u32>,
+}
+
+/// Parses a fallback limit into its protobuf value, in which 0 means no limit. The text `0` is
+/// rejected, because it reads as "no fallbacks". The cluster checks the upper bound.
+pub(crate) fn parse_fallbacks_max(text: &str) -> Result<u32, String> {
+    match text.parse::<u32>() {
+        Ok(max @ 1..) => Ok(max),
+        _ if text == "any" => Ok(0),
+        _ => Err("expected a positive number, or `any` for no limit".to_owned()),
+    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -236,7 +236,7 @@ pub(crate) enum Command {
     /// Inspect and run tombstone garbage collection
     #[command(subcommand)]
     Gc(GcCommand),
-    /// Initialize a cluster
+    /// Initialize a cluster and manage its settings
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Collect diagnostics for a bug report

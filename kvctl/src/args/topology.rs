@@ -348,8 +348,9 @@ pub(crate) enum PlanCommand {
 #[group(required = true, multiple = false)]
 pub(crate) struct PlanSource {
     /// TOML file that describes the desired topology. It can contain `[[nodes]]` entries (name,
-    /// address, zone, weight), `[[keyspaces]]` entries (name, n, r, w, mode) and the `spread`
-    /// setting. If a section is omitted, that part of the cluster is left unchanged
+    /// address, zone, weight), `[[keyspaces]]` entries (name, n, r, w, mode) and the settings
+    /// `spread`, `fallbacks_max` and `full_mesh_max`. If a section is omitted,
+    /// that part of the cluster is left unchanged
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// Create a plan that reverts the given operation
@@ -479,7 +480,7 @@ mod tests {
 
     #[test]
     fn change_commands_require_at_least_one_option() {
-        for line in ["kvctl nodes set n1", "kvctl quorum set", "kvctl plan create"] {
+        for line in ["kvctl nodes set n1", "kvctl quorum set", "kvctl plan create", "kvctl cluster set"] {
             let refused = Cli::try_parse_from(line.split(' ')).unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::MissingRequiredArgument, "{line}");
         }

@@ -33,7 +33,7 @@ use futures_util::future::BoxFuture;
 use maintenance::jobs::{self, JobAction};
 use maintenance::{certs, hints};
 use proto::v1::{CompactView, GcView, HintAction, RepairView, ScrubView};
-use topology::{init, keyspaces, members, ops, plan, quorum};
+use topology::{cluster_settings, init, keyspaces, members, ops, plan, quorum};
 
 type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
 
@@ -154,6 +154,7 @@ fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
             | Command::Plan(_)
             | Command::Ops(_)
             | Command::Redis(_)
+            | Command::Cluster(ClusterCommand::Set { .. })
     ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List(_) | NodesCommand::Show { .. }))
         || matches!(
             command,
@@ -275,6 +276,12 @@ fn dispatch<'a>(
         }
         Command::Debug(Debug::Bundle) => debug::collect_bundle(settings, connection).boxed(),
         Command::Cluster(ClusterCommand::Init(args)) => init::run(settings, args).boxed(),
+        Command::Cluster(ClusterCommand::Settings) => {
+            cluster_settings::show(settings, connection).boxed()
+        }
+        Command::Cluster(ClusterCommand::Set { values, propose }) => {
+            cluster_settings::set(settings, connection, values, propose).boxed()
+        }
         Command::Completions { shell } => async move { completions::run(shell) }.boxed(),
         Command::Man { command, out_dir } => {
             async move { man::run(&command, out_dir.as_deref()) }.boxed()

@@ -23,7 +23,8 @@ use serde_json::json;
 
 /// Commands that change the cluster. Their JSON output is either a change plan or the admin
 /// operation that applies the plan.
-const CHANGE_COMMANDS: [&str; 15] = [
+const CHANGE_COMMANDS: [&str; 16] = [
+    "cluster set",
     "nodes add",
     "nodes remove",
     "regions rename",
@@ -291,6 +292,10 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_enveloped_document::<Vec<gc::GcJson>>("kvctl.gc.run/v1", &["gc run"]),
         describe_enveloped_document::<Vec<gc::GcJson>>("kvctl.gc.status/v1", &["gc status"]),
         describe_enveloped_document::<Vec<nodes::Node>>("kvctl.cluster.init/v1", &["cluster init"]),
+        describe_enveloped_document::<export::SettingsJson>(
+            "kvctl.cluster.settings/v1",
+            &["cluster settings"],
+        ),
         describe_enveloped_document::<Vec<SchemaEntry>>("kvctl.schema/v1", &["schema"]),
         describe_enveloped_document::<debug::Bundle>("kvctl.debug.bundle/v1", &["debug bundle"]),
         describe_enveloped_document::<version::Version>("kvctl.version/v1", &["version"]),

@@ -417,7 +417,7 @@ fn layout_v3_matches_golden_file() {
 }
 
 #[test]
-fn layout_v8_matches_golden_file() {
+fn layouts_v8_and_v9_match_golden_files() {
     let (conflicts, keyspace) =
         (ConflictPolicy::LastWriteWins, make_keyspace("cache", 2, Mode::Sloppy, None));
     let options = RedisOptions { non_atomic_multi: true, weak_conditions: true, scripts: false };
@@ -425,12 +425,13 @@ fn layout_v8_matches_golden_file() {
         Change::CreateKeyspace(Keyspace { conflicts, ..keyspace }),
         Change::MapRedisDatabase(0, None),
         Change::MapRedisDatabase(3, Some(("cache".into(), options))),
+        Change::FallbacksMax(Some(4)),
+        Change::FullMeshMax(300),
     ];
-    let layout = sample_layout().with_changes(&changes, Vec::new(), None).unwrap();
-    assert_eq!(
-        Layout::decode(&assert_matches_golden_file("layout-v8.bin", &layout.encode())),
-        Ok(layout)
-    );
+    for (name, changes) in [("layout-v8.bin", &changes[..3]), ("layout-v9.bin", &changes[..])] {
+        let layout = sample_layout().with_changes(changes, Vec::new(), None).unwrap();
+        assert_eq!(Layout::decode(&assert_matches_golden_file(name, &layout.encode())), Ok(layout));
+    }
 }
 
 #[test]

@@ -68,6 +68,8 @@ const COMMANDS: &str = "
     redis map 0 counters --scripts --yes
     redis list
     redis unmap 0 --dry-run
+    cluster settings
+    cluster set --fallbacks-max 4 --dry-run
     keyspaces list
     keyspaces show logs
     quorum show

@@ -14,6 +14,7 @@ mod rebalancing;
 mod regions;
 mod replication;
 mod sparse_status;
+mod settings;
 mod tombstone_gc;
 mod topology;
 mod upgrade;

@@ -24,10 +24,28 @@ pub(crate) struct Layout {
     partition_bits: u32,
     /// Number of distinct zones across which each partition's replicas must be placed.
     spread: u32,
+    settings: SettingsJson,
     nodes: Vec<MemberJson>,
     keyspaces: Vec<KeyspaceJson>,
     /// The partition assignment tables, one for each replication factor in use.
     tables: Vec<AssignmentTableJson>,
+}
+
+/// The cluster-wide settings.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct SettingsJson {
+    /// Number of fallbacks per region that may store hints for a partition, or 0 for any node.
+    pub fallbacks_max: u32,
+    /// Largest number of nodes for which every node stays connected to every other node, or 0 if
+    /// the connected node's release always uses a full mesh.
+    pub full_mesh_max: u32,
+}
+
+impl SettingsJson {
+    pub(crate) fn from_layout(layout: &LayoutView) -> Self {
+        let settings = layout.settings.unwrap_or_default();
+        Self { fallbacks_max: settings.fallbacks_max(), full_mesh_max: settings.full_mesh_max() }
+    }
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
@@ -100,6 +118,7 @@ fn build_layout_json(layout: &LayoutView) -> Result<Layout, Failure> {
         parents: layout.parents.iter().map(|parent| hex(parent)).collect(),
         partition_bits: layout.partition_bits,
         spread: layout.spread,
+        settings: SettingsJson::from_layout(layout),
         nodes,
         keyspaces: layout.keyspaces.iter().map(KeyspaceJson::from_settings).collect(),
         tables: layout.tables.iter().map(table).collect::<Result<_, Failure>>()?,

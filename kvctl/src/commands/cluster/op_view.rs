@@ -1,5 +1,6 @@
 //! Formats the progress, rate and stalled transfers of an operation.
 
+use crate::args::format::Format;
 use crate::config::Settings;
 use crate::output::table::{Cell, Table, Tone};
 use crate::printable::escape_control_chars;
@@ -7,6 +8,7 @@ use crate::time::format_rfc3339;
 use proto::duration;
 use proto::format::{counted, percent, size, size_progress};
 use proto::op::{is_over, progress, stuck_count};
+use proto::plan::SUMMARIZED_ABOVE_NODES;
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, Stuck};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -330,7 +332,15 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
         let shares = [node.share_before, node.share_now, node.share_after].map(percent);
         format!("  share  {}  {}", node.node, shares.join(&format!(" {arrow} ")))
     };
-    lines.extend(op.nodes.iter().map(share));
+    let mut nodes = Vec::from_iter(&op.nodes);
+    if nodes.len() > SUMMARIZED_ABOVE_NODES && settings.format != Format::Wide {
+        let change = |node: &MoveNode| (node.share_after - node.share_before).abs();
+        proto::sort::by(&mut nodes, |a, b| change(b).total_cmp(&change(a)));
+        nodes.truncate(SUMMARIZED_ABOVE_NODES);
+    }
+    let more = op.nodes.len() - nodes.len();
+    lines.extend(nodes.into_iter().map(share));
+    lines.extend((more > 0).then(|| format!("  ({more} more with -o wide)")));
     let stuck =
         |stuck: &Stuck| format!("  {warning} stuck  {}", describe_stall(settings, stuck, now_ms));
     lines.extend(op.stuck.iter().map(stuck));

@@ -1,5 +1,6 @@
 //! Commands that change membership, keyspaces and quorums, and manage the resulting operations.
 
+pub(super) mod cluster_settings;
 pub(super) mod explain;
 pub(super) mod init;
 pub(super) mod keyspaces;

@@ -8,12 +8,16 @@ use crate::output::{self, Envelope, print_json};
 use crate::plan_file::{Node, Plan, SCHEMA};
 use crate::printable::escape_control_chars;
 use proto::format::percent;
-use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change};
+use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change, zone_rows};
 use proto::v1::{self, ClusterView, PlanNode};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of nodes listed in a plan's summary table by default. The nodes most affected by
 /// the plan are listed first.
 const NODES_SHOWN: usize = 12;
+
+/// Maximum number of zones listed by default in the summary of a plan with many nodes.
+const ZONES_SHOWN: usize = 24;
 
 /// Wraps a plan in the standard JSON envelope.
 pub(crate) fn wrap_in_envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
@@ -77,7 +81,7 @@ pub(crate) fn render(
     for loss in losses(&summary) {
         text += &format!("  {}\n", marked(&format!("{alarm} {loss}"), Tone::Alarm));
     }
-    text + &render_nodes(settings, &summary, stream)
+    text + &render_zones(settings, &summary, stream) + &render_nodes(settings, &summary, stream)
 }
 
 /// Describes how the effects of the `current` plan differ from those of the `previous` plan, with
@@ -102,16 +106,35 @@ pub(crate) fn describe_differences(previous: &Plan, current: &Plan) -> Vec<Strin
         previous.min_live_copies.to_string(),
         current.min_live_copies.to_string(),
     );
+    let by_name = BTreeMap::from_iter(current.nodes.iter().map(|node| (node.name.as_str(), node)));
     for node in &previous.nodes {
-        let same = current.nodes.iter().find(|other| other.name == node.name);
+        let same = by_name.get(node.name.as_str()).copied();
         let after = same.map_or_else(|| "not in the plan".into(), describe_share_after);
         differ(&node.name, describe_share_after(node), after);
     }
-    let known = |node: &&Node| previous.nodes.iter().any(|other| other.name == node.name);
-    for node in current.nodes.iter().filter(|node| !known(node)) {
+    let known = BTreeSet::from_iter(previous.nodes.iter().map(|node| node.name.as_str()));
+    for node in current.nodes.iter().filter(|node| !known.contains(node.name.as_str())) {
         differ(&node.name, "not in the plan".into(), describe_share_after(node));
     }
     lines
+}
+
+fn render_zones(settings: &Settings, plan: &v1::Plan, stream: StreamProperties) -> String {
+    let (wide, rows) = (settings.format == Format::Wide, zone_rows(plan, settings.ascii));
+    if rows.is_empty() {
+        return String::new();
+    }
+    let shown = if wide { rows.len() } else { rows.len().min(ZONES_SHOWN) };
+    let more = format_omitted_rows(rows.len() - shown);
+    let mut table = Table::new(&["ZONE", "NODES", "SHARE", "COPIES", "DATA AFTER", "DISK MAX"]);
+    for row in rows.into_iter().take(shown) {
+        table.add_row(row.into_iter().map(Cell::from).collect());
+    }
+    table.render(wide, stream) + &more + "\n"
+}
+
+fn format_omitted_rows(count: usize) -> String {
+    if count == 0 { String::new() } else { format!("({count} more with -o wide)\n") }
 }
 
 fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: StreamProperties) -> String {
@@ -120,10 +143,7 @@ fn render_nodes(settings: &Settings, plan: &v1::Plan, stream: StreamProperties) 
         true => plan.nodes.iter().collect(),
         false => nodes_by_change(plan).into_iter().take(NODES_SHOWN).collect(),
     };
-    let more = match plan.nodes.len() - nodes.len() {
-        0 => String::new(),
-        more => format!("({more} more with -o wide)\n"),
-    };
+    let more = format_omitted_rows(plan.nodes.len() - nodes.len());
     if nodes.is_empty() {
         return String::new();
     }

@@ -24,6 +24,23 @@ use std::io::{self, Write};
 /// Maximum length, in bytes, of the requester name (`user@host`) that is recorded in the audit log.
 const BY_BYTES_MAX: usize = 64;
 
+/// Fails unless the cluster has activated the protocol level that `features` require. An older node
+/// would report only that it does not know the type of the change.
+pub(super) async fn require_protocol_level(
+    connection: &Connection,
+    level: u32,
+    features: &str,
+) -> Result<(), Failure> {
+    if connection.fetch_view().await?.protocol_level >= level {
+        return Ok(());
+    }
+    let what = format!("the cluster does not support {features} yet");
+    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
+        .why(format!("they require protocol level {level} on every node"))
+        .state("nothing was changed")
+        .advice("kvctl nodes list -o wide"))
+}
+
 /// Plans the changes and applies the plan if the user confirms it.
 pub(crate) async fn propose(
     settings: &Settings,

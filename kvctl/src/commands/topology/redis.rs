@@ -1,6 +1,6 @@
 //! `redis list`, `redis map` and `redis unmap`.
 
-use super::propose::{create_plan, propose, send_apply_request};
+use super::propose::{create_plan, propose, require_protocol_level, send_apply_request};
 use crate::args::{ApplyOptions, RedisCommand, RedisMapArgs};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
@@ -60,14 +60,7 @@ pub(crate) async fn run(
             (RedisDatabase { number: database.into(), ..Default::default() }, propose)
         }
     };
-    // An older node would report only that it does not know the type of the change.
-    if connection.fetch_overview().await?.protocol_level < REDIS_LEVEL {
-        let what = "the cluster does not support Redis databases yet";
-        return Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
-            .why(format!("they require protocol level {REDIS_LEVEL} on every node"))
-            .state("nothing was changed")
-            .advice("kvctl nodes list -o wide"));
-    }
+    require_protocol_level(connection, REDIS_LEVEL, "Redis databases").await?;
     propose(settings, connection, vec![ChangeKind::MapRedisDatabase(mapping)], options).await
 }
 

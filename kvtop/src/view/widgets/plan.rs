@@ -3,8 +3,11 @@
 use super::chrome::TextLines;
 use crate::state::Severity;
 use crate::view::theme::severity_symbol;
-use proto::plan::{facts, losses, node_row, nodes_by_change};
+use proto::plan::{facts, losses, node_row, nodes_by_change, zone_rows};
 use proto::v1::Plan;
+
+/// Maximum number of rows in each table of a plan.
+const ROWS_SHOWN: usize = 100;
 
 /// Formats a cluster change plan as lines of text. The output lists the changes, data transfers,
 /// safety checks, any data loss, and each node's resulting share of the data.
@@ -25,26 +28,36 @@ pub(crate) fn format_plan_lines(plan: &Plan) -> TextLines {
         }),
     );
     text_lines.push(plain(String::new()));
-    text_lines.extend(format_node_rows(plan).into_iter().map(plain));
+    let zones = zone_rows(plan, false);
+    if !zones.is_empty() {
+        let head = ["zone", "nodes", "share", "copies", "data after", "disk max"];
+        text_lines.extend(format_table(head, zones.into_iter()).into_iter().map(plain));
+        text_lines.push(plain(String::new()));
+    }
+    let head = ["node", "share", "copies", "data after", "disk after"];
+    let nodes = nodes_by_change(plan).into_iter().map(|node| node_row(node, false));
+    text_lines.extend(format_table(head, nodes).into_iter().map(plain));
     text_lines
 }
 
-/// Formats the plan's node table as a header followed by one row per node. Rows are sorted by the
-/// size of the change, largest first.
-fn format_node_rows(plan: &Plan) -> Vec<String> {
-    let head = ["node", "share", "copies", "data after", "disk after"].map(str::to_owned);
-    let nodes = nodes_by_change(plan).into_iter().map(|node| node_row(node, false));
-    let rows: Vec<_> = [head].into_iter().chain(nodes).collect();
-    let widths = [0, 1, 2, 3, 4].map(|at| {
+/// Formats a header and at most [`ROWS_SHOWN`] rows as aligned columns.
+fn format_table<const COLUMNS: usize>(
+    head: [&str; COLUMNS],
+    rows: impl ExactSizeIterator<Item = [String; COLUMNS]>,
+) -> Vec<String> {
+    let more = rows.len().saturating_sub(ROWS_SHOWN);
+    let more = (more > 0).then(|| format!("({more} more; kvctl lists all with --dry-run -o wide)"));
+    let rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows.take(ROWS_SHOWN)).collect();
+    let widths: [usize; COLUMNS] = std::array::from_fn(|at| {
         let cells = rows.iter().map(|row| crate::view::text::width(&row[at]));
         cells.max().unwrap_or(0)
     });
-    let line = |row: [String; 5]| {
+    let line = |row: [String; COLUMNS]| {
         let cells = row.into_iter().zip(widths).map(|(cell, width)| {
             let gap = width.saturating_sub(crate::view::text::width(&cell));
             cell + &" ".repeat(gap)
         });
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
-    rows.into_iter().map(line).collect()
+    rows.into_iter().map(line).chain(more).collect()
 }

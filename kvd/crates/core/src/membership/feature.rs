@@ -97,6 +97,8 @@ pub enum Feature {
     RedisDatabases,
     /// Linearizable puts that keep the expiry time of the current value.
     KeepTtl,
+    /// Cluster settings, sparse connections between nodes, and more than 4,096 members.
+    LargeClusters,
 }
 
 impl Feature {
@@ -110,6 +112,7 @@ impl Feature {
             Self::Regions => Level(6),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
+            Self::LargeClusters => Level(9),
         }
     }
 
@@ -130,6 +133,7 @@ impl Feature {
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",
             Self::KeepTtl => "a put that keeps the TTL",
+            Self::LargeClusters => "changing a cluster setting or exceeding 4,096 nodes",
             Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }
@@ -251,7 +255,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::RedisDatabases.level(), Level::NEWEST);
+        assert_eq!(Feature::LargeClusters.level(), Level::NEWEST);
     }
 
     #[test]

@@ -35,7 +35,10 @@ use share::{Zones, compute_shares};
 use target::{TargetInputs, Utilization};
 
 /// The base-2 logarithm of the maximum number of partitions.
-pub const BITS_MAX: u32 = 20;
+pub const BITS_MAX: u32 = 18;
+
+// Repair and cleanup work on whole Merkle leaves, so a leaf must not span several partitions.
+const _: () = assert!(BITS_MAX <= crate::repair::merkle::LEAF_BITS);
 
 /// The minimum average number of partition replicas per node. If the average falls below this
 /// value, every partition is split in two, so a growing cluster has 64 to 128 replicas per node.
@@ -69,7 +72,7 @@ pub enum PlanError {
     /// The number of zones that replicas must span is zero.
     #[error("invalid spread=0: replicas must span at least one zone")]
     NoSpread,
-    /// The number of partitions is not between 2 and 2^20.
+    /// The number of partitions is not between 2 and 2^[`BITS_MAX`].
     #[error("invalid partition count 2^{bits}: must be between 2^1 and 2^{BITS_MAX}")]
     Bits { bits: u32 },
     /// The previous table has a different number of partitions.

@@ -5,21 +5,22 @@
 use super::Planner;
 use super::availability::build_availability_warnings;
 use super::intent::ResolvedChanges;
+use super::settings::build_fallback_warning;
 use super::sizes::{DataMovement, SizeEstimates, check_disk_space};
-use kvd_cluster::node::wire::layout_to_ref;
+use kvd_cluster::node::wire::{layout_to_ref, region_to_wire};
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::lag::{DataGap, Evidence};
 use kvd_core::health::safety::{
     DataLoss, estimate_data_loss, min_live_copies, min_live_copies_after_transition,
 };
-use kvd_core::health::summary::format_duration;
+use kvd_core::health::summary::{format_duration, format_names};
 use kvd_core::id::Uid;
-use kvd_core::placement::layout::{Change, Keyspace, Layout, RegionId, TableKey};
+use kvd_core::membership::feature::Feature;
+use kvd_core::placement::layout::{Change, Keyspace, Layout, MEMBERS_UNGATED_MAX, RegionId, TableKey};
 use kvd_core::placement::planner::max_imbalance_ppm;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{self, Plan, PlanLoss, PlanNode};
-use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -49,7 +50,9 @@ pub(super) fn build_plan(
     child: &Layout,
 ) -> Result<Plan, Failure> {
     let layout = &cluster.layout;
-    let hash: [u8; 32] = Sha256::digest(child.encode()).into();
+    if child.members().len() > MEMBERS_UNGATED_MAX {
+        planner.node.require_feature(Feature::LargeClusters)?;
+    }
     let sizes = sizes.with_joining_disks(&intent.disks);
     let moved = DataMovement::between(layout, child, &sizes);
     let nodes = build_plan_nodes(cluster, child, &moved, &sizes);
@@ -92,8 +95,17 @@ pub(super) fn build_plan(
     if !lines.is_empty() {
         warnings.extend(build_availability_warnings(&planner.node, cluster, intent, child));
     }
+    warnings.extend(build_fallback_warning(layout, child));
     let peak = nodes.iter().map(|it| it.disk_ratio_after).fold(0.0, f64::max);
     check_disk_space(cluster, child, &moved, &sizes)?;
+    if cluster.is_sparse {
+        let unchecked = moved.bytes.iter().filter(|(uid, bytes)| **bytes > 0 && !sizes.disks.contains_key(*uid));
+        warnings.extend(format_names(
+            &cluster.names_of(unchecked.map(|(uid, _)| uid)),
+            " would receive data, but its free disk space was not checked",
+            " would receive data, but their free disk space was not checked",
+        ));
+    }
     let gets_full = |it: &&PlanNode| it.copies_in > 0 && it.disk_ratio_after > DISK_HIGH_RATIO;
     for node in nodes.iter().filter(gets_full) {
         let percent = node.disk_ratio_after * 100.0;
@@ -147,9 +159,11 @@ pub(super) fn build_plan(
     let (up, history) = (presence::list_up_members(&planner.node, cluster), &cluster.history);
     let live_now = min_live_copies(history, &up, &[]);
     let live = min_live_copies(history, &up, &intent.dead);
-    let live = live.min(min_live_copies_after_transition(history, child, &up, &intent.dead));
+    // The list is searched for every replica, so omit the nodes that `child` does not contain.
+    let dead = Vec::from_iter(intent.dead.iter().copied().filter(|it| child.member(*it).is_some()));
+    let live = live.min(min_live_copies_after_transition(history, child, &up, &dead));
     Ok(Plan {
-        digest: hash[..16].to_vec().into(),
+        digest: child.id().to_bytes().to_vec().into(),
         base: Some(layout_to_ref(layout)),
         cluster: layout.cluster_name().to_owned(),
         changes,
@@ -193,27 +207,27 @@ fn build_plan_nodes(
     sizes: &SizeEstimates,
 ) -> Vec<PlanNode> {
     let layout = &cluster.layout;
-    let copies = |layout: &Layout, uid: Uid| -> u32 {
-        let Some(slot) = layout.slot(uid) else { return 0 };
-        layout.tables().keys().map(|table| layout.copies_by_slot(table)[usize::from(slot)]).sum()
-    };
+    let (copies, copies_after) = (layout.total_copies_by_slot(), child.total_copies_by_slot());
+    let (bytes, bytes_after) =
+        (sizes.estimate_stored_bytes(layout), sizes.estimate_stored_bytes(child));
+    let fair_copies = compute_fair_copies(child);
     let total = |layout: &Layout| -> f64 {
         layout.tables().values().map(|it| (it.partitions() * usize::from(it.n())) as f64).sum()
     };
-    let finer = 1 << (child.partition_bits() - layout.partition_bits());
+    let finer = 1_u32 << (child.partition_bits() - layout.partition_bits());
     let all: BTreeSet<Uid> =
         layout.members().iter().chain(child.members()).map(|member| member.uid).collect();
     let mut nodes: Vec<PlanNode> = Vec::with_capacity(all.len());
     for uid in all {
         let (was, is) = (layout.member(uid), child.member(uid));
         let Some(member) = is.or(was) else { continue };
+        let [slot, slot_after] = [layout.slot(uid), child.slot(uid)].map(|it| it.map(usize::from));
         // Scale to the new layout's partition count.
-        let (before, after) = (copies(layout, uid) * finer, copies(child, uid));
+        let (before, held) = slot.map_or((0, 0), |at| (copies[at] * finer, bytes[at]));
+        let (after, holds) = slot_after.map_or((0, 0), |at| (copies_after[at], bytes_after[at]));
         let disk = sizes.disks.get(&uid).filter(|(total, _)| *total > 0);
-        let (held, holds) =
-            (sizes.estimate_stored_bytes(uid, layout), sizes.estimate_stored_bytes(uid, child));
         let grows = sizes.estimate_disk_bytes(holds.saturating_sub(held));
-        let fair = is.map_or(0.0, |_| compute_fair_share(child, uid));
+        let fair = slot_after.map_or(0.0, |at| fair_copies[at] / total(child));
         nodes.push(PlanNode {
             node: member.name.clone(),
             zone: was.map(|it| it.zone.clone()).unwrap_or_default(),
@@ -231,22 +245,23 @@ fn build_plan_nodes(
             disk_ratio_after: disk
                 .map_or(0.0, |(total, used)| (*used + grows) as f64 / *total as f64),
             address: member.address.clone(),
+            region: region_to_wire(&member.region, child),
         });
     }
     nodes.sort_by(|a, b| a.node.cmp(&b.node));
     nodes
 }
 
-/// Returns the fraction of all partition replicas that a member should hold, based on its weight.
-fn compute_fair_share(layout: &Layout, uid: Uid) -> f64 {
-    let Some(slot) = layout.slot(uid) else { return 0.0 };
-    let (mut fair, mut total) = (0.0, 0.0);
-    for (key, table) in layout.tables() {
-        let share = layout.fair_shares(key)[usize::from(slot)];
-        fair += share.num as f64 / share.den as f64;
-        total += (table.partitions() * usize::from(key.n)) as f64;
+/// Returns the number of partition replicas that each member should hold based on its weight, in
+/// member list order.
+fn compute_fair_copies(layout: &Layout) -> Vec<f64> {
+    let mut fair = vec![0.0; layout.members().len()];
+    for key in layout.tables().keys() {
+        for (fair, share) in fair.iter_mut().zip(layout.fair_shares(key)) {
+            *fair += share.num as f64 / share.den as f64;
+        }
     }
-    fair / total
+    fair
 }
 
 /// Returns whether the replicas of every partition span the required number of zones.
@@ -255,8 +270,10 @@ fn meets_zone_spread(layout: &Layout) -> bool {
         let zones = BTreeSet::from_iter(layout.members_in(region).into_iter().map(|it| it.zone));
         let required = columns.len().min(layout.spread().into()).min(zones.len());
         (0..layout.partitions()).all(|partition| {
-            let replicas = layout.replicas(table, partition).filter(|it| it.region == *region);
-            BTreeSet::from_iter(replicas.map(|it| &it.zone)).len() >= required
+            let row = &layout.row(table, partition)[columns.clone()];
+            let zone = |at: usize| &layout.members()[usize::from(row[at])].zone;
+            let is_first_in_zone = |at: &usize| (0..*at).all(|earlier| zone(earlier) != zone(*at));
+            (0..row.len()).filter(is_first_in_zone).count() >= required
         })
     };
     layout.tables().keys().all(|table| table.columns().all(|part| meets_in_region(table, part)))
@@ -362,8 +379,9 @@ fn build_lost_majority_warnings(
     let layout = &cluster.layout;
     let keyspaces = layout.keyspaces().values().filter(|it| it.is_linearizable());
     let keyspaces = keyspaces.filter(|it| child.keyspace_by_id(it.id()).is_some());
+    let dead = BTreeSet::from_iter(intent.dead.iter().copied());
     let to_warning = |keyspace: &Keyspace| {
-        let is_left = |uid: Uid| up.contains(&uid) && !intent.dead.contains(&uid);
+        let is_left = |uid: Uid| up.contains(&uid) && !dead.contains(&uid);
         // During a transition, the old replicas can still decide values on their own.
         let has_majority = |partition: &u32| {
             let configs = cluster.history.partition_configs(keyspace.id(), *partition);

@@ -2,7 +2,7 @@
 //! steps.
 
 use super::keyspaces::{self, describe_creation, require_keyspace_features};
-use super::{Planner, ops, redis, regions};
+use super::{Planner, limits, ops, redis, regions, settings};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate, DiskUsage};
 use kvd_cluster::node::features::require_compatible_level;
@@ -10,7 +10,7 @@ use kvd_cluster::node::wire::{keyspace_from_wire, keyspace_to_wire, region_to_wi
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::lag::DataGap;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::feature::Level;
+use kvd_core::membership::feature::{Feature, Level};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout, Member, RegionId, RemovedNode, Table, TableKey};
 use kvd_net::errors::{self, Failure};
@@ -18,8 +18,29 @@ use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetNode, change};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of changes in one plan.
-const CHANGES_MAX: usize = 1024;
+/// Maximum number of joining nodes that are contacted concurrently.
+const IDENTIFY_CONCURRENCY: usize = 64;
+
+/// Lookup tables that save each change from scanning all members.
+struct MemberIndex<'a> {
+    by_name: BTreeMap<&'a str, &'a Member>,
+    leaving_by_address: BTreeMap<String, Member>,
+    regions: Vec<&'a RegionId>,
+}
+
+impl<'a> MemberIndex<'a> {
+    fn new(cluster: &'a Cluster) -> Self {
+        let (layout, mut leaving_by_address) = (&cluster.layout, BTreeMap::new());
+        for member in cluster.history.members().iter().filter(|it| layout.member(it.uid).is_none()) {
+            leaving_by_address.entry(member.address.clone()).or_insert_with(|| member.clone());
+        }
+        Self {
+            by_name: layout.members().iter().map(|member| (&member.name[..], member)).collect(),
+            leaving_by_address,
+            regions: layout.regions().into_keys().collect(),
+        }
+    }
+}
 
 /// A validated set of changes, with their descriptions and undo steps.
 #[derive(Default)]
@@ -27,6 +48,8 @@ pub(super) struct ResolvedChanges {
     pub changes: Vec<Change>,
     pub lines: Vec<String>,
     pub undo: Vec<v1::Change>,
+    /// The joining nodes that have been identified but not yet resolved, by name and address.
+    pub candidates: BTreeMap<(String, String), Candidate>,
     /// The disk capacity and usage of each joining node.
     pub disks: BTreeMap<Uid, DiskUsage>,
     /// The names and protocol levels of joining nodes.
@@ -35,7 +58,7 @@ pub(super) struct ResolvedChanges {
     /// the writes that only these nodes are known to hold.
     pub dead: Vec<Uid>,
     pub gaps: BTreeMap<(Uid, Uid), DataGap>,
-    /// For each region with dead nodes, the oldest time at which one of them was last verified in
+    /// For each region with only dead nodes, the oldest time at which one of them was last verified in
     /// sync with another region. `None` if some pair of replicas has not been verified.
     pub regions_in_sync_at_ms: BTreeMap<RegionId, Option<u64>>,
     /// The ID of the in-progress operation that this plan cancels, or an empty string if the plan
@@ -60,14 +83,15 @@ pub(super) async fn resolve_changes(
     cluster: &Cluster,
     requested: &[v1::Change],
 ) -> Result<ResolvedChanges, Failure> {
-    if requested.is_empty() || requested.len() > CHANGES_MAX {
-        let reason = format!(
-            "a plan must have between 1 and {CHANGES_MAX} changes, got {}",
-            requested.len()
-        );
-        return Err(errors::invalid_argument("invalid plan", reason));
-    }
+    limits::check_change_count(requested.len())?;
     let (node, mut intent) = (&planner.node, ResolvedChanges::default());
+    let index = &MemberIndex::new(cluster);
+    for batch in list_blank_nodes(index, requested).chunks(IDENTIFY_CONCURRENCY) {
+        for found in forming::identify_candidates(node, batch).await? {
+            let key = (found.member.name.clone(), found.member.address.clone());
+            intent.candidates.insert(key, found);
+        }
+    }
     for change in requested {
         let Some(change) = &change.change else {
             return Err(errors::invalid_argument(
@@ -78,16 +102,17 @@ pub(super) async fn resolve_changes(
         match change {
             change::Change::Undo(op) => {
                 for change in load_undo_changes(node, op).await? {
-                    resolve_change(node, cluster, &change, &mut intent).await?;
+                    resolve_change(node, cluster, index, &change, &mut intent).await?;
                 }
                 intent.lines.insert(0, format!("undo {op}"));
             }
             change::Change::Cancel(op) => {
-                resolve_cancellation(node, cluster, op, &mut intent).await?
+                resolve_cancellation(node, cluster, index, op, &mut intent).await?
             }
-            other => resolve_change(node, cluster, other, &mut intent).await?,
+            other => resolve_change(node, cluster, index, other, &mut intent).await?,
         }
     }
+    limits::check_note_size(&intent)?;
     intent.check_protocol_levels(node)?;
     keyspaces::reject_mixed_truncation(&intent.changes)?;
     if !intent.dead.is_empty() {
@@ -99,16 +124,26 @@ pub(super) async fn resolve_changes(
     Ok(intent)
 }
 
+/// Returns the nodes that `requested` adds, except the leaving members that it adds back.
+fn list_blank_nodes(index: &MemberIndex<'_>, requested: &[v1::Change]) -> Vec<NewMember> {
+    let added = requested.iter().filter_map(|it| match &it.change {
+        Some(change::Change::Add(member)) => Some(member),
+        _ => None,
+    });
+    added.filter(|it| !index.leaving_by_address.contains_key(&it.address)).cloned().collect()
+}
+
 async fn resolve_change(
     node: &Arc<Node>,
     cluster: &Cluster,
+    index: &MemberIndex<'_>,
     change: &change::Change,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
     let layout = &cluster.layout;
     match change {
         change::Change::Add(requested) => {
-            let member = resolve_joining_node(node, cluster, requested, intent).await?;
+            let member = resolve_joining_node(node, cluster, index, requested, intent).await?;
             intent.lines.push(format!("+ {} {}", member.name, describe_member(&member, layout)));
             intent.undo.push(change_to_wire(change::Change::Remove(build_remove_node(
                 &member.name,
@@ -118,7 +153,7 @@ async fn resolve_change(
         }
         change::Change::Remove(requested) => {
             let (uid, member) =
-                resolve_leaving_node(node, cluster, &requested.node, requested.dead)?;
+                resolve_leaving_node(node, cluster, index, &requested.node, requested.dead)?;
             intent.lines.push(format!(
                 "- {}{}",
                 requested.node,
@@ -136,7 +171,7 @@ async fn resolve_change(
         }
         change::Change::Replace(requested) => {
             let (uid, before) =
-                resolve_leaving_node(node, cluster, &requested.node, requested.dead)?;
+                resolve_leaving_node(node, cluster, index, &requested.node, requested.dead)?;
             let before = before.ok_or_else(|| errors::node_not_found(&requested.node))?;
             let mut with = requested.with.clone().unwrap_or_default();
             if with.zone.is_empty() {
@@ -153,7 +188,7 @@ async fn resolve_change(
                     format!("the replacement for {} must be in region {region}", before.name);
                 return Err(errors::plan_rejected(reason, "omit the region"));
             }
-            let with = resolve_joining_node(node, cluster, &with, intent).await?;
+            let with = resolve_joining_node(node, cluster, index, &with, intent).await?;
             let dead = format_dead_suffix(requested.dead);
             intent.lines.push(format!(
                 "{}{dead} → {} {}",
@@ -171,7 +206,7 @@ async fn resolve_change(
             }
             intent.changes.push(Change::Replace { uid, with, lost: requested.dead });
         }
-        change::Change::Set(requested) => resolve_set_node(layout, requested, intent)?,
+        change::Change::Set(requested) => resolve_set_node(index, requested, intent)?,
         change::Change::CreateKeyspace(requested) => {
             let keyspace = keyspace_from_wire(requested.clone(), Some(layout))?;
             require_keyspace_features(node, &keyspace)?;
@@ -212,6 +247,10 @@ async fn resolve_change(
         change::Change::RenameRegion(requested) => {
             regions::resolve_rename(node, layout, requested, intent)?
         }
+        change::Change::SetCluster(requested) => {
+            node.require_feature(Feature::LargeClusters)?;
+            settings::resolve_settings(layout, requested, intent)?
+        }
         change::Change::Rebalance(_) => intent.changes.push(Change::Rebalance),
         change::Change::Spread(zones) => {
             let before = layout.spread();
@@ -235,13 +274,11 @@ async fn resolve_change(
 async fn resolve_joining_node(
     node: &Arc<Node>,
     cluster: &Cluster,
+    index: &MemberIndex<'_>,
     requested: &NewMember,
     intent: &mut ResolvedChanges,
 ) -> Result<Member, Failure> {
-    let leaving = cluster.history.members().into_iter().find(|member| {
-        member.address == requested.address && cluster.layout.member(member.uid).is_none()
-    });
-    if let Some(member) = leaving {
+    if let Some(member) = index.leaving_by_address.get(&requested.address).cloned() {
         if !requested.region.is_empty()
             && cluster.layout.region_id(&requested.region) != member.region
         {
@@ -252,12 +289,15 @@ async fn resolve_joining_node(
         let (name, weight) = (requested.name.clone(), requested.weight.max(1));
         return Ok(Member { name, zone, weight, ..member });
     }
-    let mut found = forming::identify_candidates(node, std::slice::from_ref(requested)).await?;
-    let found = found.pop().ok_or_else(|| {
+    let mut found = intent.candidates.remove(&(requested.name.clone(), requested.address.clone()));
+    if found.is_none() {
+        found = forming::identify_candidates(node, std::slice::from_ref(requested)).await?.pop();
+    }
+    let found = found.ok_or_else(|| {
         errors::internal_error("the new node did not respond to the identify request")
     });
     let Candidate { mut member, disk, level } = found?;
-    member.region = regions::resolve_node_region(node, &cluster.layout, requested)?;
+    member.region = regions::resolve_node_region(node, &cluster.layout, &index.regions, requested)?;
     intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);
     Ok(member)
@@ -267,12 +307,13 @@ async fn resolve_joining_node(
 fn resolve_leaving_node(
     node: &Arc<Node>,
     cluster: &Cluster,
+    index: &MemberIndex<'_>,
     name: &str,
     dead: bool,
 ) -> Result<(Uid, Option<Member>), Failure> {
     let is_up =
         |uid: &Uid| *uid == node.uid || cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
-    let found = match cluster.layout.member_named(name) {
+    let found = match index.by_name.get(name).copied() {
         Some(member) => (member.uid, Some(member.clone())),
         // The node is already leaving, and died before it finished.
         None if dead => {
@@ -298,11 +339,11 @@ fn resolve_leaving_node(
 }
 
 fn resolve_set_node(
-    layout: &Layout,
+    index: &MemberIndex<'_>,
     requested: &SetNode,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
-    let before = layout.member_named(&requested.node);
+    let before = index.by_name.get(&requested.node[..]).copied();
     let before = before.ok_or_else(|| errors::node_not_found(&requested.node))?;
     let mut after = before.clone();
     let mut descriptions = Vec::new();
@@ -343,6 +384,7 @@ async fn load_undo_changes(node: &Arc<Node>, op: &str) -> Result<Vec<change::Cha
 async fn resolve_cancellation(
     node: &Arc<Node>,
     cluster: &Cluster,
+    index: &MemberIndex<'_>,
     op: &str,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
@@ -360,7 +402,7 @@ async fn resolve_cancellation(
         return Err(errors::plan_rejected(reason, &undo));
     };
     for change in load_undo_changes(node, op).await? {
-        resolve_change(node, cluster, &change, intent).await?;
+        resolve_change(node, cluster, index, &change, intent).await?;
     }
     intent.lines.insert(0, format!("cancel {}", ops::format_operation_id(id)));
     intent.cancels = ops::format_operation_id(id);

@@ -6,6 +6,8 @@
 //! | `plans` | Creating a plan, and applying it if it is still current |
 //! | `intent` | Validating the requested changes and deriving their undo steps |
 //! | `keyspaces` | Validating the changes to a keyspace |
+//! | `settings` | Validating the changes to the cluster settings |
+//! | `limits` | Rejecting plans that are too large |
 //! | `effects` | Estimating the effects: copies moved, duration and data loss |
 //! | `sizes` | Estimating data volumes and checking disk space |
 //! | `ops` | Tracking the progress of applied plans |
@@ -14,12 +16,15 @@ mod availability;
 mod effects;
 mod intent;
 mod keyspaces;
+mod limits;
 pub mod ops;
 pub mod plans;
 pub(crate) mod redis;
 pub mod regions;
+mod settings;
 mod sizes;
 
+pub use settings::settings_to_wire;
 pub use sizes::collect_local_sizes as sizes_here;
 
 use crate::rebalance::Rebalancer;

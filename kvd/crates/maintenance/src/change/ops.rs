@@ -1,11 +1,12 @@
 //! Progress tracking for operations. An operation is a plan that has been applied. Any node can
-//! compute an operation's progress from its own layout history and the transfer status of each
-//! member.
+//! compute an operation's progress from its own layout history and the transfer status of the
+//! members.
 
 use crate::rebalance::{ATTENTION_AFTER, Rebalancer};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
 use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_core::health::summary::format_names;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::{History, TransitionProgress};
 use kvd_core::placement::layout::Layout;
@@ -18,6 +19,12 @@ use proto::v1::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// Maximum number of nodes that are queried for their transfer status in a sparse cluster.
+const QUERIED_NODES_MAX: usize = 128;
+
+/// How long an operation must have been idle before a pending handoff is reported, in milliseconds.
+const HANDOFF_REPORTED_AFTER_MS: u64 = 10_000;
 
 /// Returns the operation metadata stored in a layout, or `None` if the layout was not created by an
 /// operation.
@@ -137,10 +144,10 @@ type FetchedCopies = BTreeMap<(LayoutId, Uid), f64>;
 
 fn collect_fetched_copies(node: &Node, cluster: &Cluster) -> FetchedCopies {
     let own = [(node.uid, node.status().fetched)];
-    let others = cluster.peers.values().map(|peer| {
+    let others = cluster.neighbors.iter().filter_map(|uid| {
         // Use the last heartbeat regardless of its age, because fetched copies stay fetched.
-        let stats = peer.health().beat.and_then(|(beat, _)| beat.stats);
-        (peer.uid, stats.map(|stats| stats.fetched).unwrap_or_default())
+        let beat = cluster.peers.get(uid)?.health().beat?;
+        Some((*uid, beat.0.stats.as_ref()?.fetched.clone()))
     });
     let reports = own.into_iter().chain(others).flat_map(|(uid, fetched)| {
         let one = move |it: Fetched| Some(((parse_layout_id(&it.layout_id)?, uid), it.copies));
@@ -167,7 +174,7 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
         .map_err(|_| errors::internal_error("failed to compute the progress of operations"))?;
     let transfer_statuses = match cluster.history.is_settled() {
         true => Vec::new(),
-        false => collect_transfer_status(moves, &cluster).await,
+        false => collect_transfer_status(moves, &cluster, &all).await,
     };
     let mut ops: Vec<Op> = Vec::new();
     let cancelled = collect_cancellation_times(&cluster.history);
@@ -248,15 +255,55 @@ fn op_from_note(
 async fn collect_transfer_status(
     moves: &Rebalancer,
     cluster: &Cluster,
+    progress: &[TransitionProgress],
 ) -> Vec<(String, Result<NodeMoves, String>)> {
     let extract = |answer| match answer {
         answer::Body::Moves(moves) => Some(moves),
         _ => None,
     };
     let body = call::Body::Moves(MovesCall {});
-    let answers =
-        survey::call_all_members(&moves.node, cluster, body, || moves.local_status(), extract);
-    answers.await
+    let (node, local) = (&moves.node, || moves.local_status());
+    if !cluster.is_sparse {
+        return survey::call_all_members(node, cluster, body, local, extract).await;
+    }
+    let selected = select_involved_nodes(node.uid, &cluster.history, progress);
+    survey::call_selected(node, cluster, &selected, body, local, extract).await
+}
+
+/// Returns this node and a bounded number of the nodes that take part in the transitions. The nodes
+/// that the transitions are most likely to be waiting for are preferred.
+fn select_involved_nodes(me: Uid, history: &History, progress: &[TransitionProgress]) -> BTreeSet<Uid> {
+    let rank = |uid: Uid| {
+        let copies = || progress.iter().filter_map(|it| it.by_node.get(&uid));
+        let is_leaving = history.head().member(uid).is_none();
+        match () {
+            () if copies().any(|(all, done)| done < all) => Some(0),
+            () if is_leaving && !history.has_acknowledged_head(uid) => Some(1),
+            () if is_leaving => None,
+            () if copies().next().is_some() => Some(2),
+            () if !history.partitions_in_transition_of(uid).is_empty() => Some(3),
+            () => None,
+        }
+    };
+    let mut ranked: Vec<(u8, Uid)> =
+        history.members().iter().filter_map(|it| Some((rank(it.uid)?, it.uid))).collect();
+    ranked.sort_unstable();
+    ranked.into_iter().take(QUERIED_NODES_MAX).map(|(_, uid)| uid).chain([me]).collect()
+}
+
+/// Describes the members that delay settlement because they may still store data that the fallback
+/// limit forbids. Members that already appear in `reported` are omitted.
+fn find_pending_handoff(cluster: &Cluster, reported: &[Stuck], since_ms: u64) -> Option<Stuck> {
+    let reported = BTreeSet::from_iter(reported.iter().map(|it| it.node.as_str()));
+    let members = cluster.layout.members().iter();
+    let pending = members
+        .filter(|it| !cluster.history.has_handed_off(it.uid) && !reported.contains(it.name.as_str()));
+    let mut names = Vec::from_iter(pending.map(|it| it.name.clone()));
+    names.sort_unstable();
+    let subject = format_names(&names, " has", " have")?;
+    let why = format!("{subject} not yet handed off the copies and hints outside the fallback limit");
+    let (node, step) = (names.swap_remove(0), "hand over".into());
+    Some(Stuck { node, step, why, since_ms, ..Stuck::default() })
 }
 
 /// Fills in the state and progress fields of `op` from the layout's transition counts and the
@@ -294,9 +341,13 @@ fn fill_progress(
     op.stuck = responses().flat_map(|moves| moves.stuck.clone()).collect();
     dedup_stalls(&mut op.stuck);
     let moved_at = responses().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
+    let idle_ms = clock::now_ms().saturating_sub(moved_at);
+    if counts.is_complete() && idle_ms >= HANDOFF_REPORTED_AFTER_MS {
+        let handoff = find_pending_handoff(cluster, &op.stuck, moved_at);
+        op.stuck.extend(handoff);
+    }
     let attention_after_ms = ATTENTION_AFTER.as_millis() as u64;
-    op.needs_attention =
-        !op.stuck.is_empty() && clock::now_ms().saturating_sub(moved_at) > attention_after_ms;
+    op.needs_attention = !op.stuck.is_empty() && idle_ms > attention_after_ms;
     op.nodes = compute_node_shares(cluster, layout, counts);
     if counts.transitions == 0 {
         return; // any transfers belong to other operations
@@ -308,6 +359,13 @@ fn fill_progress(
         (bytes + it.bytes_done as f64, copies + it.progress_ratio)
     });
     let bytes_per_copy = if copies > 0.0 { whole / copies } else { 0.0 };
+    if cluster.is_sparse && counts.by_node.len() > QUERIED_NODES_MAX {
+        // Only some of the receiving nodes were queried, so extrapolate to the others.
+        let receiving = counts.by_node.values().filter(|(all, done)| done < all).count();
+        let scale = (receiving as f64 / QUERIED_NODES_MAX as f64).max(1.0);
+        op.bytes_per_second = (op.bytes_per_second as f64 * scale) as u64;
+        op.bytes_done = op.bytes_done.max((bytes_per_copy * counts.copies_done as f64) as u64);
+    }
     let total = |copies: u64, copies_done: u64, bytes_done: u64| match copies_done < copies {
         true => bytes_done.max((bytes_per_copy * copies as f64) as u64),
         false => bytes_done,
@@ -384,23 +442,20 @@ fn compute_node_shares(
     let parent = layout.parents().first();
     let before =
         parent.and_then(|id| cluster.history.layouts().iter().find(|layout| layout.id() == *id));
-    let share = |layout: &Layout, uid: Uid| -> f64 {
+    let share = |layout: &Layout, copies: &[u32], uid: Uid| -> f64 {
         let Some(slot) = layout.slot(uid) else { return 0.0 };
-        let copies: u32 = layout
-            .tables()
-            .keys()
-            .map(|table| layout.copies_by_slot(table)[usize::from(slot)])
-            .sum();
+        let copies = copies[usize::from(slot)];
         let total: usize =
             layout.tables().values().map(|it| it.partitions() * usize::from(it.n())).sum();
         f64::from(copies) / total as f64
     };
     // The previous layout is no longer known if the operation ended long ago.
     let Some(before) = before else { return Vec::new() };
+    let (copies_before, copies) = (before.total_copies_by_slot(), layout.total_copies_by_slot());
     let mut nodes: Vec<MoveNode> = Vec::new();
     for member in cluster.history.members() {
         let uid = member.uid;
-        let (was, will) = (share(before, uid), share(layout, uid));
+        let (was, will) = (share(before, &copies_before, uid), share(layout, &copies, uid));
         let (all, arrived) = counts.by_node.get(&uid).copied().unwrap_or((0, 0));
         let done = if counts.transitions == 0 {
             1.0

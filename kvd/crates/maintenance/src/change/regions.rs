@@ -11,16 +11,18 @@ use kvd_core::placement::layout::{Change, Keyspace, Layout, RegionId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{NewMember, RenameRegion, SetKeyspace, StatsCall, answer, call, change};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Returns the region of a joining node. It may be omitted if the cluster has only one.
+/// `regions` lists the regions of `layout`.
 pub(super) fn resolve_node_region(
     node: &Node,
     layout: &Layout,
+    regions: &[&RegionId],
     requested: &NewMember,
 ) -> Result<RegionId, Failure> {
-    let region = match (&requested.region[..], &Vec::from_iter(layout.regions().into_keys())[..]) {
+    let region = match (&requested.region[..], regions) {
         ("", [only]) => (*only).clone(),
         ("", _) => {
             let reason =
@@ -96,14 +98,21 @@ pub fn apply_replica_counts(
     apply_regions(keyspace, counts, is_global)
 }
 
-/// Returns, for the region of each node in `dead`, the oldest time at which a replica in another
-/// region was last verified in sync with it. The time is `None` if some pair has not been verified.
+/// Returns, for each region whose nodes are all in `dead`, the oldest time at which a replica in
+/// another region was last verified in sync with it. The time is `None` if some pair has not been
+/// verified. Every surviving member is queried, because a sample could understate the loss.
 pub(super) async fn find_last_sync_times(
     node: &Arc<Node>,
     cluster: &Cluster,
     dead: &[Uid],
 ) -> BTreeMap<RegionId, Option<u64>> {
-    if cluster.regions.len() == 1 {
+    let dead = BTreeSet::from_iter(dead.iter().copied());
+    let (mut lost, mut survivors) = (BTreeSet::from_iter(cluster.regions.iter()), BTreeSet::new());
+    for member in cluster.history.members().iter().filter(|it| !dead.contains(&it.uid)) {
+        lost.retain(|region| **region != member.region);
+        survivors.extend(cluster.layout.member(member.uid).map(|it| it.uid));
+    }
+    if lost.is_empty() {
         return BTreeMap::new();
     }
     let extract = |answer| match answer {
@@ -111,19 +120,15 @@ pub(super) async fn find_last_sync_times(
         _ => None,
     };
     let (body, asked_ms) = (call::Body::Stats(StatsCall {}), clock::now_ms());
-    let reports = survey::call_all_members(node, cluster, body, || node.status(), extract).await;
+    let reports = survey::call_selected(node, cluster, &survivors, body, || node.status(), extract).await;
     let region_of = |uid: &[u8]| cluster.history.region_of(Uid::from_slice(uid)?);
     let last_sync = |region: &RegionId| {
-        let is_outside =
-            |name: &str| cluster.layout.member_named(name).is_some_and(|it| it.region != *region);
-        let reports = reports.iter().filter(|(name, _)| is_outside(name));
-        let checks = reports.filter_map(|(_, stats)| stats.as_ref().ok()).flat_map(|it| &it.checks);
+        let checks = reports.iter().filter_map(|(_, stats)| stats.as_ref().ok()).flat_map(|it| &it.checks);
         let checks = checks.filter(|check| region_of(&check.peer_uid) == Some(region));
         checks
             .map(|check| check.ever.then(|| asked_ms.saturating_sub(check.ago_ms)))
             .min()
             .flatten()
     };
-    let lost = dead.iter().filter_map(|uid| cluster.history.region_of(*uid));
-    lost.map(|region| (region.clone(), last_sync(region))).collect()
+    lost.into_iter().map(|region| (region.clone(), last_sync(region))).collect()
 }

@@ -4,7 +4,7 @@
 use kvd_cluster::membership::forming::DiskUsage;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::placement::layout::{Keyspace, Layout, RegionId};
+use kvd_core::placement::layout::{Layout, RegionId, TableKey};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
 use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
@@ -14,6 +14,10 @@ use std::sync::Arc;
 /// The upper bound on estimated space amplification: the ratio of disk usage to the logical size of
 /// the records. Amplification occurs because database pages can be partly filled or free.
 const SPACE_AMPLIFICATION_MAX: f64 = 2.5;
+
+/// The number of nodes whose data sizes are sampled in a sparse cluster. Keys are spread by hash,
+/// so a sample is representative.
+const SAMPLED_NODES: usize = 64;
 
 /// Estimates of the data sizes and disk usage in the cluster.
 #[derive(Clone, Debug, Default)]
@@ -27,8 +31,8 @@ pub(super) struct SizeEstimates {
 }
 
 impl SizeEstimates {
-    /// Collects size and disk usage estimates from every node. Nodes that do not respond are
-    /// excluded from the size estimates.
+    /// Collects size and disk usage estimates from every node, or from a sample in a sparse
+    /// cluster. Nodes that do not respond are excluded from the size estimates.
     pub(super) async fn collect(node: &Arc<Node>, cluster: &Cluster) -> Self {
         let extract = |answer| match answer {
             answer::Body::Sizes(sizes) => Some(sizes),
@@ -36,10 +40,12 @@ impl SizeEstimates {
         };
         let body = call::Body::Sizes(SizesCall {});
         let own = collect_local_sizes(node).await;
-        let reports = survey::call_all_members(node, cluster, body, || own.clone(), extract).await;
-        let reports = reports.into_iter().filter_map(|(name, sizes)| {
-            Some((cluster.layout.member_named(&name)?.uid, sizes.ok()?))
-        });
+        let selected = select_reporters(node.uid, cluster);
+        let reports =
+            survey::call_selected(node, cluster, &selected, body, || own.clone(), extract).await;
+        let uids = BTreeMap::from_iter(selected.iter().map(|uid| (cluster.name_of(*uid), *uid)));
+        let reports =
+            reports.into_iter().filter_map(|(name, sizes)| Some((*uids.get(&name)?, sizes.ok()?)));
         let reports: Vec<(Uid, NodeSizes)> = reports.collect();
         let others = cluster.peers.values().filter_map(|peer| Some((peer.uid, peer.stats()?.0)));
         let stats: BTreeMap<Uid, NodeStats> = others.chain([(node.uid, node.status())]).collect();
@@ -66,15 +72,17 @@ impl SizeEstimates {
         self
     }
 
-    /// Estimates the total size of the records that member `uid` stores under `layout`, in bytes.
-    pub(super) fn estimate_stored_bytes(&self, uid: Uid, layout: &Layout) -> u64 {
-        let Some(slot) = layout.slot(uid) else { return 0 };
-        let of_keyspace = |(id, bytes): (&KeyspaceId, &u64)| {
-            let copies =
-                layout.copies_by_slot(&layout.keyspace_by_id(*id)?.table())[usize::from(slot)];
-            Some(estimate_partition_bytes(*bytes, copies, layout.partition_bits()))
-        };
-        self.keyspace_bytes.iter().filter_map(of_keyspace).sum()
+    /// Estimates the total size in bytes of the records that each member stores under `layout`, in
+    /// member list order.
+    pub(super) fn estimate_stored_bytes(&self, layout: &Layout) -> Vec<u64> {
+        let (copies, mut stored) = (count_copies_by_table(layout), vec![0; layout.members().len()]);
+        for (id, bytes) in &self.keyspace_bytes {
+            let Some(keyspace) = layout.keyspace_by_id(*id) else { continue };
+            for (stored, copies) in stored.iter_mut().zip(&copies[&keyspace.table()]) {
+                *stored += estimate_partition_bytes(*bytes, *copies, layout.partition_bits());
+            }
+        }
+        stored
     }
 
     /// Estimates the disk space needed to store records with a total size of `bytes`.
@@ -86,6 +94,35 @@ impl SizeEstimates {
         };
         (bytes as f64 * times.clamp(1.0, SPACE_AMPLIFICATION_MAX)) as u64
     }
+}
+
+/// Returns the members to query for their data sizes.
+fn select_reporters(me: Uid, cluster: &Cluster) -> BTreeSet<Uid> {
+    let members = cluster.layout.members().iter().map(|member| member.uid);
+    if !cluster.is_sparse {
+        return members.collect();
+    }
+    let is_usable = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
+    // Neighbors come first, because they are already connected.
+    let peers = cluster.neighbors.iter().copied().chain(members).filter(is_usable);
+    sample_each_region(&cluster.layout, std::iter::once(me).chain(peers))
+}
+
+/// Returns the first few `candidates` in each region, because a keyspace may be stored in only one.
+fn sample_each_region(layout: &Layout, candidates: impl Iterator<Item = Uid>) -> BTreeSet<Uid> {
+    let quota = (SAMPLED_NODES / layout.regions().len()).max(1);
+    let mut samples: BTreeMap<&RegionId, BTreeSet<Uid>> = BTreeMap::new();
+    for member in candidates.filter_map(|uid| layout.member(uid)) {
+        let sample = samples.entry(&member.region).or_default();
+        if sample.len() < quota {
+            sample.insert(member.uid);
+        }
+    }
+    samples.into_values().flatten().collect()
+}
+
+fn count_copies_by_table(layout: &Layout) -> BTreeMap<TableKey, Vec<u32>> {
+    layout.tables().keys().map(|key| (key.clone(), layout.copies_by_slot(key))).collect()
 }
 
 /// Estimates the total size in bytes of the given number of partitions, assuming that `total_bytes`
@@ -100,9 +137,9 @@ fn estimate_keyspace_bytes(
     layout: &Layout,
     reports: &[(Uid, NodeSizes)],
 ) -> BTreeMap<KeyspaceId, u64> {
-    let mut rings = BTreeMap::new();
+    let (copies, mut rings) = (count_copies_by_table(layout), BTreeMap::new());
     for (id, keyspace) in layout.keyspaces() {
-        let copies = layout.copies_by_slot(&keyspace.table());
+        let copies = &copies[&keyspace.table()];
         let (mut bytes, mut held) = (0_u128, 0_u128);
         for (uid, sizes) in reports {
             let Some(slot) = layout.slot(*uid) else { continue };
@@ -143,33 +180,27 @@ impl DataMovement {
     pub(super) fn between(before: &Layout, after: &Layout, sizes: &SizeEstimates) -> Self {
         let mut moved = Self::default();
         let bits = before.partition_bits().max(after.partition_bits());
-        let row = |layout: &Layout, keyspace: &Keyspace, partition: u32| -> BTreeSet<Uid> {
-            let there = partition >> (bits - layout.partition_bits());
-            layout.replicas(&keyspace.table(), there).map(|member| member.uid).collect()
-        };
-        let mut counted = BTreeSet::new();
+        let survivors = before.members().iter().filter(|it| !after.is_lost(it.uid));
+        let live_regions = BTreeSet::from_iter(survivors.map(|it| &it.region));
+        let mut compared: BTreeMap<(TableKey, TableKey), TableDifference> = BTreeMap::new();
         for (id, keyspace) in after.keyspaces() {
             let Some(old) = before.keyspace_by_id(*id) else { continue };
             let tuned = (old.r, old.w) != (keyspace.r, keyspace.w);
-            let counts = counted.insert((old.table(), keyspace.table()));
-            let mut arriving: BTreeMap<Uid, u32> = BTreeMap::new();
-            for partition in 0..1 << bits {
-                let (was, is) = (row(before, old, partition), row(after, keyspace, partition));
-                moved.transitions += u64::from(tuned || was != is);
-                for uid in is.difference(&was) {
-                    *arriving.entry(*uid).or_default() += 1;
-                }
-            }
+            let tables = (old.table(), keyspace.table());
+            let counts = !compared.contains_key(&tables);
+            let difference = compared
+                .entry(tables)
+                .or_insert_with_key(|(was, is)| compare_tables((before, was), (after, is), bits));
+            moved.transitions += if tuned { 1_u64 << bits } else { difference.partitions };
             let total_bytes = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
-            for (uid, copies) in arriving {
+            for (&uid, &copies) in &difference.arriving {
                 let bytes = estimate_partition_bytes(total_bytes, copies, bits);
                 *moved.bytes.entry(uid).or_default() += bytes;
                 // A new replica fetches from its own region if it can, and otherwise from the first
                 // region that has nodes left.
                 let to = after.member(uid).map(|it| &it.region).filter(|it| !old.is_in_region(it));
-                let is_alive =
-                    |it: &&RegionId| before.members_in(it).iter().any(|it| !after.is_lost(it.uid));
-                let from = old.region_counts().map(|(region, _)| region).find(is_alive);
+                let from =
+                    old.region_counts().map(|(region, _)| region).find(|it| live_regions.contains(it));
                 if let (Some(from), Some(to)) = (from, to) {
                     *moved.between_regions.entry((from.clone(), to.clone())).or_default() += bytes;
                 }
@@ -179,6 +210,36 @@ impl DataMovement {
         }
         moved
     }
+}
+
+/// The difference between two partition tables.
+#[derive(Default)]
+struct TableDifference {
+    /// The number of partitions whose replicas differ.
+    partitions: u64,
+    /// The number of partitions that each node gains.
+    arriving: BTreeMap<Uid, u32>,
+}
+
+/// Compares two partition tables, each split into 2^`bits` partitions.
+fn compare_tables(
+    (before, old): (&Layout, &TableKey),
+    (after, new): (&Layout, &TableKey),
+    bits: u32,
+) -> TableDifference {
+    let old = before.tables()[old].relabelled(before.members(), after.members());
+    let (new, mut difference) = (&after.tables()[new], TableDifference::default());
+    for partition in 0..1_u32 << bits {
+        let was = old.row(partition >> (bits - before.partition_bits()));
+        let is = new.row(partition >> (bits - after.partition_bits()));
+        let mut differs = was.len() != is.len();
+        for slot in is.iter().filter(|slot| !was.contains(slot)) {
+            *difference.arriving.entry(after.members()[usize::from(*slot)].uid).or_default() += 1;
+            differs = true;
+        }
+        difference.partitions += u64::from(differs);
+    }
+    difference
 }
 
 /// Checks that each node's incoming data would use at most 90% of its free disk space.
@@ -207,7 +268,7 @@ pub(super) fn check_disk_space(
 mod tests {
     use super::*;
     use kvd_core::placement::layout::Change;
-    use kvd_core::placement::layout::samples::{sample_layout, sample_members};
+    use kvd_core::placement::layout::samples::{sample_keyspace, sample_layout, sample_members};
 
     const MIB: u64 = 1 << 20;
 
@@ -215,6 +276,16 @@ mod tests {
         let keyspace = KeyspaceId::from_name("default").0;
         let sizes = NodeSizes { keyspaces: vec![KeyspaceSize { keyspace, bytes }] };
         layout.members().iter().map(|member| (member.uid, sizes.clone())).collect()
+    }
+
+    #[test]
+    fn sample_is_bounded_and_covers_every_region() {
+        let mut members = sample_members(&[1; 40], 1, 0);
+        members[39].region = RegionId::new("us");
+        let layout = Layout::genesis("test", members, sample_keyspace("default", 3)).unwrap();
+        let sample = sample_each_region(&layout, layout.members().iter().map(|it| it.uid));
+        assert_eq!(sample.len(), SAMPLED_NODES / 2 + 1);
+        assert!(sample.contains(&layout.members()[39].uid));
     }
 
     /// Checks that a node joining a fully replicated three-node cluster is estimated to receive a
@@ -229,11 +300,12 @@ mod tests {
             keyspace_bytes: estimate_keyspace_bytes(&before, &make_size_reports(&before, 4 * MIB)),
             ..SizeEstimates::default()
         };
-        let held = sizes.estimate_stored_bytes(before.members()[0].uid, &before);
+        let held = sizes.estimate_stored_bytes(&before)[0];
         assert_eq!(held, 4 * MIB);
         let moved = DataMovement::between(&before, &after, &sizes);
         assert_eq!(moved.bytes.keys().collect::<Vec<_>>(), [&fourth.uid]);
-        assert_eq!(moved.bytes[&fourth.uid], sizes.estimate_stored_bytes(fourth.uid, &after));
+        let slot = usize::from(after.slot(fourth.uid).unwrap());
+        assert_eq!(moved.bytes[&fourth.uid], sizes.estimate_stored_bytes(&after)[slot]);
         assert!(moved.bytes[&fourth.uid].abs_diff(3 * MIB) < MIB / 10, "{moved:?}");
         // The estimate is the same if one node does not report.
         let some = estimate_keyspace_bytes(&before, &make_size_reports(&before, 4 * MIB)[1..]);

@@ -2,8 +2,9 @@
 //! layouts.
 
 use super::keyspace::DroppedKeyspace;
+use super::settings::Settings;
 use super::{
-    ConflictPolicy, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, Keyspace, Layout, LayoutError, N_MAX,
+    ConflictPolicy, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, Keyspace, Layout, LayoutError, MEMBERS_MAX, N_MAX,
     NOTE_BYTES_MAX, REGIONS_MAX, REMOVED_MAX, RedisOptions, RemovedNode, STAMP_FIRST,
 };
 use crate::id::{KeyspaceId, Uid};
@@ -11,6 +12,9 @@ use crate::placement::member::Member;
 use crate::placement::region::{DEFAULT_REGION, RegionId, TableKey};
 use crate::placement::table::Table;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The members of a layout while it is being changed, by UID.
+type MemberMap = BTreeMap<Uid, Member>;
 
 /// A change that is applied to a layout to create a child layout.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,6 +51,11 @@ pub enum Change {
     MapRedisDatabase(u8, Option<(String, RedisOptions)>),
     /// Sets the number of zones that a partition's replicas must span.
     Spread(u8),
+    /// Limits the number of fallbacks per region that may store hints for a partition, or removes
+    /// the limit.
+    FallbacksMax(Option<u8>),
+    /// Sets the largest number of members for which the cluster is a full mesh.
+    FullMeshMax(u16),
     /// Renames the default region.
     RenameDefaultRegion(String),
     /// Recomputes the partition assignments without changing any members or keyspaces.
@@ -78,10 +87,11 @@ impl Layout {
         (child.parents, child.note) = (vec![self.id], note);
         child.depth += 1;
         let (mut replacements, mut replans) = (BTreeMap::new(), base.is_some());
+        let mut members = child.take_members();
         for change in changes {
-            replans |= child.apply_change(change, &mut replacements)?;
+            replans |= child.apply_change(change, &mut members, &mut replacements)?;
         }
-        child.members.sort_by_key(|member| member.uid);
+        child.members = members.into_values().collect();
         child.trim_removal_records();
         // A merge may exceed the limit, but a change must not add to the excess.
         let found = child.regions().len();
@@ -97,21 +107,22 @@ impl Layout {
     fn apply_change(
         &mut self,
         change: &Change,
+        members: &mut MemberMap,
         replacements: &mut BTreeMap<Uid, Uid>,
     ) -> Result<bool, LayoutError> {
         match change {
-            Change::Add(member) => self.upsert_member(member.clone()),
-            Change::Remove { uid, lost } => self.remove_member(*uid, *lost)?,
+            Change::Add(member) => self.upsert_member(members, member.clone()),
+            Change::Remove { uid, lost } => self.remove_member(members, *uid, *lost)?,
             Change::Replace { uid, with, lost } => {
-                self.remove_member(*uid, *lost)?;
-                self.upsert_member(with.clone());
+                self.remove_member(members, *uid, *lost)?;
+                self.upsert_member(members, with.clone());
                 replacements.insert(*uid, with.uid);
             }
             Change::Set(member) => {
-                let before = self.members.iter().find(|it| it.uid == member.uid);
+                let before = members.get(&member.uid);
                 let before = before.ok_or(LayoutError::NoSuchMember { uid: member.uid })?;
                 let replans = (before.weight, &before.zone) != (member.weight, &member.zone);
-                self.upsert_member(member.clone());
+                self.upsert_member(members, member.clone());
                 return Ok(replans);
             }
             Change::CreateKeyspace(keyspace) => {
@@ -146,6 +157,14 @@ impl Layout {
                 return Ok(false);
             }
             Change::Spread(spread) => self.spread = (*spread, self.depth),
+            Change::FallbacksMax(max) => {
+                self.settings.fallbacks_max = (*max, self.depth);
+                return Ok(false);
+            }
+            Change::FullMeshMax(max) => {
+                self.settings.full_mesh_max = (*max, self.depth);
+                return Ok(false);
+            }
             Change::RenameDefaultRegion(name) => {
                 self.default_region = Some((name.clone(), self.depth));
                 return Ok(false);
@@ -155,18 +174,21 @@ impl Layout {
         Ok(true)
     }
 
-    fn upsert_member(&mut self, member: Member) {
+    /// Moves the members into a map, so that each change takes logarithmic time.
+    fn take_members(&mut self) -> MemberMap {
+        self.members.drain(..).map(|member| (member.uid, member)).collect()
+    }
+
+    fn upsert_member(&mut self, members: &mut MemberMap, member: Member) {
         let uid = member.uid;
-        self.members.retain(|it| it.uid != uid);
-        self.members.push(member);
+        members.insert(uid, member);
         self.removed.remove(&uid);
         self.stamps.insert(uid, self.depth);
     }
 
-    fn remove_member(&mut self, uid: Uid, lost: bool) -> Result<(), LayoutError> {
+    fn remove_member(&mut self, members: &mut MemberMap, uid: Uid, lost: bool) -> Result<(), LayoutError> {
         let stamp = self.depth;
-        if let Some(at) = self.members.iter().position(|it| it.uid == uid) {
-            let member = self.members.remove(at);
+        if let Some(member) = members.remove(&uid) {
             self.stamps.remove(&uid);
             self.removed.insert(uid, RemovedNode { name: member.name, stamp, lost });
             return Ok(());
@@ -201,10 +223,14 @@ impl Layout {
     /// Drops the oldest records of removed nodes and dropped keyspaces if there are more than the
     /// maximum number.
     fn trim_removal_records(&mut self) {
-        while self.removed.len() > REMOVED_MAX {
-            let oldest = self.removed.iter().min_by_key(|(uid, it)| (it.stamp, **uid));
-            let oldest = *oldest.expect("the removed nodes should not be empty").0;
-            self.removed.remove(&oldest);
+        // Pending transitions need the record of every dead node, and a lost region may have more
+        // than `REMOVED_MAX` nodes. A changed setting proves that no member runs a release that
+        // would trim the records, and so compute a different merge.
+        let allowed = if self.settings == Settings::INITIAL { REMOVED_MAX } else { MEMBERS_MAX };
+        let mut by_age = Vec::from_iter(self.removed.iter().map(|(uid, it)| (it.stamp, *uid)));
+        by_age.sort_unstable();
+        for (_, uid) in &by_age[..by_age.len().saturating_sub(allowed)] {
+            self.removed.remove(uid);
         }
         while self.dropped.len() > KEYSPACES_MERGED_MAX {
             let oldest = self.dropped.iter().min_by_key(|(id, it)| (it.stamp, **id));
@@ -249,6 +275,7 @@ impl Layout {
             .map(|head| head.partition_bits)
             .max()
             .expect("a merge should have at least one head");
+        child.settings = heads.iter().map(|it| it.settings).fold(base.settings, Settings::merge);
         child.merge_members(heads);
         child.keep_needed_regions(heads);
         child.merge_default_region_name(heads);
@@ -272,6 +299,7 @@ impl Layout {
                     || other.dropped.get(&id).is_some_and(|it| it.stamp >= keyspace.stamp)
             })
         };
+        let mut members = self.take_members();
         for head in &heads {
             let is_stranded = |it: &&Keyspace| !left.iter().any(|region| it.is_in_region(region));
             for keyspace in
@@ -279,13 +307,13 @@ impl Layout {
             {
                 for member in head.members.iter().filter(|it| keyspace.is_in_region(&it.region)) {
                     if self.removed.get(&member.uid).is_some_and(|removed| !removed.lost) {
-                        self.upsert_member(member.clone());
+                        self.upsert_member(&mut members, member.clone());
                     }
                 }
             }
         }
+        self.members = members.into_values().collect();
         self.resolve_member_conflicts();
-        self.members.sort_by_key(|member| member.uid);
     }
 
     /// Keeps the newest name of the default region, unless another region took that name.
@@ -343,12 +371,10 @@ impl Layout {
             self.members.iter().map(|member| (self.stamp_of(member.uid), member.uid)).collect();
         order.sort_unstable();
         let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        let mut members = self.take_members();
         for (stamp, uid) in order {
-            let at = self.members.iter().position(|member| member.uid == uid);
-            let at = at.expect("a member should not be removed before it is visited");
-            let member = &mut self.members[at];
+            let mut member = members.remove(&uid).expect("each member should be visited once");
             if !addresses.insert(member.address.clone()) {
-                let member = self.members.remove(at);
                 self.stamps.remove(&uid);
                 self.removed.insert(uid, RemovedNode { name: member.name, stamp, lost: true });
                 continue;
@@ -357,7 +383,9 @@ impl Layout {
                 member.name = uid.to_string(); // the UID is unique and has 32 hex digits
                 names.insert(member.name.clone());
             }
+            self.members.push(member);
         }
+        self.members.sort_unstable_by_key(|member| member.uid);
     }
 
     fn merge_keyspaces(&mut self, heads: &[&Self]) {

@@ -6,7 +6,7 @@ use super::error::LayoutError;
 use super::limits::*;
 use super::name::{check_name, is_valid_address};
 use crate::placement::member::{Member, WEIGHT_MAX};
-use crate::placement::region::{RegionId, TableKey};
+use crate::placement::region::RegionId;
 use crate::placement::table::Table;
 use std::collections::BTreeSet;
 
@@ -23,6 +23,7 @@ impl Layout {
         if !(1..=N_MAX).contains(&found) || !(1..=depth).contains(&stamp) {
             return Err(LayoutError::Spread { found });
         }
+        self.settings.check(depth)?;
         if self.note.len() > NOTE_BYTES_MAX {
             return Err(LayoutError::Note { found: self.note.len() });
         }
@@ -95,7 +96,16 @@ impl Layout {
             let wanted = expected.iter().map(|key| key.n).collect();
             return Err(LayoutError::Tables { found, wanted });
         }
-        self.tables.iter().try_for_each(|(key, table)| check_table(key, table, &self.members))
+        // Regions are compared by index, because a table can have millions of entries.
+        let regions = Vec::from_iter(self.regions().into_keys());
+        let index_of = |region: &RegionId| regions.binary_search(&region).unwrap_or(usize::MAX);
+        let by_slot = Vec::from_iter(self.members.iter().map(|member| index_of(&member.region)));
+        self.tables.iter().try_for_each(|(key, table)| {
+            let by_column = key
+                .columns()
+                .flat_map(|(region, columns)| std::iter::repeat_n(index_of(region), columns.len()));
+            check_table(table, &Vec::from_iter(by_column), &by_slot)
+        })
     }
 }
 
@@ -114,13 +124,13 @@ impl Member {
     }
 }
 
-fn check_table(key: &TableKey, table: &Table, members: &[Member]) -> Result<(), LayoutError> {
-    let regions = key.columns().flat_map(|(region, columns)| columns.map(move |_| region));
-    let regions: Vec<&RegionId> = regions.collect();
+/// Checks that each row lists distinct members of the right regions. `by_column` is the region that
+/// each column requires, and `by_slot` is the region of each member.
+fn check_table(table: &Table, by_column: &[usize], by_slot: &[usize]) -> Result<(), LayoutError> {
     for (partition, row) in table.slots().chunks_exact(usize::from(table.n())).enumerate() {
         let distinct = (1..row.len()).all(|place| !row[..place].contains(&row[place]));
-        let found = row.iter().map(|&slot| members.get(usize::from(slot)).map(|it| &it.region));
-        if !distinct || !found.eq(regions.iter().copied().map(Some)) {
+        let found = row.iter().map(|&slot| by_slot.get(usize::from(slot)));
+        if !distinct || !found.eq(by_column.iter().map(Some)) {
             let (partition, row) = (partition as u32, row.to_vec());
             return Err(LayoutError::Row { n: table.n(), partition, row });
         }
@@ -145,14 +155,12 @@ fn check_distinct<T: Ord + ToString>(
     what: &'static str,
     values: impl Iterator<Item = T>,
 ) -> Result<(), LayoutError> {
-    let mut seen = BTreeSet::new();
-    for value in values {
-        if seen.contains(&value) {
-            return Err(LayoutError::Duplicate { what, value: value.to_string() });
-        }
-        seen.insert(value);
+    let mut values = Vec::from_iter(values);
+    values.sort_unstable();
+    match values.windows(2).find(|pair| pair[0] == pair[1]) {
+        Some(pair) => Err(LayoutError::Duplicate { what, value: pair[0].to_string() }),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 pub(super) fn check_ascending<T: Ord>(

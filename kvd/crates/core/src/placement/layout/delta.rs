@@ -9,7 +9,6 @@
 //! metadata length u32, metadata (Zstandard), tables (Zstandard)
 //! ```
 
-use super::encoding::Reader;
 use super::{Layout, LayoutError};
 use crate::delta;
 
@@ -34,9 +33,9 @@ impl Layout {
         let length = u32::from_be_bytes(*length) as usize;
         let (metadata, tables) = rest.split_at_checked(length).ok_or(LayoutError::Delta)?;
         let mut bytes = decompress(metadata, &base.encode_metadata())?;
-        let (bare, _) = Self::read_metadata(&mut Reader::new(&bytes))?;
+        let (bare, tables_at) = Self::read_metadata(&bytes)?;
         bytes.extend(decompress(tables, &base.build_table_dictionary(&bare))?);
-        Self::decode(&bytes)
+        bare.read_tables(&bytes, tables_at)
     }
 
     /// Builds the compression dictionary for the partition tables of layout `next`. The dictionary

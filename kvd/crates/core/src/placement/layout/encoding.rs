@@ -3,11 +3,13 @@
 //! Numbers are big-endian. `text` is a length (u8) followed by that many bytes.
 //!
 //! ```text
-//! "KVDL"  version u8 = 1 to 8
+//! "KVDL"  version u8 = 1 to 9
 //! parents     count u8, each id [16]              ascending
 //! depth u64   cluster name text   partition bits u8
 //! spread u8, stamp u64                            since version 3
 //! default region  name text (empty: not renamed), stamp u64   since version 7
+//! settings    fallbacks_max u8 (0: any), stamp u64, full_mesh_max u16, stamp u64
+//!                                                 since version 9; stamp 0: never changed
 //! note        length u32, bytes                   since version 3
 //! members     count u16, each uid [16], name text, address text, zone text, weight u32,
 //!             region text (since version 7),
@@ -43,9 +45,10 @@ use super::check::{check_ascending, check_keyspace_count, check_member_count};
 use super::keyspace::DroppedKeyspace;
 use super::limits::{
     PARTITION_BITS, REPLICAS_MAX, VERSION, VERSION_COMPRESSED, VERSION_GENERATIONS, VERSION_GROUPS,
-    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REGIONS, VERSION_STAMPED,
+    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REDIS, VERSION_REGIONS, VERSION_STAMPED,
 };
 use super::redis::{RedisEntry, RedisOptions, RedisState};
+use super::settings::Settings;
 use super::{
     ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, RemovedNode, STAMP_FIRST,
     hash_layout,
@@ -257,6 +260,20 @@ impl RedisEntry {
     }
 }
 
+impl Settings {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.fallbacks_max.0.unwrap_or(0));
+        out.extend(self.fallbacks_max.1.to_be_bytes());
+        out.extend(self.full_mesh_max.0.to_be_bytes());
+        out.extend(self.full_mesh_max.1.to_be_bytes());
+    }
+
+    fn decode(bytes: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        let fallbacks_max = (Some(bytes.read_u8()?).filter(|max| *max > 0), bytes.read_u64()?);
+        Ok(Self { fallbacks_max, full_mesh_max: (bytes.read_u16()?, bytes.read_u64()?) })
+    }
+}
+
 impl Table {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.n());
@@ -310,6 +327,9 @@ impl Layout {
                 write_text(&mut out, &name);
                 out.extend(stamp.to_be_bytes());
             }
+            if version >= VERSION {
+                self.settings.encode(&mut out);
+            }
             out.extend((self.note.len() as u32).to_be_bytes());
             out.extend(&self.note);
         }
@@ -332,7 +352,7 @@ impl Layout {
                 dropped.encode(&mut out, version);
             }
         }
-        if version >= VERSION {
+        if version >= VERSION_REDIS {
             out.extend((self.redis.len() as u16).to_be_bytes());
             self.redis.iter().for_each(|(number, entry)| entry.encode(*number, &mut out));
         }
@@ -363,7 +383,8 @@ impl Layout {
             || self.dropped.values().any(|it| it.group_by.is_some() || it.was_linearizable);
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
-            () if !self.redis.is_empty() => VERSION,
+            () if self.settings != Settings::INITIAL => VERSION,
+            () if !self.redis.is_empty() => VERSION_REDIS,
             () if self.uses_regions() => VERSION_REGIONS,
             () if needs_groups => VERSION_GROUPS,
             () if has_lww_or_ttl => VERSION_LWW_TTL,
@@ -382,38 +403,42 @@ impl Layout {
     ///
     /// Fails unless the bytes are exactly what [`Layout::encode`] produces for a valid layout.
     pub fn decode(bytes: &[u8]) -> Result<Self, LayoutError> {
-        let mut reader = Reader::new(bytes);
-        let (mut layout, version) = Self::read_metadata(&mut reader)?;
-        if layout.min_encoding_version() != version {
-            return Err(LayoutError::NonCanonicalVersion { found: version });
-        }
-        let mut expected = layout.table_keys().into_iter();
-        let count = match reader.read_u8()? {
-            u8::MAX => expected.len(),
-            count => count.into(),
-        };
+        let (bare, tables_at) = Self::read_metadata(bytes)?;
+        bare.read_tables(bytes, tables_at)
+    }
+
+    /// Completes the result of [`Self::read_metadata`] with its partition tables and its ID.
+    /// `bytes` is the whole encoding, in which the tables start at offset `tables_at`.
+    pub(super) fn read_tables(mut self, bytes: &[u8], tables_at: usize) -> Result<Self, LayoutError> {
+        let (metadata, tables) = bytes.split_at(tables_at);
+        let mut reader = Reader::new(tables);
+        let mut expected = self.table_keys().into_iter();
+        let stated = reader.read_u8()?;
+        let count = if stated == u8::MAX { expected.len() } else { usize::from(stated) };
         for _ in 0..count {
-            let table = Table::decode(&mut reader, layout.partition_bits)?;
+            let table = Table::decode(&mut reader, self.partition_bits)?;
             // A table's regions are not stored, because they follow from the keyspaces.
             let key = expected.next().filter(|key| key.n == table.n());
             let key = key.unwrap_or_else(|| TableKey::with_n(table.n()));
-            insert_ascending(&mut layout.tables, key, table, "tables")?;
+            insert_ascending(&mut self.tables, key, table, "tables")?;
         }
-        layout.check_tables()?;
+        self.check_tables()?;
         if !reader.rest.is_empty() {
             return Err(LayoutError::Trailing { bytes: reader.rest.len() });
         }
         // The ID is a hash of the bytes, so a second encoding would give the layout a second ID.
-        if layout.encode() != bytes {
+        // Apart from their count, the tables have only one possible encoding.
+        if count < usize::from(stated) || self.encode_metadata() != metadata {
             return Err(LayoutError::Encoding);
         }
-        layout.id = hash_layout(bytes);
-        Ok(layout)
+        self.id = hash_layout(bytes);
+        Ok(self)
     }
 
     /// Decodes and validates the layout's metadata. Returns a layout without partition tables, and
-    /// the encoding version.
-    pub(super) fn read_metadata(reader: &mut Reader<'_>) -> Result<(Self, u8), LayoutError> {
+    /// the length of the metadata.
+    pub(super) fn read_metadata(bytes: &[u8]) -> Result<(Self, usize), LayoutError> {
+        let reader = &mut Reader::new(bytes);
         if reader.take(MAGIC.len())? != MAGIC {
             return Err(LayoutError::Magic);
         }
@@ -423,7 +448,10 @@ impl Layout {
         };
         let layout = Self::decode_metadata(reader, version)?;
         layout.check_metadata()?;
-        Ok((layout, version))
+        if layout.min_encoding_version() != version {
+            return Err(LayoutError::NonCanonicalVersion { found: version });
+        }
+        Ok((layout, bytes.len() - reader.rest.len()))
     }
 
     /// Decodes the layout's metadata, validating only the length and order of its lists.
@@ -438,11 +466,15 @@ impl Layout {
         let cluster_name = reader.read_text()?;
         let partition_bits = u32::from(reader.read_u8()?);
         let (mut spread, mut default_region, mut note) = (LEGACY_SPREAD, None, Vec::new());
+        let mut settings = Settings::INITIAL;
         if has_stamps {
             spread = (reader.read_u8()?, reader.read_u64()?);
             if version >= VERSION_REGIONS {
                 let renamed = (reader.read_text()?, reader.read_u64()?);
                 default_region = Some(renamed).filter(|(name, _)| !name.is_empty());
+            }
+            if version >= VERSION {
+                settings = Settings::decode(reader)?;
             }
             let length = reader.read_u32()? as usize;
             note = reader.take(length)?.to_vec();
@@ -466,7 +498,7 @@ impl Layout {
             insert_ascending(&mut dropped, it.id(), it, "dropped keyspaces")?;
         }
         let mut redis = BTreeMap::new();
-        for _ in 0..if version >= VERSION { reader.read_u16()? } else { 0 } {
+        for _ in 0..if version >= VERSION_REDIS { reader.read_u16()? } else { 0 } {
             let (number, entry) = RedisEntry::decode(reader)?;
             insert_ascending(&mut redis, number, entry, "Redis databases")?;
         }
@@ -479,6 +511,7 @@ impl Layout {
             partition_bits,
             spread,
             default_region,
+            settings,
             note,
             members,
             stamps,
@@ -538,12 +571,12 @@ fn write_text(out: &mut Vec<u8>, text: &str) {
 }
 
 /// A cursor over the bytes that remain to be decoded.
-pub(super) struct Reader<'a> {
+struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(rest: &'a [u8]) -> Self {
+    fn new(rest: &'a [u8]) -> Self {
         Self { rest }
     }
 

@@ -4,6 +4,7 @@ use super::limits::*;
 use crate::id::Uid;
 use crate::placement::member::WEIGHT_MAX;
 use crate::placement::planner::PlanError;
+use crate::placement::preference::FALLBACKS_MAX;
 use proto_base::ttl::WANTED;
 
 /// The reason a layout is invalid. Each message states the offending value and what is allowed.
@@ -213,6 +214,12 @@ pub enum LayoutError {
     /// factor.
     #[error("invalid zone spread {found}: must be between 1 and {N_MAX}")]
     Spread { found: u8 },
+    /// The fallback limit is out of range.
+    #[error("invalid fallbacks_max {found}: must be between 1 and {FALLBACKS_MAX}")]
+    FallbacksMax { found: u32 },
+    /// The size limit of a full mesh is out of range.
+    #[error("invalid full_mesh_max {found}: must be between {FULL_MESH_MIN} and {FULL_MESH_MAX}")]
+    FullMeshMax { found: u32 },
     /// The note attached to the layout is larger than [`NOTE_BYTES_MAX`].
     #[error("layout note of {found} bytes exceeds the limit of {NOTE_BYTES_MAX} bytes")]
     Note { found: usize },

@@ -4,7 +4,7 @@
 pub const PARTITION_BITS: u32 = 8;
 
 /// The base-2 logarithm of the maximum number of partitions.
-pub const PARTITION_BITS_MAX: u32 = 20;
+pub const PARTITION_BITS_MAX: u32 = crate::placement::planner::BITS_MAX;
 
 /// The maximum number of removed nodes that a layout records. If a removed node reconnects, its
 /// record lets the cluster report why the connection is rejected.
@@ -25,8 +25,20 @@ pub const REPLICAS_MAX: u8 = 12;
 /// The maximum number of regions in a cluster. Status reports describe every pair of regions.
 pub const REGIONS_MAX: usize = 32;
 
-/// Maximum number of cluster members. At this limit, the members' names and addresses fit in 2 MiB.
-pub const MEMBERS_MAX: usize = 4096;
+/// Maximum number of cluster members. At this limit, the encoded members fit in 16 MiB.
+pub const MEMBERS_MAX: usize = 32_768;
+
+/// Maximum number of cluster members that nodes below protocol level 9 can decode.
+pub const MEMBERS_UNGATED_MAX: usize = 4096;
+
+/// The largest cluster that is a full mesh, unless the operator chooses another size.
+pub const FULL_MESH_DEFAULT: u16 = 128;
+
+/// The lowest value of the setting `full_mesh_max`.
+pub const FULL_MESH_MIN: u16 = 9;
+
+/// The highest value of the setting `full_mesh_max`.
+pub const FULL_MESH_MAX: u16 = 1024;
 
 /// The maximum number of keyspaces that operators may create.
 pub const KEYSPACES_MAX: usize = 256;
@@ -54,8 +66,11 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 /// greater depth indicates corruption.
 pub(super) const DEPTH_MAX: u64 = 1 << 48;
 
-/// The latest encoding version. It adds Redis databases.
-pub(super) const VERSION: u8 = 8;
+/// The latest encoding version. It adds the cluster settings.
+pub(super) const VERSION: u8 = 9;
+
+/// The encoding version that adds Redis databases.
+pub(super) const VERSION_REDIS: u8 = 8;
 
 /// The encoding version that adds regions.
 pub(super) const VERSION_REGIONS: u8 = 7;

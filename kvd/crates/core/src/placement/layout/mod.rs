@@ -20,6 +20,7 @@ mod name;
 mod redis;
 #[doc(hidden)]
 pub mod samples;
+mod settings;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -31,12 +32,14 @@ pub use change::Change;
 pub use error::LayoutError;
 pub use keyspace::{ConflictPolicy, Keyspace, Mode};
 pub use limits::{
-    ADDRESS_BYTES_MAX, DEFAULT_KEYSPACE, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, MEMBERS_MAX, N_MAX,
+    ADDRESS_BYTES_MAX, DEFAULT_KEYSPACE, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, MEMBERS_MAX,
+    FULL_MESH_DEFAULT, FULL_MESH_MAX, FULL_MESH_MIN, MEMBERS_UNGATED_MAX, N_MAX,
     NAME_BYTES_MAX, NOTE_BYTES_MAX, PARENTS_MAX, PARTITION_BITS, PARTITION_BITS_MAX, REGIONS_MAX,
     REMOVED_MAX, REPLICAS_MAX, VALUE_BYTES_MAX,
 };
 pub use name::is_valid_name;
 pub use redis::RedisOptions;
+pub use settings::{validate_fallbacks_max, validate_full_mesh_max};
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::planner::{self, Share};
@@ -44,6 +47,7 @@ use crate::placement::region::DEFAULT_REGION;
 use keyspace::DroppedKeyspace;
 use proto_base::token::Token;
 use redis::RedisEntry;
+use settings::Settings;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,6 +87,7 @@ pub struct Layout {
     /// The name given to the default region and the depth of the layout that set it, or `None` if
     /// the region was never renamed.
     default_region: Option<(String, u64)>,
+    settings: Settings,
     /// Opaque metadata attached when the layout was created. This crate does not interpret it.
     note: Vec<u8>,
     members: Vec<Member>,
@@ -123,6 +128,7 @@ impl Layout {
             partition_bits: PARTITION_BITS,
             spread: (spread, STAMP_FIRST),
             default_region: None,
+            settings: Settings::INITIAL,
             note: Vec::new(),
             members,
             stamps: BTreeMap::new(),
@@ -301,6 +307,7 @@ impl Layout {
         };
         self.members.len() == before.members.len()
             && self.members.iter().zip(&before.members).all(elsewhere)
+            && self.settings == before.settings
             && (&self.tables, &self.keyspaces) == (&before.tables, &before.keyspaces)
             && self.redis == before.redis
             && (&self.dropped, self.spread) == (&before.dropped, before.spread)
@@ -313,6 +320,7 @@ impl Layout {
         };
         self.keyspaces.len() == before.keyspaces.len()
             && self.keyspaces.values().zip(before.keyspaces.values()).all(is_unchanged)
+            && self.settings == before.settings
             && (&self.members, &self.tables) == (&before.members, &before.tables)
             && (&self.dropped, self.spread) == (&before.dropped, before.spread)
     }
@@ -324,6 +332,7 @@ impl Layout {
         let keeps_table = |(n, now)| before.tables.get(n).is_none_or(|was| was == now);
         (&self.members, self.spread) == (&before.members, before.spread)
             && self.keyspaces.iter().all(keeps_keyspace)
+            && self.settings == before.settings
             && self.tables.iter().all(keeps_table)
     }
 
@@ -377,6 +386,16 @@ impl Layout {
     pub fn copies_by_slot(&self, table: &TableKey) -> Vec<u32> {
         let mut copies = vec![0; self.members.len()];
         for &slot in self.table(table).slots() {
+            copies[usize::from(slot)] += 1;
+        }
+        copies
+    }
+
+    /// Returns the number of partitions assigned to each member in all tables together, in member
+    /// list order.
+    pub fn total_copies_by_slot(&self) -> Vec<u32> {
+        let mut copies = vec![0; self.members.len()];
+        for &slot in self.tables.values().flat_map(Table::slots) {
             copies[usize::from(slot)] += 1;
         }
         copies

@@ -105,7 +105,7 @@ fn validation_errors_state_the_allowed_range() {
     });
     assert_eq!(make_initial_layout(Vec::new()).unwrap_err(), LayoutError::NoMembers);
     let many = make_initial_layout(sample_members(&vec![1; MEMBERS_MAX + 1], 1, 0)).unwrap_err();
-    assert_eq!(many.to_string(), "too many members: 4097 exceeds the limit of 4096");
+    assert_eq!(many.to_string(), "too many members: 32769 exceeds the limit of 32768");
 }
 
 #[test]
@@ -478,4 +478,17 @@ fn merge_keeps_both_keyspaces_created_with_the_same_name() {
     // The renamed keyspace can be dropped without affecting the other.
     let dropped = one.with_changes(&[Change::DropKeyspace(other.id())], Vec::new(), None).unwrap();
     assert_eq!(dropped.keyspaces().len(), 2);
+}
+
+#[test]
+fn oldest_removal_records_are_trimmed_until_a_setting_is_changed() {
+    let mut base = sample_layout(&[1; 4], 1);
+    let record = super::RemovedNode { name: "old".into(), stamp: 1, lost: true };
+    base.removed.extend((0..super::REMOVED_MAX as u128).map(|uid| (Uid(uid), record.clone())));
+    let uid = base.members()[0].uid;
+    let changes = [Change::Remove { uid, lost: true }, Change::FallbacksMax(Some(4))];
+    for (count, keeps_oldest) in [(1, false), (2, true)] {
+        let child = base.with_changes(&changes[..count], Vec::new(), None).unwrap();
+        assert_eq!([Uid(0), Uid(1), uid].map(|it| child.is_lost(it)), [keeps_oldest, true, true]);
+    }
 }

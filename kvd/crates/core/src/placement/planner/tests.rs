@@ -158,8 +158,11 @@ fn single_node_zone_is_reported_as_imbalance() {
 fn partition_count_grows_with_the_cluster() {
     let grown = |members| required_partition_bits(members, 3, 8);
     assert_eq!([1, 12, 13, 24, 25, 48, 49].map(grown), [8, 8, 9, 9, 10, 10, 11]);
-    assert_eq!([1_000, 10_000, 65_535].map(grown), [15, 18, 20]);
+    assert_eq!([1_000, 10_000, 65_535].map(grown), [15, 18, 18]);
     assert_eq!(required_partition_bits(3, 3, 12), 12, "the partition count should never decrease");
+    // The cap must not change the tables of a cluster that may contain nodes of earlier releases.
+    let ungated = crate::placement::layout::MEMBERS_UNGATED_MAX as u64;
+    assert!(super::REPLICAS_PER_NODE_MIN * ungated <= 1 << BITS_MAX);
     assert_eq!(required_partition_bits(65_535, 1, 8), BITS_MAX);
     assert_eq!(required_partition_bits(65_535, 1, 31), 31);
 }
