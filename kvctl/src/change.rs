@@ -8,8 +8,8 @@ use crate::region::{
 };
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
-    self, ClusterSettings, ConfigureKeyspace, Keyspace, NewMember, Rebalance, RedisDatabase, RemoveNode,
-    SetKeyspace, SetNode,
+    self, ClusterSettings, ConfigureKeyspace, Keyspace, NewMember, Rebalance, RedisDatabase,
+    RemoveNode, SetKeyspace, SetNode,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -87,8 +87,8 @@ impl Topology {
         let keyspaces = topology.keyspaces.iter().flatten();
         check_unique("keyspace", keyspaces.clone().map(|keyspace| &keyspace.name))?;
         keyspaces.clone().try_for_each(|keyspace| keyspace.options().map(drop))?;
-        let has_setting =
-            topology.spread.or(topology.full_mesh_max).is_some() || topology.fallbacks_max.is_some();
+        let has_setting = topology.spread.or(topology.full_mesh_max).is_some()
+            || topology.fallbacks_max.is_some();
         if !has_setting && topology.nodes.is_none() && topology.keyspaces.is_none() {
             return Err("the file declares nothing; expected nodes, keyspaces or a setting".into());
         }

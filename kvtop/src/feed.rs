@@ -240,13 +240,11 @@ impl ClusterWatcher {
         let mut samples = 1;
         loop {
             let interval = *self.interval.borrow_and_update();
-            let page = Some(self.page.borrow_and_update().to_proto());
-            let request = WatchClusterRequest {
-                interval_ms: interval as u32,
-                events_since: last_event,
-                page,
-            };
-            let request = found.client.request(request);
+            let page = self.page.borrow_and_update().to_proto();
+            let request =
+                WatchClusterRequest { interval_ms: interval as u32, events_since: last_event };
+            let mut request = found.client.request(request);
+            proto::page::attach(&page, request.metadata_mut());
             let mut stream = match timeout(RESPONSE_TIMEOUT, admin.watch_cluster(request)).await {
                 Ok(Ok(reply)) => reply.into_inner(),
                 Ok(Err(status)) => return (samples, status.message().to_owned()),
@@ -369,7 +367,7 @@ async fn connect_to_node(
             return Err((endpoint, reason));
         }
     };
-    let request = GetClusterRequest { page: Some(page.to_proto()), ..Default::default() };
+    let request = proto::page::GetClusterPage(GetClusterRequest::default(), page.to_proto());
     let response = timeout(RESPONSE_TIMEOUT, client.call(request, None)).await;
     match response {
         Ok(Ok(view)) => Ok(NodeConnection { endpoint, client, view }),

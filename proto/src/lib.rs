@@ -16,6 +16,7 @@
 //! - [`ttl`] parses and formats TTLs.
 //! - [`shell`] quotes and splits command lines.
 //! - [`rpc`] makes unary calls through one non-generic code path.
+//! - [`page`] requests one page of the nodes of a large cluster.
 //! - [`window`] limits how late a node may accept a write.
 //! - [`duration`] parses and formats durations.
 //! - [`mod@format`], [`plan`], [`natural`] and [`sort`] are the presentation code that kvctl and
@@ -32,6 +33,7 @@ pub mod format;
 pub mod histogram;
 pub mod natural;
 pub mod op;
+pub mod page;
 pub mod plan;
 pub mod profile;
 pub mod region;

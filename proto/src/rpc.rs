@@ -27,6 +27,9 @@ pub trait Request: Send + Sync + 'static {
 
     /// Appends the encoded message to `buffer`.
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status>;
+
+    /// Adds the parts of the request that are sent as call metadata.
+    fn add_metadata(&self, _metadata: &mut MetadataMap) {}
 }
 
 /// A unary gRPC request with a statically known reply type.
@@ -102,11 +105,12 @@ methods! {
 pub(crate) fn send(
     channel: Channel,
     clock: Arc<NodeClock>,
-    metadata: MetadataMap,
+    mut metadata: MetadataMap,
     message: Box<dyn Request>,
     timeout: Option<Duration>,
 ) -> BoxFuture<'static, Result<Bytes, Status>> {
     let path = PathAndQuery::from_static(message.path());
+    message.add_metadata(&mut metadata);
     let mut request = tonic::Request::new(ErasedRequest(message));
     *request.metadata_mut() = metadata;
     if let Some(timeout) = timeout {

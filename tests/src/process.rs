@@ -384,7 +384,7 @@ impl Cluster {
         eventually(&format!("n{} to report {up:?} as up", position + 1), || {
             // Polling with kvctl would cost more CPU time than the nodes use.
             let connected = client.take().or_else(|| self.try_client(position))?;
-            let request = GetClusterRequest { events_since: u64::MAX, ask: false, page: None };
+            let request = GetClusterRequest { events_since: u64::MAX, ask: false };
             let view = self.block_on(async {
                 tokio::time::timeout(CLIENT_TIMEOUT, connected.admin().get_cluster(request)).await
             });

@@ -480,7 +480,9 @@ mod tests {
 
     #[test]
     fn change_commands_require_at_least_one_option() {
-        for line in ["kvctl nodes set n1", "kvctl quorum set", "kvctl plan create", "kvctl cluster set"] {
+        for line in
+            ["kvctl nodes set n1", "kvctl quorum set", "kvctl plan create", "kvctl cluster set"]
+        {
             let refused = Cli::try_parse_from(line.split(' ')).unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::MissingRequiredArgument, "{line}");
         }

@@ -111,7 +111,8 @@ fn fetch_names(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
             Settings { timeout: LOOKUP_TIMEOUT, connect_timeout: LOOKUP_TIMEOUT, ..settings };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         let connection = Connection::new(&settings);
-        let request = async { tokio::time::timeout(LOOKUP_TIMEOUT, connection.fetch_overview()).await };
+        let request =
+            async { tokio::time::timeout(LOOKUP_TIMEOUT, connection.fetch_overview()).await };
         runtime.block_on(request).ok()?.ok()
     };
     view().map(names).unwrap_or_default()

@@ -6,6 +6,7 @@ use crate::error::Failure;
 use futures_util::FutureExt;
 use kvd_client::cluster::{Attempt, Call, Link};
 use proto::client::Client;
+use proto::page::GetClusterPage;
 use proto::v1::{ClusterView, GetClusterRequest, NodePage, NodeState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -113,9 +114,9 @@ impl Connection {
     }
 }
 
-fn build_request(freshness: Freshness, page: NodePage) -> GetClusterRequest {
+fn build_request(freshness: Freshness, page: NodePage) -> GetClusterPage {
     let ask = freshness == Freshness::Probed;
-    GetClusterRequest { events_since: u64::MAX, ask, page: Some(page) }
+    GetClusterPage(GetClusterRequest { events_since: u64::MAX, ask }, page)
 }
 
 /// Returns the page that contains the named nodes.

@@ -18,7 +18,6 @@ use kvd_coordinator::{dot_to_wire, value};
 use kvd_core::key::Key;
 use kvd_core::placement::preference::build_preference_list;
 use kvd_core::version::object::Object;
-use kvd_maintenance::admin::offload::offload;
 use kvd_maintenance::admin::page::check_page;
 use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
@@ -34,7 +33,7 @@ use proto::v1::{
     CreateKeyspaceRequest, DrainReply, DrainRequest, EventsReply, EventsRequest, GcReply,
     GcRequest, GetClusterRequest, GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest,
     HintAction, HintsReply, HintsRequest, InitClusterRequest, Keyspace, LayoutView, LocateReply,
-    LocateRequest, LocatedNode, MakePlanRequest, Op, OpsAction, OpsReply, OpsRequest,
+    LocateRequest, LocatedNode, MakePlanRequest, NodePage, Op, OpsAction, OpsReply, OpsRequest,
     PartitionsReply, Plan, ReadCopyReply, ReadCopyRequest, RepairReply, RepairRequest, SafetyReply,
     ScrubReply, ScrubRequest, WatchClusterRequest,
 };
@@ -45,6 +44,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 /// Implementation of the `kvd.v1.Admin` gRPC service.
@@ -151,10 +151,8 @@ impl Admin for AdminService {
     ) -> Result<Response<ClusterView>, Status> {
         check_status_access(&self.daemon.node, &request)?;
         let node = &self.daemon.node;
-        let GetClusterRequest { events_since, ask, ref page } = *request.get_ref();
-        if let Err(invalid) = check_page(node, page.as_ref()) {
-            return respond_to_read(Err(invalid));
-        }
+        let GetClusterRequest { events_since, ask } = *request.get_ref();
+        let page = read_page(node, request.metadata())?;
         let view = match ask {
             true => rollcall::poll_cluster_view(node, events_since, page.as_ref()).await,
             false => rollcall::detailed_cluster_view(node, events_since, page.as_ref()).await,
@@ -169,8 +167,7 @@ impl Admin for AdminService {
         request: Request<WatchClusterRequest>,
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
         check_status_access(&self.daemon.node, &request)?;
-        check_page(&self.daemon.node, request.get_ref().page.as_ref())
-            .map_err(|invalid| proto::error::status(&errors::into_read_failure(invalid)))?;
+        let page = read_page(&self.daemon.node, request.metadata())?;
         let Ok(permit) = Arc::clone(&self.watches).try_acquire_owned() else {
             let failure = errors::node_overloaded("too many open cluster watch streams");
             return Err(proto::error::status(&errors::into_read_failure(failure)));
@@ -185,7 +182,7 @@ impl Admin for AdminService {
         let node = Arc::clone(&self.daemon.node);
         let period = Duration::from_millis(interval.into());
         self.daemon.node.spawn_on_current(async move {
-            stream_cluster_views(node, views, period, request).await;
+            stream_cluster_views(node, views, period, request, page).await;
             drop(permit);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -197,7 +194,7 @@ impl Admin for AdminService {
     ) -> Result<Response<LayoutView>, Status> {
         check_status_access(&self.daemon.node, &request)?;
         let node = &self.daemon.node;
-        respond_to_read(node.cluster().map(|it| offload(node, || view::build_layout_view(&it))))
+        respond_to_read(node.cluster().map(|it| node.offload(|| view::build_layout_view(&it))))
     }
 
     async fn locate(
@@ -349,7 +346,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SafetyReply>, Status> {
         check_status_access(&self.daemon.node, &request)?;
         let node = &self.daemon.node;
-        respond_to_read(offload(node, || safety::build_safety_report(node, request.get_ref())))
+        respond_to_read(node.offload(|| safety::build_safety_report(node, request.get_ref())))
     }
 
     async fn read_copy(
@@ -386,14 +383,22 @@ fn redact_for_caller<T>(node: &Node, request: &Request<T>, mut view: ClusterView
     view
 }
 
+/// Returns the validated page of nodes that a status call requests, if any.
+fn read_page(node: &Node, metadata: &MetadataMap) -> Result<Option<NodePage>, Status> {
+    let page = proto::page::extract(metadata)
+        .map_err(|why| errors::invalid_argument("invalid node page", why));
+    page.and_then(|page| check_page(node, page.as_ref()).map(|()| page))
+        .map_err(|invalid| proto::error::status(&errors::into_read_failure(invalid)))
+}
+
 async fn stream_cluster_views(
     node: Arc<Node>,
     views: mpsc::Sender<Result<ClusterView, Status>>,
     period: Duration,
     request: Request<WatchClusterRequest>,
+    page: Option<NodePage>,
 ) {
     let mut seen = request.get_ref().events_since;
-    let page = request.get_ref().page.clone();
     let request = retain_credentials(request);
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -344,6 +344,10 @@ impl Daemon {
                 let handled = self.detector.handle_packet(cluster, link.from, &packet);
                 link.respond(id, handled.map(|()| answer::Body::Gossip(GossipAnswer {}))).await;
             }
+            Some(call::Body::Reports(theirs)) => {
+                link.respond(id, Ok(answer::Body::Reports(self.detector.handle_reports(&theirs))))
+                    .await;
+            }
             Some(call::Body::Announcements(theirs)) => {
                 let ours = levels::handle_announcement_exchange(&node, &theirs);
                 link.respond(id, Ok(answer::Body::Announcements(ours))).await;

@@ -108,7 +108,7 @@ fn wait_until(cluster: &Cluster, description: &str, is_done: impl Fn(&ClusterVie
     let (client, deadline) = (cluster.client(0), Instant::now() + STEP_TIMEOUT);
     loop {
         sleep(POLL_INTERVAL);
-        let request = GetClusterRequest { events_since: u64::MAX, ask: false, page: None };
+        let request = GetClusterRequest { events_since: u64::MAX, ask: false };
         let view = cluster.block_on(async { client.admin().get_cluster(request).await });
         if view.is_ok_and(|view| is_done(view.get_ref())) {
             return;

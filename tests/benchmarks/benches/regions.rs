@@ -169,7 +169,7 @@ impl Subject {
 
     /// Returns the links that start in `region`, as reported by that region.
     async fn links_from(&self, region: usize) -> Vec<RegionLink> {
-        let request = GetClusterRequest { ask: true, events_since: u64::MAX, page: None };
+        let request = GetClusterRequest { ask: true, events_since: u64::MAX };
         let view = self.client(region, 0).admin().get_cluster(request).await.unwrap().into_inner();
         view.regions.into_iter().find(|it| it.name == REGIONS[region]).unwrap().links
     }

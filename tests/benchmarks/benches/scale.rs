@@ -76,7 +76,7 @@ fn measure_cluster(program: &Path, size: usize) {
 fn wait_until_initial_repair_ends(cluster: &Cluster) {
     let client = cluster.client(0);
     wait_until("the first anti-entropy rounds", || {
-        let request = GetClusterRequest { events_since: u64::MAX, ask: true, page: None };
+        let request = GetClusterRequest { events_since: u64::MAX, ask: true };
         let view = cluster.block_on(async { client.admin().get_cluster(request).await });
         view.unwrap().into_inner().nodes.iter().all(|node| {
             let checks = node.stats.as_ref().map(|stats| &stats.checks);

@@ -21,7 +21,10 @@ fn cluster_settings_are_planned_applied_and_undone() {
     let initial = json!({ "fallbacks_max": 0, "full_mesh_max": 128 });
 
     let plan = run_when_ready("cluster set --fallbacks-max 4 --dry-run");
-    assert!(plan.contains("fallbacks_max any") && plan.contains("sloppy write will fail"), "{plan}");
+    assert!(
+        plan.contains("fallbacks_max any") && plan.contains("sloppy write will fail"),
+        "{plan}"
+    );
     let invalid = run(kvctl("cluster set --full-mesh-max 8 --yes"));
     assert!(to_string_lossy(&invalid.stderr).contains("between 9 and 1024"), "{invalid:?}");
     assert_eq!(show(), initial);

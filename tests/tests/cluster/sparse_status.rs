@@ -45,7 +45,9 @@ fn sparse_cluster_is_summarized_and_paged_and_reports_a_failed_node() {
     cluster.nodes[4].kill();
     let check = run(cluster.kvctl(&["check", "--require", "safe-to-stop:n4"]));
     assert_eq!(check.status.code(), Some(11), "{}", to_string_lossy(&check.stdout));
-    eventually("n5 to be unhealthy", || (list_names(&cluster, "--unhealthy") == "n5").then_some(()));
+    eventually("n5 to be unhealthy", || {
+        (list_names(&cluster, "--unhealthy") == "n5").then_some(())
+    });
     let status = run_kvctl(&cluster, "status");
     assert!(has_row(&status, &["us", "b", "0/1"]) && has_row(&status, &["n5"]), "{status}");
 

@@ -7,22 +7,25 @@
 mod disk;
 mod faults;
 mod forwarding;
+mod holders;
 mod leases;
 mod network;
 mod node_down;
 mod regions;
 mod scale;
 mod scans;
+mod sparse;
 mod truncation;
 mod watches;
 
 use disk::MemoryDisk;
 use kvd::simulation::{Node, now_ms, start_node};
+use kvd_core::key::Key;
 use network::Network;
 use proto::client::Client;
 use proto::v1::{
-    ApplyPlanRequest, Change, CreateKeyspaceRequest, InitClusterRequest, Keyspace, LocateRequest,
-    MakePlanRequest, Mode, NewMember, RegionReplicas,
+    ApplyPlanRequest, Change, ClusterSettings, CreateKeyspaceRequest, InitClusterRequest, Keyspace,
+    LocateRequest, MakePlanRequest, Mode, NewMember, RegionReplicas, change,
 };
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -119,9 +122,8 @@ impl Simulation {
 
     /// Stops the traffic from each node in `from` to each node in `to`.
     pub(crate) fn cut_one_way(&self, from: &[usize], to: &[usize]) {
-        for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
-            self.network.cut(ip_of(*from), ip_of(*to));
-        }
+        self.network
+            .cut(from.iter().flat_map(|from| to.iter().map(|to| (ip_of(*from), ip_of(*to)))));
     }
 
     /// Stops all traffic between the nodes in `group` and the other nodes.
@@ -149,6 +151,27 @@ impl Simulation {
 
     pub(crate) fn client(&self, index: usize) -> Client {
         self.block_on(Client::connect(&[address_of(index).to_string()], WAIT_TIMEOUT)).unwrap()
+    }
+
+    pub(crate) fn node(&self, index: usize) -> Arc<Node> {
+        self.nodes.lock().unwrap()[index].clone().unwrap()
+    }
+
+    pub(crate) fn stored_key(&self, keyspace: &str, key: &str) -> Key {
+        let keyspace = self.node(0).cluster().unwrap().keyspace(keyspace).unwrap().id();
+        Key::new(keyspace, key.to_owned().into()).unwrap()
+    }
+
+    /// Returns the number of running nodes that store a value or a tombstone for `key`.
+    pub(crate) fn count_copies(&self, key: &Key) -> usize {
+        self.running_nodes().iter().filter(|node| node.store.read(key).unwrap().is_some()).count()
+    }
+
+    /// Changes the cluster settings, and waits until the change has settled.
+    pub(crate) fn configure(&self, settings: ClusterSettings) {
+        self.apply(vec![Change { change: Some(change::Change::SetCluster(settings)) }], &[])
+            .unwrap();
+        self.wait_until_settled();
     }
 
     pub(crate) fn running_nodes(&self) -> Vec<Arc<Node>> {

@@ -42,6 +42,7 @@ pub(crate) struct Network {
     closing: broadcast::Sender<(IpAddr, IpAddr)>,
     rng: Mutex<Rng>,
     peer_bytes: AtomicU64,
+    peer_messages: AtomicU64,
     regions: Mutex<BTreeMap<IpAddr, String>>,
     /// The additional round-trip time between regions.
     round_trip: Duration,
@@ -60,6 +61,7 @@ impl Network {
             closing,
             rng,
             peer_bytes,
+            peer_messages: AtomicU64::new(0),
             regions,
             round_trip,
             wan_bytes,
@@ -75,6 +77,12 @@ impl Network {
     /// Returns the number of bytes that nodes have sent to each other.
     pub(crate) fn peer_bytes(&self) -> u64 {
         self.peer_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of writes to connections between nodes. Writes that follow each other within
+    /// the network delay may count as one.
+    pub(crate) fn peer_messages(&self) -> u64 {
+        self.peer_messages.load(Ordering::Relaxed)
     }
 
     /// Returns the number of bytes that have crossed region boundaries.
@@ -107,9 +115,9 @@ impl Network {
         self.closing.send((from, to)).unwrap();
     }
 
-    /// Stops the traffic from `from` to `to`.
-    pub(super) fn cut(&self, from: IpAddr, to: IpAddr) {
-        self.cuts.send_modify(|cuts| _ = cuts.insert((from, to)));
+    /// Stops the traffic from the first to the second address of each pair.
+    pub(super) fn cut(&self, pairs: impl Iterator<Item = (IpAddr, IpAddr)>) {
+        self.cuts.send_modify(|cuts| cuts.extend(pairs));
     }
 
     pub(super) fn listen(&self, address: IpAddr) -> mpsc::Receiver<Accepted> {
@@ -160,10 +168,12 @@ impl Network {
         let (network, (entrance, mut source)) = (Arc::clone(self), duplex(SOCKET_BUFFER_BYTES));
         let (sender, mut in_flight) = mpsc::channel(WAN_CHUNKS_MAX);
         tokio::spawn(async move {
-            let mut buffer = vec![0; SOCKET_BUFFER_BYTES];
-            while let Ok(length @ 1..) = source.read(&mut buffer).await {
+            let mut buffer = Vec::with_capacity(1024);
+            while let Ok(length @ 1..) = source.read_buf(&mut buffer).await {
                 network.wan_bytes.fetch_add(length as u64, Ordering::Relaxed);
-                let chunk = (Instant::now() + network.round_trip / 2, buffer[..length].to_vec());
+                let chunk = (Instant::now() + network.round_trip / 2, buffer.clone());
+                buffer.reserve(length); // grow the buffer if it was filled
+                buffer.clear();
                 if sender.send(chunk).await.is_err() {
                     break;
                 }
@@ -195,6 +205,7 @@ impl Network {
             };
             self.transmit(from, to).await;
             if ![from, to].contains(&CLIENT) {
+                self.peer_messages.fetch_add(1, Ordering::Relaxed);
                 self.peer_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             }
             if !is_open || destination.write_all(&bytes).await.is_err() {

@@ -12,6 +12,10 @@ pub fn store_error_to_failure(error: &StoreError) -> Failure {
         StoreError::HintsFull => {
             errors::node_overloaded("hint storage for the target node is full (see --hint-mib)")
         }
+        StoreError::AllHintsFull => {
+            errors::node_overloaded("hint storage on this node is full (see --hint-total-mib)")
+        }
+        StoreError::NotHolder => errors::layout_stale(),
         StoreError::Refused(rejection) => errors::write_rejected(rejection),
         StoreError::BadRecord => errors::checksum_failed(),
         StoreError::Stopped(reason) => errors::storage_stopped(reason),

@@ -419,7 +419,7 @@ impl GetAttempt {
     /// still connecting. A retry requires that more than half of the timeout remains.
     fn should_wait_for_new_member(&self) -> bool {
         let left = self.deadline.saturating_duration_since(clock::now());
-        left > self.started.elapsed() && self.cluster.peers.values().any(|peer| peer.is_new())
+        left > self.started.elapsed() && self.cluster.is_connecting_to_new_member()
     }
 
     /// Returns whether this read attempt covered every replica set in the node's current layouts.

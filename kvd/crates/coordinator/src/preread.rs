@@ -107,7 +107,7 @@ impl ValidatedWrite {
         // Leave the other half of the time for the write.
         let mut timeout = self.deadline.saturating_duration_since(clock::now()) / 2;
         if self.intent.action == WriteAction::Write {
-            let round_trip = self.cluster.longest_round_trip(self.cluster.peers.keys());
+            let round_trip = self.cluster.links.longest_round_trip();
             timeout = timeout.min(OPTIONAL_READ_TIMEOUT + round_trip);
         }
         let is_each = is_each && self.cluster.keyspace(&self.keyspace)?.is_regional();

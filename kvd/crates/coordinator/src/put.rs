@@ -10,6 +10,7 @@ use super::{get, register, value};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
 use kvd_cluster::store_errors::store_error_to_failure;
+use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::preference::ReplicaSets;
@@ -212,6 +213,11 @@ pub(crate) async fn write(
             {
                 request.set_context(Bytes::new());
             }
+            // The store rejected the write because a layout change moved its key in the meantime.
+            Err(failure)
+                if may_forward
+                    && is_rejected_with(&failure, ErrorCode::LayoutStale)
+                    && attempts < READS_MAX => {}
             result => break result,
         }
     };
@@ -253,26 +259,36 @@ async fn route_write(
 ) -> Result<WriteReply, Failure> {
     let replica_sets = write.replica_sets()?;
     let is_up = |uid| write.is_reachable(uid);
-    match write.routing(node, &replica_sets, !may_forward).choose_coordinator(is_up) {
+    let routing = write.routing(node, &replica_sets, !may_forward);
+    // With a fallback limit, a node that may not store a hint forwards the write to one that may.
+    let needs_holder =
+        || write.cluster.history.limits_fallbacks() && routing.needs_fallback_coordinator(is_up);
+    let forward_to_replicas =
+        || Box::pin(forward(&write, request, write.rank_coordinators(node, &replica_sets)));
+    match routing.choose_coordinator(is_up) {
         Coordinator::Local => match write.repair_local_copy(node).await {
             Ok(()) => {}
             // Another replica may have an intact copy.
-            Err(_) if may_forward => {
-                return Box::pin(forward(node, &write, request, &replica_sets)).await;
-            }
+            Err(_) if may_forward => return forward_to_replicas().await,
             Err(corrupt) => return Err(corrupt),
         },
+        Coordinator::Reject if needs_holder() && !routing.refuses_hints => {}
         Coordinator::Reject => return Err(errors::layout_stale()),
-        Coordinator::Replica => match Box::pin(forward(node, &write, request, &replica_sets)).await
-        {
+        Coordinator::Replica => {
+            let result = forward_to_replicas().await;
             // Any other rejection was based on a complete copy, which this node may not have.
-            Err(failure)
-                if is_rejected_with(&failure, ErrorCode::QuorumUnmet)
-                    && write
-                        .routing(node, &replica_sets, false)
-                        .can_coordinate_as_last_resort(is_up) => {}
-            result => return result,
-        },
+            if !result.as_ref().is_err_and(|it| is_rejected_with(it, ErrorCode::QuorumUnmet)) {
+                return result;
+            }
+            if !routing.can_coordinate_as_last_resort(is_up) {
+                return match write.find_fallback_coordinators(&replica_sets) {
+                    holders if needs_holder() && !holders.is_empty() => {
+                        Box::pin(forward(&write, request, holders)).await
+                    }
+                    _ => result,
+                };
+            }
+        }
     }
     coordinate_locally(node, write, replica_sets, !may_forward).await
 }
@@ -282,18 +298,16 @@ fn is_rejected_with(failure: &Failure, code: ErrorCode) -> bool {
 }
 
 async fn forward(
-    node: &Node,
     write: &ValidatedWrite,
     request: &ClientWrite,
-    replica_sets: &ReplicaSets,
+    coordinators: Vec<Uid>,
 ) -> Result<WriteReply, Failure> {
     let mut forwarder = Forwarder::new(match write.intent.action {
         WriteAction::Write => ForwardPolicy::Idempotent,
         WriteAction::Add(_) | WriteAction::Touch => ForwardPolicy::AtMostOnce,
     });
-    let (replicas, request) =
-        (write.rank_coordinators(node, replica_sets), (request, write.precedence()));
-    let result = forwarder.send(&write.cluster, &replicas, request, write.deadline).await;
+    let request = (request, write.precedence());
+    let result = forwarder.send(&write.cluster, &coordinators, request, write.deadline).await;
     result.unwrap_or_else(|| Err(forwarder.exhausted_error(write.verb, write.key.bytes())))
 }
 

@@ -533,7 +533,7 @@ impl ValidatedWrite {
 
     /// Returns whether a new member is still connecting and there is time to wait for it.
     pub(crate) fn may_wait_for_new_members(&self) -> bool {
-        self.has_half_timeout_left() && self.cluster.peers.values().any(|peer| peer.is_new())
+        self.has_half_timeout_left() && self.cluster.is_connecting_to_new_member()
     }
 
     /// Returns whether more than half of the timeout remains.
@@ -573,8 +573,29 @@ impl ValidatedWrite {
             is_forwarded,
             is_read_eligible: node.read_eligibility.is_eligible(),
             refuses_hints: self.cluster.layout.member(node.uid).is_none()
-                || !parties.has_primary_in(&self.cluster.region),
+                || !parties.has_primary_in(&self.cluster.region)
+                || !self.may_be_stored_on(node.uid, parties),
         }
+    }
+
+    /// Returns whether the cluster's fallback limit, if any, allows node `uid` to store the write.
+    fn may_be_stored_on(&self, uid: Uid, replica_sets: &ReplicaSets) -> bool {
+        replica_sets.primaries.contains(&uid)
+            || self.cluster.history.may_store(uid, self.key.keyspace(), self.key.token())
+    }
+
+    /// Returns the reachable fallbacks that may coordinate the write if no replica can.
+    pub(crate) fn find_fallback_coordinators(&self, replica_sets: &ReplicaSets) -> Vec<Uid> {
+        let (layout, key) = (&self.cluster.layout, &self.key);
+        let mut fallbacks = preference::find_fallbacks(
+            layout,
+            key.keyspace(),
+            key.token(),
+            &replica_sets.primaries,
+        );
+        fallbacks
+            .retain(|uid| self.is_reachable(*uid) && self.may_be_stored_on(*uid, replica_sets));
+        fallbacks
     }
 
     /// Returns the replicas to forward the write to, in order of preference.
@@ -613,7 +634,10 @@ impl ValidatedWrite {
     /// coordinator.
     pub(crate) fn build_write_spec(&self, node: &Node, replica_sets: &ReplicaSets) -> WriteSpec {
         let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
-        let accepts = |uid| self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it));
+        let accepts = |uid| {
+            self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it))
+                && self.may_be_stored_on(uid, replica_sets)
+        };
         route::build_write_spec(place, (node.uid, replica_sets, self.mode), accepts)
     }
 

@@ -8,7 +8,6 @@ mod regions;
 use crate::api::daemon::Daemon;
 use crate::health;
 use kvd_core::id::Uid;
-use kvd_maintenance::admin::offload::offload;
 use kvd_maintenance::admin::view::build_local_view;
 use kvd_net::stats::requests::{OutcomeStats, RequestKind};
 use kvd_runtime::metrics::LatencyHistogram;
@@ -61,7 +60,7 @@ impl Collector for MetricsCollector {
         redis::encode(&mut writer, &self.0.redis)?;
         self.encode_storage(&mut writer)?;
         keyspaces::encode(&mut writer, &self.0)?;
-        offload(&self.0.node, || self.encode_cluster(&mut writer))?;
+        self.0.node.offload(|| self.encode_cluster(&mut writer))?;
         encode_process(&mut writer)
     }
 }

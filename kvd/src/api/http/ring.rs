@@ -6,7 +6,6 @@ use http::header::{CACHE_CONTROL, ETAG, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use kvd_cluster::node::Node;
 use kvd_cluster::node::wire::region_to_wire;
-use kvd_maintenance::admin::offload::offload;
 use kvd_maintenance::admin::view::build_layout_view;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::report_time;
@@ -41,7 +40,7 @@ pub(super) fn handle_ring_request(
     if has_entity_tag(request.headers(), &tag) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
-        let text = offload(node, || {
+        let text = node.offload(|| {
             let mut ring = ring_to_json(&build_layout_view(&cluster));
             ring["protocol_level"] = json!(level);
             format!("{ring}\n")

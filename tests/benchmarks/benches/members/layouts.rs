@@ -61,7 +61,8 @@ impl PeerHistory {
     pub(crate) fn prepare_join(&self, base: &History, member: Member) -> Transition {
         let parent = base.head();
         let child = parent.with_changes(&[Change::Add(member)], Vec::new(), None).unwrap();
-        let (base_id, delta) = (id_field(parent.id().to_bytes()), child.encode_delta(parent).into());
+        let (base_id, delta) =
+            (id_field(parent.id().to_bytes()), child.encode_delta(parent).into());
         self.deltas.lock().unwrap().insert(child.id(), v1::LayoutDelta { base_id, delta });
         Transition::plan(base.with_child(child).unwrap())
     }

@@ -241,7 +241,8 @@ impl Script {
 
     /// Refutes every suspicion of a peer that is up, as that peer would.
     fn handle_reports(&self, call: v1::MemberReports) -> v1::MemberReports {
-        let mut response = if call.fetch_all { self.build_down_reports() } else { Default::default() };
+        let mut response =
+            if call.fetch_all { self.build_down_reports() } else { Default::default() };
         for report in call.reports {
             let uid = Uid::from_slice(&report.uid).unwrap();
             if report.suspected && uid != self.daemon && !self.down.contains(&uid) {

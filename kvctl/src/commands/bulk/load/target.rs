@@ -22,7 +22,8 @@ pub(crate) struct TargetKeyspace {
 impl TargetKeyspace {
     pub(super) async fn fetch(connection: &Connection, name: &str) -> Result<Self, Failure> {
         let sent_ms = now_ms();
-        let view = connection.fetch_overview().await.map_err(|it| it.state("nothing was loaded"))?;
+        let view =
+            connection.fetch_overview().await.map_err(|it| it.state("nothing was loaded"))?;
         let mut keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
         let keyspace = keyspaces.find(|keyspace| keyspace.name == name).ok_or_else(|| {
             Failure::new(

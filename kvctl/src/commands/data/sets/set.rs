@@ -31,7 +31,8 @@ impl Set {
         connection: &Connection,
         name: &OsStr,
     ) -> Result<Self, Failure> {
-        let delimiter = find_group_delimiter(&connection.fetch_metadata().await?, &settings.keyspace)?;
+        let delimiter =
+            find_group_delimiter(&connection.fetch_metadata().await?, &settings.keyspace)?;
         Self::new(name.as_bytes(), &delimiter)
     }
 

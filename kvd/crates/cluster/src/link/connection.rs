@@ -9,6 +9,7 @@ use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{levels, witness};
 use crate::node::Node;
 use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
+use crate::node::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::peer::Peer;
 use crate::node::wire::start_from_wire;
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
@@ -211,7 +212,7 @@ impl Link {
             true = reloaded => {}
         }
         loop {
-            match connect(&self.node, &self.peer).await {
+            match Box::pin(connect(&self.node, &self.peer)).await {
                 Ok(next) => return next,
                 Err(error) => {
                     let reason = error.why;
@@ -296,11 +297,20 @@ impl Link {
                 Ok(None) => return "closed the connection".to_owned(),
                 Err(status) => {
                     if is_removed_error(&status) {
-                        self.node.layouts.set_removed_by(self.peer.uid, true);
+                        self.record_removal_report();
                     }
                     return format_status(&status);
                 }
             }
+        }
+    }
+
+    /// Records that the peer considers this node removed, and contacts the members that must confirm
+    /// the removal.
+    fn record_removal_report(&self) {
+        self.node.layouts.set_removed_by(self.peer.uid, true);
+        if let Ok(cluster) = self.node.cluster() {
+            cluster.sampled_peers().for_each(|peer| peer.keep_linked_for(BACKGROUND_IDLE_TIMEOUT));
         }
     }
 
@@ -335,8 +345,12 @@ impl Link {
     ) {
         loop {
             let mut batch = Vec::new();
+            // Calls wait for the first response, which authenticates the peer and provides the clock
+            // estimate with which it detects forwarded writes that expired in transit.
+            let (connected, is_opening) = (self.peer.connected.notified(), self.peer.is_dormant());
             tokio::select! {
-                () = call_queue.wait_for_calls() => {}
+                () = connected, if is_opening => {}
+                () = call_queue.wait_for_calls(), if !is_opening => {}
                 () = self.peer.heartbeat_due.notified(), if self.lane == Lane::Requests => {
                     batch.push(self.build_heartbeat_call());
                 }
@@ -437,7 +451,10 @@ impl Link {
         let silent = activity.last_received.elapsed();
         let waiting_since = [activity.heartbeat_pending_since, activity.sending_since];
         let waited = waiting_since.iter().flatten().map(Instant::elapsed).max().unwrap_or_default();
-        let timeout = SILENT_AFTER + self.node.heartbeat_interval() - SMALL_CLUSTER_HEARTBEAT;
+        let timeout = match self.peer.is_dormant() {
+            true => SILENT_AFTER, // calls are waiting for the first response
+            false => SILENT_AFTER + self.node.heartbeat_interval() - SMALL_CLUSTER_HEARTBEAT,
+        };
         let (limits, round_trip) = ([timeout, SUSPECT_AFTER, PROBE_AFTER], self.peer.round_trip());
         let [timeout, suspect_after, probe_after] = std::array::from_fn(|at| {
             self.node.scale_timeout(limits[at]).max(round_trip * ROUND_TRIPS_MIN[at])
@@ -445,7 +462,7 @@ impl Link {
         if silent > timeout {
             return Err(format!("did not respond for {} s", timeout.as_secs()));
         }
-        if silent > suspect_after && waited > suspect_after && self.peer.is_usable() {
+        if silent > suspect_after && waited > suspect_after && self.peer.is_connected() {
             self.peer.mark_silent(suspect_after);
             self.node.liveness.link_changed.notify_one();
         }

@@ -2,7 +2,7 @@
 //! [`CallHandler`], and sends the responses, batching those that are ready at the same time.
 
 use super::messages::{self, LinkReceiver, LinkSender};
-use crate::membership::{levels, witness};
+use crate::membership::{levels, unknown_layouts, witness};
 use crate::node::wire::{is_same_start, start_from_wire};
 use crate::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, Uid};
@@ -114,11 +114,14 @@ pub async fn serve(
         node: Arc::clone(&node),
         from,
         is_bulk: first.bulk,
-        responses: answers,
+        responses: Arc::new(ResponseQueue {
+            answers,
+            link_kib_max: answers_kib,
+            link_kib: Arc::new(Semaphore::new(answers_kib)),
+            node_kib: Arc::clone(&node.links.response_kib),
+        }),
         calls_max,
         call_permits: Arc::new(Semaphore::new(calls_max)),
-        responses_kib: answers_kib,
-        response_permits: Arc::new(Semaphore::new(answers_kib)),
         coordinating: Arc::new(Semaphore::new(COORDINATED_MAX)),
     };
     match link.check_first_message(&first).await {
@@ -182,8 +185,9 @@ async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
     let _ = tokio::time::timeout(SILENT_AFTER, replies.reject(&rejection)).await; // the peer may have disconnected
 }
 
-/// A queued response and the memory permit that it holds until it is sent.
-type QueuedResponse = (Answer, OwnedSemaphorePermit);
+/// A queued response and its shares of the link's and the node's memory budgets. It is boxed because
+/// even an empty channel allocates space for 32 entries.
+type QueuedResponse = (Box<Answer>, (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>));
 
 /// Sends queued responses, batching those that are ready at the same time.
 async fn send_responses(
@@ -192,7 +196,7 @@ async fn send_responses(
     mut waiting: mpsc::Receiver<QueuedResponse>,
     replies: &mut LinkSender<LinkReply>,
 ) {
-    let mut ready = Vec::with_capacity(BATCH_RESPONSES_MAX);
+    let mut ready = Vec::new();
     while waiting.recv_many(&mut ready, BATCH_RESPONSES_MAX).await > 0 {
         // Yield so that responses that are almost ready join this batch, because a message costs
         // more than a response.
@@ -206,7 +210,7 @@ async fn send_responses(
         let mut rest = ready.drain(..).peekable();
         while let Some((answer, _memory)) = rest.next() {
             bytes += answer.encoded_len();
-            batch.push(answer);
+            batch.push(*answer);
             if bytes < BATCH_BYTES && rest.peek().is_some() {
                 continue;
             }
@@ -233,11 +237,9 @@ pub struct InboundConnection {
     pub is_bulk: bool,
     /// Permits for the writes that this node coordinates on behalf of the peer.
     pub coordinating: Arc<Semaphore>,
-    responses: mpsc::Sender<QueuedResponse>,
+    responses: Arc<ResponseQueue>,
     calls_max: usize,
     call_permits: Arc<Semaphore>,
-    responses_kib: usize,
-    response_permits: Arc<Semaphore>,
 }
 
 impl InboundConnection {
@@ -258,7 +260,10 @@ impl InboundConnection {
         let peer = cluster.peers.get(&self.from);
         let peer = peer.ok_or_else(|| errors::sender_not_a_member("the sender is not a member"))?;
         match self.is_bulk {
-            false => witness::check_peer_start(&self.node, &cluster, peer, reported).await,
+            false => {
+                witness::wait_for_check_in(&self.node, self.from).await;
+                witness::check_peer_start(&self.node, &cluster, peer, reported).await
+            }
             true if witness::is_known_start(peer, reported) => Ok(StartCheck::Known),
             true => Err(errors::sender_not_a_member(
                 "the bulk link was opened before the request link was established",
@@ -296,6 +301,11 @@ impl InboundConnection {
             if !is_same_start(stamp.start.as_ref(), start.as_ref()) {
                 return None; // the peer has a new incarnation and will open a new link
             }
+            let recorded =
+                unknown_layouts::record((&self.node, &cluster), self.from, &stamp, &request.calls);
+            if let Err(failure) = recorded.await {
+                return Some(failure);
+            }
             answers.handle_calls(self, &cluster, &stamp, request.calls).await;
             next = calls.next().await;
         }
@@ -304,8 +314,7 @@ impl InboundConnection {
 
     /// Sends the response to a call.
     pub async fn respond(&self, id: u64, outcome: Result<answer::Body, Failure>) {
-        let (answers, memory) = (&self.responses, &self.response_permits);
-        queue_response(answers, (memory, self.responses_kib), id, outcome).await;
+        self.responses.push(id, outcome).await;
     }
 
     /// Runs a call in its own task and sends its response. The work is cancelled after `timeout`.
@@ -344,8 +353,7 @@ impl InboundConnection {
         let Ok(permits) = Arc::clone(&self.call_permits).acquire_many_owned(permits).await else {
             return;
         };
-        let (answers, memory) = (self.responses.clone(), Arc::clone(&self.response_permits));
-        let memory_kib = self.responses_kib;
+        let responses = Arc::clone(&self.responses);
         let summary = summary.map(|summary| (summary, Arc::clone(&self.node), self.from));
         self.node.spawn(async move {
             let began = clock::now();
@@ -358,7 +366,7 @@ impl InboundConnection {
                 record_peer_call(&node, from, &summary, began, outcomes.as_ref().map(failed));
             }
             for (id, outcome) in outcomes.unwrap_or_default() {
-                queue_response(&answers, (&memory, memory_kib), id, outcome).await;
+                responses.push(id, outcome).await;
             }
             drop(permits);
         });
@@ -381,17 +389,27 @@ pub fn record_peer_call(
     });
 }
 
-async fn queue_response(
-    answers: &mpsc::Sender<QueuedResponse>,
-    (memory, memory_kib): (&Arc<Semaphore>, usize),
-    id: u64,
-    outcome: Result<answer::Body, Failure>,
-) {
-    let body = Some(outcome.unwrap_or_else(answer::Body::Refused));
-    let answer = Answer { id, body };
-    let kib = (answer.encoded_len() / 1024 + 1).min(memory_kib) as u32;
-    let Ok(memory) = Arc::clone(memory).acquire_many_owned(kib).await else { return };
-    let _ = answers.send((answer, memory)).await; // the link may have closed
+/// The sending end of a link's response queue.
+struct ResponseQueue {
+    answers: mpsc::Sender<QueuedResponse>,
+    link_kib_max: usize,
+    link_kib: Arc<Semaphore>,
+    node_kib: Arc<Semaphore>,
+}
+
+impl ResponseQueue {
+    async fn push(&self, id: u64, outcome: Result<answer::Body, Failure>) {
+        let body = Some(outcome.unwrap_or_else(answer::Body::Refused));
+        let answer = Box::new(Answer { id, body });
+        let kib = (answer.encoded_len() / 1024 + 1).min(self.link_kib_max) as u32;
+        let Ok(on_link) = Arc::clone(&self.link_kib).acquire_many_owned(kib).await else { return };
+        // Small responses are exempt, so that stalled peers cannot delay the heartbeats of others.
+        let on_node = match kib > 1 {
+            true => Arc::clone(&self.node_kib).acquire_many_owned(kib).await.ok(),
+            false => None,
+        };
+        let _ = self.answers.send((answer, (on_link, on_node))).await; // the link may have closed
+    }
 }
 
 /// Checks that a message was sent by the cluster member `from` and is addressed to this node.

@@ -24,8 +24,10 @@ const MESSAGE: u8 = 1;
 /// Frame type of the error message that a node sends before closing a link that it has rejected.
 const REFUSAL: u8 = 2;
 
-/// Minimum number of free bytes to reserve in the receive buffer before each read.
-const READ_BYTES: usize = 16 * 1024;
+/// The range of free space that is reserved in the receive buffer before each read. A link starts at
+/// the minimum, because most links of a large cluster carry only heartbeats.
+const READ_BYTES_MIN: usize = 1024;
+const READ_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum size, in bytes, of a write buffer that is kept for reuse. Larger buffers are freed.
 const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
@@ -109,6 +111,7 @@ impl From<io::Error> for FrameError {
 pub struct FrameReader {
     stream: ReadHalf<Box<dyn Stream>>,
     buffer: BytesMut,
+    read_bytes: usize,
 }
 
 /// Writes frames to a stream.
@@ -122,7 +125,11 @@ pub struct FrameWriter {
 /// from it.
 pub fn split_stream(stream: Box<dyn Stream>, received: &[u8]) -> (FrameReader, FrameWriter) {
     let (reading, writing) = tokio::io::split(stream);
-    let reader = FrameReader { stream: reading, buffer: BytesMut::from(received) };
+    let reader = FrameReader {
+        stream: reading,
+        buffer: BytesMut::from(received),
+        read_bytes: READ_BYTES_MIN,
+    };
     (reader, FrameWriter { stream: writing, buffer: BytesMut::new() })
 }
 
@@ -184,11 +191,15 @@ impl FrameReader {
     /// length.
     async fn fill_buffer(&mut self, needed: usize) -> io::Result<bool> {
         let buffered = self.buffer.len();
-        self.buffer.reserve(needed.saturating_sub(buffered).min(buffered).max(READ_BYTES));
+        self.buffer.reserve(needed.saturating_sub(buffered).min(buffered).max(self.read_bytes));
         match self.stream.read_buf(&mut self.buffer).await {
             // A peer that crashes does not send a TLS `close_notify`.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-            read => Ok(read? > 0),
+            Err(error) => Err(error),
+            Ok(read) => {
+                self.read_bytes = (2 * read).clamp(self.read_bytes, READ_BYTES_MAX);
+                Ok(read > 0)
+            }
         }
     }
 }

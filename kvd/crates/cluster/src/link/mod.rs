@@ -1,6 +1,6 @@
-//! Peer connections. A node has two links to every other member: a request link, which is always
-//! open, and a bulk link for background work. The bulk link is opened on demand and is closed when
-//! the request link fails.
+//! Peer connections. A node has two links to a peer: a request link, and a bulk link for background
+//! work. The bulk link is opened on demand and is closed when the request link fails.
+//! [`crate::node::links`] decides which peers have a request link.
 //!
 //! `connection` implements the outbound side, [`inbound`] serves connections opened by peers, and
 //! [`messages`] implements message framing.
@@ -10,11 +10,13 @@ pub mod inbound;
 pub mod messages;
 
 use crate::membership::{forming, witness};
+use crate::node::Node;
 use crate::node::lane::{CallReceiver, Lane};
-use crate::node::peer::{LaneReceivers, Peer};
-use crate::node::{Cluster, Node};
+use crate::node::links::LaneReceivers;
+use crate::node::peer::Peer;
 use connection::{Connection, Link, LinkOutcome};
 use kvd_runtime::clock;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,32 +30,21 @@ const INVITE_DELAY: Duration = Duration::from_secs(3);
 /// Delay before reconnecting a failed bulk link (the peer connection for background work).
 const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// Maintains links to all members until the node stops.
+/// Runs each requested link in its own task until the node stops.
 pub async fn run(node: Arc<Node>) {
-    let mut changes = node.layouts.subscribe();
+    witness::connect_to_witnesses(&node);
     loop {
-        if let Ok(cluster) = node.cluster() {
-            start_links_to_new_peers(&node, &cluster);
+        for (peer, LaneReceivers { requests, bulk }) in node.links.take_pending().await {
+            let this = Arc::clone(&node);
+            node.spawn(async move {
+                tokio::select! {
+                    () = peer.retired.cancelled() => {}
+                    () = peer.release_link_when_idle() => {}
+                    () = maintain_bulk_link(&this, &peer, bulk) => {}
+                    () = maintain_request_link(&this, &peer, requests) => {}
+                }
+            });
         }
-        if changes.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-fn start_links_to_new_peers(node: &Arc<Node>, cluster: &Cluster) {
-    for peer in cluster.peers.values() {
-        let Some(LaneReceivers { requests, bulk }) = peer.take_receivers() else { continue };
-        let (peer, this) = (Arc::clone(peer), Arc::clone(node));
-        node.spawn(async move {
-            let links = async {
-                tokio::join!(
-                    maintain_request_link(&this, &peer, requests),
-                    maintain_bulk_link(&this, &peer, bulk)
-                );
-            };
-            peer.retired.run_until_cancelled(links).await;
-        });
     }
 }
 
@@ -61,7 +52,8 @@ fn start_links_to_new_peers(node: &Arc<Node>, cluster: &Cluster) {
 async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
     let (mut backoff, mut may_defer) = (BACKOFF_MIN, true);
     loop {
-        match connection::connect(node, peer).await {
+        // Rarely used futures are boxed to keep idle links small.
+        match Box::pin(connection::connect(node, peer)).await {
             Ok(connection) => {
                 let (reason, ever_responded) =
                     run_link(node, peer, Lane::Requests, connection, &mut call_queue).await;
@@ -73,13 +65,17 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
             }
             // The peer is blank. It either missed its invitation, or lost its disk and now has a
             // new identity.
-            Err(error) if error.blank && std::mem::take(&mut may_defer) && !is_inviter(node) => {
-                let delay = INVITE_DELAY + jitter(node.heartbeat_interval() * 2);
-                let _ = tokio::time::timeout(delay, peer.reconnect.notified()).await;
-                continue;
-            }
-            Err(error) if error.blank => {
-                if let Err(reason) = forming::invite(node, peer).await {
+            Err(error) if error.blank && (peer.is_permanent() || is_inviter(node)) => {
+                if peer.is_dormant() {
+                    record_link_failure(node, peer, "has not joined the cluster yet");
+                    call_queue.fail_all(&peer.unavailable_reason());
+                }
+                if std::mem::take(&mut may_defer) && !is_inviter(node) {
+                    let delay = INVITE_DELAY + jitter(node.heartbeat_interval() * 2);
+                    let _ = tokio::time::timeout(delay, peer.reconnect.notified()).await;
+                    continue;
+                }
+                if let Err(reason) = Box::pin(forming::invite(node, peer)).await {
                     record_link_failure(node, peer, &reason);
                 }
             }
@@ -121,8 +117,15 @@ fn record_link_failure(node: &Node, peer: &Peer, reason: &str) {
 async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
     loop {
         call_queue.wait_for_calls().await;
-        let gone = peer.disconnected.notified();
-        if !peer.is_usable() {
+        let (connected, mut gone) = (peer.connected.notified(), pin!(peer.disconnected.notified()));
+        if peer.is_dormant() {
+            tokio::select! {
+                () = connected => {}
+                () = &mut gone => {}
+            }
+            continue;
+        }
+        if !peer.is_connected() {
             call_queue.fail_all(&peer.unavailable_reason());
             continue;
         }
@@ -135,7 +138,7 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: 
             }
         };
         let (reason, pause) = tokio::select! {
-            reason = run => (reason, BULK_RECONNECT_DELAY),
+            reason = Box::pin(run) => (reason, BULK_RECONNECT_DELAY),
             () = gone => (peer.unavailable_reason(), Duration::ZERO),
         };
         if reason == connection::IDLE {

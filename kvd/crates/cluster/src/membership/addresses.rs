@@ -4,11 +4,13 @@
 //! peer or a client before its first request arrives. A peer that connects from an address that is
 //! not known yet is treated as a client until it reconnects.
 
+use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt};
+use kvd_core::id::Uid;
 use kvd_net::listener::MemberLookup;
 use kvd_runtime::clock;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -30,8 +32,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// for one snapshot of the cluster state.
 #[derive(Default)]
 struct LiteralAddresses {
-    /// The [`Cluster::digest`] of the snapshot that the addresses came from.
-    digest: u64,
+    /// The members that the addresses came from.
+    peers: Arc<BTreeMap<Uid, Arc<Peer>>>,
     addresses: HashSet<IpAddr>,
 }
 
@@ -47,8 +49,8 @@ struct ResolvedHost {
 pub struct MemberAddresses {
     node: Arc<Node>,
     known: Mutex<LiteralAddresses>,
-    /// DNS results for the members' host names, keyed by host name. An entry is removed when its
-    /// member leaves the cluster.
+    /// DNS results for the members' host names, keyed by host name. An entry is removed when this
+    /// node no longer has a link to its member.
     names: Mutex<HashMap<String, ResolvedHost>>,
 }
 
@@ -75,7 +77,9 @@ impl MemberAddresses {
     /// Resolves the host names that are new, stale, or due for a retry.
     async fn resolve_due_hosts(&self) {
         let Ok(cluster) = self.node.cluster() else { return };
-        let addresses = cluster.peers.values().map(|peer| &peer.address);
+        // A sparse cluster has too many names to resolve them all periodically.
+        let linked = cluster.linked_peers();
+        let addresses = linked.iter().map(|peer| &peer.address);
         let named: HashSet<&String> =
             addresses.filter(|address| address.parse::<SocketAddr>().is_err()).collect();
         let due: Vec<&String> = {
@@ -112,9 +116,9 @@ impl MemberLookup for MemberAddresses {
     fn is_member(&self, address: IpAddr) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
         let mut known = lock_ignoring_poison(&self.known);
-        if known.digest != cluster.digest {
+        if !Arc::ptr_eq(&known.peers, &cluster.peers) {
             *known = LiteralAddresses {
-                digest: cluster.digest,
+                peers: Arc::clone(&cluster.peers),
                 addresses: collect_literal_addresses(&cluster),
             };
         }

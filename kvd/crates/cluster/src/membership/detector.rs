@@ -5,12 +5,16 @@
 //!
 //! Gossip packets are sent as calls on the peer links. A packet addressed to a node without a link
 //! is dropped, and its contents are retransmitted in later packets. Request routing depends only on
-//! the links, never on the failure detector.
+//! the links, never on SWIM.
+//!
+//! A sparse cluster uses the member directory instead; see the `directory` module.
 
+use super::directory::DirectoryDetector;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use foca::{Config, Foca, Member, NoCustomBroadcast, PeriodicParams, Runtime, Timer};
 use kvd_core::id::Uid;
+use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::gossip::{self, GossipIdentity, PACKET_BYTES_MAX, PacketCodec};
 use kvd_core::membership::liveness::{
     GossipState, LivenessAction, LivenessMonitor, Observation, PAUSE_THRESHOLD_MS, State,
@@ -18,7 +22,7 @@ use kvd_core::membership::liveness::{
 use kvd_core::membership::starvation::StarvationMonitor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use proto::v1::{GossipCall, Level, call};
+use proto::v1::{GossipCall, Level, MemberReports, call};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
@@ -35,6 +39,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum interval between checks while every peer is either connected or down. A link change
 /// triggers a check sooner.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The minimum and maximum intervals between checks in a sparse cluster.
+const SPARSE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const SPARSE_IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time limit for the response to a gossip packet.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,8 +81,9 @@ fn build_foca_config() -> Config {
 /// A node's failure detector.
 pub struct FailureDetector {
     node: Arc<Node>,
-    /// The SWIM protocol state, or `None` until the node belongs to a cluster.
+    /// The SWIM protocol state, or `None` unless the node belongs to a full mesh.
     swim: Mutex<Option<Swim>>,
+    directory: Arc<DirectoryDetector>,
 }
 
 type SwimProtocol = Foca<GossipIdentity, PacketCodec, SmallRng, NoCustomBroadcast>;
@@ -198,7 +207,7 @@ fn build_gossip_identity(node: &Node) -> GossipIdentity {
 impl FailureDetector {
     /// Creates the failure detector for `node`.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
-        Arc::new(Self { node: Arc::clone(node), swim: Mutex::default() })
+        Arc::new(Self { node: Arc::clone(node), swim: Mutex::default(), directory: Arc::default() })
     }
 
     /// Monitors the other members until the node stops.
@@ -211,16 +220,26 @@ impl FailureDetector {
         let mut starvation = StarvationMonitor::default();
         loop {
             let checked_at = clock::now();
-            let mut next_check = checked_at + CHECK_INTERVAL;
+            let mut earliest = checked_at + CHECK_INTERVAL;
+            let mut next_check = earliest;
             if let Ok(cluster) = self.node.cluster() {
-                if !members.as_ref().is_some_and(|known| known.iter().eq(cluster.peers.keys())) {
+                if cluster.is_sparse {
+                    (members, *lock_ignoring_poison(&self.swim)) = (None, None);
+                    self.directory.check(&self.node, &cluster);
+                    earliest = checked_at + SPARSE_CHECK_INTERVAL;
+                    next_check = clock::next_tick(checked_at, SPARSE_IDLE_CHECK_INTERVAL);
+                } else if !members
+                    .as_ref()
+                    .is_some_and(|known| known.iter().eq(cluster.peers.keys()))
+                {
                     members = Some(cluster.peers.keys().copied().collect());
+                    self.directory.reset();
+                    // The last sparse check may have run concurrently with the layout change.
+                    cluster.peers.values().for_each(|peer| peer.set_permanent(true));
                     self.sync_members(&cluster);
                 }
                 report_status_change(&self.node, &cluster, &mut reported);
-                self.node
-                    .admission
-                    .set_round_trip(cluster.longest_round_trip(cluster.peers.keys()));
+                self.node.admission.set_round_trip(cluster.links.refresh_round_trip());
                 if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
                     check_all_peers(&self.node, &cluster, swim);
                     next_check = next_check.max(swim.next_check(&cluster));
@@ -228,7 +247,7 @@ impl FailureDetector {
             }
             let link_changed = self.node.liveness.link_changed.notified();
             if tokio::time::timeout_at(next_check, link_changed).await.is_ok() {
-                next_check = clock::now().max(checked_at + CHECK_INTERVAL);
+                next_check = clock::now().max(earliest);
                 tokio::time::sleep_until(next_check).await;
             }
             // A small cluster has too few links for reconnections to overload it.
@@ -263,6 +282,11 @@ impl FailureDetector {
         swim.drive(node, cluster, |foca, actions| foca.apply_many(all.into_iter(), false, actions));
     }
 
+    /// Handles a peer's updates to the member directory.
+    pub fn handle_reports(&self, reports: &MemberReports) -> MemberReports {
+        self.directory.handle_reports(&self.node, reports)
+    }
+
     /// Handles a gossip packet from a peer.
     pub fn handle_packet(
         &self,
@@ -281,13 +305,12 @@ impl FailureDetector {
     }
 }
 
-/// Sends an early heartbeat to every peer if this node's ability to serve requests has changed since
+/// Sends an early heartbeat to each neighbor if this node's ability to serve requests has changed since
 /// `reported`. In a large cluster, the next periodic heartbeat may be many seconds away.
-fn report_status_change(node: &Node, cluster: &Cluster, reported: &mut Option<[bool; 3]>) {
-    let (admission, is_eligible) = (&node.admission, node.read_eligibility.is_eligible());
-    let status = [admission.is_closed(), admission.is_disk_full(), is_eligible];
+fn report_status_change(node: &Node, cluster: &Cluster, reported: &mut Option<MemberStatus>) {
+    let status = node.member_status();
     if reported.replace(status).is_some_and(|before| before != status) && !cluster.is_small() {
-        cluster.peers.values().for_each(|peer| peer.heartbeat_due.notify_one());
+        cluster.neighbor_peers().for_each(|peer| peer.heartbeat_due.notify_one());
     }
 }
 

@@ -5,8 +5,8 @@ use super::mark_encoding::{MarkEncoding, decode_partition_set};
 use crate::node::wire;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{
-    History, HistoryError, PastLayout, RebalanceControl, SettledLayout, TransitionMark,
-    TransitionMarks,
+    History, HistoryError, PastLayout, ProgressDelta, RebalanceControl, SettledLayout,
+    TransitionMark, TransitionMarks,
 };
 use kvd_core::placement::layout::Layout;
 use prost::Message;
@@ -24,19 +24,16 @@ pub fn to_wire(
     encoding: MarkEncoding,
 ) -> v1::History {
     let mut result = to_wire_ids_only(history, encoding);
-    let mut earlier: BTreeMap<LayoutId, &Layout> = BTreeMap::new();
-    for layout in history.layouts() {
+    for (at, layout) in history.layouts().iter().enumerate() {
         if !known.contains(&layout.id()) {
-            let base = layout.parents().iter().find_map(|id| earlier.get(id));
-            match base {
-                Some(base) => result.deltas.push(v1::LayoutDelta {
-                    base_id: base.id().to_bytes().to_vec().into(),
-                    delta: layout.encode_delta(base).into(),
+            match history.encode_layout_delta(at) {
+                Some((base, delta)) => result.deltas.push(v1::LayoutDelta {
+                    base_id: base.to_bytes().to_vec().into(),
+                    delta: delta.to_vec().into(),
                 }),
                 None => result.layouts.push(layout.encode().into()),
             }
         }
-        earlier.insert(layout.id(), layout);
     }
     result
 }
@@ -48,6 +45,26 @@ fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
         at_ms: settled.at_ms,
         past: settled.past.iter().map(past_layout_to_wire).collect(),
     };
+    let reports = [history.acknowledged(), history.handed_off()];
+    v1::History {
+        layout_ids: history.layouts().iter().map(|it| it.id().to_bytes().to_vec().into()).collect(),
+        settled: history.settled().iter().map(settled).collect(),
+        ..encode_progress(history.marks(), reports, history.control(), encoding)
+    }
+}
+
+/// Encodes a progress delta as a history without layouts.
+pub fn progress_to_wire(delta: &ProgressDelta) -> v1::History {
+    let reports = [&delta.acknowledged, &delta.handed_off];
+    encode_progress(&delta.marks, reports, delta.control, MarkEncoding::Sparse)
+}
+
+fn encode_progress(
+    marks: &TransitionMarks,
+    [acknowledged, handed_off]: [&BTreeMap<Uid, LayoutId>; 2],
+    control: RebalanceControl,
+    encoding: MarkEncoding,
+) -> v1::History {
     let mark =
         |((layout, keyspace, uid), mark): (&(LayoutId, KeyspaceId, Uid), &TransitionMark)| {
             let bits = mark.synced.bits().max(mark.closed.bits());
@@ -64,19 +81,16 @@ fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
         uid: uid.to_bytes().to_vec().into(),
         layout_id: layout.to_bytes().to_vec().into(),
     };
-    let control = history.control();
     v1::History {
-        layouts: Vec::new(),
-        layout_ids: history.layouts().iter().map(|it| it.id().to_bytes().to_vec().into()).collect(),
-        deltas: Vec::new(),
-        settled: history.settled().iter().map(settled).collect(),
-        marks: history.marks().iter().map(mark).collect(),
-        left: history.acknowledged().iter().map(left).collect(),
+        marks: marks.iter().map(mark).collect(),
+        left: acknowledged.iter().map(left).collect(),
+        handed_off: handed_off.iter().map(left).collect(),
         control: Some(v1::OpControl {
             stamp: control.stamp,
             paused: control.paused,
             bytes_per_second: control.bytes_per_second,
         }),
+        ..v1::History::default()
     }
 }
 
@@ -145,11 +159,32 @@ pub fn from_wire(
 }
 
 fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<History, String> {
+    let ProgressDelta { marks, acknowledged, handed_off, control } = progress_from_wire(wire)?;
+    let history =
+        History::from_parts(layouts, settled_from_wire(wire)?, marks, acknowledged, control);
+    Ok(history.map_err(|error: HistoryError| error.to_string())?.with_handed_off(&handed_off))
+}
+
+/// Returns whether a received history differs from `local` at most in its progress.
+pub fn has_same_layouts(wire: &v1::History, local: &History) -> bool {
+    referenced_layout_ids(wire) == local.layouts().iter().map(|layout| layout.id()).collect()
+        && settled_from_wire(wire).is_ok_and(|settled| settled == *local.settled())
+}
+
+fn settled_from_wire(wire: &v1::History) -> Result<BTreeMap<LayoutId, SettledLayout>, String> {
     let mut settled = BTreeMap::new();
     for it in &wire.settled {
         let past = it.past.iter().map(past_layout_from_wire).collect::<Result<_, _>>()?;
         settled.insert(decode_layout_id(&it.layout_id)?, SettledLayout { at_ms: it.at_ms, past });
     }
+    Ok(settled)
+}
+
+/// Decodes the transition progress in a history.
+///
+/// # Errors
+/// Returns a description of the problem if the message is malformed.
+pub fn progress_from_wire(wire: &v1::History) -> Result<ProgressDelta, String> {
     let mut marks = TransitionMarks::default();
     for it in &wire.marks {
         let key = (decode_layout_id(&it.layout_id)?, KeyspaceId(it.keyspace), decode_uid(&it.uid)?);
@@ -160,17 +195,20 @@ fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<Histor
         let mark = TransitionMark { synced: parts(&it.synced)?, closed: parts(&it.closed)? };
         marks.merge_mark(key, &mark);
     }
-    let left =
-        wire.left.iter().map(|it| Ok((decode_uid(&it.uid)?, decode_layout_id(&it.layout_id)?)));
-    let left = left.collect::<Result<_, String>>()?;
+    let decode = |reports: &[v1::Left]| -> Result<BTreeMap<Uid, LayoutId>, String> {
+        reports
+            .iter()
+            .map(|it| Ok((decode_uid(&it.uid)?, decode_layout_id(&it.layout_id)?)))
+            .collect()
+    };
+    let (acknowledged, handed_off) = (decode(&wire.left)?, decode(&wire.handed_off)?);
     let control = wire.control.unwrap_or_default();
     let control = RebalanceControl {
         stamp: control.stamp,
         paused: control.paused,
         bytes_per_second: control.bytes_per_second,
     };
-    let history = History::from_parts(layouts, settled, marks, left, control);
-    history.map_err(|error: HistoryError| error.to_string())
+    Ok(ProgressDelta { marks, acknowledged, handed_off, control })
 }
 
 fn past_layout_from_wire(past: &v1::PastLayout) -> Result<PastLayout, String> {

@@ -6,26 +6,29 @@
 //! exchanges.
 
 use super::mark_encoding::MarkEncoding;
-use super::{documents, layout_rpc, witness};
+use super::{documents, layout_rpc, snapshot};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
+use futures_util::stream::{self, StreamExt};
 use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::Layout;
-use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
 use proto::v1::{LayoutAnswer, LayoutCall, Level};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time limit for a layout exchange with one peer.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum number of concurrent pushes of a new layout in a sparse cluster.
+const SPARSE_PUSHES_MAX: usize = 64;
 
 const FACT_CLUSTER: &str = "cluster";
 /// Name of the node metadata entry in which older kvd versions stored their only active layout.
@@ -67,7 +70,7 @@ pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
     let id = ClusterId::from_slice(id).ok_or("the stored cluster identity is corrupt")?;
     let secret = secret.try_into().map_err(|_| "the stored cluster identity is corrupt")?;
     let digest = documents::encode(&history, MarkEncoding::for_node(node)).1;
-    install_cluster_snapshot(node, id, secret, (history, digest));
+    snapshot::install(node, id, secret, (history, digest));
     Ok(())
 }
 
@@ -77,52 +80,11 @@ pub(super) async fn refresh_digest(node: &Node) {
     let _changing = node.layouts.changing.lock().await;
     let Ok(cluster) = node.cluster() else { return };
     let digest = documents::encode(&cluster.history, MarkEncoding::for_node(node)).1;
-    if digest != cluster.digest {
+    if digest != cluster.digest || snapshot::is_sparse(node, &cluster.history) != cluster.is_sparse
+    {
         let history = History::clone(&cluster.history);
-        install_cluster_snapshot(node, cluster.id, cluster.secret, (history, digest));
+        snapshot::install(node, cluster.id, cluster.secret, (history, digest));
     }
-}
-
-/// Replaces the node's in-memory snapshot of the cluster state. Existing peer connections are kept
-/// for members whose address has not changed.
-fn install_cluster_snapshot(
-    node: &Node,
-    id: ClusterId,
-    secret: [u8; 16],
-    (history, digest): (History, u64),
-) {
-    let before = node.cluster().ok();
-    // A node that was removed as dead is in no layout by the time it learns of its removal.
-    let region = history.region_of(node.uid).or(before.as_ref().map(|it| &it.region));
-    let region = region.cloned().unwrap_or_default();
-    let (mut peers, mut regions) = (BTreeMap::new(), BTreeSet::from([region.clone()]));
-    for member in history.members().into_iter().filter(|member| member.uid != node.uid) {
-        regions.insert(member.region.clone());
-        let kept = before.as_ref().and_then(|cluster| cluster.peers.get(&member.uid));
-        let kept = kept.filter(|peer| peer.address == member.address).cloned();
-        let peer = kept.unwrap_or_else(|| {
-            let remote_region = Some(member.region).filter(|it| *it != region);
-            Peer::new(
-                member.uid,
-                member.address,
-                remote_region,
-                witness::load_start(node, member.uid),
-            )
-        });
-        peers.insert(member.uid, peer);
-    }
-    let sealer = ContextSealer::new(id, secret);
-    let layout = Arc::clone(history.head());
-    let history = Arc::new(history);
-    let cluster =
-        Arc::new(Cluster { id, sealer, secret, layout, history, digest, peers, region, regions });
-    node.liveness.sync_members(&cluster.peers);
-    node.layouts.install(Arc::clone(&cluster));
-    node.admission.changed.notify_one();
-    let before = before.iter().flat_map(|cluster| cluster.peers.values());
-    let stays =
-        |peer: &Arc<Peer>| cluster.peers.get(&peer.uid).is_some_and(|now| Arc::ptr_eq(now, peer));
-    before.filter(|peer| !stays(peer)).for_each(|peer| peer.retire());
 }
 
 /// Writes the cluster identity and layouts to disk, then makes them the node's in-memory cluster
@@ -135,17 +97,25 @@ pub(super) async fn persist_and_install(
 ) -> Result<(), Failure> {
     let mut cluster = id.to_bytes().to_vec();
     cluster.extend(secret);
-    let (encoded, digest) = documents::encode(&history, MarkEncoding::for_node(node));
+    let (encoded, digest) =
+        node.offload(|| documents::encode(&history, MarkEncoding::for_node(node)));
     let before = node.cluster().ok();
     // Persist the layouts before the history that refers to them. The cluster identity also
     // precedes the history, which is ignored without it. The identity never changes, so it is
     // written only once.
+    // The layouts of a history in transition are known to be stored, and are too large to read back.
+    let installed =
+        before.iter().filter(|it| !it.history.is_settled()).flat_map(|it| it.history.layouts());
+    let installed: BTreeSet<LayoutId> = installed.map(|layout| layout.id()).collect();
     for layout in history.layouts() {
+        if installed.contains(&layout.id()) {
+            continue;
+        }
         let name = layout_entry_name(layout.id());
         let existing =
             node.store.node_metadata(&name).map_err(|error| store_error_to_failure(&error))?;
         if existing.is_none() {
-            put_metadata(node, &name, layout.encode()).await?;
+            put_metadata(node, &name, node.offload(|| layout.encode())).await?;
         }
     }
     if before.is_none() {
@@ -153,7 +123,7 @@ pub(super) async fn persist_and_install(
     }
     put_metadata(node, FACT_HISTORY, encoded).await?;
     let stays: BTreeSet<LayoutId> = history.layouts().iter().map(|it| it.id()).collect();
-    install_cluster_snapshot(node, id, secret, (history, digest));
+    node.offload(|| snapshot::install(node, id, secret, (history, digest)));
     // Delete obsolete layouts after installing, without awaiting, so that this happens even if the
     // caller is cancelled. Otherwise the next change could assume that a layout about to be deleted
     // is still stored.
@@ -164,7 +134,7 @@ pub(super) async fn persist_and_install(
     Ok(())
 }
 
-async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Failure> {
+pub(super) async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Failure> {
     let stored = node.store.put_node_metadata(name, value).await;
     stored
         .map_err(|_| errors::storage_writer_exited())?
@@ -224,7 +194,9 @@ fn guess_known_layouts(cluster: &Cluster, peer: &Peer) -> BTreeSet<LayoutId> {
     let is_reported = |layout: &Arc<Layout>| {
         reported.as_ref().is_some_and(|it| it.id[..] == layout.id().to_bytes())
     };
-    let count = layouts.iter().position(is_reported).map_or(0, |index| index + 1);
+    // Every member has acknowledged the oldest layout, including those that never had a link.
+    let count =
+        layouts.iter().position(is_reported).map_or(cluster.is_sparse.into(), |index| index + 1);
     layouts[..count].iter().map(|layout| layout.id()).chain(peer.layouts()).collect()
 }
 
@@ -237,17 +209,22 @@ pub async fn handle_layout_call(
     layout_rpc::serve_call(node, from, received, |theirs| merge_history(node, theirs)).await
 }
 
-async fn merge_history(node: &Arc<Node>, theirs: History) -> Result<(), Failure> {
+async fn merge_history(node: &Arc<Node>, theirs: Arc<History>) -> Result<(), Failure> {
     // Most exchanges contain nothing new, so check before taking the lock.
     let ours = Arc::clone(&node.cluster()?.history);
-    let compare = move || (!ours.merge(&theirs).is_ok_and(|it| it == *ours)).then_some(theirs);
-    let compared = blocking::spawn(compare).await;
-    let compared =
-        compared.map_err(|_| errors::internal_error("failed to merge layout histories"))?;
-    let Some(theirs) = compared else { return Ok(()) };
+    let (base, other) = (Arc::clone(&ours), Arc::clone(&theirs));
+    let merge = move || base.merge(&other).map(|merged| (merged != *base).then_some(merged));
+    let merged = blocking::spawn(merge).await;
+    let merged = merged.map_err(|_| errors::internal_error("failed to merge layout histories"))?;
+    let Some(merged) = merged.transpose() else { return Ok(()) };
     let _changing = node.layouts.changing.lock().await;
     let cluster = node.cluster()?;
-    merge_history_locked(node, &cluster, &theirs).await
+    match merged {
+        Ok(merged) if Arc::ptr_eq(&cluster.history, &ours) => {
+            replace_history(node, &cluster, merged).await
+        }
+        _ => merge_history_locked(node, &cluster, &theirs).await,
+    }
 }
 
 pub(super) async fn merge_history_locked(
@@ -255,7 +232,7 @@ pub(super) async fn merge_history_locked(
     cluster: &Cluster,
     theirs: &History,
 ) -> Result<(), Failure> {
-    let merged = cluster.history.merge(theirs);
+    let merged = node.offload(|| cluster.history.merge(theirs));
     let merged = merged.map_err(|error| errors::sender_not_a_member(error.to_string()))?;
     if merged == *cluster.history {
         return Ok(());
@@ -293,7 +270,7 @@ pub async fn update_history(
 ) -> Result<bool, Failure> {
     let _changing = node.layouts.changing.lock().await;
     let cluster = node.cluster()?;
-    match update(&cluster.history)? {
+    match node.offload(|| update(&cluster.history))? {
         Some(next) if next != *cluster.history => {
             replace_history(node, &cluster, next).await?;
             Ok(true)
@@ -303,13 +280,19 @@ pub async fn update_history(
 }
 
 /// Pushes the layout history to every responsive peer whose history digest differs from this
-/// node's, and waits for the pushes to finish.
+/// node's, and waits for the pushes to finish. A sparse cluster pushes only to the majority sample,
+/// which forms the top of the tree along which updates spread.
 pub async fn push_to_peers(node: &Arc<Node>) {
     let Ok(cluster) = node.cluster() else { return };
     let until = clock::now() + node.scale_timeout(EXCHANGE_TIMEOUT);
-    let behind = cluster.peers.values().filter(|peer| peer.is_usable());
-    let behind = behind.filter(|peer| peer.history_digest() != Some(cluster.digest));
-    let pushes = behind.map(|peer| async {
+    let mut behind: Vec<&Arc<Peer>> = match cluster.is_sparse {
+        true => cluster.sampled_peers().collect(),
+        false => cluster.peers.values().collect(),
+    };
+    behind.retain(|peer| peer.is_usable() && peer.history_digest() != Some(cluster.digest));
+    // Connect to all of them at once, because only the pushes need much memory.
+    behind.iter().for_each(|peer| peer.keep_linked_for(EXCHANGE_TIMEOUT));
+    let pushes = behind.into_iter().map(|peer| async {
         if let Err(reason) = push_layouts(node, &cluster, peer, until).await {
             tracing::warn!(
                 peer = cluster.name_of(peer.uid),
@@ -318,7 +301,8 @@ pub async fn push_to_peers(node: &Arc<Node>) {
             );
         }
     });
-    futures_util::future::join_all(pushes).await;
+    let limit = cluster.is_sparse.then_some(SPARSE_PUSHES_MAX);
+    stream::iter(Vec::from_iter(pushes)).for_each_concurrent(limit, std::convert::identity).await;
 }
 
 /// Exchanges layout histories with a peer that reported a layout mismatch, so that the node with
@@ -339,7 +323,11 @@ pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool
         && let Ok(cluster) = node.cluster()
         && let Some(peer) = cluster.peers.get(&peer)
     {
-        exchange_on_node_runtime(node, peer).await;
+        // Many requests may arrive with the same new layout, and one exchange per peer is enough.
+        let _fetching = peer.fetching_layout.lock().await;
+        if !knows(node) {
+            exchange_on_node_runtime(node, peer).await;
+        }
     }
     knows(node)
 }

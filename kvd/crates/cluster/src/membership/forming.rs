@@ -9,11 +9,12 @@ use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
 use crate::node::wire::keyspace_from_wire;
 use crate::node::{Cluster, Node};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_core::id::{ClusterId, Uid};
 use kvd_core::membership::feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Keyspace, Layout, Member};
-use kvd_core::placement::layout::{REPLICAS_MAX, RegionId};
+use kvd_core::placement::layout::{MEMBERS_UNGATED_MAX, REPLICAS_MAX, RegionId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::replica_client::ReplicaClient;
@@ -30,7 +31,10 @@ use tonic::transport::Channel;
 /// cluster.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum time that cluster creation waits for links to all members to be established.
+/// Maximum number of nodes whose identity is requested concurrently.
+const IDENTIFY_CALLS_MAX: usize = 256;
+
+/// Maximum time that cluster creation waits for links, per [`IDENTIFY_CALLS_MAX`] members.
 const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a cluster from the uninitialized nodes listed in `request`. The list must include this
@@ -54,6 +58,12 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
             ));
         }
         let required = feature::Feature::Regions.level();
+        for it in &members {
+            require_compatible_level(|| it.member.name.clone(), it.level, required)?;
+        }
+    }
+    if members.len() > MEMBERS_UNGATED_MAX {
+        let required = feature::Feature::LargeClusters.level();
         for it in &members {
             require_compatible_level(|| it.member.name.clone(), it.level, required)?;
         }
@@ -102,11 +112,15 @@ fn suggest_replacement(node: &Node, mut failure: Failure) -> Failure {
 }
 
 async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
-    let until = clock::now() + CONNECT_ALL_TIMEOUT;
+    let invited = cluster.linked_peers();
+    let until =
+        clock::now() + CONNECT_ALL_TIMEOUT * (1 + invited.len() / IDENTIFY_CALLS_MAX) as u32;
     loop {
-        let Some(absent) = cluster.peers.values().find(|peer| !peer.is_usable()) else {
+        let is_absent = |peer: &&Arc<Peer>| !peer.is_usable() || !peer.has_ever_responded();
+        let Some(absent) = invited.iter().find(is_absent) else {
             return Ok(());
         };
+        absent.keep_linked_for(INVITE_TIMEOUT);
         if clock::now() > until {
             let name = cluster.name_of(absent.uid);
             let mut failure = errors::node_unreachable(&name, &absent.health().unavailable_reason);
@@ -158,7 +172,7 @@ pub async fn identify_candidates(
         let level = feature::Level::from_wire(identity.protocol_level);
         Ok(Candidate { member, disk: (total, total.saturating_sub(free)), level })
     });
-    futures_util::future::join_all(requests).await.into_iter().collect()
+    stream::iter(Vec::from_iter(requests)).buffered(IDENTIFY_CALLS_MAX).try_collect().await
 }
 
 fn build_default_keyspace(
@@ -170,12 +184,12 @@ fn build_default_keyspace(
     if keyspace.regions.is_empty() {
         let (n, mut total) = (std::mem::take(&mut keyspace.n), 0);
         let is_linearizable = keyspace.mode() == proto::v1::Mode::Linearizable;
-        for region in members.iter().map(|member| &member.region) {
+        let mut seen = BTreeSet::new();
+        for region in members.iter().map(|member| &member.region).filter(|it| seen.insert(*it)) {
             let size = members.iter().filter(|member| member.region == *region).count();
             let n = if n == 0 { size.min(3) as u32 } else { n };
-            let is_listed = keyspace.regions.iter().any(|it| it.region == region.as_str());
             let fits = !is_linearizable && n.saturating_add(total) <= REPLICAS_MAX.into();
-            if !is_listed && (total == 0 || fits) {
+            if total == 0 || fits {
                 keyspace
                     .regions
                     .push(proto::v1::RegionReplicas { region: region.as_str().into(), n });
@@ -205,16 +219,15 @@ async fn request_identity(node: &Node, address: &str) -> Result<IdentifyReply, S
 /// Invites an uninitialized member to join the cluster. On failure, returns a description of the
 /// error.
 pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
+    let _permit = node.invitations.acquire().await;
     let cluster = node.cluster().map_err(|blank| blank.what)?;
     let request = AdoptRequest {
         cluster_id: cluster.id.to_bytes().to_vec().into(),
         cluster_name: cluster.layout.cluster_name().to_owned(),
         secret: cluster.secret.to_vec().into(),
-        history: Some(documents::to_wire(
-            &cluster.history,
-            &BTreeSet::new(),
-            MarkEncoding::for_node(node),
-        )),
+        history: Some(node.offload(|| {
+            documents::to_wire(&cluster.history, &BTreeSet::new(), MarkEncoding::for_node(node))
+        })),
         expected_uid: peer.uid.to_bytes().to_vec().into(),
         active_level: node.features.active_level().0,
     };

@@ -5,11 +5,12 @@
 //!
 //! To save bandwidth, the request is delta-compressed against the previous response from the same
 //! peer, and the response is delta-compressed against the request. Histories exchanged with a peer
-//! that runs an older release are not compressed.
+//! that runs an older release are not compressed. In a sparse cluster, histories that have the same
+//! layouts are instead sent as progress deltas, from which the receiver rebuilds the whole history.
 
 use super::documents::{self, DecodedHistory};
 use super::mark_encoding::MarkEncoding;
-use crate::node::delta_bases::{DeltaBase, ExchangeRole};
+use crate::node::delta_bases::{DeltaBase, ExchangeRole, ProgressBase};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use tokio::time::Instant;
 pub(super) struct HistoryResponse {
     /// The peer's layout history, or `None` if it refers to a layout that is neither included in
     /// the response nor stored on this node.
-    pub history: Option<History>,
+    pub history: Option<Arc<History>>,
     /// Whether the peer merged this node's history. False if the peer lacks a layout that the
     /// history refers to.
     pub is_merged: bool,
@@ -42,21 +43,79 @@ pub(super) async fn send_history(
     known: &BTreeSet<LayoutId>,
     until: Instant,
 ) -> Result<HistoryResponse, String> {
-    let ours = documents::to_wire(&cluster.history, known, MarkEncoding::for_node(node));
-    let answer = match call_with_delta(node, peer, &ours, until).await? {
-        Some(answer) => answer,
-        None => {
-            let request = LayoutCall { history: Some(ours), ..LayoutCall::default() };
-            call_peer(node, peer, request, until).await?
-        }
+    let (answer, sent) = match call_with_progress(node, cluster, peer, until).await? {
+        Some((answer, sent)) => (answer, Some(sent)),
+        None => (call_with_history(node, cluster, peer, known, until).await?, None),
     };
     let theirs = answer.history.ok_or("sent a response without a layout history")?;
-    peer.set_layouts(documents::referenced_layout_ids(&theirs));
-    let history = match decode_history(cluster, theirs).await? {
-        DecodedHistory::Complete(history) => Some(history),
-        DecodedHistory::Missing(_) => None,
+    let history = match sent.filter(|_| answer.is_progress) {
+        Some(sent) => Some(apply_progress(node, &sent, &theirs)?),
+        None => {
+            peer.set_layouts(documents::referenced_layout_ids(&theirs));
+            match decode_history(cluster, theirs).await? {
+                DecodedHistory::Complete(history) => Some(Arc::new(history)),
+                DecodedHistory::Missing(_) => None,
+            }
+        }
     };
+    if let Some(history) = history.clone().filter(|_| answer.digest != 0) {
+        node.layouts.progress_bases.insert(
+            peer.uid,
+            ExchangeRole::Caller,
+            (answer.digest, history),
+        );
+    }
     Ok(HistoryResponse { history, is_merged: answer.missing.is_empty() })
+}
+
+/// Sends only the progress since the peer's previous response. Returns the response and the history
+/// that the peer rebuilt, or `None` if the two nodes have no common base.
+async fn call_with_progress(
+    node: &Node,
+    cluster: &Cluster,
+    peer: &Peer,
+    until: Instant,
+) -> Result<Option<(LayoutAnswer, History)>, String> {
+    let prepare = |(progress_since, base): ProgressBase| {
+        let delta = cluster.history.progress_since(&base)?;
+        let history = Some(documents::progress_to_wire(&delta));
+        Some((
+            LayoutCall { history, progress_since, ..LayoutCall::default() },
+            base.with_progress(&delta),
+        ))
+    };
+    let base = node.layouts.progress_bases.get(peer.uid, ExchangeRole::Caller);
+    let Some((request, sent)) = base.and_then(|base| node.offload(|| prepare(base))) else {
+        return Ok(None);
+    };
+    let answer = call_peer(node, peer, request, until).await?;
+    Ok((!answer.base_unknown).then_some((answer, sent)))
+}
+
+fn apply_progress(
+    node: &Node,
+    base: &History,
+    delta: &v1::History,
+) -> Result<Arc<History>, String> {
+    node.offload(|| Ok(Arc::new(base.with_progress(&documents::progress_from_wire(delta)?))))
+}
+
+async fn call_with_history(
+    node: &Node,
+    cluster: &Cluster,
+    peer: &Peer,
+    known: &BTreeSet<LayoutId>,
+    until: Instant,
+) -> Result<LayoutAnswer, String> {
+    let ours =
+        node.offload(|| documents::to_wire(&cluster.history, known, MarkEncoding::for_node(node)));
+    match call_with_delta(node, peer, &ours, until).await? {
+        Some(answer) => Ok(answer),
+        None => {
+            let request = LayoutCall { history: Some(ours), ..LayoutCall::default() };
+            call_peer(node, peer, request, until).await
+        }
+    }
 }
 
 /// Sends `history` as a delta, and returns the response with its history decompressed. Returns
@@ -67,14 +126,14 @@ async fn call_with_delta(
     history: &v1::History,
     until: Instant,
 ) -> Result<Option<LayoutAnswer>, String> {
-    if !peer.accepts_compact_messages() || history.encoded_len() > delta::DECODED_BYTES_MAX {
+    if !node.may_send_compact_messages(peer) || history.encoded_len() > delta::DECODED_BYTES_MAX {
         return Ok(None);
     }
     let (encoded, bases) = (history.encode_to_vec(), &node.layouts.delta_bases);
     // The peer may have evicted the base or restarted, so fall back to the empty base.
     for base in [bases.get(peer.uid, ExchangeRole::Caller), DeltaBase::default()] {
-        let history_delta = delta::encode(&encoded, &base.bytes).into();
-        let request = LayoutCall { history: None, history_delta, base_hash: base.hash };
+        let history_delta = node.offload(|| delta::encode(&encoded, &base.bytes)).into();
+        let request = LayoutCall { history_delta, base_hash: base.hash, ..LayoutCall::default() };
         let answer = call_peer(node, peer, request, until).await?;
         if answer.base_unknown {
             continue;
@@ -83,7 +142,9 @@ async fn call_with_delta(
             break; // the peer was downgraded after its last heartbeat, and ignored the delta
         }
         let (history, bytes) = decompress_history(&answer.history_delta, &encoded)?;
-        bases.insert(peer.uid, ExchangeRole::Caller, bytes);
+        if answer.digest == 0 {
+            bases.insert(peer.uid, ExchangeRole::Caller, bytes);
+        }
         return Ok(Some(LayoutAnswer { history: Some(history), ..answer }));
     }
     Ok(None)
@@ -112,7 +173,7 @@ pub(super) async fn serve_call<F: Future<Output = Result<(), Failure>>>(
     node: &Node,
     from: Uid,
     request: LayoutCall,
-    merge: impl FnOnce(History) -> F,
+    merge: impl FnOnce(Arc<History>) -> F,
 ) -> Result<LayoutAnswer, Failure> {
     let malformed = |reason| errors::invalid_argument("malformed layout history", reason);
     let bases = &node.layouts.delta_bases;
@@ -126,26 +187,64 @@ pub(super) async fn serve_call<F: Future<Output = Result<(), Failure>>>(
             decompress_history(&request.history_delta, &base.bytes).map_err(malformed)?;
         (received, response_base) = (Some(history), Some(bytes));
     }
-    let (mut known, mut missing) = (BTreeSet::new(), Vec::new());
-    if let Some(received) = received {
-        known = documents::referenced_layout_ids(&received);
-        match decode_history(&node.cluster()?, received).await.map_err(malformed)? {
-            DecodedHistory::Complete(history) => merge(history).await?,
-            DecodedHistory::Missing(ids) => missing = ids,
+    let (mut known, mut missing, mut rebuilt) = (BTreeSet::new(), Vec::new(), None);
+    match received {
+        Some(received) if request.progress_since != 0 => {
+            let base = node.layouts.progress_bases.get(from, ExchangeRole::Responder);
+            let Some((_, base)) = base.filter(|(digest, _)| *digest == request.progress_since)
+            else {
+                return Ok(LayoutAnswer { base_unknown: true, ..LayoutAnswer::default() });
+            };
+            known.extend(base.layouts().iter().map(|layout| layout.id()));
+            let theirs = apply_progress(node, &base, &received).map_err(malformed)?;
+            merge(Arc::clone(rebuilt.insert(theirs))).await?;
         }
+        Some(received) => {
+            known = documents::referenced_layout_ids(&received);
+            match decode_history(&node.cluster()?, received).await.map_err(malformed)? {
+                DecodedHistory::Complete(history) => merge(Arc::new(history)).await?,
+                DecodedHistory::Missing(ids) => missing = ids,
+            }
+        }
+        None => {}
     }
     let missing = missing.into_iter().map(|id| id.to_bytes().to_vec().into()).collect();
-    let mut answer = LayoutAnswer { missing, ..LayoutAnswer::default() };
-    let ours = documents::to_wire(&node.cluster()?.history, &known, MarkEncoding::for_node(node));
-    match response_base.filter(|_| ours.encoded_len() <= delta::DECODED_BYTES_MAX) {
+    let cluster = node.cluster()?;
+    let build = || build_response((node, &cluster), from, &known, rebuilt, response_base);
+    Ok(LayoutAnswer { missing, ..node.offload(build) })
+}
+
+/// Encodes this node's history in the form that the caller used: relative to the history `rebuilt`
+/// from its progress delta, compressed against `dictionary`, or in full.
+fn build_response(
+    (node, cluster): (&Node, &Cluster),
+    to: Uid,
+    known: &BTreeSet<LayoutId>,
+    rebuilt: Option<Arc<History>>,
+    dictionary: Option<Bytes>,
+) -> LayoutAnswer {
+    let mut answer = LayoutAnswer::default();
+    if cluster.is_sparse {
+        answer.digest = cluster.digest;
+        let base = (cluster.digest, Arc::clone(&cluster.history));
+        node.layouts.progress_bases.insert(to, ExchangeRole::Responder, base);
+    }
+    if let Some(delta) = rebuilt.and_then(|theirs| cluster.history.progress_since(&theirs)) {
+        let history = Some(documents::progress_to_wire(&delta));
+        return LayoutAnswer { history, is_progress: true, ..answer };
+    }
+    let ours = documents::to_wire(&cluster.history, known, MarkEncoding::for_node(node));
+    match dictionary.filter(|_| ours.encoded_len() <= delta::DECODED_BYTES_MAX) {
         Some(base) => {
             let encoded = ours.encode_to_vec();
             answer.history_delta = delta::encode(&encoded, &base).into();
-            bases.insert(from, ExchangeRole::Responder, encoded.into());
+            if !cluster.is_sparse {
+                node.layouts.delta_bases.insert(to, ExchangeRole::Responder, encoded.into());
+            }
         }
         None => answer.history = Some(ours),
     }
-    Ok(answer)
+    answer
 }
 
 /// Returns the history that a delta encodes, both decoded and as bytes.
@@ -160,8 +259,16 @@ async fn decode_history(
     cluster: &Arc<Cluster>,
     received: v1::History,
 ) -> Result<DecodedHistory, String> {
-    let local = Arc::clone(&cluster.history);
-    let find_layout = move |id| local.layouts().iter().find(|layout| layout.id() == id).cloned();
-    let decoded = blocking::spawn(move || documents::from_wire(&received, find_layout)).await;
+    let (local, is_sparse) = (Arc::clone(&cluster.history), cluster.is_sparse);
+    let decode = move || {
+        // With the same layouts, the sender has already normalized the marks as this node would.
+        if is_sparse && documents::has_same_layouts(&received, &local) {
+            let progress = documents::progress_from_wire(&received)?;
+            return Ok(DecodedHistory::Complete(local.without_progress().with_progress(&progress)));
+        }
+        let find_layout = |id| local.layouts().iter().find(|layout| layout.id() == id).cloned();
+        documents::from_wire(&received, find_layout)
+    };
+    let decoded = blocking::spawn(decode).await;
     decoded.map_err(|_| "the task that decodes the layout history was aborted")?
 }

@@ -30,10 +30,10 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// strings are truncated.
 const BUILD_CHARS_MAX: usize = 64;
 
-/// Loads the persisted protocol level announcements of the current cluster members.
+/// Loads the persisted protocol level announcements of this node's neighbors.
 pub fn load_announcements(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
-    for uid in cluster.peers.keys() {
+    for uid in cluster.neighbors.iter() {
         // A store that fails stops the node, and a missing announcement only delays activation.
         let stored = node.store.node_metadata(&announcement_entry_name(*uid)).ok().flatten();
         let stored = stored.and_then(|bytes| v1::Announcement::decode(&bytes[..]).ok());
@@ -47,21 +47,26 @@ pub fn load_announcements(node: &Node) {
 /// announced level or the cluster layout changes.
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.subscribe();
-    let mut digest_level = None;
+    let (mut digest_level, mut members) = (None, Arc::default());
     loop {
         let level = Some(node.features.active_level());
         if std::mem::replace(&mut digest_level, level) != level {
             exchange::refresh_digest(&node).await;
         }
         let is_pending = match node.cluster() {
-            Ok(cluster) => run_round(&node, &cluster).await,
+            Ok(cluster) => {
+                members = Arc::clone(&cluster.peers);
+                run_round(&node, &cluster).await
+            }
             Err(_) => false,
         };
         tokio::time::sleep(ROUND_INTERVAL).await;
         if !is_pending {
             tokio::select! {
                 () = node.features.changed.notified() => {}
-                _ = layouts.changed() => {}
+                _ = layouts.wait_for(|()| {
+                    node.cluster().is_ok_and(|now| !Arc::ptr_eq(&now.peers, &members))
+                }) => {}
             }
         }
     }
@@ -79,7 +84,7 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
         commit: proto::build::COMMIT.into(),
     };
     features.restore(node.uid, own);
-    let (lowest, former_members) = features.refresh(cluster, node.uid);
+    let (lowest, former_members) = node.offload(|| features.refresh(cluster, node.uid));
     for uid in former_members {
         drop(node.store.put_node_metadata(&announcement_entry_name(uid), Vec::new()));
     }
@@ -87,6 +92,7 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     let differs = |peer: &&Arc<Peer>| {
         peer.is_usable() && peer.announcements_digest().is_some_and(|it| it != features.digest())
     };
+    // Any peer that sends heartbeats is a candidate, because neighbors are all in the same region.
     let differing: Vec<&Arc<Peer>> = cluster.peers.values().filter(differs).collect();
     if !differing.is_empty() {
         exchange_announcements(node, differing[clock::random_u64() as usize % differing.len()])
@@ -129,7 +135,7 @@ async fn try_activate_level(
         lowest,
         members: cluster.peers.len() + 1,
         up: presence::list_up_members(node, cluster).len(),
-        peers_agree: cluster.peers.values().all(agrees),
+        peers_agree: cluster.neighbor_peers().all(agrees),
     };
     match readiness.level_to_activate(node.features.active_level()) {
         Some(level) => activate_level(node, level).await,
@@ -138,11 +144,13 @@ async fn try_activate_level(
 }
 
 async fn exchange_announcements(node: &Node, peer: &Peer) {
-    let known = encode_known_announcements(node);
+    let known = node.offload(|| encode_known_announcements(node));
     let bytes = known.encoded_len();
     let until = clock::now() + EXCHANGE_TIMEOUT;
     match peer.call(call::Body::Announcements(known), bytes, until).await {
-        Ok(answer::Body::Announcements(theirs)) => merge_announcements(node, &theirs),
+        Ok(answer::Body::Announcements(theirs)) => {
+            node.offload(|| merge_announcements(node, &theirs))
+        }
         Ok(_) => {}
         Err(error) => {
             let peer = node.name_of(peer.uid);
@@ -154,8 +162,10 @@ async fn exchange_announcements(node: &Node, peer: &Peer) {
 /// Merges the protocol level announcements received from a peer into the local set, and returns the
 /// merged set.
 pub fn handle_announcement_exchange(node: &Node, theirs: &v1::Announcements) -> v1::Announcements {
-    merge_announcements(node, theirs);
-    encode_known_announcements(node)
+    node.offload(|| {
+        merge_announcements(node, theirs);
+        encode_known_announcements(node)
+    })
 }
 
 /// Records the protocol level announced in a heartbeat from `peer`. `start` is the number of times
@@ -261,9 +271,13 @@ fn merge_announcements(node: &Node, theirs: &v1::Announcements) {
 }
 
 /// Records a member's protocol level announcement and persists it asynchronously. If a crash loses
-/// the announcement, activation of a new level is merely delayed.
+/// the announcement, activation of a new level is merely delayed. Only the member's neighbors
+/// persist it, and other nodes fetch it again after a restart.
 fn record_announcement(node: &Node, member: Uid, announcement: Announcement) {
     node.features.record(member, announcement, |it| {
+        if node.cluster().is_ok_and(|cluster| !cluster.neighbors.contains(&member)) {
+            return;
+        }
         drop(node.store.put_node_metadata(
             &announcement_entry_name(member),
             to_wire(member, it).encode_to_vec(),

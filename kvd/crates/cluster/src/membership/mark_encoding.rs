@@ -30,7 +30,8 @@ impl MarkEncoding {
         if set.is_empty() {
             return Bytes::new();
         }
-        let (set, bitmap_len) = (set.refined(bits), 1 << (bits - 3));
+        let refined = (set.bits() != bits).then(|| set.refined(bits));
+        let (set, bitmap_len) = (refined.as_ref().unwrap_or(set), 1 << (bits - 3));
         if self == Self::Sparse {
             let (mut list, mut next) = (Vec::new(), 0);
             for partition in set.iter() {

@@ -10,11 +10,15 @@
 //! | `witness` | Tracking peers' starts to detect data loss |
 //! | `levels` | Spreading and activating protocol levels |
 //! | `detector` | Gossip-based failure detection |
+//! | `directory` | Failure detection in a sparse cluster |
+//! | `snapshot` | Installing a new view of the cluster |
+//! | `unknown_layouts` | Tracking layouts that peers use and this node lacks |
 //! | `addresses` | Resolving the IP addresses of members |
 //! | `own_address` | Updating the layout when this node's address changes |
 
 pub mod addresses;
 pub mod detector;
+mod directory;
 pub mod documents;
 pub mod exchange;
 pub mod forming;
@@ -23,4 +27,6 @@ pub mod levels;
 pub mod mark_encoding;
 pub mod own_address;
 pub mod propagation;
+mod snapshot;
+pub mod unknown_layouts;
 pub mod witness;

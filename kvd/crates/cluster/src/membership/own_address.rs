@@ -91,7 +91,7 @@ fn is_in_sync_with_a_peer(cluster: &Cluster) -> bool {
     let same = |history: u64| history == cluster.digest;
     let mut peers = cluster.peers.values();
     peers.len() == 0
-        || peers.any(|peer| peer.is_usable() && peer.history_digest().is_some_and(same))
+        || peers.any(|peer| peer.is_connected() && peer.history_digest().is_some_and(same))
 }
 
 async fn update_address(node: &Arc<Node>, listed: &Member) -> Result<(), String> {

@@ -4,12 +4,13 @@
 use super::exchange;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
-use kvd_core::id::Uid;
 use kvd_core::membership::overlay;
+use kvd_core::placement::history::History;
 use kvd_runtime::clock;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Delay before an update is forwarded in a small cluster, so that consecutive updates are sent
 /// together.
@@ -23,6 +24,10 @@ const LARGE_CLUSTER_DELAY: Duration = Duration::from_millis(100);
 /// changes.
 const RANDOM_EXCHANGE_DELAY: Duration = Duration::from_secs(1);
 
+/// The minimum interval at which a sparse cluster forwards rebalancing progress. New layouts are not
+/// delayed.
+const SPARSE_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Exchanges layout histories with peers whose history digest differs from this node's. Runs until
 /// the node stops.
 ///
@@ -30,6 +35,7 @@ const RANDOM_EXCHANGE_DELAY: Duration = Duration::from_secs(1);
 /// differing digest again and wakes this loop.
 pub async fn run(node: Arc<Node>) {
     let (mut digest, mut quiet_since) = (0, clock::now());
+    let mut last_round: Option<(Instant, Arc<History>)> = None;
     loop {
         node.layouts.exchange_needed.notified().await;
         let is_small = node.cluster().is_ok_and(|cluster| cluster.is_small());
@@ -39,16 +45,33 @@ pub async fn run(node: Arc<Node>) {
         if std::mem::replace(&mut digest, cluster.digest) != cluster.digest {
             quiet_since = clock::now();
         }
-        let usable = cluster.peers.values().filter(|peer| peer.is_usable());
-        let reachable: Vec<Uid> = usable.clone().map(|peer| peer.uid).collect();
-        let neighbors = overlay::neighbors(node.uid, &reachable);
-        let diverged = usable.filter(|peer| is_diverged(&cluster, peer));
-        let (mut targets, others): (Vec<_>, Vec<_>) =
-            diverged.partition(|peer| neighbors.contains(&peer.uid));
-        if !others.is_empty() && quiet_since.elapsed() >= node.scale_timeout(RANDOM_EXCHANGE_DELAY)
+        let is_recent = |(at, history): &(Instant, Arc<History>)| {
+            at.elapsed() < node.scale_timeout(SPARSE_PROGRESS_INTERVAL)
+                && history.has_same_layouts(&cluster.history)
+        };
+        if cluster.is_sparse && last_round.as_ref().is_some_and(is_recent) {
+            node.layouts.exchange_needed.notify_one();
+            continue;
+        }
+        last_round = Some((clock::now(), Arc::clone(&cluster.history)));
+        // The nodes of a sparse cluster have different links, but agree on the member directory.
+        let is_reachable =
+            |peer: &Peer| if cluster.is_sparse { !peer.is_suspected() } else { peer.is_usable() };
+        let reachable = cluster.peers.iter().filter(|(_, peer)| is_reachable(peer));
+        let neighbors = overlay::neighbors(node.uid, &Vec::from_iter(reachable.map(|it| *it.0)));
+        let mut targets = Vec::from_iter(neighbors.iter().map(|uid| &cluster.peers[uid]));
+        targets.retain(|peer| peer.is_usable() && is_diverged(&cluster, peer));
+        let mut others = cluster.linked_peers();
+        others.retain(|it| {
+            it.is_connected() && is_diverged(&cluster, it) && !neighbors.contains(&it.uid)
+        });
+        // The digests of the other peers are only as recent as their last heartbeat responses.
+        let staleness = if cluster.is_sparse { node.heartbeat_interval() } else { Duration::ZERO };
+        if !others.is_empty()
+            && quiet_since.elapsed() >= node.scale_timeout(RANDOM_EXCHANGE_DELAY) + staleness
         {
             quiet_since = clock::now();
-            targets.push(others[clock::random_u64() as usize % others.len()]);
+            targets.push(&others[clock::random_u64() as usize % others.len()]);
         }
         targets.into_iter().for_each(|peer| start_exchange(&node, peer));
     }

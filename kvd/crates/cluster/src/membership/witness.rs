@@ -30,6 +30,9 @@ const WITNESSES: usize = 5;
 /// Name of the node metadata entry that holds an incarnation followed by the IDs of its witnesses.
 const WITNESSES_ENTRY: &str = "witnesses";
 
+/// The interval at which a link that waits for this node's neighbors checks their progress.
+const CHECK_IN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 fn start_entry_name(member: Uid) -> String {
     format!("start/{member}")
 }
@@ -125,8 +128,8 @@ pub async fn choose_witnesses(node: &Node) {
     let Some(cluster) = node.layouts.cluster().filter(|cluster| !cluster.is_small()) else {
         return;
     };
-    let mut usable: Vec<Uid> = cluster.peers.keys().copied().collect();
-    usable.retain(|uid| cluster.is_usable(*uid));
+    let connected = cluster.linked_peers().into_iter().filter(|peer| peer.is_connected());
+    let mut usable: Vec<Uid> = connected.map(|peer| peer.uid).collect();
     if usable.len() < WITNESSES || !load_witnesses(node, incarnation).is_empty() {
         return;
     }
@@ -135,6 +138,31 @@ pub async fn choose_witnesses(node: &Node) {
     let entry = incarnation.to_bytes().into_iter().chain(witnesses).collect();
     // Without the entry, the next start needs confirmation from all peers.
     let _ = node.store.put_node_metadata(WITNESSES_ENTRY, entry).await;
+}
+
+/// Opens links to the witnesses of the previous incarnation, which need not be neighbors.
+pub fn connect_to_witnesses(node: &Node) {
+    let resumable = node.identity.lock_directory().resumable_incarnation();
+    let Some((cluster, resumable)) = node.layouts.cluster().zip(resumable) else { return };
+    for peer in load_witnesses(node, resumable).iter().filter_map(|uid| cluster.peers.get(uid)) {
+        peer.keep_linked_for(RESUME_WITHIN);
+    }
+}
+
+/// Delays a link from the peer `from` until this node has reported its restart to every reachable
+/// neighbor. Only neighbors keep track of a node's starts and WAL position, so any other peer would
+/// accept responses from a data directory that was rolled back.
+pub async fn wait_for_check_in(node: &Node, from: Uid) {
+    let is_pending = |cluster: Arc<Cluster>| {
+        !cluster.neighbors.contains(&from)
+            && cluster.neighbor_peers().any(|peer| peer.is_dormant() && !peer.has_confirmed())
+    };
+    while node.started.elapsed() < RESUME_WITHIN
+        && node.identity.start().count > 1
+        && node.layouts.cluster().is_some_and(is_pending)
+    {
+        tokio::time::sleep(CHECK_IN_POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the witnesses of `incarnation`, or an empty list if none were chosen.
@@ -155,8 +183,7 @@ pub fn on_peer_confirmed(node: &Node) {
     };
     let has_confirmed = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.has_confirmed());
     let have_confirmed = |uids: Vec<Uid>| !uids.is_empty() && uids.iter().all(has_confirmed);
-    if !have_confirmed(cluster.peers.keys().copied().collect())
-        && !have_confirmed(load_witnesses(node, resumable))
+    if !cluster.peers.keys().all(has_confirmed) && !have_confirmed(load_witnesses(node, resumable))
     {
         return;
     }

@@ -1,7 +1,8 @@
 //! A node's view of the cluster: an immutable snapshot that all readers share and that is replaced
 //! atomically.
 
-use super::delta_bases::DeltaBases;
+use super::delta_bases::{DeltaBases, ProgressBases};
+use super::links::LinkPool;
 use super::peer::Peer;
 use arc_swap::ArcSwapOption;
 use kvd_core::id::{ClusterId, LayoutId, Uid};
@@ -23,6 +24,7 @@ use tokio::sync::{Notify, watch};
 const CROSS_REGION_TIMEOUT_MS: u32 = 5_000;
 
 /// An immutable snapshot of the cluster as one node sees it.
+#[derive(Clone)]
 pub struct Cluster {
     /// The cluster ID.
     pub id: ClusterId,
@@ -37,7 +39,14 @@ pub struct Cluster {
     /// A digest of `history`, used to detect when two nodes' histories differ.
     pub digest: u64,
     /// All other nodes in any active layout, including those that are joining or leaving.
-    pub peers: BTreeMap<Uid, Arc<Peer>>,
+    pub peers: Arc<BTreeMap<Uid, Arc<Peer>>>,
+    /// The peers that keep a permanent link to this node, as this node does to them. In a sparse
+    /// cluster these are its quorum neighbors, and in a full mesh all peers.
+    pub neighbors: Arc<BTreeSet<Uid>>,
+    /// Whether the cluster is too large for a full mesh, so that most links are opened on demand.
+    pub is_sparse: bool,
+    /// The node's links.
+    pub links: Arc<LinkPool>,
     /// This node's region.
     pub region: RegionId,
     /// The regions of all nodes in any active layout.
@@ -59,6 +68,29 @@ impl Cluster {
     /// statistics to all of its peers.
     pub fn is_small(&self) -> bool {
         self.peers.len() <= SMALL_CLUSTER_PEERS_MAX
+    }
+
+    /// Returns the peers in [`Self::neighbors`].
+    pub fn neighbor_peers(&self) -> impl Iterator<Item = &Arc<Peer>> + Clone {
+        self.neighbors.iter().filter_map(|uid| self.peers.get(uid))
+    }
+
+    /// Returns the peers to which this node has a link or is trying to open one.
+    pub fn linked_peers(&self) -> Vec<Arc<Peer>> {
+        match self.is_sparse {
+            true => self.links.peers(),
+            false => self.peers.values().cloned().collect(),
+        }
+    }
+
+    /// Returns the peers in [`History::majority_sample`].
+    pub fn sampled_peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
+        self.history.majority_sample().iter().filter_map(|member| self.peers.get(&member.uid))
+    }
+
+    /// Returns whether this node is still opening its first link to a new member.
+    pub fn is_connecting_to_new_member(&self) -> bool {
+        self.linked_peers().iter().any(|peer| peer.is_new())
     }
 
     /// Looks up a keyspace by the name in a client request. An empty name means `default`.
@@ -153,6 +185,10 @@ pub struct Layouts {
     pub exchange_needed: Notify,
     /// The encoded histories against which the next exchanges are compressed.
     pub delta_bases: DeltaBases,
+    /// The histories to which the next exchanges in a sparse cluster refer.
+    pub progress_bases: ProgressBases,
+    /// A lock that serializes updates to the stored list of unknown layouts.
+    pub(crate) updating_unknown: tokio::sync::Mutex<()>,
     /// The number of layout history exchanges that this node has initiated.
     pub exchanges: AtomicCounter,
     /// The total size of the calls and responses in those exchanges, in bytes.
@@ -171,6 +207,8 @@ impl Default for Layouts {
             changing: tokio::sync::Mutex::new(()),
             exchange_needed: Notify::new(),
             delta_bases: DeltaBases::default(),
+            progress_bases: ProgressBases::default(),
+            updating_unknown: tokio::sync::Mutex::default(),
             exchanges: AtomicCounter::default(),
             exchange_bytes: AtomicCounter::default(),
             authored: Mutex::default(),

@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use kvd_core::id::Uid;
+use kvd_core::placement::history::History;
 use sha2::{Digest, Sha256};
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum number of cached encodings. A node needs two for each of its overlay neighbors.
 const ENTRIES_MAX: usize = 32;
@@ -59,6 +60,30 @@ impl DeltaBases {
         };
         let kept = entries.iter().take(ENTRIES_MAX).take_while(fits).count();
         entries.truncate(kept);
+    }
+}
+
+/// A history that a progress delta can refer to, with the digest that identifies it.
+pub type ProgressBase = (u64, Arc<History>);
+
+/// The most recently used bases of progress deltas, keyed by peer and role. A progress delta costs
+/// much less CPU time than a compressed history, because neither side encodes the whole history.
+#[derive(Default)]
+pub struct ProgressBases(Mutex<VecDeque<((Uid, ExchangeRole), ProgressBase)>>);
+
+impl ProgressBases {
+    /// Returns the history in the last response that was exchanged with `peer`, if it is cached.
+    pub fn get(&self, peer: Uid, role: ExchangeRole) -> Option<ProgressBase> {
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.iter().find(|(key, _)| *key == (peer, role)).map(|(_, base)| base.clone())
+    }
+
+    /// Caches the base for the next exchange with `peer`, and evicts the bases with other layouts.
+    pub fn insert(&self, peer: Uid, role: ExchangeRole, base: ProgressBase) {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.retain(|(key, other)| *key != (peer, role) && other.1.has_same_layouts(&base.1));
+        entries.push_front(((peer, role), base));
+        entries.truncate(ENTRIES_MAX);
     }
 }
 

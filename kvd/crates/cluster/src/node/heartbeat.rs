@@ -7,6 +7,7 @@
 use super::peer::Peer;
 use super::{Node, wire};
 use kvd_core::id::Uid;
+use kvd_core::membership::feature::Feature;
 use kvd_core::membership::overlay;
 use kvd_runtime::clock;
 use proto::v1::{Beat, NodeStats, PairCheck};
@@ -23,7 +24,10 @@ const DIVERGENT_CHECKS_MAX: usize = 8;
 
 /// The statistics that were last collected for brief heartbeats, with their collection time.
 #[derive(Default)]
-pub struct StatsCache(Mutex<Option<(Instant, Arc<NodeStats>)>>);
+pub struct StatsCache(Mutex<Option<(Instant, Arc<SharedStats>)>>);
+
+/// The statistics that all brief heartbeats share, and the anti-entropy results for all peers.
+type SharedStats = (NodeStats, Vec<PairCheck>);
 
 impl Node {
     /// Builds a heartbeat with this node's full statistics.
@@ -33,10 +37,12 @@ impl Node {
 
     /// Builds the next periodic heartbeat for `peer`.
     pub fn build_heartbeat_for(&self, peer: &Peer) -> Beat {
-        if self.is_cluster_small() || !peer.accepts_compact_messages() {
+        if self.is_cluster_small() || !self.may_send_compact_messages(peer) {
             return self.build_heartbeat();
         }
-        Beat { brief: true, ..self.heartbeat_with(abbreviate(&self.cached_stats(), peer.uid)) }
+        let (shared, checks) = &*self.cached_stats();
+        let stats = NodeStats { checks: abbreviate(checks, peer.uid), ..shared.clone() };
+        Beat { brief: true, ..self.heartbeat_with(stats) }
     }
 
     /// Returns when the periodic heartbeat that follows one sent at `last` is due. All links use the
@@ -47,7 +53,7 @@ impl Node {
 
     /// Returns the interval between the periodic heartbeats to `peer`.
     pub fn heartbeat_interval_for(&self, peer: &Peer) -> Duration {
-        match peer.accepts_compact_messages() {
+        match self.may_send_compact_messages(peer) {
             true => self.heartbeat_interval(),
             false => self.heartbeat_interval().min(overlay::LARGE_CLUSTER_HEARTBEAT_MIN),
         }
@@ -61,6 +67,12 @@ impl Node {
     /// Returns whether the cluster is [small](super::Cluster::is_small).
     pub fn is_cluster_small(&self) -> bool {
         self.layouts.cluster().is_none_or(|cluster| cluster.is_small())
+    }
+
+    /// Returns whether `peer` accepts brief heartbeats and delta-compressed layout histories. The
+    /// protocol level implies this, which matters for a peer that sends this node no heartbeats.
+    pub fn may_send_compact_messages(&self, peer: &Peer) -> bool {
+        self.has_feature(Feature::LargeClusters) || peer.accepts_compact_messages()
     }
 
     fn heartbeat_with(&self, stats: NodeStats) -> Beat {
@@ -77,37 +89,40 @@ impl Node {
         }
     }
 
-    fn cached_stats(&self) -> Arc<NodeStats> {
+    fn cached_stats(&self) -> Arc<SharedStats> {
         let mut cache = self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner);
         cache.take_if(|(collected_at, _)| collected_at.elapsed() >= STATS_CACHE_TTL);
         let collect = || {
-            let stats = self.status();
+            let mut stats = self.status();
+            let checks = std::mem::take(&mut stats.checks);
             let hot = stats.hot.filter(|hot| hot.limits); // the health summary reports these
             let (get_latency, put_latency, opinions) = (None, None, Vec::new());
-            (clock::now(), Arc::new(NodeStats { hot, get_latency, put_latency, opinions, ..stats }))
+            (
+                clock::now(),
+                Arc::new((NodeStats { hot, get_latency, put_latency, opinions, ..stats }, checks)),
+            )
         };
         Arc::clone(&cache.get_or_insert_with(collect).1)
     }
 }
 
-/// Returns a copy of `stats` for a brief heartbeat to `receiver`. Only the following anti-entropy
-/// results are kept:
+/// Returns the anti-entropy results that a brief heartbeat to `receiver` includes:
 ///
 /// - The result for `receiver`.
 /// - The oldest result, which gives the time since which this node has synchronized with every
 ///   peer.
 /// - Up to `DIVERGENT_CHECKS_MAX` results with unrepaired keys.
-fn abbreviate(stats: &NodeStats, receiver: Uid) -> NodeStats {
-    let own = stats.checks.iter().find(|check| check.peer_uid[..] == receiver.to_bytes());
-    let stalest = stats.checks.iter().max_by_key(|check| (!check.ever, check.ago_ms));
-    let divergent = stats.checks.iter().filter(|check| check.differing > 0);
+fn abbreviate(all: &[PairCheck], receiver: Uid) -> Vec<PairCheck> {
+    let own = all.iter().find(|check| check.peer_uid[..] == receiver.to_bytes());
+    let stalest = all.iter().max_by_key(|check| (!check.ever, check.ago_ms));
+    let divergent = all.iter().filter(|check| check.differing > 0);
     let mut checks: Vec<PairCheck> = Vec::new();
     for check in own.into_iter().chain(stalest).chain(divergent.take(DIVERGENT_CHECKS_MAX)) {
         if !checks.contains(check) {
             checks.push(check.clone());
         }
     }
-    NodeStats { checks, ..stats.clone() }
+    checks
 }
 
 #[cfg(test)]
@@ -123,13 +138,13 @@ mod tests {
             ..PairCheck::default()
         };
         let mut stats = NodeStats { checks: (0..1000).map(check).collect(), ..Default::default() };
-        assert_eq!(abbreviate(&stats, Uid(5)).checks, [check(5), check(999)]);
-        assert_eq!(abbreviate(&stats, Uid(999)).checks, [check(999)]);
+        assert_eq!(abbreviate(&stats.checks, Uid(5)), [check(5), check(999)]);
+        assert_eq!(abbreviate(&stats.checks, Uid(999)), [check(999)]);
         stats.checks[7].ever = false;
         stats.checks[9].differing = 1;
         let expected = [5, 7, 9].map(|peer| stats.checks[peer].clone());
-        assert_eq!(abbreviate(&stats, Uid(5)).checks, expected);
+        assert_eq!(abbreviate(&stats.checks, Uid(5)), expected);
         stats.checks.iter_mut().for_each(|check| check.differing = 1);
-        assert!(abbreviate(&stats, Uid(500)).checks.len() <= DIVERGENT_CHECKS_MAX + 2);
+        assert!(abbreviate(&stats.checks, Uid(500)).len() <= DIVERGENT_CHECKS_MAX + 2);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Calls are divided into two traffic classes, called lanes: latency-sensitive requests and
 //! background work. Each lane has its own connection, bounded queue and memory budget, so requests
-//! never wait behind background traffic.
+//! never wait behind background traffic. The queues of all peers also share one budget per lane.
 
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::{clock, threads};
@@ -96,6 +96,9 @@ impl CallError {
 
 type ResponseSender = oneshot::Sender<Result<answer::Body, CallError>>;
 
+/// A call's share of the peer's memory budget and of the node's.
+type MemoryPermits = [OwnedSemaphorePermit; 2];
+
 /// A call that is waiting to be sent.
 #[derive(Debug)]
 pub struct OutgoingCall {
@@ -105,15 +108,16 @@ pub struct OutgoingCall {
     trace: Option<Box<v1::Trace>>,
     deadline: Instant,
     reply: ResponseSender,
-    memory: OwnedSemaphorePermit,
+    memory: MemoryPermits,
 }
 
 /// The producer side of an outbound RPC queue for one peer.
 #[derive(Debug)]
 pub struct CallQueue {
     limits: LaneLimits,
-    calls: mpsc::Sender<OutgoingCall>,
-    memory: Arc<Semaphore>,
+    /// The calls are boxed, because even an empty channel allocates space for 32 of them.
+    calls: mpsc::Sender<Box<OutgoingCall>>,
+    memory: [Arc<Semaphore>; 2],
     wakeup: Arc<LinkWaker>,
 }
 
@@ -121,8 +125,8 @@ pub struct CallQueue {
 /// them.
 #[derive(Debug)]
 pub struct CallReceiver {
-    calls: mpsc::Receiver<OutgoingCall>,
-    batch: VecDeque<OutgoingCall>,
+    calls: mpsc::Receiver<Box<OutgoingCall>>,
+    batch: VecDeque<Box<OutgoingCall>>,
     wakeup: Arc<LinkWaker>,
 }
 
@@ -160,11 +164,11 @@ type ResponseReceiver = oneshot::Receiver<Result<answer::Body, CallError>>;
 
 impl CallQueue {
     /// Creates an outbound RPC queue for the traffic class `lane`, and returns its producer and
-    /// consumer sides.
-    pub fn new(lane: Lane) -> (Self, CallReceiver) {
+    /// consumer sides. `node_kib` is the memory budget that all peers share.
+    pub fn new(lane: Lane, node_kib: &Arc<Semaphore>) -> (Self, CallReceiver) {
         let limits = lane.limits();
         let (calls, waiting) = mpsc::channel(limits.calls);
-        let memory = Arc::new(Semaphore::new(limits.kib));
+        let memory = [Arc::new(Semaphore::new(limits.kib)), Arc::clone(node_kib)];
         let waiting =
             CallReceiver { calls: waiting, batch: VecDeque::new(), wakeup: Arc::default() };
         (Self { limits, calls, memory, wakeup: Arc::clone(&waiting.wakeup) }, waiting)
@@ -206,11 +210,12 @@ impl CallQueue {
         deadline: Instant,
     ) -> Option<ResponseReceiver> {
         let (reply, answer) = oneshot::channel();
+        let ([peer, node], kib) = (self.memory.clone(), self.memory_permits_for(bytes));
         let memory =
-            Arc::clone(&self.memory).try_acquire_many_owned(self.memory_permits_for(bytes)).ok()?;
+            [peer.try_acquire_many_owned(kib).ok()?, node.try_acquire_many_owned(kib).ok()?];
         let call =
             OutgoingCall { bytes, body, trace: Trace::current_to_wire(), deadline, reply, memory };
-        self.calls.try_send(call).is_ok().then_some(answer)
+        self.calls.try_send(Box::new(call)).is_ok().then_some(answer)
     }
 
     /// Enqueues a call and returns the channel on which its response will arrive. If the queue is
@@ -223,12 +228,14 @@ impl CallQueue {
     ) -> Option<ResponseReceiver> {
         let (reply, answer) = oneshot::channel();
         let enqueue = async {
-            let memory = Arc::clone(&self.memory)
-                .acquire_many_owned(self.memory_permits_for(bytes))
-                .await
-                .ok()?;
+            let ([peer, node], kib) = (self.memory.clone(), self.memory_permits_for(bytes));
+            let memory = [
+                peer.acquire_many_owned(kib).await.ok()?,
+                node.acquire_many_owned(kib).await.ok()?,
+            ];
             let trace = Trace::current_to_wire();
-            self.calls.send(OutgoingCall { bytes, body, trace, deadline, reply, memory }).await.ok()
+            let call = OutgoingCall { bytes, body, trace, deadline, reply, memory };
+            self.calls.send(Box::new(call)).await.ok()
         };
         timeout_at(deadline, enqueue).await.ok()??;
         Some(answer)
@@ -262,12 +269,12 @@ impl CallReceiver {
     /// Takes the next call from the current batch of up to [`BATCH_CALLS_MAX`] calls. If the
     /// connection fails, the calls that have not been taken remain queued for the next connection.
     pub fn take(&mut self) -> Option<OutgoingCall> {
-        self.batch.pop_front()
+        self.batch.pop_front().map(|call| *call)
     }
 
     /// Fails all queued calls with [`CallError::NotSent`].
     pub fn fail_all(&mut self, reason: &str) {
-        let refuse = |call: OutgoingCall| {
+        let refuse = |call: Box<OutgoingCall>| {
             let _ = call.reply.send(Err(CallError::NotSent(reason.to_owned()))); // the caller may have been cancelled
         };
         self.batch.drain(..).for_each(refuse);
@@ -290,7 +297,7 @@ struct PendingCall {
     since: Instant,
     deadline: Instant,
     reply: ResponseSender,
-    _memory: OwnedSemaphorePermit,
+    _memory: MemoryPermits,
 }
 
 /// A summary of the unanswered calls on a peer connection, used to detect an unresponsive peer.
@@ -379,6 +386,23 @@ mod tests {
         call::Body::Layout(LayoutCall::default())
     }
 
+    fn make_queue(lane: Lane) -> (CallQueue, CallReceiver) {
+        CallQueue::new(lane, &Arc::new(Semaphore::new(1 << 20)))
+    }
+
+    #[test]
+    fn queues_of_all_peers_share_the_node_budget() {
+        let budget = Arc::new(Semaphore::new(100));
+        let [(first, mut waiting), (second, _waiting)] =
+            [(); 2].map(|()| CallQueue::new(Lane::Requests, &budget));
+        let is_accepted = |queue: &CallQueue| {
+            queue.try_enqueue(sample_call_body(), 60 << 10, deadline_after_ms(60_000)).is_some()
+        };
+        assert!(is_accepted(&first) && !is_accepted(&second));
+        waiting.fail_all("is down");
+        assert!(is_accepted(&second));
+    }
+
     fn deadline_after_ms(ms: u64) -> Instant {
         clock::now() + Duration::from_millis(ms)
     }
@@ -386,7 +410,7 @@ mod tests {
     #[tokio::test]
     async fn full_request_lane_fails_immediately_and_full_bulk_lane_waits() {
         let too_much = 200 << 20;
-        let (requests, _waiting) = CallQueue::new(Lane::Requests);
+        let (requests, _waiting) = make_queue(Lane::Requests);
         let first = requests.call(sample_call_body(), too_much, deadline_after_ms(60_000));
         tokio::pin!(first);
         assert!(
@@ -397,7 +421,7 @@ mod tests {
         let second = timeout_at(deadline_after_ms(10_000), second).await.unwrap();
         assert!(matches!(second, Err(CallError::NotSent(_))));
 
-        let (bulk, mut waiting) = CallQueue::new(Lane::Bulk);
+        let (bulk, mut waiting) = make_queue(Lane::Bulk);
         let first = bulk.call(sample_call_body(), too_much, deadline_after_ms(60_000));
         tokio::pin!(first);
         assert!(timeout_at(deadline_after_ms(50), &mut first).await.is_err());
@@ -424,7 +448,7 @@ mod tests {
     #[tokio::test]
     async fn calls_from_client_threads_always_wake_the_link() {
         let clients = threads::ClientThreads::start().unwrap();
-        let (queue, mut waiting) = CallQueue::new(Lane::Requests);
+        let (queue, mut waiting) = make_queue(Lane::Requests);
         let queue = Arc::new(queue);
         let ask = |queue: Arc<CallQueue>| async move {
             for _ in 0..200 {
@@ -445,7 +469,7 @@ mod tests {
 
     #[tokio::test]
     async fn timed_out_call_is_reported_once() {
-        let (queue, mut waiting) = CallQueue::new(Lane::Bulk);
+        let (queue, mut waiting) = make_queue(Lane::Bulk);
         let sent = PendingCalls::new(Lane::Bulk, 1);
         let before = clock::now();
         let carry = async {

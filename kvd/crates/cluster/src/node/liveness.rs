@@ -1,12 +1,13 @@
-//! The liveness state of each peer, as determined by the failure detector. Request routing ignores
-//! this state and depends only on the peer links.
+//! The liveness state of each peer, as determined by the failure detector. Request routing depends
+//! on this state only for peers without a link.
 
+use super::peer::Peer;
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use kvd_runtime::clock;
 use proto::v1::{self, NodeState};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -76,19 +77,21 @@ impl LivenessTable {
         has_changed
     }
 
-    /// Converts the liveness states to protobuf for reporting to peers.
+    /// Converts the liveness states of `peers` to protobuf for reporting to other nodes.
     ///
-    /// `is_linked` returns whether a peer is currently connected. The cached `linked` field is not
-    /// used because it may be stale, and a rolling restart relies on this report to detect that a
-    /// restarted node has reconnected.
-    pub fn to_wire(&self, is_linked: impl Fn(Uid) -> bool) -> Vec<v1::Opinion> {
-        let liveness = |(uid, liveness): (&Uid, &PeerLiveness)| v1::Opinion {
-            uid: uid.to_bytes().to_vec().into(),
-            state: state_to_wire(liveness.state).into(),
-            since_ms: liveness.since_ms,
-            linked: is_linked(*uid),
+    /// The cached `linked` field is not used because it may be stale, and a rolling restart relies on
+    /// this report to detect that a restarted node has reconnected.
+    pub fn to_wire(&self, peers: &[Arc<Peer>]) -> Vec<v1::Opinion> {
+        let table = self.lock();
+        let to_opinion = |peer: &Arc<Peer>| {
+            table.get(&peer.uid).map(|liveness| v1::Opinion {
+                uid: peer.uid.to_bytes().to_vec().into(),
+                state: state_to_wire(liveness.state).into(),
+                since_ms: liveness.since_ms,
+                linked: peer.is_usable(),
+            })
         };
-        self.lock().iter().map(liveness).collect()
+        peers.iter().filter_map(to_opinion).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Uid, PeerLiveness>> {

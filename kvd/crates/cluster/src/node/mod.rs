@@ -11,6 +11,7 @@ pub mod key_locks;
 pub mod lane;
 mod latency;
 mod leases;
+pub mod links;
 pub mod liveness;
 pub mod peer;
 mod predecessor;
@@ -31,15 +32,17 @@ use features::Features;
 use futures_util::future::{BoxFuture, FutureExt};
 use key_locks::KeyLocks;
 use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::feature::{Feature, Level};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::admission::AdmissionControl;
 use kvd_net::listener::trace;
 use kvd_net::stats::Stats;
-use kvd_runtime::{clock, panics};
+use kvd_runtime::{blocking, clock, panics};
 use kvd_storage::Store;
 use kvd_storage::identity::DataDirectory;
 use leases::Leases;
+use links::LinkPool;
 use liveness::LivenessTable;
 use predecessor::Predecessor;
 use proto::v1::{NodeStats, Stamp};
@@ -49,6 +52,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -58,6 +62,9 @@ const DEADLINE_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The maximum timeout that a request can specify.
 const DEADLINE_MAX: Duration = Duration::from_secs(60);
+
+/// The maximum number of blank nodes that this node invites concurrently.
+const INVITATIONS_MAX: usize = 64;
 
 /// The state of one node, which is either a cluster member or an uninitialized (blank) node that is
 /// waiting to join a cluster.
@@ -76,6 +83,10 @@ pub struct Node {
     pub layouts: Layouts,
     /// The protocol levels of the cluster and its members.
     pub features: Features,
+    /// The links to peers.
+    pub links: Arc<LinkPool>,
+    /// Limits the number of concurrent invitations, each of which carries the whole layout history.
+    pub(crate) invitations: Semaphore,
     /// The liveness state of each peer, as seen by this node.
     pub liveness: LivenessTable,
     /// Whether this node has rejoined its cluster since it started.
@@ -140,6 +151,8 @@ impl Node {
             identity: Identity::new(directory),
             store,
             layouts: Layouts::default(),
+            links: Arc::default(),
+            invitations: Semaphore::new(INVITATIONS_MAX),
             liveness: LivenessTable::default(),
             rejoin: Rejoin::default(),
             predecessor: Predecessor::default(),
@@ -225,6 +238,7 @@ impl Node {
             active_level: self.features.active_level().0,
             uptime_ms: self.uptime_ms(),
             recipient_uptime_ms: 0,
+            limits_fallbacks: cluster.history.limits_fallbacks(),
         }
     }
 
@@ -242,6 +256,24 @@ impl Node {
     /// Returns the statistics that this node reports to its peers.
     pub fn status(&self) -> NodeStats {
         self.status.get().map(|status| status()).unwrap_or_default()
+    }
+
+    /// Returns the conditions that currently limit the requests that this node can serve.
+    pub fn member_status(&self) -> MemberStatus {
+        MemberStatus {
+            is_draining: self.admission.is_closed(),
+            is_disk_full: self.admission.is_disk_full(),
+            has_lost_data: !self.read_eligibility.is_eligible(),
+        }
+    }
+
+    /// Runs `work`, whose cost grows with the number of members. In a sparse cluster, the other tasks
+    /// of the current thread are first moved elsewhere, so that the work cannot stall requests.
+    pub fn offload<T>(&self, work: impl FnOnce() -> T) -> T {
+        match self.layouts.cluster().is_some_and(|cluster| cluster.is_sparse) {
+            true => blocking::run_in_place(work),
+            false => work(),
+        }
     }
 
     /// Sets the callback that [`Self::status`] uses to collect statistics from subsystems outside

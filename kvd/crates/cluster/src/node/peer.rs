@@ -1,10 +1,16 @@
 //! Tracks the state of a peer and provides the API for sending RPCs to it. The `link` module
 //! provides the transport. While a peer is disconnected, RPCs to it fail immediately, so a dead
 //! peer never delays a request.
+//!
+//! In a sparse cluster, a peer may also be *dormant*: this node has neither a working link nor a
+//! failed one. An RPC to a dormant peer waits for a link, unless other nodes report the peer as down.
 
-use super::lane::{CallError, CallQueue, CallReceiver, Lane};
+use super::lane::{CallError, Lane};
 use super::latency::LatencyTracker;
+use super::links::{BACKGROUND_IDLE_TIMEOUT, LinkPool, LinkSlot, REQUEST_IDLE_TIMEOUT};
 use kvd_core::id::{LayoutId, Uid};
+use kvd_core::membership::directory::MemberStatus;
+use kvd_core::membership::liveness::State;
 use kvd_core::membership::round_trip::RoundTripFilter;
 use kvd_core::membership::start::RecordedStart;
 use kvd_core::placement::region::RegionId;
@@ -32,38 +38,33 @@ const NEW_MEMBER_GRACE: Duration = Duration::from_secs(5);
 /// [`super::liveness`].
 #[derive(Clone, Debug)]
 pub struct PeerHealth {
-    /// The time at which the link was established, in Unix milliseconds, or 0 if there is no link.
+    /// See [`Peer::connected_ms`].
     pub connected_ms: u64,
     /// The reason why the peer is not usable.
     pub unavailable_reason: String,
     /// The newest layout that the peer has reported.
     pub layout: Option<LayoutRef>,
     /// The peer's last heartbeat and the time at which it was received.
-    pub beat: Option<(Beat, u64)>,
+    pub beat: Option<Arc<(Beat, u64)>>,
     /// The peer's last response to a statistics poll and the time at which it was received.
     polled: Option<Arc<(Beat, u64)>>,
+    /// The peer's status according to the member directory. Set only if the peer is not a neighbor.
+    gossiped: Option<MemberStatus>,
+    /// The start count in the peer's last response, or 0 if it has not responded yet.
+    responded_start: u64,
 }
 
 impl PeerHealth {
     /// Returns the last heartbeat or, if that is brief, the response to a recent statistics poll.
     pub fn detailed_beat(&self) -> Option<&(Beat, u64)> {
-        let is_brief = self.beat.as_ref().is_some_and(|(beat, _)| beat.brief);
+        let is_brief = self.beat.as_deref().is_some_and(|(beat, _)| beat.brief);
         let is_recent = |(_, at_ms): &&(Beat, u64)| is_newer_than(*at_ms, POLLED_STATS_TTL);
-        self.polled.as_deref().filter(|_| is_brief).filter(is_recent).or(self.beat.as_ref())
+        self.polled.as_deref().filter(|_| is_brief).filter(is_recent).or(self.beat.as_deref())
     }
 }
 
 fn is_newer_than(at_ms: u64, max_age: Duration) -> bool {
     clock::now_ms().saturating_sub(at_ms) < max_age.as_millis() as u64
-}
-
-/// The receiving ends of a peer's two outgoing RPC queues (lanes). Each queue is consumed by its
-/// own connection to the peer.
-pub struct LaneReceivers {
-    /// The receiver for latency-sensitive calls.
-    pub requests: CallReceiver,
-    /// The receiver for background calls.
-    pub bulk: CallReceiver,
 }
 
 /// Another member of the cluster.
@@ -75,8 +76,8 @@ pub struct Peer {
     round_trips: Mutex<RoundTripFilter>,
     /// The latest estimate from `round_trips`, which requests read without taking the lock.
     round_trip_us: AtomicU64,
-    /// The payload bytes of the calls sent to the peer. Counted only between regions.
-    sent_bytes: AtomicU64,
+    /// The payload bytes of the calls sent to the peer's region. Counted only between regions.
+    sent_bytes: Option<Arc<AtomicU64>>,
     /// The persisted record of the peer's most recent startup (start count, incarnation and WAL
     /// position). The lock is held while a newer record is being written.
     pub start: tokio::sync::Mutex<Option<RecordedStart>>,
@@ -86,12 +87,13 @@ pub struct Peer {
     /// Whether the peer has confirmed that this node's data directory has not been rolled back to
     /// an older state.
     confirmed: AtomicBool,
-    requests: CallQueue,
-    bulk: CallQueue,
-    /// The receiving ends of the outgoing RPC queues, or `None` once the connection task has taken
-    /// them.
-    receivers: Mutex<Option<LaneReceivers>>,
-    usable: AtomicBool,
+    pub(super) link: LinkSlot,
+    /// Whether the peer responds on a request link.
+    responsive: AtomicBool,
+    dormant: AtomicBool,
+    /// Whether the member directory holds a suspicion of the peer, and whether it has timed out.
+    suspected: AtomicBool,
+    reported_down: AtomicBool,
     /// Whether the peer was slow enough to trigger a hedged request and has not responded since.
     late: AtomicBool,
     /// The combined latency of the read and write RPCs sent for client requests. Read latency is
@@ -106,11 +108,15 @@ pub struct Peer {
     /// Notified when the connection for client requests fails, so that the connection for
     /// background traffic is closed too.
     pub disconnected: Notify,
+    /// Notified when the peer becomes responsive.
+    pub connected: Notify,
     /// Cancellation token that closes the connections to the peer. It is cancelled when the peer
     /// leaves the cluster or changes its address.
     pub retired: CancellationToken,
     /// Whether a layout exchange with the peer is in progress.
     pub exchanging: AtomicBool,
+    /// A lock that is held while a request fetches a missing layout from the peer.
+    pub fetching_layout: tokio::sync::Mutex<()>,
     /// The time at which this node learned of the peer.
     created_at: Instant,
     ever_usable: AtomicBool,
@@ -125,35 +131,37 @@ impl Peer {
     /// Creates a peer at `address`. `start` is the persisted record of the peer's most recent
     /// startup, if any.
     pub fn new(
+        pool: &Arc<LinkPool>,
         uid: Uid,
         address: String,
         remote_region: Option<RegionId>,
         start: Option<RecordedStart>,
     ) -> Arc<Self> {
-        let (to_requests, requests) = CallQueue::new(Lane::Requests);
-        let (to_bulk, bulk) = CallQueue::new(Lane::Bulk);
-        Arc::new(Self {
+        Arc::new_cyclic(|this| Self {
             uid,
             address,
+            sent_bytes: remote_region.as_ref().map(|region| pool.sent_bytes_counter(region)),
             remote_region,
             round_trips: Mutex::default(),
             round_trip_us: AtomicU64::new(0),
-            sent_bytes: AtomicU64::new(0),
             latest_start: Mutex::new(start),
             start: tokio::sync::Mutex::new(start),
             confirmed: AtomicBool::new(false),
-            requests: to_requests,
-            bulk: to_bulk,
-            receivers: Mutex::new(Some(LaneReceivers { requests, bulk })),
-            usable: AtomicBool::new(false),
+            link: LinkSlot::new(pool, this),
+            responsive: AtomicBool::new(false),
+            dormant: AtomicBool::new(false),
+            suspected: AtomicBool::new(false),
+            reported_down: AtomicBool::new(false),
             late: AtomicBool::new(false),
             latency: LatencyTracker::default(),
             reads: LatencyTracker::default(),
             reconnect: Notify::new(),
             heartbeat_due: Notify::new(),
             disconnected: Notify::new(),
+            connected: Notify::new(),
             retired: CancellationToken::new(),
             exchanging: AtomicBool::new(false),
+            fetching_layout: tokio::sync::Mutex::default(),
             created_at: clock::now(),
             ever_usable: AtomicBool::new(false),
             history_digest: AtomicU64::new(0),
@@ -164,25 +172,56 @@ impl Peer {
                 layout: None,
                 beat: None,
                 polled: None,
+                gossiped: None,
+                responded_start: 0,
             }),
         })
     }
 
-    /// Takes the receiving ends of the peer's outgoing RPC queues. Returns `None` if they have
-    /// already been taken.
-    pub fn take_receivers(&self) -> Option<LaneReceivers> {
-        lock_ignoring_poison(&self.receivers).take()
-    }
-
     /// Returns whether requests should be sent to the peer.
     pub fn is_usable(&self) -> bool {
-        self.usable.load(Ordering::Relaxed)
+        self.is_connected() || (!self.has_failed() && !self.reported_down.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether the peer responds on a request link.
+    pub fn is_connected(&self) -> bool {
+        self.responsive.load(Ordering::Acquire)
+    }
+
+    /// Returns whether this node has neither a working nor a failed link to the peer.
+    pub fn is_dormant(&self) -> bool {
+        self.dormant.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the peer is neither connected nor dormant.
+    pub fn has_failed(&self) -> bool {
+        // A change between the two states sets the new flag first, so three reads cannot miss both.
+        !self.is_connected() && !self.is_dormant() && !self.is_connected()
+    }
+
+    /// Returns whether the member directory holds an unrefuted suspicion of the peer.
+    pub fn is_suspected(&self) -> bool {
+        self.suspected.load(Ordering::Relaxed)
+    }
+
+    /// Records the peer's state and status according to the member directory.
+    pub(crate) fn record_gossip(&self, state: State, status: Option<MemberStatus>) {
+        self.reported_down.store(state == State::Down, Ordering::Relaxed);
+        let was_suspected = self.suspected.swap(state != State::Up, Ordering::Relaxed);
+        let mut health = lock_ignoring_poison(&self.health);
+        health.gossiped = status;
+        if was_suspected && state == State::Up {
+            self.notify_reachable();
+            if self.is_dormant() {
+                health.connected_ms = clock::now_ms();
+            }
+        }
     }
 
     /// Returns whether the peer was slow enough to trigger a hedged request and has not responded
-    /// since.
+    /// since, or is dormant and does not respond to other nodes.
     pub fn is_late(&self) -> bool {
-        self.late.load(Ordering::Relaxed)
+        self.late.load(Ordering::Relaxed) || (self.is_suspected() && self.is_dormant())
     }
 
     /// Marks the peer as late, because a request to it had to be hedged.
@@ -205,12 +244,6 @@ impl Peer {
     pub fn record_round_trip(&self, sample: Duration) {
         let estimate = lock_ignoring_poison(&self.round_trips).observe(sample);
         self.round_trip_us.store(estimate.as_micros() as u64, Ordering::Relaxed);
-    }
-
-    /// Returns the payload bytes of the calls sent to the peer, or 0 if it is in this node's
-    /// region.
-    pub fn sent_bytes(&self) -> u64 {
-        self.sent_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the recent read latency in microseconds, or 0 if it is unknown.
@@ -239,7 +272,7 @@ impl Peer {
     /// in Unix milliseconds. Returns `None` if the heartbeat is stale.
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
         let health = lock_ignoring_poison(&self.health);
-        let (beat, at_ms) = health.beat.as_ref()?;
+        let (beat, at_ms) = health.beat.as_deref()?;
         let fresh = self.is_fresh(beat, *at_ms);
         Some((beat.stats.clone().filter(|_| fresh)?, *at_ms))
     }
@@ -253,25 +286,31 @@ impl Peer {
 
     /// Returns whether the peer recently reported a full disk, in which case it rejects puts.
     pub fn is_disk_full(&self) -> bool {
-        self.has_reported(|stats| stats.disk_full)
+        self.status().is_disk_full
     }
 
     /// Returns whether the peer recently reported that it is not accepting client requests.
     pub fn is_draining(&self) -> bool {
-        self.has_reported(|stats| stats.draining)
+        self.status().is_draining
     }
 
     /// Returns whether the peer recently reported that it lost data and is not yet in sync.
     pub fn has_lost_data(&self) -> bool {
-        self.has_reported(|stats| stats.lost_data)
+        self.status().has_lost_data
     }
 
-    /// Returns whether the peer has a recent heartbeat whose statistics satisfy `predicate`.
-    fn has_reported(&self, predicate: impl FnOnce(&NodeStats) -> bool) -> bool {
+    /// Returns the peer's status from the member directory or from a recent heartbeat.
+    fn status(&self) -> MemberStatus {
         let health = lock_ignoring_poison(&self.health);
-        let Some((beat, at_ms)) = &health.beat else { return false };
-        let fresh = self.is_fresh(beat, *at_ms);
-        fresh && beat.stats.as_ref().is_some_and(predicate)
+        let from_heartbeat = || {
+            let (beat, at_ms) = health.beat.as_deref()?;
+            beat.stats.as_ref().filter(|_| self.is_fresh(beat, *at_ms)).map(|stats| MemberStatus {
+                is_draining: stats.draining,
+                is_disk_full: stats.disk_full,
+                has_lost_data: stats.lost_data,
+            })
+        };
+        health.gossiped.or_else(from_heartbeat).unwrap_or_default()
     }
 
     /// Returns a short message that explains why the peer is unusable or is rejecting puts.
@@ -333,7 +372,7 @@ impl Peer {
     /// Triggers an immediate reconnect if the peer is unusable. Called when the peer connects to
     /// this node.
     pub fn notify_reachable(&self) {
-        if !self.is_usable() {
+        if self.has_failed() {
             self.reconnect.notify_one();
         }
     }
@@ -354,7 +393,7 @@ impl Peer {
         if !beat.brief {
             health.polled = None;
         }
-        health.beat = Some((beat, clock::now_ms()));
+        health.beat = Some(Arc::new((beat, clock::now_ms())));
         health.layout = Some(layout);
     }
 
@@ -362,27 +401,29 @@ impl Peer {
     /// heartbeat.
     pub fn clock_skew(&self) -> Option<Duration> {
         let health = lock_ignoring_poison(&self.health);
-        let (beat, received_ms) = health.beat.as_ref().filter(|(beat, _)| beat.now_ms > 0)?;
+        let (beat, received_ms) = health.beat.as_deref().filter(|(beat, _)| beat.now_ms > 0)?;
         Some(Duration::from_millis(beat.now_ms.abs_diff(*received_ms)))
     }
 
     /// Returns the digest of protocol level announcements from the peer's last heartbeat, or `None`
-    /// if no digest was received.
+    /// if no digest was received recently.
     pub fn announcements_digest(&self) -> Option<u64> {
         let health = lock_ignoring_poison(&self.health);
-        health.beat.as_ref().map(|(beat, _)| beat.announcements_digest).filter(|it| *it != 0)
+        let (beat, at_ms) = health.beat.as_deref()?;
+        Some(beat.announcements_digest).filter(|it| *it != 0 && self.is_fresh(beat, *at_ms))
     }
 
     /// Records a heartbeat that this node obtained by polling the peer.
     pub fn record_polled_heartbeat(&self, beat: Beat) {
-        let (mut health, polled) = (lock_ignoring_poison(&self.health), (beat, clock::now_ms()));
-        (health.beat, health.polled) = (Some(polled.clone()), Some(Arc::new(polled)));
+        let (mut health, polled) =
+            (lock_ignoring_poison(&self.health), Arc::new((beat, clock::now_ms())));
+        (health.beat, health.polled) = (Some(Arc::clone(&polled)), Some(polled));
     }
 
     /// Returns whether the peer accepts brief heartbeats and delta-compressed layout histories.
     pub fn accepts_compact_messages(&self) -> bool {
         let health = lock_ignoring_poison(&self.health);
-        health.beat.as_ref().is_some_and(|(beat, _)| beat.accepts_compact)
+        health.beat.as_deref().is_some_and(|(beat, _)| beat.accepts_compact)
     }
 
     /// Returns whether the peer must be polled to obtain full statistics newer than `max_age`.
@@ -391,7 +432,7 @@ impl Peer {
         match health.detailed_beat() {
             Some((beat, _)) if beat.brief => true,
             Some((_, at_ms)) => health.polled.is_some() && !is_newer_than(*at_ms, max_age),
-            None => false,
+            None => health.gossiped.is_some(),
         }
     }
 
@@ -403,8 +444,8 @@ impl Peer {
         Some((beat.stats.clone().filter(|_| self.is_fresh(beat, *at_ms))?, *at_ms))
     }
 
-    /// Returns the time at which the link was established, in Unix milliseconds, or 0 if there is no
-    /// link.
+    /// Returns the time since which the peer has been reachable without a known failure or restart,
+    /// in Unix milliseconds, or 0 if its link has failed. Closing an idle link does not reset it.
     pub fn connected_ms(&self) -> u64 {
         lock_ignoring_poison(&self.health).connected_ms
     }
@@ -434,14 +475,17 @@ impl Peer {
         }
         use call::Body::{Coordinate, Hint, Merge, Read};
         // Other call types are either instantaneous or long-running, so they do not reflect the
-        // peer's request latency.
+        // peer's request latency. Neither does a call that has to wait for a connection.
         let is_request = lane == Lane::Requests;
-        let is_latency_sample =
-            is_request && matches!(body, Coordinate(_) | Hint(_) | Merge(_) | Read(_));
-        let is_read = is_request && matches!(body, Read(_));
-        let queue = if is_request { &self.requests } else { &self.bulk };
-        if self.remote_region.is_some() {
-            self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        let is_latency_sample = is_request
+            && self.is_connected()
+            && matches!(body, Coordinate(_) | Hint(_) | Merge(_) | Read(_));
+        let is_read = is_latency_sample && matches!(body, Read(_));
+        let queues = self.acquire_link(select_idle_timeout(lane, &body));
+        let queues = queues.map_err(|reason| CallError::NotSent(reason.into()))?;
+        let queue = if is_request { &queues.requests } else { &queues.bulk };
+        if let Some(sent_bytes) = &self.sent_bytes {
+            sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         let started = clock::now();
         let outcome = queue.call(body, bytes, deadline).await;
@@ -456,14 +500,35 @@ impl Peer {
 
     /// Returns whether the peer joined recently and its first link has not been established yet.
     pub fn is_new(&self) -> bool {
-        !self.ever_usable.load(Ordering::Relaxed) && self.created_at.elapsed() < NEW_MEMBER_GRACE
+        !self.has_ever_responded()
+            && !self.is_dormant()
+            && self.created_at.elapsed() < NEW_MEMBER_GRACE
     }
 
-    /// Closes the connections to the peer. Called when the peer leaves the cluster or changes its
-    /// address.
-    pub fn retire(&self) {
-        self.usable.store(false, Ordering::Relaxed);
-        self.retired.cancel();
+    /// Returns whether the peer has responded since this node started.
+    pub fn has_ever_responded(&self) -> bool {
+        self.ever_usable.load(Ordering::Relaxed)
+    }
+
+    /// Marks the peer as dormant, because this node has no link to it and does not need one.
+    pub(crate) fn mark_dormant(&self) {
+        self.dormant.store(true, Ordering::Release);
+        self.responsive.store(false, Ordering::Release);
+        self.late.store(false, Ordering::Relaxed);
+        let mut health = lock_ignoring_poison(&self.health);
+        "does not respond to the nodes that monitor it".clone_into(&mut health.unavailable_reason);
+        if health.connected_ms == 0 {
+            health.connected_ms = clock::now_ms();
+        }
+        // Polled statistics are large, and a node may poll every member.
+        if health.polled.take().is_some() {
+            health.beat = None;
+        }
+    }
+
+    pub(super) fn mark_unusable(&self) {
+        self.dormant.store(false, Ordering::Release);
+        self.responsive.store(false, Ordering::Release);
     }
 
     /// Marks the peer as usable after a message on its request link. Returns whether it was unusable
@@ -471,8 +536,10 @@ impl Peer {
     pub fn mark_responsive(&self) -> bool {
         self.ever_usable.store(true, Ordering::Relaxed);
         self.late.store(false, Ordering::Relaxed);
-        let was_unusable = !self.usable.swap(true, Ordering::Relaxed);
+        let was_unusable = !self.responsive.swap(true, Ordering::AcqRel);
         if was_unusable {
+            self.dormant.store(false, Ordering::Release);
+            self.connected.notify_waiters();
             let mut health = lock_ignoring_poison(&self.health);
             health.unavailable_reason.clear();
             if health.connected_ms == 0 {
@@ -485,7 +552,7 @@ impl Peer {
     /// Marks the peer as unusable until its next message arrives. `silent` is the time that has
     /// passed without a response.
     pub fn mark_silent(&self, silent: Duration) {
-        if self.usable.swap(false, Ordering::Relaxed) {
+        if self.responsive.swap(false, Ordering::AcqRel) {
             lock_ignoring_poison(&self.health).unavailable_reason =
                 format!("did not respond for {} ms", silent.as_millis());
         }
@@ -494,11 +561,12 @@ impl Peer {
     /// Records that the latency-sensitive connection failed or could not be opened. Returns whether
     /// the peer was connected before the failure.
     pub fn mark_disconnected(&self, reason: &str) -> bool {
-        self.usable.store(false, Ordering::Relaxed);
+        let was_dormant = self.is_dormant();
+        self.mark_unusable();
         self.disconnected.notify_waiters();
         let mut health = lock_ignoring_poison(&self.health);
         reason.clone_into(&mut health.unavailable_reason);
-        std::mem::take(&mut health.connected_ms) != 0
+        std::mem::take(&mut health.connected_ms) != 0 && !was_dormant
     }
 
     /// Returns the digest of the layout history that the peer last reported.
@@ -511,10 +579,30 @@ impl Peer {
     pub fn record_layout(&self, stamp: &Stamp) {
         self.history_digest.store(stamp.history, Ordering::Relaxed);
         let mut health = lock_ignoring_poison(&self.health);
+        let start = stamp.start.as_ref().map_or(0, |start| start.count);
+        if ![0, start].contains(&std::mem::replace(&mut health.responded_start, start)) {
+            health.connected_ms = clock::now_ms(); // the peer may have restarted while dormant
+        }
         if health.layout.as_ref().is_none_or(|known| known.id != stamp.layout_id) {
             health.layout =
                 Some(LayoutRef { id: stamp.layout_id.clone(), depth: stamp.layout_depth });
         }
+    }
+}
+
+/// Returns how long an on-demand link stays open after a call.
+fn select_idle_timeout(lane: Lane, body: &call::Body) -> Duration {
+    use call::Body::{
+        Coordinate, CoordinateMany, Decide, Hint, Merge, MergeMany, Notify, Read, ReadMany, Relay,
+        Scan, Subscribe,
+    };
+    match body {
+        _ if lane == Lane::Bulk => BACKGROUND_IDLE_TIMEOUT,
+        Coordinate(_) | CoordinateMany(_) | Decide(_) | Hint(_) | Merge(_) | MergeMany(_)
+        | Notify(_) | Read(_) | ReadMany(_) | Relay(_) | Scan(_) | Subscribe(_) => {
+            REQUEST_IDLE_TIMEOUT
+        }
+        _ => BACKGROUND_IDLE_TIMEOUT,
     }
 }
 

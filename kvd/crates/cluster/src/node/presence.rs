@@ -25,7 +25,7 @@ pub fn list_up_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
         let state = node.liveness.get(*uid).state;
         *uid == node.uid || matches!(state, State::Up | State::Suspect)
     };
-    cluster.history.members().iter().map(|member| member.uid).filter(is_up).collect()
+    cluster.history.iter_members().map(|member| member.uid).filter(is_up).collect()
 }
 
 /// Groups the nodes in `up` by their last reported status: whether they count toward read quorums,

@@ -73,7 +73,7 @@ async fn wait_until_rejoined(node: Arc<Node>, timeout: Option<Duration>) {
             timeout_ms: timeout.map(|timeout| timeout.as_millis() as u64),
             has_lost_data: !node.read_eligibility.is_eligible(),
         };
-        let contacts: Vec<_> = cluster.peers.values().map(|peer| observe(&node, peer)).collect();
+        let contacts: Vec<_> = cluster.neighbor_peers().map(|peer| observe(&node, peer)).collect();
         let obstacle = match evaluate(local, &contacts) {
             Progress::Connecting => errors::node_not_rejoined(&describe_links(&cluster, &contacts)),
             Progress::Recovering => errors::node_recovering(),
@@ -99,16 +99,16 @@ async fn wait_until_rejoined(node: Arc<Node>, timeout: Option<Duration>) {
 fn observe(node: &Node, peer: &Peer) -> PeerContact {
     PeerContact {
         state: node.liveness.get(peer.uid).state,
-        outbound: peer.is_usable(),
+        outbound: peer.is_connected(),
         inbound: node.rejoin.lock_inbound().contains(&peer.uid),
         has_lost_data: peer.has_lost_data(),
     }
 }
 
-/// Describes the missing connections. `contacts` has the same order as the cluster's peers.
+/// Describes the missing connections. `contacts` has the same order as the neighbors.
 fn describe_links(cluster: &Cluster, contacts: &[PeerContact]) -> String {
     let names = |is_selected: fn(&PeerContact) -> bool| {
-        let selected = cluster.peers.keys().zip(contacts).filter(|(_, it)| is_selected(it));
+        let selected = cluster.neighbors.iter().zip(contacts).filter(|(_, it)| is_selected(it));
         let mut names: Vec<String> = selected.map(|(uid, _)| cluster.name_of(*uid)).collect();
         proto::natural::sort(&mut names);
         names

@@ -2,11 +2,17 @@
 //! progress.
 
 use super::{Cluster, Node, compute_deadline};
+use futures_util::stream::{self, StreamExt};
+use kvd_core::id::Uid;
 use kvd_core::placement::layout::Member;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{answer, call};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// The maximum number of calls in flight for one survey.
+const CALLS_MAX: usize = 256;
 
 /// Sends a call to the member named `name`, or to all members if `name` is empty. Leaving members
 /// are included while they still hold data. `local` produces this node's own response. Returns each
@@ -48,6 +54,21 @@ pub async fn call_all_members<T>(
     call_each(cluster, members.iter().filter(known), body, local, decode).await
 }
 
+/// Sends a call to the members in `uids`, which may include this node.
+pub async fn call_selected<T>(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    uids: &BTreeSet<Uid>,
+    body: call::Body,
+    local: impl Fn() -> T,
+    decode: impl Fn(answer::Body) -> Option<T>,
+) -> Vec<(String, Result<T, String>)> {
+    let known = uids.iter().filter(|uid| cluster.peers.contains_key(uid) || **uid == node.uid);
+    let find = |uid: &Uid| cluster.history.layouts().iter().rev().find_map(|it| it.member(*uid));
+    let members: Vec<&Member> = known.filter_map(find).collect();
+    call_each(cluster, members.into_iter(), body, local, decode).await
+}
+
 async fn call_each<'a, T>(
     cluster: &Cluster,
     members: impl Iterator<Item = &'a Member>,
@@ -69,7 +90,8 @@ async fn call_each<'a, T>(
             (member.name.clone(), outcome)
         }
     });
-    let mut answers = futures_util::future::join_all(calls).await;
+    let calls = stream::iter(Vec::from_iter(calls));
+    let mut answers: Vec<_> = calls.buffer_unordered(CALLS_MAX).collect().await;
     answers.sort_by(|(a, _), (b, _)| a.cmp(b));
     answers
 }

@@ -184,17 +184,16 @@ impl WatchHub {
             let Some(cluster) = node.layouts.cluster().filter(|_| !self.topics().is_empty()) else {
                 continue;
             };
-            let links = self.identify_links(&cluster);
-            let current = Some((cluster.digest, links.clone()));
+            let current = Some((cluster.digest, Self::identify_links(&cluster)));
             let has_changed = std::mem::replace(&mut reviewed, current) != reviewed;
             if has_changed || is_poll_due {
-                self.topics().values().flatten().for_each(|it| it.topic.review(&cluster, &links));
+                self.topics().values().flatten().for_each(|it| it.topic.review(&cluster));
             }
         }
     }
 
-    fn identify_links(&self, cluster: &Cluster) -> BTreeMap<Uid, u64> {
-        let nodes = cluster.peers.keys().copied().chain([self.resources.node.uid]);
+    fn identify_links(cluster: &Cluster) -> BTreeMap<Uid, u64> {
+        let nodes = cluster.linked_peers().into_iter().map(|peer| peer.uid);
         nodes.filter_map(|uid| Some((uid, identify_link(cluster, uid)?))).collect()
     }
 

@@ -137,8 +137,8 @@ impl Topic {
     }
 
     /// Refreshes the topic if its replicas or the links to them have changed, or if a reachable
-    /// replica holds no subscription. `links` identifies the current link to each reachable node.
-    pub(super) fn review(&self, cluster: &Cluster, links: &BTreeMap<Uid, u64>) {
+    /// replica holds no subscription.
+    pub(super) fn review(&self, cluster: &Cluster) {
         let mut coverage = self.coverage();
         if coverage.history.is_none() {
             return; // the first synchronization has not started
@@ -146,8 +146,8 @@ impl Topic {
         let is_moved = self.update_replicas(&mut coverage, cluster).unwrap_or(true);
         let Coverage { replicas, subscribed, .. } = &mut *coverage;
         let count = subscribed.len();
-        subscribed.retain(|(uid, link)| links.get(uid) == Some(link));
-        let reachable = replicas.iter().filter(|uid| links.contains_key(uid)).count();
+        subscribed.retain(|(uid, link)| identify_link(cluster, *uid) == Some(*link));
+        let reachable = replicas.iter().filter(|uid| cluster.is_usable(**uid)).count();
         if is_moved || subscribed.len() < count || subscribed.len() < reachable {
             self.refresh(true);
         }

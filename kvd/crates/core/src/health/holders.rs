@@ -52,6 +52,9 @@ mod tests {
         members[3].region = RegionId::new("us");
         let uids: Vec<Uid> = members.iter().map(|it| it.uid).collect();
         let layout = Layout::genesis("test", members, sample_keyspace("default", 1)).unwrap();
-        assert_eq!(find_hint_holders(&History::new(layout), uids[0]), BTreeSet::from([uids[1], uids[2]]));
+        assert_eq!(
+            find_hint_holders(&History::new(layout), uids[0]),
+            BTreeSet::from([uids[1], uids[2]])
+        );
     }
 }

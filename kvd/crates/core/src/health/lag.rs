@@ -83,7 +83,8 @@ impl<'a> LagIndex<'a> {
     pub fn new(reports: &'a [NamedReport]) -> Self {
         let mut by_target = BTreeMap::<Uid, Vec<&NamedReport>>::new();
         for named in reports {
-            let mentioned = named.2.iter().flat_map(|it| it.hints.keys().chain(it.sync_status.keys()));
+            let mentioned =
+                named.2.iter().flat_map(|it| it.hints.keys().chain(it.sync_status.keys()));
             for target in mentioned.chain([&named.0]) {
                 let list = by_target.entry(*target).or_default();
                 if list.last().is_none_or(|last| last.0 != named.0) {
@@ -106,7 +107,11 @@ impl<'a> LagIndex<'a> {
     }
 
     /// Looks for data that `target` lacks, like [`find_data_gap`].
-    pub fn find_data_gap(&self, target: Uid, (other, received_at_ms): (Uid, u64)) -> Option<DataGap> {
+    pub fn find_data_gap(
+        &self,
+        target: Uid,
+        (other, received_at_ms): (Uid, u64),
+    ) -> Option<DataGap> {
         let own = |uid: Uid| self.reports_about(uid).iter().copied().find(|it| it.0 == uid);
         let pair = [target.min(other), target.max(other)].into_iter().filter_map(own);
         find_gap_in(target, (other, received_at_ms), &Vec::from_iter(pair))
@@ -371,7 +376,8 @@ mod tests {
 
     #[test]
     fn only_possible_hint_holders_count_as_unresponsive() {
-        let reports: Vec<NamedReport> = (0..9).map(|at| (Uid(at), format!("n{at}"), None)).collect();
+        let reports: Vec<NamedReport> =
+            (0..9).map(|at| (Uid(at), format!("n{at}"), None)).collect();
         let (index, holders) = (LagIndex::new(&reports), BTreeSet::from([Uid(7)]));
         assert_eq!(index.estimate(Uid(0), None, 2).unresponsive, ["n1", "n2"]);
         assert_eq!(index.estimate(Uid(0), Some(&holders), 2).unresponsive, ["n7"]);

@@ -145,13 +145,11 @@ pub fn compute_quorum_availability(
     let partitions = map_partitions(history, keyspace, node_states, |partition, nodes| {
         (partition.availability(nodes), partition.fault_tolerance(nodes))
     });
-    partitions.into_iter().fold(start, |all, (service, (gets, puts))| {
-        QuorumAvailability {
-            gets_fail: all.gets_fail + u32::from(service.gets.fail),
-            puts_fail: all.puts_fail + u32::from(service.puts.fail),
-            get_fault_tolerance: all.get_fault_tolerance.min(gets),
-            put_fault_tolerance: all.put_fault_tolerance.min(puts),
-        }
+    partitions.into_iter().fold(start, |all, (service, (gets, puts))| QuorumAvailability {
+        gets_fail: all.gets_fail + u32::from(service.gets.fail),
+        puts_fail: all.puts_fail + u32::from(service.puts.fail),
+        get_fault_tolerance: all.get_fault_tolerance.min(gets),
+        put_fault_tolerance: all.put_fault_tolerance.min(puts),
     })
 }
 

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | [`gossip`] | The encoding of SWIM packets |
 //! | [`liveness`] | Classification of peers as up, suspect or down |
+//! | [`directory`] | Liveness and status of all members in a sparse cluster |
+//! | [`monitoring`] | The members that each node of a sparse cluster monitors |
 //! | [`overlay`] | The tree along which layout updates spread, and the heartbeat interval |
 //! | [`peer_clock`] | Estimation of the age of a peer's message |
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
@@ -12,9 +14,11 @@
 //! | [`rejoin`] | Readiness of a restarted node |
 //! | [`feature`] | Protocol levels and feature gates |
 
+pub mod directory;
 pub mod feature;
 pub mod gossip;
 pub mod liveness;
+pub mod monitoring;
 pub mod overlay;
 pub mod peer_clock;
 pub mod read_eligibility;

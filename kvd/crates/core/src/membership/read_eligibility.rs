@@ -31,7 +31,7 @@ pub fn is_caught_up(
     also_lost: &BTreeSet<Uid>,
 ) -> bool {
     history.head().keyspaces().keys().all(|keyspace| {
-        (0..1 << history.partition_bits()).all(|partition| {
+        history.partitions_of(node, *keyspace).into_iter().all(|partition| {
             let configs = history.partition_configs(*keyspace, partition);
             let ours = configs.iter().filter(|it| !it.is_retired && it.members.contains(&node));
             ours.into_iter().all(|config| {

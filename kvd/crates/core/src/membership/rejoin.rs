@@ -65,7 +65,7 @@ pub enum Progress {
     TimedOut,
 }
 
-/// Evaluates whether a node has rejoined. `peers` lists all other members.
+/// Evaluates whether a node has rejoined. `peers` lists the members that keep a link to the node.
 pub fn evaluate(local: LocalState, peers: &[PeerContact]) -> Progress {
     let progress = match () {
         () if !is_connected_to_cluster(local.waited_ms, peers) => Progress::Connecting,

@@ -36,14 +36,18 @@
 
 mod bitset;
 mod config;
+mod delta;
 mod group;
+mod holders;
 mod index;
 mod marks;
+mod neighbors;
 mod order;
 mod progress;
 mod truncation;
 
 pub use config::{ConfigCoverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
+pub use delta::ProgressDelta;
 pub use group::QuorumGroup;
 pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
 pub use progress::TransitionProgress;
@@ -172,6 +176,8 @@ pub struct History {
     /// The newest layout that each node has acknowledged. A leaving node acknowledges the layout
     /// that removes it only after handing off all its data.
     acknowledged: BTreeMap<Uid, LayoutId>,
+    /// See [`Self::handed_off`].
+    handed_off: BTreeMap<Uid, LayoutId>,
     control: RebalanceControl,
     /// Data derived from `layouts`, shared by all histories that differ only in their progress.
     index: Arc<LayoutIndex>,
@@ -179,8 +185,8 @@ pub struct History {
 
 impl PartialEq for History {
     fn eq(&self, other: &Self) -> bool {
-        self.ids().eq(other.ids())
-            && self.settled == other.settled
+        self.has_same_layouts(other)
+            && self.handed_off == other.handed_off
             && self.marks == other.marks
             && self.acknowledged == other.acknowledged
             && self.control == other.control
@@ -198,6 +204,7 @@ impl History {
             settled,
             marks: TransitionMarks::default(),
             acknowledged: BTreeMap::new(),
+            handed_off: BTreeMap::new(),
             control: RebalanceControl::default(),
             index: Arc::default(),
         }
@@ -247,6 +254,7 @@ impl History {
                         settled,
                         marks,
                         acknowledged: left,
+                        handed_off: BTreeMap::new(),
                         control,
                         index: Arc::default(),
                     };
@@ -260,7 +268,10 @@ impl History {
         };
         let known: BTreeSet<LayoutId> = history.layouts.iter().map(|it| it.id()).collect();
         history.settled.retain(|id, _| known.contains(id));
-        history.marks = history.normalize_marks(&marks);
+        // If the newest layout is settled, pruning discards all marks.
+        if !history.settled.contains_key(&history.head().id()) {
+            history.marks = history.normalize_marks(&marks);
+        }
         history.prune();
         history.drop_stale_progress();
         Ok(history)
@@ -327,14 +338,16 @@ impl History {
     /// Returns the members of all active layouts, ordered by UID. Nodes that were removed as dead
     /// are excluded.
     pub fn members(&self) -> Vec<Member> {
-        let mut all: BTreeMap<Uid, &Member> = BTreeMap::new();
-        for layout in &self.layouts {
-            for member in layout.members() {
-                all.insert(member.uid, member); // the newest layout comes last and wins
-            }
-        }
-        let there = all.into_values().filter(|member| !self.is_lost(member.uid));
-        there.cloned().collect()
+        self.iter_members().cloned().collect()
+    }
+
+    /// Iterates over [`Self::members`] without copying them.
+    pub fn iter_members(&self) -> impl Iterator<Item = &Member> {
+        // The sort is stable, so the entry from the newest layout comes first and wins.
+        let mut all = Vec::from_iter(self.layouts.iter().rev().flat_map(|layout| layout.members()));
+        all.sort_by_key(|member| member.uid);
+        all.dedup_by_key(|member| member.uid);
+        all.into_iter().filter(|member| !self.is_lost(member.uid))
     }
 
     /// Returns the region of a node in any active layout.
@@ -345,12 +358,12 @@ impl History {
     /// Returns whether node `me` should accept that it has been removed from the cluster.
     /// `reported_by` contains the nodes that reported the removal.
     ///
-    /// A majority of the other members of the newest layout must confirm the removal. One report is
+    /// A majority of the others in [`Self::majority_sample`] must confirm the removal. One report is
     /// not enough, because the removal may have been reverted without the reporting node's
     /// knowledge. Nodes that are also leaving are not counted, because they may shut down before
     /// they can be queried.
     pub fn is_removal_confirmed(&self, me: Uid, reported_by: &BTreeSet<Uid>) -> bool {
-        let stay = self.head().members().iter().map(|member| member.uid).filter(|uid| *uid != me);
+        let stay = self.majority_sample().iter().map(|member| member.uid).filter(|uid| *uid != me);
         let confirmations = stay.clone().filter(|uid| reported_by.contains(uid)).count();
         confirmations * 2 > stay.count()
     }
@@ -405,7 +418,8 @@ impl History {
         layouts.insert(child.id(), Arc::new(child));
         let (settled, marks, left) =
             (self.settled.clone(), self.marks.clone(), self.acknowledged.clone());
-        Self::build(layouts, settled, marks, left, self.control)
+        let next = Self::build(layouts, settled, marks, left, self.control)?;
+        Ok(next.with_handed_off(&self.handed_off))
     }
 
     /// Merges this history with a peer's history. The merge is commutative and loses no information
@@ -416,17 +430,10 @@ impl History {
     /// Fails if the layouts belong to different clusters, or if the merged history would contain
     /// too many layouts.
     pub fn merge(&self, other: &Self) -> Result<Self, HistoryError> {
-        if self == other {
-            return Ok(self.clone());
+        if let Some(delta) = other.progress_since(self) {
+            return Ok(self.with_progress(&delta));
         }
         let control = self.control.max(other.control);
-        if self.ids().eq(other.ids()) && self.settled == other.settled {
-            // Fast path: the layouts are the same, and only the progress differs.
-            let mut next = Self { control, ..self.clone() };
-            next.marks.merge(&other.marks);
-            next.merge_acknowledgements(&other.acknowledged);
-            return Ok(next);
-        }
         let mut layouts = self.layouts_by_id();
         layouts.extend(other.layouts_by_id());
         let mut settled = self.settled.clone();
@@ -444,20 +451,30 @@ impl History {
         if next.predecessors == self.predecessors && next.ids().eq(self.ids()) {
             next.index = Arc::clone(&self.index);
         }
-        next.merge_acknowledgements(&other.acknowledged);
-        Ok(next)
+        next.merge_acknowledgements(&other.acknowledged, &other.handed_off);
+        Ok(next.with_handed_off(&self.handed_off))
     }
 
-    /// Merges layout acknowledgements. For each node, keeps the acknowledged layout that comes
-    /// later in the topological order of the active layouts.
-    fn merge_acknowledgements(&mut self, other: &BTreeMap<Uid, LayoutId>) {
-        for (uid, theirs) in other {
-            let ours = self.acknowledged.get(uid).and_then(|ours| self.position(*ours));
-            if ours < self.position(*theirs) {
-                self.acknowledged.insert(*uid, *theirs);
+    /// Merges layout acknowledgements and handoff reports. For each node, keeps the layout that
+    /// comes later in the topological order of the active layouts.
+    fn merge_acknowledgements(
+        &mut self,
+        acknowledged: &BTreeMap<Uid, LayoutId>,
+        handed_off: &BTreeMap<Uid, LayoutId>,
+    ) {
+        let position = |id: &LayoutId| self.layouts.iter().rposition(|it| it.id() == *id);
+        for (ours, theirs) in
+            [(&mut self.acknowledged, acknowledged), (&mut self.handed_off, handed_off)]
+        {
+            for (uid, layout) in theirs {
+                if ours.get(uid).and_then(position) < position(layout) {
+                    ours.insert(*uid, *layout);
+                }
             }
         }
-        self.drop_stale_progress();
+        if self.is_settled() {
+            self.drop_stale_progress();
+        }
     }
 
     /// Returns the history with updated rebalancing settings.
@@ -480,9 +497,15 @@ impl History {
     /// Marks the newest layout as settled if all transitions to it are complete. Returns `true` if
     /// this call settled the layout.
     pub fn settle(&mut self, now_ms: u64) -> bool {
-        let waits = self.is_settled()
-            || self.has_pending_transition(self.partitions_in_transition().iter().copied());
-        !waits && self.settle_now(now_ms)
+        self.can_settle() && self.settle_now(now_ms)
+    }
+
+    /// Returns whether [`Self::settle`] would settle the newest layout.
+    pub fn can_settle(&self) -> bool {
+        // Check the members first, because listing the partitions examines the whole ring.
+        !self.is_settled()
+            && !self.is_awaiting_members()
+            && !self.has_pending_transition(self.partitions_in_transition().iter().copied())
     }
 
     /// Settles the newest layout like [`Self::settle`], but checks only the given partitions. Used
@@ -525,7 +548,10 @@ impl History {
         // Rebase the marks first, while the dropped layouts can still identify the origin of each
         // config.
         let root = self.layouts[base].id();
-        let marks = self.rebase_marks(base, &gone);
+        let marks = match base == self.head {
+            true => TransitionMarks::default(),
+            false => self.rebase_marks(base, &gone),
+        };
         let mut settled = self.settled.get(&root).cloned().unwrap_or_default();
         for at in gone.iter() {
             let layout = &self.layouts[at];
@@ -553,8 +579,10 @@ impl History {
     fn drop_stale_progress(&mut self) {
         let known: BTreeSet<LayoutId> = self.layouts.iter().map(|it| it.id()).collect();
         self.acknowledged.retain(|_, id| known.contains(id));
+        self.handed_off.retain(|_, id| known.contains(id));
         if self.is_settled() {
             self.acknowledged.clear();
+            self.handed_off.clear();
             self.marks = TransitionMarks::default();
         }
     }

@@ -21,6 +21,10 @@ pub struct WriteSet {
 /// in a mostly unavailable cluster. The limit also bounds the memory that a request allocates.
 pub const FALLBACKS_MAX: usize = 16;
 
+/// The number of subsequent partitions that are searched for the fallbacks of a partition if the
+/// cluster limits its fallbacks. All nodes must use the same value.
+const FALLBACK_ROWS_MAX: u32 = 255;
+
 /// The nodes responsible for a key, in order of preference.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PreferenceList {
@@ -28,7 +32,7 @@ pub struct PreferenceList {
     /// it is up.
     pub primaries: Vec<Uid>,
     /// The nodes that accept writes on behalf of unavailable primaries. The list has at most
-    /// [`FALLBACKS_MAX`] entries.
+    /// [`FALLBACKS_MAX`] entries per region.
     pub fallbacks: Vec<Uid>,
 }
 
@@ -274,6 +278,34 @@ pub fn find_fallbacks(
     )
 }
 
+/// Returns the replicas and fallbacks of a key in all regions. Returns `None` if `layout` does not
+/// limit the number of fallbacks or does not contain the keyspace.
+pub fn find_holders(layout: &Layout, keyspace: KeyspaceId, token: Token) -> Option<Vec<Uid>> {
+    let (limit, table) = (layout.fallbacks_max()?, layout.keyspace_by_id(keyspace)?.table());
+    Some(slots_to_uids(
+        layout,
+        &find_holder_slots(layout, &table, layout.partition_of(token), limit),
+    ))
+}
+
+/// Returns a partition's replicas, followed by up to `limit` fallbacks for each region.
+fn find_holder_slots(layout: &Layout, key: &TableKey, partition: u32, limit: u8) -> Vec<u16> {
+    let table = &layout.tables()[key];
+    let mut holders = table.row(partition).to_vec();
+    for (_, columns) in key.columns() {
+        let rows =
+            (1..=FALLBACK_ROWS_MAX).map(|step| table.row((partition + step) % layout.partitions()));
+        let end = holders.len() + usize::from(limit);
+        for slot in rows.flat_map(|row| &row[columns.clone()]) {
+            push_new(&mut holders, *slot);
+            if holders.len() == end {
+                break;
+            }
+        }
+    }
+    holders
+}
+
 fn find_primary_slots(layout: &Layout, table: &TableKey, token: Token) -> Vec<u16> {
     let mut primaries = layout.row(table, layout.partition_of(token)).to_vec();
     for (_, columns) in table.columns() {
@@ -301,6 +333,10 @@ fn find_fallback_slots(
         regions.retain(|it| has_primary(it));
     }
     let is_eligible = |slot: &u16| !primaries.contains(slot) && regions.contains(&region(*slot));
+    if let Some(limit) = layout.fallbacks_max() {
+        let holders = find_holder_slots(layout, table, partition, limit);
+        return holders.into_iter().filter(is_eligible).collect();
+    }
     let rest = 0..layout.members().len() as u16;
     let (limit, q) =
         (rest.clone().filter(is_eligible).take(FALLBACKS_MAX).count(), layout.partitions());

@@ -48,6 +48,15 @@ impl Table {
         &self.slots[partition as usize * n..][..n]
     }
 
+    /// Returns the partitions that the member at `slot` stores, in ascending order.
+    pub fn partitions_of(&self, slot: u16) -> impl Iterator<Item = u32> {
+        // Searching blocks is much faster than searching rows, and most blocks have no match.
+        const BLOCK: usize = 128;
+        let blocks = self.slots.chunks(BLOCK).enumerate().filter(move |it| it.1.contains(&slot));
+        let entries = blocks.flat_map(|(index, block)| (index * BLOCK..).zip(block));
+        entries.filter(move |it| *it.1 == slot).map(|(at, _)| (at / usize::from(self.n)) as u32)
+    }
+
     /// Returns the table that consists of the given columns.
     pub(crate) fn select_columns(&self, columns: Range<usize>) -> Self {
         let rows = self.slots.chunks_exact(self.n.into());

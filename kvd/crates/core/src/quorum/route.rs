@@ -63,8 +63,8 @@ pub struct WriteRouting<'a> {
     pub is_forwarded: bool,
     /// Whether this node counts toward read quorums.
     pub is_read_eligible: bool,
-    /// Whether this node must not store a hint for the key, because it is leaving the cluster or is
-    /// outside the replicas' regions.
+    /// Whether this node must not store a hint for the key, because it is leaving the cluster, is
+    /// outside the replicas' regions, or is not one of the key's holders.
     pub refuses_hints: bool,
 }
 
@@ -112,6 +112,13 @@ impl WriteRouting<'_> {
         let is_primary = self.replica_sets.primaries.contains(&self.me);
         (is_primary && !self.is_blind)
             || self.can_act_as_fallback(self.is_any_other_replica_up(&is_up))
+    }
+
+    /// Returns whether the write can succeed only if a fallback coordinates it.
+    pub fn needs_fallback_coordinator(&self, is_up: impl Fn(Uid) -> bool) -> bool {
+        self.mode == Mode::Sloppy
+            && !self.replica_sets.primaries.contains(&self.me)
+            && !self.is_any_other_replica_up(is_up)
     }
 
     /// Returns the replicas to forward the write to, in the order in which to try them.

@@ -26,13 +26,10 @@ pub fn find_shared_spans(layout: &Layout, table: &TableKey, one: Uid, other: Uid
     let (Some(one), Some(other)) = (layout.slot(one), layout.slot(other)) else {
         return Vec::new();
     };
-    let both = |partition: &u32| {
-        let row = layout.row(table, *partition);
-        row.contains(&one) && row.contains(&other)
-    };
-    let partitions = layout.partitions();
-    let mut spans: Vec<Span> = (0..partitions)
-        .filter(both)
+    let (table, partitions) = (&layout.tables()[table], layout.partitions());
+    let mut spans: Vec<Span> = table
+        .partitions_of(one)
+        .filter(|partition| table.row(*partition).contains(&other))
         .map(|partition| Span::for_partition(partition, partitions))
         .collect();
     spans.dedup(); // several partitions may share one leaf

@@ -4,11 +4,14 @@
 //! primary replica of its key, in every active layout, stores the same tombstone and no member
 //! holds a hint for the key. At that point, no stored copy of the deleted value remains.
 //!
-//! An in-flight read repair, hint or transfer may still carry the deleted value. All members must
+//! Only the key's holders are queried. These are all members, unless the cluster limits the number
+//! of fallbacks; see [`find_tombstone_holders`](crate::placement::history::History::find_tombstone_holders).
+//!
+//! An in-flight read repair, hint or transfer may still carry the deleted value. All holders must
 //! therefore confirm these conditions twice, separated by a grace period that is longer than any of
 //! those operations can take. During the grace period, the tombstone stays in place and supersedes
 //! any old value that arrives. Timing can therefore only delay collection, and an unreachable
-//! member blocks collection until it returns.
+//! holder blocks collection until it returns.
 //!
 //! If one replica collects a tombstone shortly before another does, anti-entropy may copy the
 //! tombstone back in between. This is harmless: the deleted value is not restored, and the
@@ -65,10 +68,10 @@ pub fn select_collection_driver(primaries: &BTreeSet<Uid>, token: Token) -> Opti
 /// no member may hold a hint for the key. `primaries` are the key's replicas in all active layouts.
 pub fn check_collectable(
     primaries: &BTreeSet<Uid>,
-    members: &BTreeSet<Uid>,
+    holders: &BTreeSet<Uid>,
     responses: &BTreeMap<Uid, TombstoneStatus>,
 ) -> Result<(), CollectionBlocker> {
-    for uid in primaries.union(members) {
+    for uid in primaries.union(holders) {
         match responses.get(uid) {
             None => return Err(CollectionBlocker::NoResponse(*uid)),
             Some(TombstoneStatus::HasHint) => return Err(CollectionBlocker::HasHint(*uid)),
@@ -82,6 +85,12 @@ pub fn check_collectable(
         }
     }
     Ok(())
+}
+
+/// Combines a tombstone's digest with the nodes that confirmed it, so that the grace period restarts
+/// if the set of holders changes between the two confirmations.
+pub fn bind_to_holders(digest: Digest, holders: &BTreeSet<Uid>) -> Digest {
+    Digest(holders.iter().fold(digest.0, |sum, uid| sum.wrapping_add(uid.0))) // UIDs are random
 }
 
 /// The maximum assumed clock skew between nodes, in milliseconds. A keyspace with a shorter maximum
@@ -274,6 +283,20 @@ mod tests {
 
     fn make_key(name: &str) -> Key {
         Key::new(KeyspaceId(1), name.to_owned().into()).unwrap()
+    }
+
+    #[test]
+    fn grace_period_restarts_if_the_holders_change() {
+        let key = Key::new(crate::id::KeyspaceId(1), "key".into()).unwrap();
+        let mut tracker = GracePeriodTracker::new(1024);
+        let mut confirm = |holders: [u128; 2], now_ms| {
+            let digest = bind_to_holders(Digest(7), &holders.map(Uid).into());
+            tracker.record_confirmation(&key, digest, now_ms, 10)
+        };
+        assert_eq!(
+            [confirm([1, 2], 0), confirm([1, 3], 10), confirm([1, 3], 20)],
+            [false, false, true]
+        );
     }
 
     #[test]

@@ -8,7 +8,6 @@
 //! | `observations` | The lag and liveness of a node, as the other members report them |
 //! | `zones` | Node counts by zone |
 //! | `rollcall` | The cluster view, refreshed by polling |
-//! | `offload` | Building the reports of a large cluster outside the async workers |
 //! | `safety` | Which nodes are safe to stop, and the effect of other quorum settings |
 //! | `drain` | Draining client requests from a node |
 //! | `disk` | Disk usage monitoring and rejecting puts when the disk is full |
@@ -27,7 +26,6 @@ pub mod events;
 pub mod heavy_hitters;
 pub mod hot;
 mod observations;
-pub mod offload;
 pub mod page;
 pub mod regions;
 pub mod rollcall;

@@ -74,7 +74,9 @@ fn collect_member_stats(node: &Node, cluster: &Cluster, selection: &Selection) -
         let stats = match cluster.peers.get(&member.uid) {
             None => Some((node.status(), clock::now_ms())),
             // The client cannot see the poll errors of nodes outside its page.
-            Some(_) if selection.page.is_some() && selection.silent.contains_key(&member.uid) => None,
+            Some(_) if selection.page.is_some() && selection.silent.contains_key(&member.uid) => {
+                None
+            }
             Some(peer) => peer.detailed_stats(),
         };
         (member.uid, member.name, stats)
@@ -141,7 +143,8 @@ mod tests {
     fn abbreviated_view_keeps_dissenting_observers() {
         let state = NodeState::Up as i32;
         let seen = |at: u32| SeenBy { node: format!("n{at}"), state, since_ms: 1, linked: at != 8 };
-        let mut view = NodeView { state, seen_by: (0..9).map(seen).collect(), ..Default::default() };
+        let mut view =
+            NodeView { state, seen_by: (0..9).map(seen).collect(), ..Default::default() };
         abbreviate(&mut view);
         assert_eq!(view.seen_by, [0, 1, 2, 8].map(seen));
     }

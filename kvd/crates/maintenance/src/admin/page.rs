@@ -68,7 +68,8 @@ fn check_location(history: &History, page: &NodePage) -> Result<(), Failure> {
         "" => "no node is in that zone".to_owned(),
         name => format!("no node in region {name} is in that zone"),
     };
-    let mut unknown = errors::invalid_argument(&format!("zone {:?} does not exist", page.zone), reason);
+    let mut unknown =
+        errors::invalid_argument(&format!("zone {:?} does not exist", page.zone), reason);
     unknown.advice = "kvctl status".into();
     Err(unknown)
 }

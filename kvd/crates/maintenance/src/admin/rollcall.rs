@@ -2,7 +2,6 @@
 //! heartbeats. A dead node is still considered up for a few seconds, and a rolling restart must not
 //! act on that stale state.
 
-use super::offload::offload;
 use super::page::{Selection, select_nodes};
 use super::view;
 use futures_util::stream::{self, StreamExt};
@@ -82,7 +81,7 @@ fn plan_polls(
     cluster: &Cluster,
     page: Option<&NodePage>,
 ) -> (Selection, Vec<Arc<Peer>>) {
-    let selection = page.map(|page| offload(node, || select_nodes(node, cluster, page)));
+    let selection = page.map(|page| node.offload(|| select_nodes(node, cluster, page)));
     let selection = selection.unwrap_or_default();
     let Some(listed) = selection.page.as_ref().filter(|_| cluster.is_sparse) else {
         return (selection, cluster.peers.values().cloned().collect());

@@ -13,10 +13,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
     let facts = node.store.stats();
     let (stats, disk) = (&node.stats, node.store.disk_space());
     let cluster = node.cluster().ok();
-    let is_linked = |uid| {
-        let peer = cluster.as_ref().and_then(|cluster| cluster.peers.get(&uid));
-        peer.is_some_and(|peer| peer.is_usable())
-    };
+    let linked = cluster.as_ref().map(|cluster| cluster.linked_peers()).unwrap_or_default();
     NodeStats {
         gets: stats.gets.get(),
         puts: stats.puts.get(),
@@ -35,7 +32,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         hints: hint_totals_to_wire(node, node.store.hint_totals()),
         checks: repair.latest_results(),
         lost_data: !node.read_eligibility.is_eligible(),
-        opinions: node.liveness.to_wire(is_linked),
+        opinions: node.liveness.to_wire(&linked),
         disk_full: node.admission.is_disk_full(),
         incarnation: node.store.incarnation().to_bytes().to_vec().into(),
         log_position: node.store.log_position(),

@@ -2,7 +2,6 @@
 //!
 //! Keys are counted on demand from a sample of bounded size, so the write path does no extra work.
 
-use super::offload::offload;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::health::usage::{Usage, fraction_through};
 use kvd_core::id::{KeyspaceId, Uid};
@@ -73,7 +72,7 @@ impl UsageTracker {
             _ => None,
         };
         let body = call::Body::Usage(GetKeyspaceUsageRequest {});
-        let (polled, rate_scale) = offload(node, || sample_members(&cluster));
+        let (polled, rate_scale) = node.offload(|| sample_members(&cluster));
         let peers = survey::call_selected(node, &cluster, &polled, body, Default::default, extract);
         let (own, peers) = tokio::join!(self.report_local(), peers);
         let mut by_keyspace: BTreeMap<String, Vec<(Option<u16>, KeyspaceUsage)>> = BTreeMap::new();
@@ -93,7 +92,7 @@ impl UsageTracker {
             combine_reports(&cluster, keyspace, reports)
         };
         let mut keyspaces =
-            offload(node, || Vec::from_iter(cluster.layout.keyspaces().values().map(combine)));
+            node.offload(|| Vec::from_iter(cluster.layout.keyspaces().values().map(combine)));
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(KeyspaceUsageReply { keyspaces })
     }
@@ -153,8 +152,7 @@ impl UsageTracker {
             return Ok(sample.usage.extrapolate(sample.records as f64 / records as f64));
         }
         let (table, slot) = (&layout.tables()[&keyspace.table()], layout.slot(self.node.uid));
-        let is_owned =
-            |partition: &u32| slot.is_some_and(|it| table.row(*partition).contains(&it));
+        let is_owned = |partition: &u32| slot.is_some_and(|it| table.row(*partition).contains(&it));
         let owned: Vec<u32> = (0..layout.partitions()).filter(is_owned).collect();
         Ok(sample.usage.extrapolate(fraction_through(&owned, layout.partition_bits(), through)))
     }

@@ -1,7 +1,6 @@
 //! Builds this node's view of the cluster, which kvctl and kvtop display.
 
 use super::observations::{add_observations, estimate_local_lag};
-use super::offload::offload;
 use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views};
 use super::zones::build_zone_views;
@@ -40,7 +39,7 @@ pub(super) fn build_selected_view(
     selection: &Selection,
 ) -> ClusterView {
     let Ok(cluster) = node.cluster() else { return build_blank_node_view(node, events_since) };
-    offload(node, || {
+    node.offload(|| {
         let mut view = build_view(node, &cluster, events_since, Detail::Status);
         if let Some(page) = &selection.page {
             view.nodes.retain(|it| Uid::from_slice(&it.uid).is_some_and(|uid| page.contains(&uid)));
@@ -53,7 +52,7 @@ pub(super) fn build_selected_view(
 }
 
 /// Builds the cluster view for a metrics scrape. It omits events, `seen_by` lists, the lag of other
-/// nodes, live copies and the keyspaces that need each region. The caller must [`offload`] the call.
+/// nodes, live copies and the keyspaces that need each region. The caller must offload the call.
 pub fn build_local_view(node: &Node) -> ClusterView {
     let Ok(cluster) = node.cluster() else { return build_blank_node_view(node, u64::MAX) };
     let mut view = build_view(node, &cluster, u64::MAX, Detail::Metrics);
@@ -80,7 +79,8 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
     let present = presence::classify_members(node, cluster, up);
     let ours = layout_to_ref(layout);
-    let agreed = nodes.iter().filter(|n| n.state() == NodeState::Up && has_layout(cluster, n, &ours));
+    let agreed =
+        nodes.iter().filter(|n| n.state() == NodeState::Up && has_layout(cluster, n, &ours));
     let keyspaces = map_keyspaces(history, |it| compute_keyspace_margins(history, it, &present));
     let members = collect_member_health(&nodes, &present, cluster.is_sparse);
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
@@ -289,7 +289,11 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
 
 /// Groups the members by health condition, such as down, drained or out of disk space. The result
 /// is the input to the health summary.
-fn collect_member_health(nodes: &[NodeView], present: &NodeStates, is_sparse: bool) -> MemberHealth {
+fn collect_member_health(
+    nodes: &[NodeView],
+    present: &NodeStates,
+    is_sparse: bool,
+) -> MemberHealth {
     let names_where = |predicate: &dyn Fn(&NodeView, Uid) -> bool| {
         let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
         let up = up.filter(|(node, uid)| predicate(node, *uid) && present.up.contains(uid));

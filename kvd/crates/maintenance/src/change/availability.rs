@@ -2,8 +2,9 @@
 
 use super::intent::ResolvedChanges;
 use kvd_cluster::node::{Cluster, Node, presence};
-use kvd_core::health::availability::{NodeStates, NodeStatesView, iter_partitions};
-use kvd_core::health::summary::{QuorumMargins, compute_margins, format_names};
+use kvd_core::health::availability::NodeStates;
+use kvd_core::health::summary::format_names;
+use kvd_core::health::sweep::compute_keyspace_margins;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Keyspace, Layout};
 
@@ -52,11 +53,8 @@ pub(super) fn build_availability_warnings(
 
 /// Returns a warning for each keyspace in which the new quorum settings make more requests fail.
 fn build_quorum_warnings(history: &History, child: &Layout, states: &NodeStates) -> Vec<String> {
-    let (settled, states) = (History::new(child.clone()), NodeStatesView::new(states));
-    let margins = |history: &History, keyspace: &Keyspace| -> QuorumMargins {
-        let partitions = iter_partitions(history, keyspace);
-        compute_margins(keyspace, partitions.map(|it| it.availability(&states)))
-    };
+    let settled = History::new(child.clone());
+    let margins = |history, keyspace| compute_keyspace_margins(history, keyspace, states);
     let quorum = |it: &Keyspace| (it.replication(), it.mode);
     let mut warnings = Vec::new();
     for keyspace in child.keyspaces().values() {

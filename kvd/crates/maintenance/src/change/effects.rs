@@ -16,7 +16,9 @@ use kvd_core::health::safety::{
 use kvd_core::health::summary::{format_duration, format_names};
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::Feature;
-use kvd_core::placement::layout::{Change, Keyspace, Layout, MEMBERS_UNGATED_MAX, RegionId, TableKey};
+use kvd_core::placement::layout::{
+    Change, Keyspace, Layout, MEMBERS_UNGATED_MAX, RegionId, TableKey,
+};
 use kvd_core::placement::planner::max_imbalance_ppm;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -99,7 +101,10 @@ pub(super) fn build_plan(
     let peak = nodes.iter().map(|it| it.disk_ratio_after).fold(0.0, f64::max);
     check_disk_space(cluster, child, &moved, &sizes)?;
     if cluster.is_sparse {
-        let unchecked = moved.bytes.iter().filter(|(uid, bytes)| **bytes > 0 && !sizes.disks.contains_key(*uid));
+        let unchecked = moved
+            .bytes
+            .iter()
+            .filter(|(uid, bytes)| **bytes > 0 && !sizes.disks.contains_key(*uid));
         warnings.extend(format_names(
             &cluster.names_of(unchecked.map(|(uid, _)| uid)),
             " would receive data, but its free disk space was not checked",

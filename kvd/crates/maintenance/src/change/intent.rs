@@ -31,7 +31,8 @@ struct MemberIndex<'a> {
 impl<'a> MemberIndex<'a> {
     fn new(cluster: &'a Cluster) -> Self {
         let (layout, mut leaving_by_address) = (&cluster.layout, BTreeMap::new());
-        for member in cluster.history.members().iter().filter(|it| layout.member(it.uid).is_none()) {
+        for member in cluster.history.members().iter().filter(|it| layout.member(it.uid).is_none())
+        {
             leaving_by_address.entry(member.address.clone()).or_insert_with(|| member.clone());
         }
         Self {

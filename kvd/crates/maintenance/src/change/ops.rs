@@ -272,7 +272,11 @@ async fn collect_transfer_status(
 
 /// Returns this node and a bounded number of the nodes that take part in the transitions. The nodes
 /// that the transitions are most likely to be waiting for are preferred.
-fn select_involved_nodes(me: Uid, history: &History, progress: &[TransitionProgress]) -> BTreeSet<Uid> {
+fn select_involved_nodes(
+    me: Uid,
+    history: &History,
+    progress: &[TransitionProgress],
+) -> BTreeSet<Uid> {
     let rank = |uid: Uid| {
         let copies = || progress.iter().filter_map(|it| it.by_node.get(&uid));
         let is_leaving = history.head().member(uid).is_none();
@@ -296,12 +300,14 @@ fn select_involved_nodes(me: Uid, history: &History, progress: &[TransitionProgr
 fn find_pending_handoff(cluster: &Cluster, reported: &[Stuck], since_ms: u64) -> Option<Stuck> {
     let reported = BTreeSet::from_iter(reported.iter().map(|it| it.node.as_str()));
     let members = cluster.layout.members().iter();
-    let pending = members
-        .filter(|it| !cluster.history.has_handed_off(it.uid) && !reported.contains(it.name.as_str()));
+    let pending = members.filter(|it| {
+        !cluster.history.has_handed_off(it.uid) && !reported.contains(it.name.as_str())
+    });
     let mut names = Vec::from_iter(pending.map(|it| it.name.clone()));
     names.sort_unstable();
     let subject = format_names(&names, " has", " have")?;
-    let why = format!("{subject} not yet handed off the copies and hints outside the fallback limit");
+    let why =
+        format!("{subject} not yet handed off the copies and hints outside the fallback limit");
     let (node, step) = (names.swap_remove(0), "hand over".into());
     Some(Stuck { node, step, why, since_ms, ..Stuck::default() })
 }

@@ -8,16 +8,17 @@ use super::intent::{self, ResolvedChanges};
 use super::keyspaces::{describe_creation, require_keyspace_features};
 use super::sizes::SizeEstimates;
 use super::{Planner, effects, ops};
+use futures_util::future::join_all;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::wire::keyspace_from_wire;
-use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::node::wire::{keyspace_from_wire, parse_layout_id};
+use kvd_cluster::node::{Cluster, Node, compute_deadline};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, LayoutError};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use prost::Message;
-use proto::v1::{self, ApplyPlanRequest, Level, MakePlanRequest, Note, Op, Plan, change};
+use proto::v1::{self, ApplyPlanRequest, Level, MakePlanRequest, Note, Op, Plan, call, change};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 
@@ -27,9 +28,12 @@ const FORCE_MINORITY: &str = "minority";
 pub async fn create_plan(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
     let cluster = planner.node.cluster()?;
     let intent = intent::resolve_changes(planner, &cluster, &request.changes).await?;
-    let child = build_child_layout(&cluster.history, &intent, Vec::new())?;
+    let child =
+        planner.node.offload(|| build_child_layout(&cluster.history, &intent, Vec::new()))?;
     let sizes = SizeEstimates::collect(&planner.node, &cluster).await;
-    effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &child)
+    planner.node.offload(|| {
+        effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &child)
+    })
 }
 
 /// Applies a plan. The call is idempotent: requests with the same operation ID take effect only
@@ -95,9 +99,12 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
     }
     let cluster = node.cluster()?;
     let intent = intent::resolve_changes(planner, &cluster, &request.changes).await?;
-    let bare = build_child_layout(&cluster.history, &intent, Vec::new())?;
+    let bare =
+        planner.node.offload(|| build_child_layout(&cluster.history, &intent, Vec::new()))?;
     let sizes = SizeEstimates::collect(node, &cluster).await;
-    let plan = effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &bare)?;
+    let plan = node.offload(|| {
+        effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &bare)
+    })?;
     if plan.digest != request.digest {
         let reason =
             format!("the plan would now produce a different result; the cluster is at ring {}", {
@@ -113,7 +120,7 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         ));
     }
     if !forced(FORCE_MINORITY) && !plan.changes.iter().all(is_address_change) {
-        require_majority_on_current_layout(&cluster)?;
+        require_majority_on_current_layout(node, &cluster).await?;
     }
     let note = Note {
         changes_digest: compute_changes_digest(&plan.changes).into(),
@@ -169,19 +176,12 @@ fn is_address_change(change: &v1::Change) -> bool {
 /// Checks that a majority of nodes are up and have the current layout. Without this check, both
 /// sides of a network partition could make conflicting changes. Such changes are merged later, but
 /// the result is rarely what the operator intended.
-fn require_majority_on_current_layout(cluster: &Cluster) -> Result<(), Failure> {
-    let all = cluster.layout.members().len();
+async fn require_majority_on_current_layout(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
     let ours = cluster.layout.id().to_bytes();
-    let agrees = |peer: &&Arc<Peer>| {
-        let is_same_layout = peer.layout().is_some_and(|layout| layout.id[..] == ours);
-        peer.is_usable() && is_same_layout && cluster.layout.member(peer.uid).is_some()
-    };
-    let agreeing = 1 + cluster.peers.values().filter(agrees).count();
-    if 2 * agreeing > all {
-        return Ok(());
-    }
-    let reason =
-        format!("only {agreeing} of {all} nodes are up and on ring {}", cluster.layout.depth());
+    let mut agreeing = poll_sample(cluster).await;
+    agreeing.retain(|peer| peer.layout().is_some_and(|layout| layout.id[..] == ours));
+    let Some(minority) = describe_minority(node, cluster, agreeing.len()) else { return Ok(()) };
+    let reason = format!("{minority} are up and on ring {}", cluster.layout.depth());
     let advice =
         "connect to a node on the majority side; if no other nodes remain, add --force=minority";
     Err(errors::plan_rejected(reason, advice))
@@ -189,33 +189,58 @@ fn require_majority_on_current_layout(cluster: &Cluster) -> Result<(), Failure> 
 
 /// Checks that a majority of nodes are up, regardless of their layout version. This is sufficient
 /// for changes that do not affect existing data and therefore need no plan.
-fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
-    require_majority(cluster, 1 + list_usable_members(cluster).count())
+async fn require_majority_up(node: &Node) -> Result<(), Failure> {
+    let cluster = node.cluster()?;
+    require_majority(node, &cluster, poll_sample(&cluster).await.len())
 }
 
 /// Fetches the layouts of a majority of nodes. A truncation that is based on an outdated layout would
 /// repeat the previous truncation, and so keep the data that was written after it.
 async fn exchange_layouts_with_majority(node: &Arc<Node>) -> Result<(), Failure> {
     let cluster = node.cluster()?;
-    let exchanges =
-        list_usable_members(&cluster).map(|peer| exchange::exchange_layouts(node, peer));
-    let exchanged = futures_util::future::join_all(exchanges).await;
-    require_majority(&cluster, 1 + exchanged.into_iter().filter(|is_done| *is_done).count())
+    let mut peers = poll_sample(&cluster).await;
+    // The poll of a sparse cluster has just returned the newest layout of each peer.
+    let is_known = |peer: &mut &Arc<Peer>| {
+        let layout = peer.layout().and_then(|layout| parse_layout_id(&layout.id));
+        cluster.is_sparse && layout.is_some_and(|id| cluster.history.contains_layout(id))
+    };
+    let known = peers.extract_if(.., is_known).count();
+    let exchanged =
+        join_all(peers.into_iter().map(|peer| exchange::exchange_layouts(node, peer))).await;
+    require_majority(
+        node,
+        &cluster,
+        known + exchanged.into_iter().filter(|is_done| *is_done).count(),
+    )
 }
 
-fn list_usable_members(cluster: &Cluster) -> impl Iterator<Item = &Arc<Peer>> {
-    cluster
-        .peers
-        .values()
-        .filter(|peer| peer.is_usable() && cluster.layout.member(peer.uid).is_some())
-}
-
-fn require_majority(cluster: &Cluster, up: usize) -> Result<(), Failure> {
-    let all = cluster.layout.members().len();
-    if 2 * up > all {
-        return Ok(());
+/// Returns the responsive peers in the majority sample. A sparse cluster has no links to most of
+/// them, so they are pinged.
+async fn poll_sample(cluster: &Cluster) -> Vec<&Arc<Peer>> {
+    let mut polls = Vec::new();
+    for peer in cluster.sampled_peers().filter(|peer| peer.is_usable()) {
+        let ping = peer.call(
+            call::Body::Reports(Default::default()),
+            0,
+            compute_deadline(clock::now(), 0),
+        );
+        polls.push(async move { (!cluster.is_sparse || ping.await.is_ok()).then_some(peer) });
     }
-    let reason = format!("only {up} of {all} nodes are reachable from this node");
+    join_all(polls).await.into_iter().flatten().collect()
+}
+
+/// Describes how many nodes this node and `peers` sampled peers amount to, unless they are a majority.
+fn describe_minority(node: &Node, cluster: &Cluster, peers: usize) -> Option<String> {
+    let sample = cluster.history.majority_sample();
+    let is_complete = sample.len() == cluster.layout.members().len();
+    let count = peers + usize::from(is_complete || sample.iter().any(|it| it.uid == node.uid));
+    let noun = if is_complete { "nodes" } else { "sampled nodes" };
+    (2 * count <= sample.len()).then(|| format!("only {count} of {} {noun}", sample.len()))
+}
+
+fn require_majority(node: &Node, cluster: &Cluster, peers: usize) -> Result<(), Failure> {
+    let Some(minority) = describe_minority(node, cluster, peers) else { return Ok(()) };
+    let reason = format!("{minority} are reachable from this node");
     Err(errors::plan_rejected(
         reason,
         "connect to a node on the majority side, or retry when more nodes are up",
@@ -276,7 +301,7 @@ pub async fn create_keyspace(
 ) -> Result<Keyspace, Failure> {
     let keyspace = keyspace_from_wire(requested, Some(&node.cluster()?.layout))?;
     require_keyspace_features(node, &keyspace)?;
-    require_majority_up(&*node.cluster()?)?;
+    require_majority_up(node).await?;
     let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout);
     let committed = exchange::commit_layout(node, |history| {
         let change = [Change::CreateKeyspace(keyspace.clone())];

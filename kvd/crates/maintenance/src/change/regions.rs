@@ -120,10 +120,12 @@ pub(super) async fn find_last_sync_times(
         _ => None,
     };
     let (body, asked_ms) = (call::Body::Stats(StatsCall {}), clock::now_ms());
-    let reports = survey::call_selected(node, cluster, &survivors, body, || node.status(), extract).await;
+    let reports =
+        survey::call_selected(node, cluster, &survivors, body, || node.status(), extract).await;
     let region_of = |uid: &[u8]| cluster.history.region_of(Uid::from_slice(uid)?);
     let last_sync = |region: &RegionId| {
-        let checks = reports.iter().filter_map(|(_, stats)| stats.as_ref().ok()).flat_map(|it| &it.checks);
+        let checks =
+            reports.iter().filter_map(|(_, stats)| stats.as_ref().ok()).flat_map(|it| &it.checks);
         let checks = checks.filter(|check| region_of(&check.peer_uid) == Some(region));
         checks
             .map(|check| check.ever.then(|| asked_ms.saturating_sub(check.ago_ms)))

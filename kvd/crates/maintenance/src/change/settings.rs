@@ -1,7 +1,9 @@
 //! Validates and describes the changes to the cluster settings.
 
 use super::intent::{ResolvedChanges, change_to_wire};
-use kvd_core::placement::layout::{Change, Layout, LayoutError, validate_fallbacks_max, validate_full_mesh_max};
+use kvd_core::placement::layout::{
+    Change, Layout, LayoutError, validate_fallbacks_max, validate_full_mesh_max,
+};
 use kvd_net::errors::{self, Failure};
 use proto::format::counted;
 use proto::plan::format_limit;
@@ -21,7 +23,8 @@ pub(super) fn resolve_settings(
     requested: &ClusterSettings,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
-    let invalid = |error: LayoutError| errors::invalid_argument("invalid cluster setting", error.to_string());
+    let invalid =
+        |error: LayoutError| errors::invalid_argument("invalid cluster setting", error.to_string());
     let before = find_planned_settings(layout, &intent.changes);
     let mut undo = ClusterSettings::default();
     if let Some(max) = requested.fallbacks_max.filter(|max| *max != before.fallbacks_max()) {
@@ -63,7 +66,9 @@ pub(super) fn build_fallback_warning(layout: &Layout, child: &Layout) -> Option<
              reachable, even if other nodes are up",
             counted(max.into(), "fallback")
         ),
-        None => "without a fallback limit, tombstone collection stops while any node is down".into(),
+        None => {
+            "without a fallback limit, tombstone collection stops while any node is down".into()
+        }
     })
 }
 
@@ -85,7 +90,8 @@ mod tests {
     fn only_changed_settings_are_planned_and_undone() {
         let intent = resolve(&[(Some(4), Some(128)), (Some(4), None), (Some(0), None)]).unwrap();
         assert_eq!(intent.lines, ["fallbacks_max any → 4", "fallbacks_max 4 → any"]);
-        let undo = [0, 4].map(|max| ClusterSettings { fallbacks_max: Some(max), full_mesh_max: None });
+        let undo =
+            [0, 4].map(|max| ClusterSettings { fallbacks_max: Some(max), full_mesh_max: None });
         assert_eq!(intent.undo, undo.map(change::Change::SetCluster).map(change_to_wire));
     }
 

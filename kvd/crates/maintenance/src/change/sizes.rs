@@ -199,8 +199,10 @@ impl DataMovement {
                 // A new replica fetches from its own region if it can, and otherwise from the first
                 // region that has nodes left.
                 let to = after.member(uid).map(|it| &it.region).filter(|it| !old.is_in_region(it));
-                let from =
-                    old.region_counts().map(|(region, _)| region).find(|it| live_regions.contains(it));
+                let from = old
+                    .region_counts()
+                    .map(|(region, _)| region)
+                    .find(|it| live_regions.contains(it));
                 if let (Some(from), Some(to)) = (from, to) {
                     *moved.between_regions.entry((from.clone(), to.clone())).or_default() += bytes;
                 }

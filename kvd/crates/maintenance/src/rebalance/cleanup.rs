@@ -6,10 +6,12 @@ use super::synchronize::{self, SyncOutcome, SyncRequirement};
 use super::{PAGE_RECORDS, Rebalancer, lock_ignoring_poison, verify};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kvd_cluster::membership::exchange;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::replica::corrupt;
-use kvd_core::id::KeyspaceId;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
+use kvd_core::placement::history::History;
 use kvd_core::repair::merkle::{Digest, LEAF_BITS, LEAVES, Span};
 use kvd_core::version::object::Object;
 use kvd_net::errors::Failure;
@@ -17,7 +19,9 @@ use kvd_runtime::blocking;
 use kvd_storage::record;
 use proto::token::Token;
 use proto::v1::Level;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Drops the partitions that no active layout assigns to this node. A partition is dropped only
 /// after its new replicas are in sync with this node. If `fresh` is set, a storage checkpoint runs
@@ -134,25 +138,62 @@ async fn find_unowned_partitions(
 ) -> Result<Vec<u32>, String> {
     let (history, me) = (Arc::clone(&cluster.history), rebalancer.node.uid);
     let bits = history.partition_bits();
-    let not_held = blocking::spawn(move || {
-        (0..1_u32 << bits)
-            .filter(|p| !history.is_replica_of(me, keyspace, *p))
-            .collect::<Vec<u32>>()
-    });
-    let not_held = not_held.await.map_err(|_| "failed to list the unowned partitions")?;
-    let spans: Vec<Span> =
-        not_held.iter().map(|partition| Span::for_partition(*partition, 1 << bits)).collect();
-    if bits > LEAF_BITS {
-        return Ok(Vec::new()); // a Merkle leaf would cover several partitions
+    let owned = blocking::spawn(move || list_owned_partitions(&history, me, keyspace)).await;
+    let owned = owned.map_err(|_| "failed to list the owned partitions")?;
+    // Bisect the gaps between the owned partitions. They cover most of the ring, and are usually empty.
+    let starts = std::iter::once(0).chain(owned.iter().map(|partition| partition + 1));
+    let gaps = starts.zip(owned.iter().copied().chain([1 << bits]));
+    let mut gaps: Vec<(u32, u32)> = gaps.filter(|(start, end)| start < end).collect();
+    let (shift, mut found) = (LEAF_BITS - bits, Vec::new());
+    while !gaps.is_empty() {
+        let span = |&(start, end): &(u32, u32)| Span {
+            first: start << shift,
+            leaves: (end - start) << shift,
+        };
+        let hashes = rebalancer.tree.read_hashes(keyspace, gaps.iter().map(span).collect()).await;
+        let hashes = hashes.map_err(|failure| failure.what)?;
+        for ((start, end), hash) in std::mem::take(&mut gaps).into_iter().zip(hashes) {
+            match start.midpoint(end) {
+                _ if hash == 0 => {}
+                middle if middle == start => found.push(start),
+                middle => gaps.extend([(start, middle), (middle, end)]),
+            }
+        }
     }
-    let mut found = Vec::new();
-    for (partitions, spans) in not_held.chunks(1024).zip(spans.chunks(1024)) {
-        let sums = rebalancer.tree.read_hashes(keyspace, spans.to_vec()).await;
-        let sums = sums.map_err(|failure| failure.what)?;
-        let non_empty = partitions.iter().zip(sums).filter(|(_, sum)| *sum != 0);
-        found.extend(non_empty.map(|(partition, _)| *partition));
-    }
+    found.sort_unstable();
     Ok(found)
+}
+
+fn list_owned_partitions(history: &History, me: Uid, keyspace: KeyspaceId) -> Vec<u32> {
+    let mut owned = history.partitions_of(me, keyspace);
+    owned.retain(|partition| history.is_replica_of(me, keyspace, *partition));
+    owned
+}
+
+/// Reports that this node complies with the fallback limit of the newest layout in `cluster`, once it
+/// has handed off all other copies and hints. See [`History::has_handed_off`].
+pub(super) async fn complete_handoff(
+    rebalancer: &Rebalancer,
+    cluster: &Arc<Cluster>,
+) -> Result<(), String> {
+    let node = &rebalancer.node;
+    if cluster.history.has_outgoing_partitions(node.uid) {
+        return Ok(());
+    }
+    // The store now rejects misplaced writes. Wait for those that it accepted earlier.
+    let barrier = node.store.merge_all(Vec::new()).await;
+    barrier.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
+    rebalancer.hints.hand_off_misplaced(cluster).await?;
+    rebalancer.tree.refresh().await.map_err(|failure| failure.what)?;
+    for keyspace in cluster.layout.keyspaces().keys() {
+        if !find_unowned_partitions(rebalancer, cluster, *keyspace).await?.is_empty() {
+            node.has_stray.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+    }
+    let report = BTreeMap::from([(node.uid, cluster.layout.id())]);
+    let update = |history: &History| Ok(Some(history.clone().with_handed_off(&report)));
+    exchange::update_history(node, update).await.map(drop).map_err(|failure| failure.what)
 }
 
 /// The result of dropping the records in a token range.
@@ -236,10 +277,8 @@ pub(super) async fn has_handed_off_everything(
     let (history, me) = (Arc::clone(&cluster.history), node.uid);
     let part = blocking::spawn(move || {
         // Dropped keyspaces need no handoff; see `History::has_pending_transition`.
-        let keyspaces: Vec<_> = history.head().keyspaces().keys().copied().collect();
-        let mut all =
-            keyspaces.iter().flat_map(|k| (0..1 << history.partition_bits()).map(move |p| (k, p)));
-        all.any(|(keyspace, partition)| history.is_replica_of(me, *keyspace, partition))
+        let mut keyspaces = history.head().keyspaces().keys();
+        keyspaces.any(|keyspace| !list_owned_partitions(&history, me, *keyspace).is_empty())
     });
     if part.await.unwrap_or(true) {
         return Ok(false);

@@ -120,6 +120,7 @@ async fn fetch_partition(
         let cursor = rebalancer.with_transfer(id, |copy| copy.cursor.clone());
         let (from_token, after_key) = cursor.unwrap_or((first, Bytes::new()));
         let request = ScanCall {
+            bytes_max: 0,
             keyspace: task.keyspace.0,
             from_token: from_token.to_bytes().to_vec().into(),
             after_key,

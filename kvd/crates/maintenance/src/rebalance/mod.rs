@@ -255,8 +255,10 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
         let is_open = !cluster.history.is_settled();
         let before = seen.replace(Arc::clone(&cluster));
         if before.as_ref().is_none_or(|before| before.digest != cluster.digest) {
-            has_placement_changed |= before
-                .map_or(is_open, |it| !cluster.layout.differs_only_by_keyspace_list(&it.layout));
+            has_placement_changed |= before.map_or(is_open, |it| {
+                it.layout.id() != cluster.layout.id()
+                    && !cluster.layout.differs_only_by_keyspace_list(&it.layout)
+            });
             let (history, me) = (Arc::clone(&cluster.history), node.uid);
             let count = blocking::spawn(move || history.released_partition_count(me));
             let count = count.await.unwrap_or(usize::MAX);
@@ -275,6 +277,10 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
             || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
             || (!is_open && cleanup::has_dropped_keyspace_data(&rebalancer));
         if !is_due {
+            if !cluster.history.has_handed_off(node.uid) {
+                let outcome = cleanup::complete_handoff(&rebalancer, &cluster).await;
+                rebalancer.set_handoff_blocker(outcome.err());
+            }
             continue;
         }
         match cleanup::drop_unowned_partitions(&rebalancer, has_moved).await {
@@ -373,7 +379,7 @@ async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<bool, Failur
         next.settle(now_ms).then_some(next)
     };
     let history = Arc::clone(&node.cluster()?.history);
-    let next = blocking::spawn(move || settles(&history).is_some());
+    let next = blocking::spawn(move || history.can_settle());
     if next.await.unwrap_or(false) {
         exchange::update_history(node, |history| Ok(settles(history))).await?;
     }

@@ -93,11 +93,19 @@ pub(super) fn record_stall(
     });
 }
 
+/// The maximum number of down members without a link that are reported as stalls.
+const DISTANT_STALLS_MAX: usize = 8;
+
 /// Records a stall for each down node that is blocking the layout transition.
 pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
     // A node that has just joined is about to be connected, so it does not count as down.
     let is_down = |peer: &&Arc<Peer>| !peer.is_usable() && !peer.is_new();
-    let down = cluster.peers.values().filter(is_down);
+    let mut candidates = cluster.linked_peers();
+    if cluster.is_sparse {
+        // Each member is examined by the nodes that monitor it. A few more let any node name a cause.
+        candidates.extend(cluster.peers.values().filter(is_down).take(DISTANT_STALLS_MAX).cloned());
+    }
+    let down = candidates.iter().filter(is_down);
     let down: BTreeMap<Uid, String> =
         down.map(|peer| (peer.uid, peer.unavailable_reason())).collect();
     if down.is_empty() {
@@ -119,15 +127,10 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
             }
         }
     }
-    let leaving = cluster.history.members().into_iter().filter(|member| {
-        cluster.layout.member(member.uid).is_none()
-            && !cluster.history.has_acknowledged_head(member.uid)
-    });
-    for member in leaving.filter(|member| down.contains_key(&member.uid)) {
-        stalls.entry((member.uid, "hand over")).or_insert((KeyspaceId(0), 0, 1));
-    }
     for uid in down.keys().filter(|uid| !cluster.history.has_acknowledged_head(**uid)) {
-        if !stalls.keys().any(|(stalled, _)| stalled == uid) {
+        if cluster.layout.member(*uid).is_none() {
+            stalls.insert((*uid, "hand over"), (KeyspaceId(0), 0, 1));
+        } else if !stalls.keys().any(|(stalled, _)| stalled == uid) {
             stalls.insert((*uid, "acknowledge"), (KeyspaceId(0), 0, 1));
         }
     }

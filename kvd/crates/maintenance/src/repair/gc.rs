@@ -3,7 +3,7 @@
 //! replica treats an expired value as a tombstone, according to its own clock.
 //!
 //! For each key, one primary replica coordinates the collection. It scans its tombstones and
-//! queries all members about them in batches. After every member has confirmed twice that it holds
+//! queries their holders in batches. After every holder has confirmed twice that it stores
 //! no other data for the key, the coordinator instructs all primaries to remove the tombstone.
 
 mod retire;
@@ -11,13 +11,15 @@ mod retire;
 use super::merkle_tree::MerkleTree;
 use super::ttl_purge;
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
+use kvd_cluster::membership::unknown_layouts;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
+use kvd_core::placement::history::KeyspacePartition;
 use kvd_core::placement::preference;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::repair::reap::{self, CollectionBlocker, GracePeriodTracker, TombstoneStatus};
@@ -56,6 +58,12 @@ const PASS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Timeout for a tombstone status query. The queried member must read from disk to respond.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of queries in flight for one batch of tombstones.
+const QUERIES_MAX: usize = 128;
+
+/// Maximum number of blocking nodes that the status lists.
+const BLOCKERS_LISTED_MAX: usize = 16;
 
 /// Pause between batches of tombstones, to give client requests priority.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
@@ -103,7 +111,8 @@ impl TombstoneCollector {
                 gc: &self,
                 node: &self.node,
                 cluster: &cluster,
-                members: cluster.layout.members().iter().map(|member| member.uid).collect(),
+                holders: BTreeMap::new(),
+                in_transition: 0,
                 grace_period: self.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD),
                 grace_tracker: &mut grace_tracker,
                 blocked: BTreeMap::new(),
@@ -179,7 +188,11 @@ impl TombstoneCollector {
         let is_stable =
             |it: &Tombstone| cluster.history.stable_origin(KeyspaceId(it.keyspace)).is_some();
         let is_settled = cluster.history.is_settled()
-            || (params.horizons && params.tombstones.iter().all(is_stable));
+            || match params.horizons {
+                true => params.tombstones.iter().all(is_stable),
+                // The collector has the same layout, and skips the partitions in transition.
+                false => cluster.history.has_bounded_holders(),
+            };
         if params.layout_id[..] != cluster.layout.id().to_bytes() || !is_settled {
             return Err(errors::layout_stale());
         }
@@ -211,18 +224,10 @@ impl TombstoneCollector {
             }
         }
         let is_read_eligible = node.read_eligibility.is_eligible();
-        let members = cluster.layout.members().iter();
-        let mut targets: BTreeSet<Uid> = members.map(|member| member.uid).collect();
         let now_ms = clock::now_ms();
         let statuses = self.tree.run_blocking_read(move |store| {
-            // Check every member, even those without a hint count, because log corruption may have
-            // lost the count.
-            targets.extend(store.hint_totals().into_keys());
-            // One seek per member and batch replaces one lookup per member and key.
-            let mut hinted = Vec::new();
-            for target in targets {
-                hinted.extend(store.list_hints(target, None, 1)?.first().map(|_| target));
-            }
+            // The hint totals cannot be used here, because log corruption may have lost them.
+            let hinted = store.hint_targets()?;
             let status = |(key, digest): &(Key, Digest)| {
                 for target in &hinted {
                     if store.read_hint(*target, key)?.is_some() {
@@ -243,6 +248,11 @@ impl TombstoneCollector {
             tombstones.iter().map(status).collect::<Result<Vec<_>, _>>()
         });
         let statuses = statuses.await?.into_iter().map(i32::from).collect();
+        // Check after reading, because a new replica may have copied a deleted value just before.
+        unknown_layouts::resolve(node).await?;
+        if node.cluster()?.layout.id() != cluster.layout.id() {
+            return Err(errors::layout_stale());
+        }
         Ok(ReapAnswer { says: statuses, ..ReapAnswer::default() })
     }
 }
@@ -252,7 +262,11 @@ struct CollectionPass<'a> {
     gc: &'a TombstoneCollector,
     node: &'a Arc<Node>,
     cluster: &'a Arc<Cluster>,
-    members: BTreeSet<Uid>,
+    /// The holders of each partition visited so far. Without a fallback limit, all partitions share
+    /// the entry for `None`.
+    holders: BTreeMap<Option<KeyspacePartition>, Option<Holders>>,
+    /// The number of tombstones that were skipped because their partitions are being rebalanced.
+    in_transition: u64,
     grace_period: Duration,
     grace_tracker: &'a mut GracePeriodTracker,
     /// The number of tombstones that cannot be collected yet, keyed by the blocking node and the
@@ -269,11 +283,22 @@ enum CollectionTarget {
     Actors,
 }
 
-/// A tombstone and the primary replicas that must hold it.
+/// The nodes that may store a copy of a key or a hint for it.
+type Holders = Arc<BTreeSet<Uid>>;
+
+/// The nodes that must confirm the collection of a tombstone.
+#[derive(Clone)]
+struct Participants {
+    /// The replicas, which must store the tombstone.
+    primaries: BTreeSet<Uid>,
+    holders: Holders,
+}
+
+/// A tombstone that may be collectable.
 struct TombstoneCandidate {
     key: Key,
     digest: Digest,
-    primaries: BTreeSet<Uid>,
+    nodes: Participants,
 }
 
 impl CollectionPass<'_> {
@@ -332,8 +357,9 @@ impl CollectionPass<'_> {
             tokio::task::consume_budget().await; // a full page takes several milliseconds
             if let Some(primaries) = self.find_primaries_if_coordinator(&key)
                 && self.grace_tracker.needs_query(&key, now_ms, grace_period_ms)
+                && let Some(holders) = self.find_available_holders(&key)
             {
-                due.push((key, primaries));
+                due.push((key, Participants { primaries, holders }));
             }
         }
         for batch in due.chunks(BATCH_MAX) {
@@ -350,10 +376,13 @@ impl CollectionPass<'_> {
     }
 
     /// Checks that no layout transition is in progress and that all members are reachable.
-    /// Tombstone collection requires both conditions.
+    /// With a fallback limit, these conditions are checked for each partition instead.
     fn check_all_members_available(&self) -> Result<(), String> {
         if self.node.admission.is_stopping() {
             return Err("this node is stopping".into());
+        }
+        if self.cluster.history.has_bounded_holders() {
+            return Ok(());
         }
         if !self.cluster.history.is_settled() {
             return Err("waiting for rebalancing to finish; see kvctl ops list".into());
@@ -379,19 +408,37 @@ impl CollectionPass<'_> {
             .then_some(primaries)
     }
 
-    /// Loads the tombstones of the given keys, each of which is paired with its primary replicas.
+    /// Returns the holders of a key. If one of them is down or the key is being moved, records that
+    /// reason and returns `None`.
+    fn find_available_holders(&mut self, key: &Key) -> Option<Holders> {
+        let (history, keyspace, token) = (&self.cluster.history, key.keyspace(), key.token());
+        let partition = (keyspace, token.partition(history.partition_bits()));
+        let entry = self.holders.entry(history.has_bounded_holders().then_some(partition));
+        let find = || history.find_tombstone_holders(keyspace, token).map(Arc::new);
+        let Some(holders) = entry.or_insert_with(find) else {
+            self.in_transition += 1;
+            return None;
+        };
+        if let Some(down) = holders.iter().find(|uid| !self.cluster.is_usable(**uid)) {
+            *self.blocked.entry((*down, "is unreachable")).or_default() += 1;
+            return None;
+        }
+        Some(Arc::clone(holders))
+    }
+
+    /// Loads the tombstones of the given keys.
     async fn load_candidates(
         &self,
-        ours: Vec<(Key, BTreeSet<Uid>)>,
+        ours: Vec<(Key, Participants)>,
     ) -> Result<Vec<TombstoneCandidate>, Failure> {
         let now_ms = clock::now_ms();
         self.gc
             .tree
             .run_blocking_read(move |store| {
                 let mut candidates = Vec::new();
-                for (key, primaries) in ours {
+                for (key, nodes) in ours {
                     if let RecordState::Tombstone(digest) = store.record_state(&key, now_ms)? {
-                        candidates.push(TombstoneCandidate { key, digest, primaries });
+                        candidates.push(TombstoneCandidate { key, digest, nodes });
                     }
                 }
                 Ok(candidates)
@@ -399,24 +446,22 @@ impl CollectionPass<'_> {
             .await
     }
 
-    /// Queries every member about the candidate tombstones. Returns the candidates that have
+    /// Queries the holders about the candidate tombstones. Returns the candidates that have
     /// remained collectable for the whole grace period.
     async fn confirm_candidates(
         &mut self,
         candidates: Vec<TombstoneCandidate>,
     ) -> Vec<TombstoneCandidate> {
-        let responses = self.query_members(&candidates, false).await;
+        let responses = self.query_holders(&candidates, false).await;
         let now_ms = self.node.uptime_ms();
         let grace_period_ms = self.grace_period.as_millis() as u64;
         let mut confirmed = Vec::new();
-        for (at, it) in candidates.into_iter().enumerate() {
-            let responses =
-                responses.iter().filter_map(|(uid, statuses)| Some((*uid, *statuses.get(at)?)));
-            match reap::check_collectable(&it.primaries, &self.members, &responses.collect()) {
+        for (it, responses) in candidates.into_iter().zip(responses) {
+            match reap::check_collectable(&it.nodes.primaries, &it.nodes.holders, &responses) {
                 Ok(())
                     if self.grace_tracker.record_confirmation(
                         &it.key,
-                        it.digest,
+                        reap::bind_to_holders(it.digest, &it.nodes.holders),
                         now_ms,
                         grace_period_ms,
                     ) =>
@@ -450,70 +495,91 @@ impl CollectionPass<'_> {
         if confirmed.is_empty() {
             return Ok(());
         }
-        let gone = self.query_members(&confirmed, true).await;
-        for (at, it) in confirmed.iter().enumerate() {
+        let mut absent = None;
+        for (it, statuses) in confirmed.iter().zip(self.query_holders(&confirmed, true).await) {
             self.grace_tracker.remove(&it.key);
-            let is_gone = |primary: &Uid| {
-                gone.get(primary)
-                    .and_then(|statuses| statuses.get(at))
-                    .is_some_and(|status| *status == TombstoneStatus::NotReplica)
-            };
-            self.collected += u64::from(it.primaries.iter().all(is_gone));
+            let is_gone = |uid: &Uid| statuses.get(uid) == Some(&TombstoneStatus::NotReplica);
+            self.collected += u64::from(it.nodes.primaries.iter().all(is_gone));
+            absent = absent.or(it.nodes.holders.iter().find(|uid| !statuses.contains_key(uid)));
         }
-        match self.members.iter().find(|uid| !gone.contains_key(uid)) {
+        match absent {
             None => Ok(()),
             // Anti-entropy restores the tombstones from that node, and a later pass collects them.
             Some(absent) => Err(format!("{} did not respond", self.cluster.name_of(*absent))),
         }
     }
 
-    /// Queries every member for its status of each candidate tombstone. If `remove` is set, each
-    /// member removes the tombstones first. Members that do not respond are omitted from the
-    /// result.
-    async fn query_members(
+    /// Returns each holder's status for each candidate tombstone. If `remove` is set, the holders
+    /// remove the tombstones first. Holders that do not respond are omitted from the result.
+    async fn query_holders(
         &self,
         candidates: &[TombstoneCandidate],
         remove: bool,
-    ) -> BTreeMap<Uid, Vec<TombstoneStatus>> {
-        let tombstone = |it: &TombstoneCandidate| Tombstone {
-            keyspace: it.key.keyspace().0,
-            key: it.key.bytes().clone(),
-            digest: Bytes::copy_from_slice(&it.digest.0.to_be_bytes()),
+    ) -> Vec<BTreeMap<Uid, TombstoneStatus>> {
+        let (mut tombstones, mut by_holder) = (Vec::new(), BTreeMap::<Uid, Vec<usize>>::new());
+        for (at, it) in candidates.iter().enumerate() {
+            it.nodes.holders.iter().for_each(|uid| by_holder.entry(*uid).or_default().push(at));
+            tombstones.push(Tombstone {
+                keyspace: it.key.keyspace().0,
+                key: it.key.bytes().clone(),
+                digest: Bytes::copy_from_slice(&it.digest.0.to_be_bytes()),
+            });
+        }
+        let tombstones = &tombstones;
+        let query = |(uid, indexes): (Uid, Vec<usize>)| async move {
+            let selected = indexes.iter().map(|at| tombstones[*at].clone()).collect();
+            (uid, indexes, self.query_holder(uid, selected, remove).await)
         };
+        let mut queries = stream::iter(by_holder).map(query).buffer_unordered(QUERIES_MAX);
+        let mut responses = vec![BTreeMap::new(); candidates.len()];
+        while let Some((uid, indexes, statuses)) = queries.next().await {
+            for (at, status) in indexes.into_iter().zip(statuses.unwrap_or_default()) {
+                responses[at].insert(uid, status);
+            }
+        }
+        responses
+    }
+
+    async fn query_holder(
+        &self,
+        uid: Uid,
+        tombstones: Vec<Tombstone>,
+        remove: bool,
+    ) -> Option<Vec<TombstoneStatus>> {
+        let (count, bytes) = (tombstones.len(), tombstones.iter().map(|it| it.key.len()).sum());
         let params = ReapCall {
-            tombstones: candidates.iter().map(tombstone).collect(),
+            tombstones,
             remove,
             retire: self.subject == CollectionTarget::Actors,
             horizons: false,
             layout_id: self.cluster.layout.id().to_bytes().to_vec().into(),
         };
-        let bytes = candidates.iter().map(|it| it.key.bytes().len()).sum();
-        let queries = self.members.iter().map(|uid| {
-            let params = params.clone();
-            async move {
-                let answer = match self.cluster.peers.get(uid) {
-                    None => self.gc.handle_query(params).await.ok()?,
-                    Some(peer) => {
-                        let until = clock::now() + QUERY_TIMEOUT;
-                        let body = call::Body::Reap(params);
-                        match peer.call_on(Lane::Bulk, body, bytes, until).await.ok()? {
-                            answer::Body::Reap(answer) => answer,
-                            _ => return None,
-                        }
-                    }
-                };
-                let statuses: Vec<TombstoneStatus> = answer.says().map(status_from_wire).collect();
-                (statuses.len() == candidates.len()).then_some((*uid, statuses))
+        let answer = match self.cluster.peers.get(&uid) {
+            None => self.gc.handle_query(params).await.ok()?,
+            Some(peer) => {
+                let (body, until) = (call::Body::Reap(params), clock::now() + QUERY_TIMEOUT);
+                match peer.call_on(Lane::Bulk, body, bytes, until).await.ok()? {
+                    answer::Body::Reap(answer) => answer,
+                    _ => return None,
+                }
             }
-        });
-        join_all(queries).await.into_iter().flatten().collect()
+        };
+        let statuses: Vec<TombstoneStatus> = answer.says().map(status_from_wire).collect();
+        (statuses.len() == count).then_some(statuses)
     }
 
     fn describe_blocked(&self) -> Vec<String> {
         let words = |((uid, reason), keys): (&(Uid, &str), &u64)| {
             format!("{keys} kept: {} {reason}", self.cluster.name_of(*uid))
         };
-        self.blocked.iter().map(words).collect()
+        let mut lines = Vec::from_iter(self.blocked.iter().take(BLOCKERS_LISTED_MAX).map(words));
+        let others: u64 = self.blocked.values().skip(BLOCKERS_LISTED_MAX).sum();
+        for (keys, reason) in
+            [(others, "blocked by other nodes"), (self.in_transition, "waiting for rebalancing")]
+        {
+            lines.extend((keys > 0).then(|| format!("{keys} kept: {reason}")));
+        }
+        lines
     }
 }
 

@@ -13,7 +13,8 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
 use proto::v1::{
-    HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, answer, call,
+    HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, StatsCall, answer,
+    call,
 };
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,6 +44,10 @@ const SLOW_BATCH_THRESHOLD: Duration = Duration::from_millis(50);
 /// Timeout for delivering a hint. The timeout allows for large values being sent at maximum
 /// concurrency.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The average number of checks between two polls of a target that missed writes and is not a
+/// neighbor.
+const CHECKS_PER_STATS_POLL: u64 = 30;
 
 /// The hinted handoff service of a node.
 pub struct HintedHandoff {
@@ -85,6 +90,9 @@ impl HintedHandoff {
                     && is_in_sync_since(&cluster, target, node.store.overflowed_at(target))
                 {
                     drop(node.store.clear_overflow(target)); // retried on the next check if it fails
+                }
+                if totals.overflowed && !cluster.neighbors.contains(&target) {
+                    poll_occasionally(node, &cluster, target);
                 }
                 let member = cluster.peers.contains_key(&target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.is_usable());
@@ -181,7 +189,7 @@ impl HintedHandoff {
 
     /// Hands off all hints before this node leaves the cluster. If a hint's target is up, the hint
     /// is left to normal delivery. Otherwise the write is sent to the key's other replicas, and the
-    /// hint is transferred to another node.
+    /// hint is transferred to another node unless the cluster limits its fallbacks.
     pub async fn hand_off_all(&self, cluster: &Arc<Cluster>) {
         let node = &self.node;
         *lock_ignoring_poison(&self.handoff_error) = None;
@@ -206,6 +214,31 @@ impl HintedHandoff {
             }
             let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
         }
+    }
+
+    /// Hands off the hints that the newest layout's fallback limit does not allow this node to keep.
+    pub async fn hand_off_misplaced(&self, cluster: &Arc<Cluster>) -> Result<(), String> {
+        let (node, store) = (&self.node, self.node.store.clone());
+        let targets = blocking::spawn(move || store.hint_targets()).await;
+        for target in targets.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())? {
+            let mut after = None::<Key>;
+            loop {
+                let mut page =
+                    read_hint_page(node, target, after).await.ok_or("failed to read hints")?;
+                let Some((last, _)) = page.last() else { break };
+                after = Some(last.clone());
+                page.retain(|(key, _)| {
+                    !cluster.history.may_keep_hint(node.uid, key.keyspace(), key.token())
+                });
+                let handoffs = page
+                    .iter()
+                    .map(|(key, object)| hand_off_hint(node, cluster, target, (key, object)));
+                futures_util::future::try_join_all(handoffs).await.map_err(|reason| {
+                    format!("failed to hand off hints for {}: {reason}", cluster.name_of(target))
+                })?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the reason why this node cannot hand off its hints, if there is one.
@@ -293,6 +326,18 @@ fn is_in_sync_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
     let report_age_ms = clock::now_ms().saturating_sub(reported_at_ms);
     let since_ms = at.elapsed().as_millis() as u64;
     stats.checks.iter().all(|check| check.ever && check.ago_ms + report_age_ms < since_ms)
+}
+
+/// Requests the statistics of a target that sends this node no heartbeats, for [`is_in_sync_since`].
+fn poll_occasionally(node: &Node, cluster: &Cluster, target: Uid) {
+    let is_due = clock::random_u64().is_multiple_of(CHECKS_PER_STATS_POLL);
+    let Some(peer) = cluster.peers.get(&target).filter(|_| is_due).cloned() else { return };
+    node.spawn(async move {
+        let poll = peer.call(call::Body::Stats(StatsCall {}), 0, clock::now() + DELIVERY_TIMEOUT);
+        if let Ok(answer::Body::Stats(beat)) = poll.await {
+            peer.record_polled_heartbeat(*beat);
+        }
+    });
 }
 
 fn record_delivery_event(node: &Node, cluster: &Cluster, target: Uid, delivered: u64) {
@@ -389,7 +434,12 @@ async fn hand_off_hint(
 ) -> Result<(), String> {
     let until = clock::now() + DELIVERY_TIMEOUT;
     write_to_replicas(node, cluster, key, object, until).await?;
-    if cluster.layout.member(target).is_some() {
+    if cluster.history.limits_fallbacks() {
+        // A hint that moved between holders could evade the queries of a tombstone collector. The
+        // target receives the write through anti-entropy instead.
+        let flagged = node.store.record_overflow(target).await;
+        flagged.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
+    } else if cluster.layout.member(target).is_some() {
         // A hint must stay in the regions of its keyspace.
         let keyspace = cluster.layout.keyspace_by_id(key.keyspace());
         let members = cluster.layout.members().iter();

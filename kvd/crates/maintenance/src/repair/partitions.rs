@@ -2,7 +2,6 @@
 //! hints on all members. Also determines which writes exist only on dead nodes.
 
 use super::scheduler::RepairScheduler;
-use crate::admin::offload::offload;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::presence::get_member_state;
 use kvd_cluster::node::wire::layout_to_ref;
@@ -54,7 +53,7 @@ pub async fn handle_partitions_request(
         name => Some(layout.member_named(name).ok_or_else(|| errors::node_not_found(name))?.uid),
     };
     let reports = collect_reports((node, repair), &cluster, node_filter).await?;
-    Ok(offload(node, || build_partitions_reply(node, &cluster, keyspace, node_filter, &reports)))
+    Ok(node.offload(|| build_partitions_reply(node, &cluster, keyspace, node_filter, &reports)))
 }
 
 fn build_partitions_reply(
@@ -187,15 +186,15 @@ pub async fn find_data_gaps(
         };
         (member.uid, member.name.clone(), report)
     });
-    let report: Vec<(Uid, String, Option<LagReport>)> = offload(node, || report.collect());
-    let index = offload(node, || LagIndex::new(&report));
+    let report: Vec<(Uid, String, Option<LagReport>)> = node.offload(|| report.collect());
+    let index = node.offload(|| LagIndex::new(&report));
     let left = members.iter().map(|member| member.uid).filter(|uid| !dead.contains(uid));
     let pairs = left.flat_map(|of| dead.iter().map(move |dead| (of, *dead)));
     let found = pairs.filter_map(|(of, dead)| {
         let reported_at_ms = last_reports.get(&dead).map_or(0, |(at_ms, _)| *at_ms);
         Some(((of, dead), index.find_data_gap(of, (dead, reported_at_ms))?))
     });
-    offload(node, || found.collect())
+    node.offload(|| found.collect())
 }
 
 async fn collect_reports(
@@ -211,7 +210,7 @@ async fn collect_reports(
     let local = || build_local_report(node, repair);
     let answers = match node_filter.filter(|_| cluster.is_sparse) {
         Some(uid) => {
-            let mut queried = offload(node, || find_hint_holders(&cluster.history, uid));
+            let mut queried = node.offload(|| find_hint_holders(&cluster.history, uid));
             queried.insert(uid);
             survey::call_selected(node, cluster, &queried, body, local, extract).await
         }
@@ -223,7 +222,7 @@ async fn collect_reports(
         let uid = *uids.get(name.as_str())?;
         Some(MemberReport { node: uid, name, report: outcome.ok().map(parse_report) })
     });
-    Ok(offload(node, || reports.collect()))
+    Ok(node.offload(|| reports.collect()))
 }
 
 fn parse_report(answer: NodePartitions) -> (LagReport, HintsByArc) {

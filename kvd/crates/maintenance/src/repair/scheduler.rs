@@ -131,7 +131,7 @@ impl RepairScheduler {
             if let Some(at) = revoked_at {
                 let matched = self.peers_in_sync_since(at, cluster.layout.id());
                 also_lost.extend(
-                    cluster.peers.values().filter(|it| it.has_lost_data()).map(|it| it.uid),
+                    cluster.neighbor_peers().filter(|it| it.has_lost_data()).map(|it| it.uid),
                 );
                 if read_eligibility::is_caught_up(&cluster.history, node.uid, &matched, &also_lost)
                 {
@@ -141,13 +141,17 @@ impl RepairScheduler {
                 also_lost.clear();
             }
             // A node that has lost data may also need the replicas of older layouts.
-            let sharing = self.peers_sharing_partitions(&cluster);
-            let is_partner = |peer: &&Arc<Peer>| {
-                revoked_at.is_some()
-                    || cluster.is_small()
-                    || sharing.binary_search(&peer.uid).is_ok()
+            let mut partners = match revoked_at.is_some() || cluster.is_small() {
+                true if cluster.is_sparse => Vec::from_iter(cluster.history.co_replicas(node.uid)),
+                true => cluster.peers.keys().copied().collect(),
+                false => self.peers_sharing_partitions(&cluster),
             };
-            for peer in cluster.peers.values().filter(is_partner) {
+            if cluster.is_sparse {
+                // Start with the local region, and at a different peer than the other nodes do.
+                partners
+                    .sort_by_cached_key(|uid| (!cluster.neighbors.contains(uid), *uid < node.uid));
+            }
+            for peer in partners.iter().filter_map(|uid| cluster.peers.get(uid)) {
                 // Reload the cluster state, because the layout may have changed during the previous
                 // round.
                 let Ok(cluster) = node.cluster() else { break };

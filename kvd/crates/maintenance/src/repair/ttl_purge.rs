@@ -69,9 +69,8 @@ struct PurgeRound<'a> {
     /// The start time of the purge round, in Unix milliseconds. The time is captured before any
     /// replica is queried.
     now_ms: u64,
-    /// The members to query for expiry reports. A member that fails to respond is removed for the
-    /// rest of the round.
-    responsive: BTreeSet<Uid>,
+    /// The members that failed to respond. They are not queried again in this round.
+    unresponsive: BTreeSet<Uid>,
     has_kept_records: bool,
 }
 
@@ -82,10 +81,9 @@ pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
         clock::sleep_until_tick(ROUND_INTERVAL).await;
         let Ok(cluster) = node.cluster() else { continue };
         let now_ms = clock::now_ms();
-        let responsive = cluster.peers.keys().copied().filter(|uid| cluster.is_usable(*uid));
-        let responsive: BTreeSet<Uid> = responsive.collect();
-        let all_members_can_report =
-            responsive.len() == cluster.peers.len() && node.read_eligibility.is_eligible();
+        // In a sparse cluster, a member that is down affects few keys. Each key is checked anyway.
+        let is_complete = cluster.is_sparse || cluster.peers.values().all(|peer| peer.is_usable());
+        let all_members_can_report = is_complete && node.read_eligibility.is_eligible();
         let rules = cluster.layout.keyspaces().iter().filter_map(|(id, keyspace)| {
             Some((
                 *id,
@@ -102,7 +100,7 @@ pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
             cluster: &cluster,
             rules: &rules,
             now_ms,
-            responsive,
+            unresponsive: BTreeSet::new(),
             has_kept_records: false,
         };
         // A storage error stops the node.
@@ -256,7 +254,11 @@ impl PurgeRound<'_> {
                 it.reports.clear(); // a stray copy is handed over to the replicas instead
                 continue;
             }
-            for peer in replicas.into_iter().filter(|uid| self.responsive.contains(uid)) {
+            let is_responsive = |uid: &Uid| {
+                let peer = self.cluster.peers.get(uid);
+                peer.is_some_and(|peer| peer.is_usable()) && !self.unresponsive.contains(uid)
+            };
+            for peer in replicas.into_iter().filter(is_responsive) {
                 indexes_by_peer.entry(peer).or_default().push(index);
             }
         }
@@ -276,7 +278,7 @@ impl PurgeRound<'_> {
         let responses = join_all(requests.collect::<Vec<_>>()).await;
         for ((peer, indexes), response) in calls.into_iter().zip(responses) {
             let Some(ReapAnswer { horizons_ms, no_vote, .. }) = response else {
-                self.responsive.remove(&peer);
+                self.unresponsive.insert(peer);
                 continue;
             };
             for (index, horizon_ms) in indexes.iter().zip(horizons_ms) {
@@ -301,10 +303,11 @@ async fn request_expiry_reports(
     }
 }
 
-/// Returns whether a majority of members, including this node, have clocks within `margin / 2` of
+/// Returns whether a majority of this node and its neighbors have clocks within `margin / 2` of
 /// this node's clock.
 fn is_clock_in_sync_with_majority(cluster: &Cluster, margin: Duration) -> bool {
-    let differs = cluster.peers.values().map(|peer| peer.clock_skew());
+    let differs = cluster.neighbor_peers().map(|peer| peer.clock_skew());
     let agree = 1 + differs.flatten().filter(|by| *by <= margin / 2).count();
-    2 * agree > cluster.peers.len() + 1
+    // A node without neighbors in a sparse cluster has no evidence that its clock is correct.
+    2 * agree > cluster.neighbors.len() + 1 && (agree > 1 || cluster.peers.is_empty())
 }

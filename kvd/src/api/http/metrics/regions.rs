@@ -22,7 +22,8 @@ pub(super) fn encode(
     };
     let hints = |region: &RegionView| {
         let is_inside = |hints: &&HintTotal| {
-            let home = Uid::from_slice(&hints.target_uid).and_then(|it| cluster.history.region_of(it));
+            let home =
+                Uid::from_slice(&hints.target_uid).and_then(|it| cluster.history.region_of(it));
             home.is_some_and(|home| cluster.layout.region_name(home) == region.name)
         };
         (region.name != me.region).then(|| Vec::from_iter(stats.hints.iter().filter(is_inside)))

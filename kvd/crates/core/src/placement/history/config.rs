@@ -6,8 +6,9 @@ use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Keyspace, Layout};
 use crate::placement::region::{RegionCounts, RegionId};
 use proto_base::token::Token;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 /// The replica set, R and W of one partition of a keyspace, together with the progress of its
 /// transition.
@@ -546,22 +547,26 @@ impl History {
         me: Uid,
         parts: impl IntoIterator<Item = KeyspacePartition>,
     ) -> Option<Self> {
-        let (mut next, bits, mut any) = (self.clone(), self.partition_bits(), false);
+        let (mut next, bits, mut any) = (Cow::Borrowed(self), self.partition_bits(), false);
         self.for_each_in_transition_among(parts, |keyspace, partition, configs| {
             let flipped = || configs.iter().filter(|config| config.is_readable);
             for (at, config) in configs.iter().enumerate() {
                 let ours = config.members.contains(&me) && !config.closed.contains(&me);
                 if ours && flipped().any(|newer| newer.predecessors.contains(at)) {
-                    any |= next.marks.mark_closed((config.origin, keyspace, me), bits, partition);
+                    any |= next.to_mut().marks.mark_closed(
+                        (config.origin, keyspace, me),
+                        bits,
+                        partition,
+                    );
                 }
             }
         });
         if !self.is_settled() && self.head().member(me).is_some() && !self.has_acknowledged_head(me)
         {
-            next.acknowledged.insert(me, self.head().id());
+            next.to_mut().acknowledged.insert(me, self.head().id());
             any = true;
         }
-        any.then_some(next)
+        any.then(|| next.into_owned())
     }
 
     /// Returns a copy of the history in which node `me` is marked as having handed off all its
@@ -594,7 +599,7 @@ impl History {
         };
         let is_shared =
             |partition: &u32| self.partition_configs(keyspace, *partition).iter().any(both);
-        (0..1 << self.partition_bits()).filter(is_shared).collect()
+        self.partitions_of(one, keyspace).into_iter().filter(is_shared).collect()
     }
 
     /// Returns whether a key belongs only to other nodes. This is true if the key's keyspace is in
@@ -628,8 +633,14 @@ impl History {
             before.iter().any(|config| !config.is_retired)
                 || (needs_sync && !newest.members.iter().all(is_synced))
         };
-        self.members().iter().any(|it| !self.has_acknowledged_head(it.uid))
-            || parts.into_iter().any(is_pending)
+        self.is_awaiting_members() || parts.into_iter().any(is_pending)
+    }
+
+    /// Returns whether a node has yet to acknowledge the newest layout or to hand off data.
+    pub(super) fn is_awaiting_members(&self) -> bool {
+        let is_done = |uid| self.has_acknowledged_head(uid) && self.has_handed_off(uid);
+        let mut members = self.layouts.iter().flat_map(|layout| layout.members());
+        members.any(|member| !is_done(member.uid) && !self.is_lost(member.uid))
     }
 
     /// Returns every partition of every keyspace in the newest layout.
@@ -642,36 +653,39 @@ impl History {
     /// Returns the partitions that are in transition, meaning that they have more than one replica
     /// configuration.
     pub fn partitions_in_transition(&self) -> &[KeyspacePartition] {
-        self.index.in_transition.get_or_init(|| {
-            let bits = self.partition_bits();
-            let is_open = |&(keyspace, partition): &KeyspacePartition| {
-                let token = Token::range(partition, bits).0;
-                !self.has_single_config(keyspace, token)
-                    && self.compute_config_lineage(keyspace, token).0.len() > 1
-            };
-            let keyspaces = self.head().keyspaces().keys().copied();
-            let changed = keyspaces.filter(|keyspace| self.stable_origin(*keyspace).is_none());
-            let partitions = changed.flat_map(|id| (0..1_u32 << bits).map(move |at| (id, at)));
-            partitions.filter(is_open).collect()
-        })
+        let all = |_| (0..1_u32 << self.partition_bits()).collect();
+        self.index.in_transition.get_or_init(|| self.select_in_transition(all))
+    }
+
+    /// Returns the partitions in transition among the `candidates` of each keyspace.
+    fn select_in_transition(
+        &self,
+        candidates: impl Fn(KeyspaceId) -> Vec<u32>,
+    ) -> Vec<KeyspacePartition> {
+        let bits = self.partition_bits();
+        let is_open = |&(keyspace, partition): &KeyspacePartition| {
+            let token = Token::range(partition, bits).0;
+            !self.has_single_config(keyspace, token)
+                && self.compute_config_lineage(keyspace, token).0.len() > 1
+        };
+        let keyspaces = self.head().keyspaces().keys().copied();
+        let changed = keyspaces.filter(|keyspace| self.stable_origin(*keyspace).is_none());
+        let partitions = changed.flat_map(|id| candidates(id).into_iter().map(move |at| (id, at)));
+        partitions.filter(is_open).collect()
     }
 
     /// Returns the partitions that are in transition and have `uid` as a replica in any active layout.
     /// A node's own transition steps concern only these partitions.
     pub fn partitions_in_transition_of(&self, uid: Uid) -> &[KeyspacePartition] {
+        if self.is_settled() {
+            return &[];
+        }
         let by_node = self.index.in_transition_by_node.get_or_init(|| {
-            let mut by_node = BTreeMap::<Uid, Vec<KeyspacePartition>>::new();
-            let bits = self.partition_bits();
-            for &part in self.partitions_in_transition() {
-                let configs = self.compute_config_lineage(part.0, Token::range(part.1, bits).0).0;
-                let replicas = configs.into_iter().flat_map(|config| config.members);
-                for replica in BTreeSet::from_iter(replicas) {
-                    by_node.entry(replica).or_default().push(part);
-                }
-            }
-            by_node
+            let members = self.layouts.iter().flat_map(|layout| layout.members());
+            members.map(|member| (member.uid, OnceLock::new())).collect()
         });
-        by_node.get(&uid).map_or(&[], Vec::as_slice)
+        let select = || self.select_in_transition(|keyspace| self.partitions_of(uid, keyspace));
+        by_node.get(&uid).map_or(&[], |partitions| partitions.get_or_init(select))
     }
 
     /// Returns the number of partitions in transition that node `me` used to store and may now drop.
@@ -759,13 +773,10 @@ impl History {
                 continue;
             }
             // Keep a mark only for partitions in which its config survives.
-            let bits = self.partition_bits();
-            for partition in 0..1 << bits {
+            let bits = self.partition_bits().max(mark.synced.bits()).max(mark.closed.bits());
+            for partition in mark.marked_partitions(bits) {
                 let (synced, closed) =
                     (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
-                if !synced && !closed {
-                    continue;
-                }
                 let token = Token::range(partition, bits).0;
                 if self.origin_at(root, *keyspace, token) == Some(*layout) {
                     insert_marks(

@@ -13,7 +13,11 @@ pub(super) struct LayoutIndex {
     /// The partitions that have more than one replica configuration.
     pub(super) in_transition: OnceLock<Vec<KeyspacePartition>>,
     /// The partitions in transition of which each node is a replica in any configuration.
-    pub(super) in_transition_by_node: OnceLock<BTreeMap<Uid, Vec<KeyspacePartition>>>,
+    pub(super) in_transition_by_node: OnceLock<BTreeMap<Uid, OnceLock<Vec<KeyspacePartition>>>>,
+    /// Whether every partition has the same holders in all layouts.
+    pub(super) keeps_holders: OnceLock<bool>,
+    /// The delta encoding of each layout.
+    pub(super) deltas: OnceLock<Vec<OnceLock<Vec<u8>>>>,
     keyspaces: OnceLock<BTreeMap<KeyspaceId, KeyspaceIndex>>,
     lost: OnceLock<BTreeSet<Uid>>,
 }

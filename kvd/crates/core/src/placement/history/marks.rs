@@ -1,10 +1,12 @@
 //! Progress records ("marks") for layout transitions. They list the partitions that each node has
 //! synced and the partitions that it has closed for reads.
 
+use super::delta::find_changed_entries;
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use roaring::RoaringBitmap;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 
 /// The supported ring sizes, as base-2 logarithms of the number of partitions.
 const RING_BITS: RangeInclusive<u32> = 3..=20;
@@ -112,6 +114,16 @@ pub struct TransitionMark {
 }
 
 impl TransitionMark {
+    /// Returns whether merging `other` is known to change nothing.
+    fn includes(&self, other: &Self) -> bool {
+        [(&self.synced, &other.synced), (&self.closed, &other.closed)].iter().all(
+            |(ours, theirs)| {
+                theirs.is_empty()
+                    || (ours.bits == theirs.bits && theirs.partitions.is_subset(&ours.partitions))
+            },
+        )
+    }
+
     /// Returns the partitions that are synced or closed, out of 2^`bits`. `bits` must be at least
     /// the number of partition bits of both sets.
     pub(super) fn marked_partitions(&self, bits: u32) -> impl Iterator<Item = u32> + use<> {
@@ -128,13 +140,14 @@ type MarkKey = (LayoutId, KeyspaceId, Uid);
 /// The known layout transition progress of all nodes. Progress is only ever added, never revoked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TransitionMarks {
-    all: BTreeMap<MarkKey, TransitionMark>,
+    /// Successive histories share the records, which makes copying and comparing them cheap.
+    all: BTreeMap<MarkKey, Arc<TransitionMark>>,
 }
 
 impl TransitionMarks {
     /// Iterates over all transition progress records and their keys.
     pub fn iter(&self) -> impl Iterator<Item = (&MarkKey, &TransitionMark)> {
-        self.all.iter()
+        self.all.iter().map(|(key, mark)| (key, &**mark))
     }
 
     /// Returns whether no transition progress has been recorded.
@@ -144,14 +157,14 @@ impl TransitionMarks {
 
     /// Merges the transition progress in `mark` into the record stored for `key`.
     pub fn merge_mark(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &TransitionMark) {
-        let ours = self.all.entry(key).or_default();
+        let ours = Arc::make_mut(self.all.entry(key).or_default());
         ours.synced.merge(&mark.synced);
         ours.closed.merge(&mark.closed);
     }
 
     /// Returns the transition progress record stored for `key`.
     pub(super) fn get(&self, key: MarkKey) -> Option<&TransitionMark> {
-        self.all.get(&key)
+        self.all.get(&key).map(Arc::as_ref)
     }
 
     pub(super) fn mark_synced(
@@ -160,7 +173,7 @@ impl TransitionMarks {
         bits: u32,
         partition: u32,
     ) -> bool {
-        self.all.entry(key).or_default().synced.insert(bits, partition)
+        Arc::make_mut(self.all.entry(key).or_default()).synced.insert(bits, partition)
     }
 
     pub(super) fn mark_closed(
@@ -169,10 +182,20 @@ impl TransitionMarks {
         bits: u32,
         partition: u32,
     ) -> bool {
-        self.all.entry(key).or_default().closed.insert(bits, partition)
+        Arc::make_mut(self.all.entry(key).or_default()).closed.insert(bits, partition)
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
-        other.all.iter().for_each(|(key, mark)| self.merge_mark(*key, mark));
+        for (key, theirs) in &other.all {
+            match self.all.get(key) {
+                Some(ours) if ours.includes(theirs) => {}
+                Some(ours) if !theirs.includes(ours) => self.merge_mark(*key, theirs),
+                _ => _ = self.all.insert(*key, Arc::clone(theirs)),
+            }
+        }
+    }
+
+    pub(super) fn changed_since(&self, base: &Self) -> Self {
+        Self { all: find_changed_entries(&self.all, &base.all) }
     }
 }

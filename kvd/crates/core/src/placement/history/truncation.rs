@@ -50,7 +50,7 @@ impl History {
     /// A majority of the members must also be informed. The next truncation consults a majority
     /// first, so it cannot create the same generation again and keep the writes made in between.
     pub fn is_fenced_by(&self, keyspace: KeyspaceId, informed: &BTreeSet<Uid>) -> bool {
-        let members = self.head().members();
+        let members = self.majority_sample();
         let informed_members = members.iter().filter(|it| informed.contains(&it.uid)).count();
         let lacks_quorum = |group: QuorumGroup<'_>| {
             let uninformed = group.surviving_members().filter(|uid| !informed.contains(uid));

@@ -4,8 +4,9 @@
 use super::keyspace::DroppedKeyspace;
 use super::settings::Settings;
 use super::{
-    ConflictPolicy, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, Keyspace, Layout, LayoutError, MEMBERS_MAX, N_MAX,
-    NOTE_BYTES_MAX, REGIONS_MAX, REMOVED_MAX, RedisOptions, RemovedNode, STAMP_FIRST,
+    ConflictPolicy, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, Keyspace, Layout, LayoutError,
+    MEMBERS_MAX, N_MAX, NOTE_BYTES_MAX, REGIONS_MAX, REMOVED_MAX, RedisOptions, RemovedNode,
+    STAMP_FIRST,
 };
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::member::Member;
@@ -186,7 +187,12 @@ impl Layout {
         self.stamps.insert(uid, self.depth);
     }
 
-    fn remove_member(&mut self, members: &mut MemberMap, uid: Uid, lost: bool) -> Result<(), LayoutError> {
+    fn remove_member(
+        &mut self,
+        members: &mut MemberMap,
+        uid: Uid,
+        lost: bool,
+    ) -> Result<(), LayoutError> {
         let stamp = self.depth;
         if let Some(member) = members.remove(&uid) {
             self.stamps.remove(&uid);

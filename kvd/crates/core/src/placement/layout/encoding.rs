@@ -409,7 +409,11 @@ impl Layout {
 
     /// Completes the result of [`Self::read_metadata`] with its partition tables and its ID.
     /// `bytes` is the whole encoding, in which the tables start at offset `tables_at`.
-    pub(super) fn read_tables(mut self, bytes: &[u8], tables_at: usize) -> Result<Self, LayoutError> {
+    pub(super) fn read_tables(
+        mut self,
+        bytes: &[u8],
+        tables_at: usize,
+    ) -> Result<Self, LayoutError> {
         let (metadata, tables) = bytes.split_at(tables_at);
         let mut reader = Reader::new(tables);
         let mut expected = self.table_keys().into_iter();

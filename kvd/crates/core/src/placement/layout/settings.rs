@@ -40,7 +40,8 @@ impl Settings {
         }
         validate_full_mesh_max(full_mesh_max.0.into())?;
         let is_stamped = |stamp: u64| (1..=depth).contains(&stamp);
-        let is_valid = (fallbacks_max == Self::INITIAL.fallbacks_max || is_stamped(fallbacks_max.1))
+        let is_valid = (fallbacks_max == Self::INITIAL.fallbacks_max
+            || is_stamped(fallbacks_max.1))
             && (full_mesh_max == Self::INITIAL.full_mesh_max || is_stamped(full_mesh_max.1));
         if is_valid { Ok(()) } else { Err(LayoutError::Encoding) }
     }
@@ -48,7 +49,8 @@ impl Settings {
 
 /// Converts a number to a fallback limit, or fails if the number is out of range.
 pub fn validate_fallbacks_max(found: u32) -> Result<u8, LayoutError> {
-    let max = u8::try_from(found).ok().filter(|max| (1..=FALLBACKS_MAX).contains(&usize::from(*max)));
+    let max =
+        u8::try_from(found).ok().filter(|max| (1..=FALLBACKS_MAX).contains(&usize::from(*max)));
     max.ok_or(LayoutError::FallbacksMax { found })
 }
 

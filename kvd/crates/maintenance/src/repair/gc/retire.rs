@@ -1,7 +1,7 @@
 //! Retires old actors from version vectors. Retirement requires the same confirmation from all
-//! members as tombstone collection, so it runs in the same pass.
+//! holders as tombstone collection, so it runs in the same pass.
 
-use super::{BATCH_MAX, CollectionPass, QUERY_TIMEOUT, TombstoneCandidate};
+use super::{BATCH_MAX, CollectionPass, Participants, QUERY_TIMEOUT, TombstoneCandidate};
 use kvd_cluster::replica::write_to_replicas;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
@@ -62,19 +62,20 @@ impl CollectionPass<'_> {
     }
 
     /// Marks a key's old actors for retirement, unless they are already marked. Returns the
-    /// retirement candidate that all members must confirm.
-    async fn mark_old_actors(&self, key: &Key) -> Option<TombstoneCandidate> {
+    /// retirement candidate that all holders must confirm.
+    async fn mark_old_actors(&mut self, key: &Key) -> Option<TombstoneCandidate> {
         let primaries = self.find_primaries_if_coordinator(key)?;
         self.node.admission.yield_to_requests().await;
         let mut copy = self.read_local_copy(key).await?;
         self.node.store.add_retirement_candidate(key, &copy);
+        let holders = self.find_available_holders(key)?;
         if copy.retirement_digest().is_none() && copy.mark_for_retirement() {
             copy = self.advance_retirement(key, None).await?;
         }
         Some(TombstoneCandidate {
             key: key.clone(),
             digest: Digest(copy.retirement_digest()?),
-            primaries,
+            nodes: Participants { primaries, holders },
         })
     }
 

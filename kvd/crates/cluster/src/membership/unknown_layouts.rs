@@ -1,0 +1,88 @@
+//! Remembers the layouts that peers were using when they accessed this node's data, until this node
+//! has received those layouts.
+//!
+//! Such a peer may have copied a value to a replica that only its layout names. A tombstone collector
+//! would not query that replica, so this node must not confirm any collection in the meantime.
+//! Fetching the layout before serving the peer would be simpler, but would stall its requests.
+
+use super::exchange;
+use crate::node::wire::parse_layout_id;
+use crate::node::{Cluster, Node};
+use crate::store_errors::store_error_to_failure;
+use kvd_core::id::{LayoutId, Uid};
+use kvd_net::errors::{self, Failure};
+use proto::v1::{Call, Stamp, call};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Name of the node metadata entry that holds pairs of a layout ID and the UID of a peer that has it.
+const ENTRY: &str = "unknown layouts";
+
+/// The maximum number of layouts that are remembered.
+const LAYOUTS_MAX: usize = 1024;
+
+/// Durably records the layout in the message header `stamp` if this node does not know it. Must
+/// succeed before `calls` are handled.
+pub(crate) async fn record(
+    (node, cluster): (&Node, &Cluster),
+    from: Uid,
+    stamp: &Stamp,
+    calls: &[Call],
+) -> Result<(), Failure> {
+    use call::Body::{Announcements, Beat, Gossip, Layout, Reports, Stats};
+    let is_control = |call: &Call| {
+        matches!(
+            call.body,
+            Some(Announcements(_) | Beat(_) | Gossip(_) | Layout(_) | Reports(_) | Stats(_))
+        )
+    };
+    match parse_layout_id(&stamp.layout_id).filter(|_| stamp.limits_fallbacks) {
+        Some(layout)
+            if !cluster.history.contains_layout(layout) && !calls.iter().all(is_control) =>
+        {
+            Box::pin(update(node, |unknown| _ = unknown.entry(layout).or_insert(from)))
+                .await
+                .map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Tries to fetch the recorded layouts, and fails if any of them remains unknown.
+pub async fn resolve(node: &Arc<Node>) -> Result<(), Failure> {
+    for (layout, from) in update(node, |_| ()).await? {
+        match node.cluster()?.peers.get(&from) {
+            // If the exchange does not deliver the layout, the peer no longer has it either.
+            Some(peer) if peer.is_usable() && exchange::exchange_layouts(node, peer).await => {
+                update(node, |unknown| _ = unknown.remove(&layout)).await?;
+            }
+            _ => return Err(errors::layout_stale()),
+        }
+    }
+    Ok(())
+}
+
+/// Applies `change` to the stored list, removes obsolete entries, and returns the result.
+async fn update(
+    node: &Node,
+    change: impl FnOnce(&mut BTreeMap<LayoutId, Uid>),
+) -> Result<BTreeMap<LayoutId, Uid>, Failure> {
+    let _updating = node.layouts.updating_unknown.lock().await;
+    let stored = node.store.node_metadata(ENTRY).map_err(|error| store_error_to_failure(&error))?;
+    let stored = stored.unwrap_or_default();
+    let decode = |pair: &[u8]| parse_layout_id(&pair[..16]).zip(Uid::from_slice(&pair[16..]));
+    let mut unknown: BTreeMap<LayoutId, Uid> = stored.chunks_exact(32).filter_map(decode).collect();
+    change(&mut unknown);
+    // Once a peer's removal has settled, all remaining members have reported their layouts.
+    let history = Arc::clone(&node.cluster()?.history);
+    unknown.retain(|id, peer| !history.contains_layout(*id) && history.region_of(*peer).is_some());
+    if unknown.len() > LAYOUTS_MAX {
+        return Err(errors::layout_stale());
+    }
+    let pairs = unknown.iter().flat_map(|(layout, peer)| [layout.to_bytes(), peer.to_bytes()]);
+    let encoded: Vec<u8> = pairs.flatten().collect();
+    if encoded != stored {
+        exchange::put_metadata(node, ENTRY, encoded).await?;
+    }
+    Ok(unknown)
+}

@@ -1,0 +1,147 @@
+//! Determines which nodes may store a key if the cluster limits the number of fallbacks.
+//!
+//! A tombstone can be collected only if no node still stores the deleted value. With a fallback
+//! limit, it is enough to query the partition's *holders*: its replicas and fallbacks in the active
+//! layouts. `docs/internals/repair.md` gives the rules and the safety argument.
+
+use super::History;
+use crate::id::{KeyspaceId, LayoutId, Uid};
+use crate::placement::preference::find_holders;
+use proto_base::token::Token;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl History {
+    /// Returns whether any active layout limits the number of fallbacks.
+    pub fn limits_fallbacks(&self) -> bool {
+        self.layouts.iter().any(|layout| layout.fallbacks_max().is_some())
+    }
+
+    /// Returns whether every active layout limits the number of fallbacks. Otherwise, any member may
+    /// hold a hint for any key.
+    pub fn has_bounded_holders(&self) -> bool {
+        self.layouts.iter().all(|layout| layout.fallbacks_max().is_some())
+    }
+
+    /// Returns whether node `uid` may store a new copy of a key, or a hint for it.
+    ///
+    /// A fallback must be a holder in every active layout. A tombstone collector that does not know
+    /// the newest layout yet would not query a node that only the newest layout names.
+    pub fn may_store(&self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
+        if !self.limits_fallbacks() {
+            return true;
+        }
+        let mut holders = self.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
+        !self.change_points(keyspace).is_empty()
+            && (!self.is_foreign_key(uid, keyspace, token) || holders.all(|it| it.contains(&uid)))
+    }
+
+    /// Returns whether node `uid` may keep a hint for a key once the newest layout has settled.
+    pub fn may_keep_hint(&self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
+        find_holders(self.head(), keyspace, token).is_none_or(|holders| holders.contains(&uid))
+    }
+
+    /// Returns the nodes that must confirm the collection of a key's tombstone, or `None` if the
+    /// tombstone must be kept until a layout transition completes.
+    pub fn find_tombstone_holders(
+        &self,
+        keyspace: KeyspaceId,
+        token: Token,
+    ) -> Option<BTreeSet<Uid>> {
+        if !self.has_bounded_holders() {
+            let members = self.head().members().iter().map(|member| member.uid);
+            return self.is_settled().then(|| members.collect());
+        }
+        let holders = self.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
+        let holders = holders.flatten().filter(|uid| !self.is_lost(*uid));
+        self.has_single_config(keyspace, token).then(|| holders.collect())
+    }
+
+    /// Returns whether node `uid` is known to store nothing that the newest layout forbids. That
+    /// layout cannot settle before this is true of all members, because former holders are no longer
+    /// queried afterward. A leaving node reports its handoff by acknowledging the layout instead.
+    pub fn has_handed_off(&self, uid: Uid) -> bool {
+        let head = self.head();
+        let keeps_holders = || self.layouts.iter().all(|it| head.differs_only_by_keyspace_list(it));
+        head.fallbacks_max().is_none()
+            || self.is_settled()
+            || self.handed_off.get(&uid) == Some(&head.id())
+            || head.member(uid).is_none()
+            || *self.index.keeps_holders.get_or_init(keeps_holders)
+    }
+
+    /// Returns whether node `me` still accepts writes for a partition that the newest layout assigns
+    /// to other nodes.
+    pub fn has_outgoing_partitions(&self, me: Uid) -> bool {
+        self.partitions_in_transition_of(me).iter().any(|&(keyspace, partition)| {
+            let newest = self.partition_configs(keyspace, partition).pop();
+            self.is_replica_of(me, keyspace, partition)
+                && newest.is_some_and(|config| !config.members.contains(&me))
+        })
+    }
+
+    /// Returns the newest layout under which each node has handed off the data that it may not hold.
+    pub fn handed_off(&self) -> &BTreeMap<Uid, LayoutId> {
+        &self.handed_off
+    }
+
+    /// Returns the history with additional entries for [`Self::handed_off`].
+    pub fn with_handed_off(mut self, entries: &BTreeMap<Uid, LayoutId>) -> Self {
+        self.merge_acknowledgements(&BTreeMap::new(), entries);
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::layout::Change;
+    use crate::placement::layout::samples::sample_layout;
+
+    fn apply(history: &History, change: Change) -> History {
+        let child = history.head().with_changes(&[change], Vec::new(), None).unwrap();
+        history.with_child(child).unwrap()
+    }
+
+    fn start_limiting() -> History {
+        apply(&History::new(sample_layout(&[1; 20], 1)), Change::FallbacksMax(Some(2)))
+    }
+
+    #[test]
+    fn limit_takes_effect_only_after_every_member_has_handed_off() {
+        let mut history = start_limiting();
+        let keyspace = history.head().keyspace("default").unwrap().id();
+        for member in history.members() {
+            history = history.with_closed(member.uid).unwrap();
+        }
+        for member in history.members() {
+            assert!(!history.settle(1));
+            assert_eq!(history.find_tombstone_holders(keyspace, Token(0)), None);
+            let entry = BTreeMap::from([(member.uid, history.head().id())]);
+            history = history.merge(&history.clone().with_handed_off(&entry)).unwrap();
+        }
+        assert!(history.settle(1));
+        assert_eq!(history.find_tombstone_holders(keyspace, Token(0)).unwrap().len(), 5);
+    }
+
+    #[test]
+    fn every_node_that_may_store_a_key_is_queried_before_during_and_after_a_transition() {
+        let before = History::new((**start_limiting().head()).clone());
+        let during = apply(&before, Change::Remove { uid: before.members()[0].uid, lost: false });
+        let after = History::new((**during.head()).clone());
+        let (keyspace, mut changed) = (before.head().keyspace("default").unwrap().id(), 0);
+        for partition in 0..before.head().partitions() {
+            let token = Token::range(partition, before.partition_bits()).0;
+            let [old, both, new] =
+                [&before, &during, &after].map(|it| it.find_tombstone_holders(keyspace, token));
+            assert_eq!(both.is_some(), during.configs(keyspace, token).len() == 1);
+            let (Some(old), Some(both), Some(new)) = (old, both, new) else { continue };
+            let members = during.members().into_iter().map(|member| member.uid);
+            let storing = members.filter(|uid| during.may_store(*uid, keyspace, token));
+            assert_eq!(BTreeSet::from_iter(storing), &old & &new);
+            assert_eq!(both, &old | &new);
+            changed += usize::from(old != new);
+        }
+        assert!(changed > 0);
+        assert!(!before.may_store(before.members()[0].uid, KeyspaceId(1), Token(0)));
+    }
+}

@@ -1,0 +1,94 @@
+//! Finds a node's partitions and co-replicas without computing the configs of the whole ring.
+
+use super::History;
+use crate::id::{KeyspaceId, Uid};
+use crate::placement::layout::{Keyspace, Member};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of members among which a majority is counted.
+const MAJORITY_SAMPLE_MAX: usize = 255;
+
+impl History {
+    /// Returns the partitions of `keyspace` that list `uid` as a replica in any active layout, in
+    /// ascending order. The ring has 2^[`History::partition_bits`] partitions.
+    pub fn partitions_of(&self, uid: Uid, keyspace: KeyspaceId) -> Vec<u32> {
+        let (bits, mut partitions) = (self.partition_bits(), Vec::new());
+        for layout in self.change_points(keyspace).iter().map(|at| &self.layouts[*at]) {
+            let Some((policy, slot)) = layout.keyspace_by_id(keyspace).zip(layout.slot(uid)) else {
+                continue;
+            };
+            let shift = bits - layout.partition_bits();
+            let own = layout.tables()[&policy.table()].partitions_of(slot);
+            partitions.extend(own.flat_map(|it| it << shift..(it + 1) << shift));
+        }
+        partitions.sort_unstable();
+        partitions.dedup();
+        partitions
+    }
+
+    /// Returns the other replicas of `me`'s partitions in all active layouts.
+    pub fn co_replicas(&self, me: Uid) -> BTreeSet<Uid> {
+        self.find_co_replicas(me, |_, _| true)
+    }
+
+    /// Returns the co-replicas with which `me` forms quorums: those in its own region, and those in
+    /// any region for a global keyspace. The relation is symmetric.
+    pub fn quorum_neighbors(&self, me: Uid) -> BTreeSet<Uid> {
+        let region = self.region_of(me);
+        self.find_co_replicas(me, |is_global, uid| is_global || self.region_of(uid) == region)
+    }
+
+    fn find_co_replicas(&self, me: Uid, is_selected: impl Fn(bool, Uid) -> bool) -> BTreeSet<Uid> {
+        // Keyspaces with the same placement in every layout have the same replicas.
+        let placement = |id: KeyspaceId| -> Vec<_> {
+            let describe = |it: &Keyspace| (it.is_global, it.table());
+            self.layouts.iter().map(|layout| layout.keyspace_by_id(id).map(describe)).collect()
+        };
+        let distinct =
+            BTreeMap::from_iter(self.keyspaces().into_iter().map(|it| (placement(it), it)));
+        let mut found = BTreeSet::new();
+        for (placement, keyspace) in distinct {
+            let is_global = placement.iter().flatten().any(|(is_global, _)| *is_global);
+            for partition in self.partitions_of(me, keyspace) {
+                let configs = self.partition_configs(keyspace, partition).into_iter();
+                let replicas = configs.flat_map(|config| config.members);
+                found.extend(replicas.filter(|uid| is_selected(is_global, *uid)));
+            }
+        }
+        found.retain(|uid| *uid != me && !self.is_lost(*uid));
+        found
+    }
+
+    /// Returns the members among which administrative checks count a majority. Polling every member
+    /// of a large cluster would take too long, so these are the members with the lowest UIDs. UIDs
+    /// are random, and all nodes use the same sample, so any two majorities still intersect.
+    pub fn majority_sample(&self) -> &[Member] {
+        let members = self.head().members();
+        &members[..members.len().min(MAJORITY_SAMPLE_MAX)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::layout::Change;
+    use crate::placement::layout::samples::sample_layout;
+
+    #[test]
+    fn partitions_and_neighbors_cover_both_layouts_of_a_transition() {
+        let first = History::new(sample_layout(&[1; 90], 3));
+        let removal = [Change::Remove { uid: first.members()[0].uid, lost: false }];
+        let child = first.head().with_changes(&removal, Vec::new(), None).unwrap();
+        let history = first.with_child(child).unwrap();
+        let keyspace = history.head().keyspace("default").unwrap().id();
+        for me in history.members().iter().take(5).map(|member| member.uid) {
+            let all = 0..1 << history.partition_bits();
+            let expected =
+                Vec::from_iter(all.filter(|it| history.is_replica_of(me, keyspace, *it)));
+            assert_eq!(history.partitions_of(me, keyspace), expected);
+            let neighbors = history.quorum_neighbors(me);
+            assert!(history.layouts().iter().all(|it| it.neighbors(me).is_subset(&neighbors)));
+            assert!(neighbors.iter().all(|other| history.quorum_neighbors(*other).contains(&me)));
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Tests a sparse cluster in three regions while 1% of its nodes are down. The cluster has 100 nodes,
+//! or 1,000 at full size. `KVD_SIMULATED_NODES` overrides the number.
+
+use super::faults::{FaultClient, check_registers};
+use super::{Simulation, make_keyspace, parse_regions};
+use kvd_core::key::Key;
+use kvd_core::membership::liveness::State;
+use proto::v1::{
+    Change, ClusterSettings, DeleteRequest, GcRequest, Keyspace, Mode, PutRequest, change,
+};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use tests::check::assert_consistent;
+use tests::load::{Load, LoadOptions};
+use tests::rng::{Rng, choose_test_seed};
+use tests::{eventually, select_size, time};
+
+/// Node `i` is in region `i % 3`.
+const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+const ROUND_TRIP: Duration = Duration::from_millis(60);
+
+/// The period over which idle traffic is averaged. It covers two heartbeat intervals.
+const IDLE_SECONDS: u64 = 20;
+
+/// The number of batches in which all nodes are restarted.
+const RESTART_BATCHES: usize = 10;
+
+struct Scenario {
+    simulation: Simulation,
+    down: Vec<usize>,
+    started: (Instant, tokio::time::Instant),
+}
+
+/// The average cost of an idle node.
+#[derive(Debug)]
+struct IdleCost {
+    links: f64,
+    messages_per_second: f64,
+    bytes_per_second: f64,
+}
+
+fn count_nodes() -> usize {
+    std::env::var("KVD_SIMULATED_NODES").map_or(select_size(100, 1000), |it| it.parse().unwrap())
+}
+
+impl Scenario {
+    /// Starts a small cluster, applies the settings for large clusters, and grows it to `nodes`.
+    fn start(nodes: usize, seed: u64) -> Self {
+        let (regions, began) =
+            (Vec::from_iter(REGIONS.into_iter().cycle().take(nodes)), Instant::now());
+        let simulation =
+            Simulation::start_in_regions(&regions, ROUND_TRIP, seed, &["--gc-after", "10s"]);
+        let this = Self { simulation, down: Vec::new(), started: (began, time::now()) };
+        this.report("formed");
+        this.simulation
+            .configure(ClusterSettings { fallbacks_max: Some(4), full_mesh_max: Some(32) });
+        this.report("configured");
+        this
+    }
+
+    fn report(&self, phase: &str) {
+        let (real, simulated) = (self.started.0.elapsed(), time::now() - self.started.1);
+        let kib = self.simulation.network.peer_bytes() as usize / self.len() / 1024;
+        eprintln!(
+            "{phase} after {simulated:.0?} ({real:.0?} of real time), {kib} KiB sent per node"
+        );
+    }
+
+    fn len(&self) -> usize {
+        self.simulation.storage.len()
+    }
+
+    /// Crashes the next 1% of the nodes, and then restarts those that were down. A layout needs the
+    /// acknowledgement of every member, although not at the same time.
+    fn rotate_down_nodes(&mut self) {
+        let first = self.down.last().map_or(REGIONS.len(), |last| last + 1);
+        let next = Vec::from_iter(first..first + (self.len() / 100).max(1));
+        next.iter().for_each(|node| self.simulation.crash(*node));
+        std::mem::replace(&mut self.down, next)
+            .iter()
+            .for_each(|node| self.simulation.restart(*node));
+    }
+
+    /// Waits until node `observer` considers exactly `count` members down.
+    fn wait_for_down_count(&self, observer: usize, count: usize) {
+        let node = self.simulation.node(observer);
+        eventually(&format!("node {observer} to report {count} members as down"), || {
+            let cluster = node.cluster().unwrap();
+            let states =
+                Vec::from_iter(cluster.peers.keys().map(|uid| node.liveness.get(*uid).state));
+            let total = |state| states.iter().filter(|it| **it == state).count();
+            (total(State::Down) == count && total(State::Up) == states.len() - count).then_some(())
+        });
+    }
+
+    fn measure_idle_cost(&self) -> IdleCost {
+        self.wait_for_down_count(0, self.down.len());
+        let (nodes, network) = (self.simulation.running_nodes(), &self.simulation.network);
+        eventually("the protocol levels to spread", || {
+            nodes.iter().all(|it| it.features.digest() == nodes[0].features.digest()).then_some(())
+        });
+        time::sleep(nodes[0].heartbeat_interval());
+        let before = (network.peer_messages(), network.peer_bytes());
+        time::sleep(Duration::from_secs(IDLE_SECONDS));
+        let links: usize = nodes.iter().map(|it| it.links.counts()).map(|it| it.0 + it.1).sum();
+        let rate = |count: u64| count as f64 / nodes.len() as f64 / IDLE_SECONDS as f64;
+        let cost = IdleCost {
+            links: links as f64 / nodes.len() as f64,
+            messages_per_second: rate(network.peer_messages() - before.0),
+            bytes_per_second: rate(network.peer_bytes() - before.1),
+        };
+        self.report(&format!("measured {cost:.1?}"));
+        cost
+    }
+
+    fn grow_by_a_tenth(&mut self) {
+        let add = |index: usize| {
+            let member = self.simulation.start_blank_node_in(REGIONS[index % REGIONS.len()]);
+            Change { change: Some(change::Change::Add(member)) }
+        };
+        let changes = (count_nodes()..count_nodes() * 11 / 10).map(add).collect();
+        self.simulation.apply(changes, &[]).unwrap();
+        let node = self.simulation.node(0);
+        let count_pending = || {
+            let history = Arc::clone(&node.cluster().unwrap().history);
+            history.iter_members().filter(|it| !history.has_handed_off(it.uid)).count()
+        };
+        // The next nodes to fail must have done their part, or they would block the layout in turn.
+        let first = self.down.last().unwrap() + 1;
+        let next = Vec::from_iter(
+            (first..first + self.len() / 100 + 1).map(|it| self.simulation.node(it).uid),
+        );
+        while count_pending() > 0 || !node.cluster().unwrap().history.is_settled() {
+            time::sleep(Duration::from_secs(30));
+            self.report(&format!("waiting for {} handoffs {}", count_pending(), next.len()));
+            self.rotate_down_nodes();
+        }
+        self.simulation.wait_until_settled();
+        self.report("grown");
+    }
+
+    fn restart_all_in_batches(&mut self) {
+        for batch in 0..RESTART_BATCHES {
+            let nodes = (batch..self.len()).step_by(RESTART_BATCHES);
+            let nodes = Vec::from_iter(nodes.filter(|node| !self.down.contains(node)));
+            nodes.iter().for_each(|node| self.simulation.crash(*node));
+            time::sleep(Duration::from_secs(2));
+            nodes.iter().for_each(|node| self.simulation.restart(*node));
+            let is_ready = |node: &usize| self.simulation.node(*node).rejoin.check().is_ok();
+            eventually("the nodes to rejoin", || nodes.iter().all(is_ready).then_some(()));
+        }
+        self.report("restarted");
+    }
+
+    fn cut_off_last_region(&self) {
+        let is_inside = |node: &usize| node % REGIONS.len() == 2;
+        self.simulation.isolate(&Vec::from_iter((0..self.len()).filter(is_inside)));
+        for observer in [0, 2] {
+            let is_lost =
+                |it: &usize| is_inside(it) != is_inside(&observer) || self.down.contains(it);
+            self.wait_for_down_count(observer, (0..self.len()).filter(is_lost).count());
+            let put = PutRequest { key: format!("cut{observer}").into(), ..Default::default() };
+            self.simulation.block_on(self.simulation.client(observer).kv().put(put)).unwrap();
+        }
+        self.report("detected the cut");
+        self.simulation.network.heal();
+        (0..REGIONS.len()).for_each(|observer| self.wait_for_down_count(observer, self.down.len()));
+        self.report("healed");
+    }
+
+    /// Deletes keys, and checks that exactly those tombstones are collected whose holders are all up.
+    fn check_tombstone_collection(&self) {
+        let (simulation, mut kv) = (&self.simulation, self.simulation.client(0).kv());
+        let up = BTreeSet::from_iter(simulation.running_nodes().iter().map(|node| node.uid));
+        let history = Arc::clone(&simulation.node(0).cluster().unwrap().history);
+        let keys = (0..60).map(|number| simulation.stored_key("default", &format!("gone{number}")));
+        let (collectable, blocked): (Vec<Key>, Vec<Key>) = keys.partition(|key| {
+            history.find_tombstone_holders(key.keyspace(), key.token()).unwrap().is_subset(&up)
+        });
+        for key in collectable.iter().chain(&blocked).map(Key::bytes) {
+            let put = PutRequest { key: key.clone(), ..Default::default() };
+            let context = simulation.block_on(kv.put(put)).unwrap().into_inner().context;
+            let delete = DeleteRequest { key: key.clone(), context, ..Default::default() };
+            simulation.block_on(kv.delete(delete)).unwrap();
+        }
+        eventually("the tombstones to be collected", || {
+            // A requested pass takes a checkpoint, which adds recent deletes to the tombstone index.
+            let request = GcRequest { run: true, ..Default::default() };
+            simulation.block_on(simulation.client(0).admin().gc(request)).unwrap();
+            time::sleep(Duration::from_secs(8));
+            collectable.iter().all(|key| simulation.count_copies(key) == 0).then_some(())
+        });
+        assert!(collectable.len() > blocked.len() && !blocked.is_empty());
+        assert!(blocked.iter().all(|key| simulation.count_copies(key) >= 6));
+        self.report(&format!(
+            "collected {} tombstones and kept {}",
+            collectable.len(),
+            blocked.len()
+        ));
+    }
+
+    /// Starts checked clients: sloppy ones in all regions, and strict ones in the first region.
+    fn start_loads(&self, seed: u64) -> [Load; 2] {
+        [("default", 1), ("strict", REGIONS.len())].map(|(keyspace, step)| {
+            let options = LoadOptions {
+                seed,
+                keyspace: keyspace.into(),
+                strict: keyspace == "strict",
+                sessions: 4,
+                keys: 40,
+                per_second: Some(8),
+                in_batches: true,
+                ..LoadOptions::default()
+            };
+            let nodes = self.simulation.names_and_addresses().into_iter().step_by(step);
+            Load::start_on(nodes.collect(), options)
+        })
+    }
+}
+
+#[test(long)]
+fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
+    let seed = choose_test_seed();
+    let mut scenario = Scenario::start(count_nodes(), seed);
+    scenario.rotate_down_nodes();
+    let idle = scenario.measure_idle_cost();
+    assert!(
+        idle.links < 0.6 * scenario.len() as f64 && idle.bytes_per_second < 20_000.0,
+        "{idle:?}"
+    );
+
+    for (name, mode, regions) in
+        [("strict", Mode::Strict, "eu=3"), ("registers", Mode::Linearizable, "us=3")]
+    {
+        let keyspace =
+            Keyspace { n: 0, regions: parse_regions(regions), ..make_keyspace(name, mode) };
+        scenario.simulation.create_keyspace(0, keyspace);
+    }
+    scenario.simulation.wait_for_all_nodes("the keyspaces to be created", |node, _| {
+        node.cluster().unwrap().keyspace("registers").is_ok()
+    });
+    let (mut loads, stop) = (scenario.start_loads(seed), Arc::new(AtomicBool::new(false)));
+    let registers = [1, 2].map(|client| {
+        let (addresses, stop) = (scenario.simulation.addresses(), Arc::clone(&stop));
+        let client = FaultClient { addresses, rng: Rng::new(seed + client), stop };
+        time::runtime().spawn(client.run_register_workload(time::now()))
+    });
+
+    scenario.grow_by_a_tenth();
+    scenario.restart_all_in_batches();
+    scenario.cut_off_last_region();
+    stop.store(true, Ordering::Relaxed);
+    loads.iter_mut().for_each(Load::drain);
+    scenario.check_tombstone_collection();
+
+    let simulation = &scenario.simulation;
+    scenario.down.iter().for_each(|node| simulation.restart(*node));
+    simulation.wait_until_healed();
+    for load in loads {
+        assert_consistent(&load.stop_and_read_all(3), simulation.dir());
+    }
+    check_registers(&registers.map(|client| simulation.block_on(client).unwrap()).concat());
+    scenario.report("checked");
+}
