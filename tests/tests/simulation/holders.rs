@@ -196,6 +196,9 @@ fn rule_3_leaving_fallback_passes_its_hint_only_to_replicas() {
     setup.simulation.apply(vec![make_remove_change(&name_of(fallback), false)], &[]).unwrap();
     eventually("the hint to be handed off", || (!setup.has_hints(fallback)).then_some(()));
     assert!((0..NODES).all(|node| node == replicas[0] || !setup.has_hints(node)));
+    let is_flagged =
+        |node| setup.simulation.node(node).store.hint_totals().values().any(|it| it.overflowed);
+    assert!(replicas[1..].iter().copied().any(is_flagged));
     setup.restart(&replicas[..1]);
     let key = setup.stored_key();
     eventually("the replica to be repaired", || {

@@ -35,6 +35,10 @@ use tempfile::TempDir;
 use tests::{WAIT_TIMEOUT, eventually, time};
 use tokio::runtime::{Builder, Runtime};
 
+/// Simulated nodes use the daemon's allocator, which is faster than that of the system.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The running nodes, by index.
 type Nodes = Mutex<Vec<Option<Arc<Node>>>>;
 

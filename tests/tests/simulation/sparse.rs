@@ -24,6 +24,10 @@ const ROUND_TRIP: Duration = Duration::from_millis(60);
 /// The period over which idle traffic is averaged. It covers two heartbeat intervals.
 const IDLE_SECONDS: u64 = 20;
 
+/// How long a node stays down while the cluster grows, before another one fails instead.
+const OUTAGE_SECONDS: u32 = 30;
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// The number of batches in which all nodes are restarted.
 const RESTART_BATCHES: usize = 10;
 
@@ -46,7 +50,7 @@ fn count_nodes() -> usize {
 }
 
 impl Scenario {
-    /// Starts a small cluster, applies the settings for large clusters, and grows it to `nodes`.
+    /// Starts a cluster with a fallback limit, and makes it sparse even at 100 nodes.
     fn start(nodes: usize, seed: u64) -> Self {
         let (regions, began) =
             (Vec::from_iter(REGIONS.into_iter().cycle().take(nodes)), Instant::now());
@@ -122,20 +126,20 @@ impl Scenario {
         };
         let changes = (count_nodes()..count_nodes() * 11 / 10).map(add).collect();
         self.simulation.apply(changes, &[]).unwrap();
-        let node = self.simulation.node(0);
-        let count_pending = || {
+        let (node, began) = (self.simulation.node(0), time::now());
+        for second in 1.. {
+            time::sleep(Duration::from_secs(1));
             let history = Arc::clone(&node.cluster().unwrap().history);
-            history.iter_members().filter(|it| !history.has_handed_off(it.uid)).count()
-        };
-        // The next nodes to fail must have done their part, or they would block the layout in turn.
-        let first = self.down.last().unwrap() + 1;
-        let next = Vec::from_iter(
-            (first..first + self.len() / 100 + 1).map(|it| self.simulation.node(it).uid),
-        );
-        while count_pending() > 0 || !node.cluster().unwrap().history.is_settled() {
-            time::sleep(Duration::from_secs(30));
-            self.report(&format!("waiting for {} handoffs {}", count_pending(), next.len()));
-            self.rotate_down_nodes();
+            if history.is_settled() {
+                break;
+            }
+            if second % OUTAGE_SECONDS == 0 {
+                let pending =
+                    history.iter_members().filter(|it| history.is_awaiting(it.uid)).count();
+                assert!(time::now() - began < GROWTH_TIMEOUT, "{pending} nodes block the layout");
+                self.report(&format!("waiting for {pending} nodes"));
+                self.rotate_down_nodes();
+            }
         }
         self.simulation.wait_until_settled();
         self.report("grown");
@@ -227,7 +231,9 @@ fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
     scenario.rotate_down_nodes();
     let idle = scenario.measure_idle_cost();
     assert!(
-        idle.links < 0.6 * scenario.len() as f64 && idle.bytes_per_second < 20_000.0,
+        idle.links < 0.6 * scenario.len() as f64
+            && idle.messages_per_second < 60.0
+            && idle.bytes_per_second < 20_000.0,
         "{idle:?}"
     );
 

@@ -3,9 +3,7 @@
 //! A regular cluster view can be several seconds old and may show a dead node as up. Such a view
 //! cannot safely be used to decide whether another node can be stopped.
 
-use crate::connection::views::{
-    Freshness, PAGE_NODES_MAX, append_page, recount_layout_agreement, select_nodes,
-};
+use crate::connection::views::{Freshness, append_page, recount_layout_agreement, select_nodes};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use proto::v1::{ClusterView, GetLayoutRequest, LayoutView, NodeState, NodeView};
@@ -15,6 +13,9 @@ use std::time::{Duration, Instant};
 /// Time to wait for fresh status from every node. Nodes exchange their status every second.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(2500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The number of node names in one request. They are sent as metadata, whose size is limited.
+const NAMES_PER_PAGE: usize = 100;
 
 /// Fetches a cluster view after probing every node. The `silent` field is set for each node that
 /// did not respond.
@@ -45,7 +46,7 @@ pub(crate) async fn add_co_replicas(
     let known: BTreeSet<String> = view.nodes.iter().map(|node| node.name.clone()).collect();
     if view.ops.is_empty() && layout.layout == view.layout {
         let co_replicas = list_co_replicas(&layout, &known);
-        for names in co_replicas.chunks(PAGE_NODES_MAX as usize) {
+        for names in co_replicas.chunks(NAMES_PER_PAGE) {
             let page = connection.fetch_page(Freshness::Probed, &select_nodes(names)).await?;
             view = append_page(view, page);
         }

@@ -14,7 +14,7 @@ use crate::node::peer::Peer;
 use crate::node::wire::start_from_wire;
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
-use kvd_core::membership::start::{StartCheck, check_start};
+use kvd_core::membership::start::StartCheck;
 use kvd_runtime::clock;
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
@@ -529,7 +529,7 @@ fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), St
         // Ignore responses from a peer that runs on an older copy of its data and does not know it
         // yet. It is informed over its own outbound link.
         _ => match start_from_wire(stamp.start.as_ref())
-            .map(|reported| check_start(peer.latest_start(), reported))
+            .map(|reported| witness::check_reported_start(&cluster, peer, reported))
         {
             Some(StartCheck::RolledBack(_)) => {
                 Err("is running on an older copy of its data directory".into())

@@ -396,7 +396,6 @@ fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
 
 /// Returns an unreachable peer that has not acknowledged the newest layout, if there is one.
 fn find_awaited_peer(cluster: &Cluster) -> Option<Uid> {
-    let is_awaited =
-        |peer: &&Arc<Peer>| !peer.is_usable() && !cluster.history.has_acknowledged_head(peer.uid);
+    let is_awaited = |peer: &&Arc<Peer>| !peer.is_usable() && cluster.history.is_awaiting(peer.uid);
     cluster.peers.values().find(is_awaited).map(|peer| peer.uid)
 }

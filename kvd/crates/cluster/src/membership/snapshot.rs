@@ -55,7 +55,7 @@ pub(super) fn install(
     let mut regions = BTreeSet::from([region.clone()]);
     regions.extend(peers.values().filter_map(|peer| peer.remote_region.clone()));
     let neighbors = match is_sparse {
-        true => history.quorum_neighbors(node.uid),
+        true => history.neighbors(node.uid),
         false => peers.keys().copied().collect(),
     };
     let cluster = Arc::new(Cluster {

@@ -82,7 +82,7 @@ pub async fn check_peer_start(
     reported: StartAnnouncement,
 ) -> Result<StartCheck, Failure> {
     let mut newest = peer.start.lock().await;
-    let verdict = check_start(peer.latest_start(), reported);
+    let verdict = check_reported_start(cluster, peer, reported);
     match verdict {
         StartCheck::Known => {}
         StartCheck::Newer => {
@@ -112,6 +112,21 @@ pub async fn check_peer_start(
         }
     }
     Ok(verdict)
+}
+
+/// Compares the startup record that `peer` reports with the one recorded for it.
+///
+/// The WAL position counts only for a neighbor. Any other peer may have lost data and recovered it
+/// since it last connected to this node, and would then be rejected indefinitely.
+pub fn check_reported_start(
+    cluster: &Cluster,
+    peer: &Peer,
+    reported: StartAnnouncement,
+) -> StartCheck {
+    match check_start(peer.latest_start(), reported) {
+        StartCheck::LostWrites if !cluster.neighbors.contains(&peer.uid) => StartCheck::Newer,
+        verdict => verdict,
+    }
 }
 
 /// Returns whether the startup record `reported` matches the one already recorded for `peer`. The

@@ -128,6 +128,10 @@ pub async fn merge_all(
             errors::invalid_argument("failed to decode the object", error.to_string())
         });
         match key.and_then(|key| Ok((key, object?))) {
+            // The store would reject the other objects along with this one.
+            Ok((key, _)) if !may_store(node, from, &key, &request).await => {
+                answers.push((id, Err(errors::layout_stale())));
+            }
             Ok((key, object)) => {
                 node.leases.record_copy(&key, &object);
                 merged.push((id, key.clone(), object.ranked_write(), request));
@@ -157,6 +161,21 @@ pub async fn merge_all(
         answers.push((id, merging.await));
     }
     answers
+}
+
+/// Returns whether the fallback limit allows this node to store `key`, fetching the sender's layout
+/// if that could change the answer.
+async fn may_store(node: &Arc<Node>, from: Uid, key: &Key, request: &MergeCall) -> bool {
+    let is_allowed = || {
+        node.cluster().is_ok_and(|it| it.history.may_store(node.uid, key.keyspace(), key.token()))
+    };
+    is_allowed()
+        || match parse_layout_id(&request.layout_id) {
+            Some(layout) => {
+                Box::pin(exchange::fetch_layout(node, from, layout)).await && is_allowed()
+            }
+            None => false,
+        }
 }
 
 /// Submits a metadata-only merge to the store, and returns a future for its result. The merge is
@@ -228,6 +247,10 @@ pub async fn store_hint(node: &Node, request: HintCall) -> Result<answer::Body, 
     let primary = Uid::from_slice(&request.home_uid).ok_or_else(|| {
         errors::invalid_argument("invalid hint target", "a node UID must be 16 bytes")
     })?;
+    if request.object.is_empty() {
+        await_store(node.store.record_overflow(primary)).await?;
+        return Ok(answer::Body::Hint(HintAnswer {}));
+    }
     let object = Object::decode(request.object).map_err(|error| {
         errors::invalid_argument("failed to decode the object", error.to_string())
     })?;

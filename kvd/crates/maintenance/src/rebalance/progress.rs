@@ -127,7 +127,7 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
             }
         }
     }
-    for uid in down.keys().filter(|uid| !cluster.history.has_acknowledged_head(**uid)) {
+    for uid in down.keys().filter(|uid| cluster.history.is_awaiting(**uid)) {
         if cluster.layout.member(*uid).is_none() {
             stalls.insert((*uid, "hand over"), (KeyspaceId(0), 0, 1));
         } else if !stalls.keys().any(|(stalled, _)| stalled == uid) {
@@ -235,11 +235,13 @@ impl Rebalancer {
                 more: 0,
             });
         }
-        // A blocked handoff stalls the transition only if this node is leaving.
-        let leaves = cluster.layout.member(self.node.uid).is_none();
+        // A blocked handoff stalls the transition only if this node is leaving, or if the cluster
+        // limits its fallbacks.
+        let me = self.node.uid;
+        let is_awaited = cluster.layout.member(me).is_none() || !cluster.history.has_handed_off(me);
         let blocker = lock_ignoring_poison(&self.handoff_blocker).clone();
         if let Some((reason, since_ms)) =
-            blocker.filter(|(_, since)| leaves && exceeds_stall_threshold(*since, now_ms))
+            blocker.filter(|(_, since)| is_awaited && exceeds_stall_threshold(*since, now_ms))
         {
             let (node, step) = (self.node.name(), "hand over".into());
             stuck.push(Stuck { node, step, why: reason, since_ms, ..Stuck::default() });

@@ -559,7 +559,14 @@ impl AntiEntropyRound<'_> {
             }
         }
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
+        // Under a fallback limit, a former replica hands off its copy but may not update it.
+        let is_handoff =
+            !takes_over && !cluster.history.may_store(node.uid, key.keyspace(), key.token());
+        if is_handoff && we_lack && !they_lack {
+            return KeyRepairOutcome::Repaired;
+        }
         if (we_lack || is_missing)
+            && !is_handoff
             && let Err(failure) = merge_local(node, key, theirs).await
         {
             return KeyRepairOutcome::Failed(format_failure(failure));

@@ -1,6 +1,7 @@
 //! Hinted handoff (Dynamo, SOSP'07, section 4.6). Stored hints are delivered when their target node
 //! becomes reachable again. The delivery rate adapts to the target's load.
 
+use bytes::Bytes;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_cluster::replica::{is_layout_error, merge_remote, store_hint_remote, write_to_replicas};
@@ -437,8 +438,7 @@ async fn hand_off_hint(
     if cluster.history.limits_fallbacks() {
         // A hint that moved between holders could evade the queries of a tombstone collector. The
         // target receives the write through anti-entropy instead.
-        let flagged = node.store.record_overflow(target).await;
-        flagged.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
+        flag_for_repair(node, cluster, target, key).await?;
     } else if cluster.layout.member(target).is_some() {
         // A hint must stay in the regions of its keyspace.
         let keyspace = cluster.layout.keyspace_by_id(key.keyspace());
@@ -456,6 +456,26 @@ async fn hand_off_hint(
     let digest = Digest::from_object(&record::build_stored_key(key), object);
     let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
     dropped.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
+}
+
+/// Records that `target` has missed a write to `key`. A leaving node has another replica record it.
+async fn flag_for_repair(
+    node: &Node,
+    cluster: &Cluster,
+    target: Uid,
+    key: &Key,
+) -> Result<(), String> {
+    if !node.is_leaving() {
+        let flagged = node.store.record_overflow(target).await;
+        return flagged.map_err(|_| "storage stopped")?.map_err(|error| error.to_string());
+    }
+    let newest = cluster.history.configs(key.keyspace(), key.token()).pop();
+    let mut replicas = newest.into_iter().flat_map(|config| config.members);
+    let is_other = |uid: &Uid| ![target, node.uid].contains(uid) && cluster.is_usable(*uid);
+    let Some(replica) = replicas.find(is_other) else { return Ok(()) }; // the keyspace was dropped
+    let until = clock::now() + DELIVERY_TIMEOUT;
+    let flagged = store_hint_remote(cluster, replica, target, key, Bytes::new(), until).await;
+    flagged.map_err(|error| format!("{}: {}", cluster.name_of(replica), error.describe()))
 }
 
 fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -38,6 +38,9 @@ const TREE_AGE_MAX: Duration = Duration::from_secs(60);
 /// together, as they do after a restart.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 
+/// The maximum time between two due rounds with peers that are not neighbors.
+const REMOTE_ROUND_SPACING_MAX: Duration = Duration::from_secs(5);
+
 /// The anti-entropy scheduler of a node.
 pub struct RepairScheduler {
     node: Arc<Node>,
@@ -121,6 +124,7 @@ impl RepairScheduler {
             || (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
         // A peer stays in this set after it has caught up, because a round with it may be older.
         let mut also_lost = BTreeSet::new();
+        let mut next_remote_round = clock::now();
         loop {
             tokio::select! {
                 () = self.wakeup.notified() => {}
@@ -176,12 +180,26 @@ impl RepairScheduler {
                     self.run_round(&cluster, (peer, connected_ms), Duration::ZERO).await;
                     continue;
                 }
+                // A round with any other peer opens a link to another region. Spread those rounds
+                // over half the interval, so that they cannot hold up the rounds with neighbors.
+                let is_neighbor = cluster.neighbors.contains(&peer.uid);
+                if !is_neighbor {
+                    if clock::now() + POLL_INTERVAL < next_remote_round {
+                        continue;
+                    }
+                    let remote = partners.len().saturating_sub(cluster.neighbors.len()).max(1);
+                    let spacing = self.interval.unwrap_or_default() / (2 * remote as u32);
+                    next_remote_round =
+                        next_remote_round.max(clock::now()) + spacing.min(REMOTE_ROUND_SPACING_MAX);
+                }
                 // The round must cover the writes that the peer missed before it connected.
                 let connected_for = clock::now_ms().saturating_sub(connected_ms);
                 let slack = Duration::from_millis(connected_for).min(TREE_AGE_MAX);
                 let slack = slack.min(self.interval.unwrap_or_default() / 10);
                 self.run_round(&cluster, (peer, connected_ms), slack).await;
-                tokio::time::sleep(node.scale_timeout(ROUND_PAUSE.min(slack))).await;
+                if is_neighbor {
+                    tokio::time::sleep(node.scale_timeout(ROUND_PAUSE.min(slack))).await;
+                }
             }
         }
     }

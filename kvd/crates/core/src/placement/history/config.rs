@@ -636,11 +636,14 @@ impl History {
         self.is_awaiting_members() || parts.into_iter().any(is_pending)
     }
 
-    /// Returns whether a node has yet to acknowledge the newest layout or to hand off data.
+    /// Returns whether node `uid` has yet to acknowledge the newest layout or to hand off data.
+    pub fn is_awaiting(&self, uid: Uid) -> bool {
+        !(self.has_acknowledged_head(uid) && self.has_handed_off(uid))
+    }
+
     pub(super) fn is_awaiting_members(&self) -> bool {
-        let is_done = |uid| self.has_acknowledged_head(uid) && self.has_handed_off(uid);
         let mut members = self.layouts.iter().flat_map(|layout| layout.members());
-        members.any(|member| !is_done(member.uid) && !self.is_lost(member.uid))
+        members.any(|member| self.is_awaiting(member.uid) && !self.is_lost(member.uid))
     }
 
     /// Returns every partition of every keyspace in the newest layout.

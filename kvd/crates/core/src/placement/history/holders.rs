@@ -52,8 +52,11 @@ impl History {
             return self.is_settled().then(|| members.collect());
         }
         let holders = self.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
-        let holders = holders.flatten().filter(|uid| !self.is_lost(*uid));
-        self.has_single_config(keyspace, token).then(|| holders.collect())
+        let holders: BTreeSet<Uid> = holders.flatten().collect();
+        // A holder that was removed as dead may be alive behind a network partition, and may have
+        // passed its hints to the replicas of a layout that this node does not know.
+        let is_complete = !holders.iter().any(|uid| self.is_lost(*uid));
+        (is_complete && self.has_single_config(keyspace, token)).then_some(holders)
     }
 
     /// Returns whether node `uid` is known to store nothing that the newest layout forbids. That
@@ -121,6 +124,16 @@ mod tests {
         }
         assert!(history.settle(1));
         assert_eq!(history.find_tombstone_holders(keyspace, Token(0)).unwrap().len(), 5);
+    }
+
+    #[test]
+    fn fallback_that_was_removed_as_dead_blocks_collection_until_the_removal_settles() {
+        let before = History::new((**start_limiting().head()).clone());
+        let keyspace = before.head().keyspace("default").unwrap().id();
+        let uid = find_holders(before.head(), keyspace, Token(0)).unwrap()[3];
+        let during = apply(&before, Change::Remove { uid, lost: true });
+        assert!(during.has_single_config(keyspace, Token(0)));
+        assert_eq!(during.find_tombstone_holders(keyspace, Token(0)), None);
     }
 
     #[test]

@@ -8,6 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of members among which a majority is counted.
 const MAJORITY_SAMPLE_MAX: usize = 255;
 
+/// The number of members on each side of a node, in UID order, that are always its neighbors.
+const ADJACENT_MEMBERS: usize = 2;
+
 impl History {
     /// Returns the partitions of `keyspace` that list `uid` as a replica in any active layout, in
     /// ascending order. The ring has 2^[`History::partition_bits`] partitions.
@@ -31,11 +34,24 @@ impl History {
         self.find_co_replicas(me, |_, _| true)
     }
 
-    /// Returns the co-replicas with which `me` forms quorums: those in its own region, and those in
-    /// any region for a global keyspace. The relation is symmetric.
-    pub fn quorum_neighbors(&self, me: Uid) -> BTreeSet<Uid> {
+    /// Returns the nodes with which `me` keeps permanent links in a sparse cluster. The relation is
+    /// symmetric.
+    ///
+    /// These are the co-replicas with which it forms quorums: those in its own region, and those in
+    /// any region for a global keyspace. A few adjacent members of its region are added, so that even
+    /// a node without such co-replicas has peers that check its clock and remember its starts.
+    pub fn neighbors(&self, me: Uid) -> BTreeSet<Uid> {
         let region = self.region_of(me);
-        self.find_co_replicas(me, |is_global, uid| is_global || self.region_of(uid) == region)
+        let mut found =
+            self.find_co_replicas(me, |is_global, uid| is_global || self.region_of(uid) == region);
+        if let Some(slot) = self.head().slot(me) {
+            let (before, after) = self.head().members().split_at(slot.into());
+            let ring = after[1..].iter().chain(before).filter(|it| Some(&it.region) == region);
+            let adjacent =
+                ring.clone().take(ADJACENT_MEMBERS).chain(ring.rev().take(ADJACENT_MEMBERS));
+            found.extend(adjacent.map(|member| member.uid).filter(|uid| !self.is_lost(*uid)));
+        }
+        found
     }
 
     fn find_co_replicas(&self, me: Uid, is_selected: impl Fn(bool, Uid) -> bool) -> BTreeSet<Uid> {
@@ -86,9 +102,9 @@ mod tests {
             let expected =
                 Vec::from_iter(all.filter(|it| history.is_replica_of(me, keyspace, *it)));
             assert_eq!(history.partitions_of(me, keyspace), expected);
-            let neighbors = history.quorum_neighbors(me);
+            let neighbors = history.neighbors(me);
             assert!(history.layouts().iter().all(|it| it.neighbors(me).is_subset(&neighbors)));
-            assert!(neighbors.iter().all(|other| history.quorum_neighbors(*other).contains(&me)));
+            assert!(neighbors.iter().all(|other| history.neighbors(*other).contains(&me)));
         }
     }
 }
