@@ -28,9 +28,6 @@ const IDLE_SECONDS: u64 = 20;
 const OUTAGE_SECONDS: u32 = 30;
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The number of batches in which all nodes are restarted.
-const RESTART_BATCHES: usize = 10;
-
 struct Scenario {
     simulation: Simulation,
     down: Vec<usize>,
@@ -146,8 +143,9 @@ impl Scenario {
     }
 
     fn restart_all_in_batches(&mut self) {
-        for batch in 0..RESTART_BATCHES {
-            let nodes = (batch..self.len()).step_by(RESTART_BATCHES);
+        let batches = select_size(4, 10);
+        for batch in 0..batches {
+            let nodes = (batch..self.len()).step_by(batches);
             let nodes = Vec::from_iter(nodes.filter(|node| !self.down.contains(node)));
             nodes.iter().for_each(|node| self.simulation.crash(*node));
             time::sleep(Duration::from_secs(2));

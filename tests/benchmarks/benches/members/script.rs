@@ -4,12 +4,17 @@ use crate::layouts::{PeerHistory, id_field};
 use bytes::Bytes;
 use foca::{Codec, Header, Message};
 use kvd_cluster::membership::documents;
-use kvd_core::id::Uid;
+use kvd_core::id::{Incarnation, RequestId, Uid};
 use kvd_core::membership::feature::{Announcement, Announcements, Level};
 use kvd_core::membership::gossip::{GossipIdentity, PacketCodec};
 use kvd_core::membership::overlay;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Layout, Member};
+use kvd_core::value::Value;
+use kvd_core::version::hlc::{Counter, HybridClock};
+use kvd_core::version::object::{DotSource, Object, Record, WriteIntent};
+use kvd_core::version::vector::Actor;
+use kvd_storage::record::compute_value_checksum;
 use proto::build::{COMMIT, VERSION};
 use proto::v1::{self, answer, call, coordinate_call};
 use std::collections::{BTreeSet, HashMap};
@@ -148,9 +153,7 @@ impl Script {
             }
             Call::Coordinate(call) => {
                 if let Some(coordinate_call::Write::Put(put)) = &call.write {
-                    // Every put has the same value, so any stored object can represent this one.
-                    let object = self.objects.lock().unwrap().values().next().cloned();
-                    self.store(&put.key, &object.unwrap_or_default());
+                    self.store(&put.key, &build_object(put).encode());
                 }
                 Answer::Coordinate(Box::new(v1::WriteReply { siblings: 1, ..Default::default() }))
             }
@@ -303,4 +306,20 @@ pub(crate) fn list_neighbors(layout: &Layout, daemon: Uid) -> BTreeSet<Uid> {
 fn refuse(why: &str) -> answer::Body {
     let (what, why) = ("call rejected".into(), why.into());
     answer::Body::Refused(Box::new(v1::ErrorDetail { what, why, ..Default::default() }))
+}
+
+/// Builds the object that a replica would store for the first put of a key.
+fn build_object(put: &v1::PutRequest) -> Object {
+    let record = Record {
+        value: Some(Value::Plain(put.value.clone())),
+        request: RequestId(1),
+        checksum: compute_value_checksum(&put.key, Some(&put.value)),
+        rank: None,
+        expires_at_ms: None,
+        forwarding_id: None,
+    };
+    let clock = &mut HybridClock::resume(Counter::default());
+    let source =
+        DotSource { incarnation: Incarnation(1), clock, now_ms: now_ms(), fresh_actor: Actor(1) };
+    Object::coordinate(None, &WriteIntent::new(None, record), source).unwrap().object
 }

@@ -47,6 +47,9 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum pause between two passes of the rebalancing loop in a large cluster.
 const LARGE_CLUSTER_PAUSE: Duration = Duration::from_millis(100);
 
+/// The same pause in a sparse cluster, which forwards progress only once per second.
+const SPARSE_CLUSTER_PAUSE: Duration = Duration::from_secs(1);
+
 /// Interval between checks for partitions that this node stores but no longer owns. It applies when
 /// no partition is moving away from this node.
 const SWEEP_EVERY: Duration = Duration::from_secs(300);
@@ -232,7 +235,9 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
         }
         if !cluster.is_small() {
             // Many nodes report progress at once, so process several of their updates together.
-            tokio::time::sleep(node.scale_timeout(LARGE_CLUSTER_PAUSE)).await;
+            let is_paced = cluster.is_sparse && !cluster.history.is_settled();
+            let pause = if is_paced { SPARSE_CLUSTER_PAUSE } else { LARGE_CLUSTER_PAUSE };
+            tokio::time::sleep(node.scale_timeout(pause)).await;
         }
         if has_work && stored.elapsed() > CHECKPOINT_INTERVAL {
             stored = clock::now();

@@ -112,8 +112,14 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
         return;
     }
     let mut stalls: BTreeMap<(Uid, &'static str), (KeyspaceId, u32, u32)> = BTreeMap::new();
+    // In a sparse cluster, each node reports only the partitions that it stores.
+    let own = cluster.history.partitions_in_transition_of(moves.node.uid);
+    let is_reported =
+        |partition: &&(KeyspaceId, u32)| !cluster.is_sparse || own.binary_search(partition).is_ok();
     for &uid in down.keys() {
-        for &(keyspace, partition) in cluster.history.partitions_in_transition_of(uid) {
+        for &(keyspace, partition) in
+            cluster.history.partitions_in_transition_of(uid).iter().filter(is_reported)
+        {
             let configs = cluster.history.partition_configs(keyspace, partition);
             let Some((newest, before)) = configs.split_last() else { continue };
             let mut note =
