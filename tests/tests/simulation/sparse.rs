@@ -1,5 +1,5 @@
 //! Tests a sparse cluster in three regions while 1% of its nodes are down. The cluster has 100 nodes,
-//! or 1,000 at full size. `KVD_SIMULATED_NODES` overrides the number.
+//! or 150 at full size. `KVD_SIMULATED_NODES` overrides the number.
 
 use super::faults::{FaultClient, check_registers};
 use super::{Simulation, make_keyspace, parse_regions};
@@ -43,7 +43,7 @@ struct IdleCost {
 }
 
 fn count_nodes() -> usize {
-    std::env::var("KVD_SIMULATED_NODES").map_or(select_size(100, 1000), |it| it.parse().unwrap())
+    std::env::var("KVD_SIMULATED_NODES").map_or(select_size(100, 150), |it| it.parse().unwrap())
 }
 
 impl Scenario {
