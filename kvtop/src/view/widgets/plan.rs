@@ -46,7 +46,8 @@ fn format_table<const COLUMNS: usize>(
     rows: impl ExactSizeIterator<Item = [String; COLUMNS]>,
 ) -> Vec<String> {
     let more = rows.len().saturating_sub(ROWS_SHOWN);
-    let more = (more > 0).then(|| format!("({more} more; kvctl lists all with --dry-run -o wide)"));
+    let more =
+        (more > 0).then(|| format!("({more} more; use kvctl's --dry-run -o wide to list all)"));
     let rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows.take(ROWS_SHOWN)).collect();
     let widths: [usize; COLUMNS] = std::array::from_fn(|at| {
         let cells = rows.iter().map(|row| crate::view::text::width(&row[at]));

@@ -37,9 +37,6 @@ use target::{TargetInputs, Utilization};
 /// The base-2 logarithm of the maximum number of partitions.
 pub const BITS_MAX: u32 = 18;
 
-// Repair and cleanup work on whole Merkle leaves, so a leaf must not span several partitions.
-const _: () = assert!(BITS_MAX <= crate::repair::merkle::LEAF_BITS);
-
 /// The minimum average number of partition replicas per node. If the average falls below this
 /// value, every partition is split in two, so a growing cluster has 64 to 128 replicas per node.
 ///

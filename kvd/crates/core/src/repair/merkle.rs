@@ -18,6 +18,9 @@ use std::hash::Hasher;
 /// partition count, because two replicas may be using different layouts when they compare trees.
 pub const LEAF_BITS: u32 = 18;
 
+// Repair and cleanup work on whole leaves, so a leaf must not span several partitions.
+const _: () = assert!(crate::placement::planner::BITS_MAX <= LEAF_BITS);
+
 /// The number of Merkle leaves that the token ring is divided into.
 pub const LEAVES: u32 = 1 << LEAF_BITS;
 
