@@ -7,10 +7,12 @@
 //! | [`layout`] | The replicated document of members, keyspaces and tables |
 //! | [`planner`] | Computation of balanced partition tables |
 //! | [`history`] | The active layouts during a transition |
+//! | [`holders`] | The nodes that may store a key under a fallback limit |
 //! | [`partners`] | The replicas that a moved copy must synchronize with |
 //! | [`preference`] | A key's replica sets and fallbacks |
 
 pub mod history;
+pub mod holders;
 pub mod layout;
 pub mod member;
 pub mod partners;

@@ -2,9 +2,12 @@
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::history::{History, QuorumGroup, ReplicaConfig};
+use crate::placement::holders::{find_holder_slots, slots_to_uids};
 use crate::placement::layout::Layout;
 use crate::placement::region::{Consistency, RegionId, TableKey};
 use proto_base::token::Token;
+
+pub use crate::placement::layout::FALLBACKS_MAX;
 
 /// A replica set, and the number of its members that must acknowledge a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -14,16 +17,6 @@ pub struct WriteSet {
     /// The number of acknowledgements required, W.
     pub needed: u8,
 }
-
-/// The maximum number of fallback nodes for a key. A write needs at most one fallback per replica,
-/// and the maximum replication factor is 7. A limit of 16 is therefore enough even if all primaries
-/// and 9 fallbacks are down. If more nodes are down, the write fails instead of trying every node
-/// in a mostly unavailable cluster. The limit also bounds the memory that a request allocates.
-pub const FALLBACKS_MAX: usize = 16;
-
-/// The number of subsequent partitions that are searched for the fallbacks of a partition if the
-/// cluster limits its fallbacks. All nodes must use the same value.
-const FALLBACK_ROWS_MAX: u32 = 255;
 
 /// The nodes responsible for a key, in order of preference.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -278,34 +271,6 @@ pub fn find_fallbacks(
     )
 }
 
-/// Returns the replicas and fallbacks of a key in all regions. Returns `None` if `layout` does not
-/// limit the number of fallbacks or does not contain the keyspace.
-pub fn find_holders(layout: &Layout, keyspace: KeyspaceId, token: Token) -> Option<Vec<Uid>> {
-    let (limit, table) = (layout.fallbacks_max()?, layout.keyspace_by_id(keyspace)?.table());
-    Some(slots_to_uids(
-        layout,
-        &find_holder_slots(layout, &table, layout.partition_of(token), limit),
-    ))
-}
-
-/// Returns a partition's replicas, followed by up to `limit` fallbacks for each region.
-fn find_holder_slots(layout: &Layout, key: &TableKey, partition: u32, limit: u8) -> Vec<u16> {
-    let table = &layout.tables()[key];
-    let mut holders = table.row(partition).to_vec();
-    for (_, columns) in key.columns() {
-        let rows =
-            (1..=FALLBACK_ROWS_MAX).map(|step| table.row((partition + step) % layout.partitions()));
-        let end = holders.len() + usize::from(limit);
-        for slot in rows.flat_map(|row| &row[columns.clone()]) {
-            push_new(&mut holders, *slot);
-            if holders.len() == end {
-                break;
-            }
-        }
-    }
-    holders
-}
-
 fn find_primary_slots(layout: &Layout, table: &TableKey, token: Token) -> Vec<u16> {
     let mut primaries = layout.row(table, layout.partition_of(token)).to_vec();
     for (_, columns) in table.columns() {
@@ -313,10 +278,6 @@ fn find_primary_slots(layout: &Layout, table: &TableKey, token: Token) -> Vec<u1
         primaries[columns].rotate_left(rotation as usize);
     }
     primaries
-}
-
-fn slots_to_uids(layout: &Layout, slots: &[u16]) -> Vec<Uid> {
-    slots.iter().map(|&slot| layout.members()[usize::from(slot)].uid).collect()
 }
 
 fn find_fallback_slots(

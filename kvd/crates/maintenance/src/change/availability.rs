@@ -1,6 +1,6 @@
 //! Warns about the effects of unavailable nodes on a plan.
 
-use super::intent::ResolvedChanges;
+use super::resolved::ResolvedChanges;
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::summary::format_names;

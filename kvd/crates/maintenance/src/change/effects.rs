@@ -4,7 +4,7 @@
 
 use super::Planner;
 use super::availability::build_availability_warnings;
-use super::intent::ResolvedChanges;
+use super::resolved::ResolvedChanges;
 use super::settings::build_fallback_warning;
 use super::sizes::{DataMovement, SizeEstimates, check_disk_space};
 use kvd_cluster::node::wire::{layout_to_ref, region_to_wire};

@@ -2,15 +2,14 @@
 //! steps.
 
 use super::keyspaces::{self, describe_creation, require_keyspace_features};
+use super::resolved::{ResolvedChanges, change_to_wire};
 use super::{Planner, limits, ops, redis, regions, settings};
 use crate::repair::partitions;
-use kvd_cluster::membership::forming::{self, Candidate, DiskUsage};
-use kvd_cluster::node::features::require_compatible_level;
+use kvd_cluster::membership::forming::{self, Candidate};
 use kvd_cluster::node::wire::{keyspace_from_wire, keyspace_to_wire, region_to_wire};
 use kvd_cluster::node::{Cluster, Node};
-use kvd_core::health::lag::DataGap;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::feature::{Feature, Level};
+use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout, Member, RegionId, RemovedNode, Table, TableKey};
 use kvd_net::errors::{self, Failure};
@@ -40,42 +39,6 @@ impl<'a> MemberIndex<'a> {
             leaving_by_address,
             regions: layout.regions().into_keys().collect(),
         }
-    }
-}
-
-/// A validated set of changes, with their descriptions and undo steps.
-#[derive(Default)]
-pub(super) struct ResolvedChanges {
-    pub changes: Vec<Change>,
-    pub lines: Vec<String>,
-    pub undo: Vec<v1::Change>,
-    /// The joining nodes that have been identified but not yet resolved, by name and address.
-    pub candidates: BTreeMap<(String, String), Candidate>,
-    /// The disk capacity and usage of each joining node.
-    pub disks: BTreeMap<Uid, DiskUsage>,
-    /// The names and protocol levels of joining nodes.
-    pub levels: Vec<(String, Level)>,
-    /// The dead nodes, which are removed without handing off their data. The `gaps` field records
-    /// the writes that only these nodes are known to hold.
-    pub dead: Vec<Uid>,
-    pub gaps: BTreeMap<(Uid, Uid), DataGap>,
-    /// For each region with only dead nodes, the oldest time at which one of them was last verified in
-    /// sync with another region. `None` if some pair of replicas has not been verified.
-    pub regions_in_sync_at_ms: BTreeMap<RegionId, Option<u64>>,
-    /// The ID of the in-progress operation that this plan cancels, or an empty string if the plan
-    /// is not a cancellation. For a cancellation, the `base` field holds the planner's initial
-    /// placement tables.
-    pub cancels: String,
-    pub base: Option<(Vec<Member>, BTreeMap<TableKey, Table>)>,
-}
-
-impl ResolvedChanges {
-    /// Checks that every joining node supports the cluster's active protocol level.
-    pub(super) fn check_protocol_levels(&self, node: &Node) -> Result<(), Failure> {
-        let active = node.features.active_level();
-        self.levels
-            .iter()
-            .try_for_each(|(name, level)| require_compatible_level(|| name.clone(), *level, active))
     }
 }
 
@@ -448,11 +411,6 @@ fn build_current_placement(
 }
 
 // === Conversions and descriptions ===
-
-/// Wraps a change in its protobuf message.
-pub(super) fn change_to_wire(change: change::Change) -> v1::Change {
-    v1::Change { change: Some(change) }
-}
 
 fn build_remove_node(name: &str, dead: bool) -> RemoveNode {
     RemoveNode { node: name.to_owned(), dead }

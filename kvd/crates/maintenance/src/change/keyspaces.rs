@@ -1,8 +1,8 @@
 //! Validates and describes the changes to a keyspace: its replication, its value settings and its
 //! truncation.
 
-use super::intent::{ResolvedChanges, change_to_wire};
 use super::regions;
+use super::resolved::{ResolvedChanges, change_to_wire};
 use kvd_cluster::node::wire::{
     compression_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire, regions_to_wire,
     replica_count_from_wire,

@@ -1,6 +1,6 @@
 //! Rejects plans that are too large, and explains how to split them.
 
-use super::intent::ResolvedChanges;
+use super::resolved::ResolvedChanges;
 use kvd_core::placement::layout::NOTE_BYTES_MAX;
 use kvd_net::errors::{self, Failure};
 use prost::Message;

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `plans` | Creating a plan, and applying it if it is still current |
 //! | `intent` | Validating the requested changes and deriving their undo steps |
+//! | `resolved` | The validated changes |
 //! | `keyspaces` | Validating the changes to a keyspace |
 //! | `settings` | Validating the changes to the cluster settings |
 //! | `limits` | Rejecting plans that are too large |
@@ -21,6 +22,7 @@ pub mod ops;
 pub mod plans;
 pub(crate) mod redis;
 pub mod regions;
+mod resolved;
 mod settings;
 mod sizes;
 

@@ -4,10 +4,10 @@
 //! Plans are stored by the client. Each plan contains the ID of its base layout and a digest of the
 //! resulting layout, so it is applied exactly as shown or not at all.
 
-use super::intent::{self, ResolvedChanges};
 use super::keyspaces::{describe_creation, require_keyspace_features};
+use super::resolved::{ResolvedChanges, change_to_wire};
 use super::sizes::SizeEstimates;
-use super::{Planner, effects, ops};
+use super::{Planner, effects, intent, ops};
 use futures_util::future::join_all;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::peer::Peer;
@@ -252,7 +252,7 @@ fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8
     let note = Note {
         at_ms: clock::now_ms(),
         lines: vec![describe_creation(keyspace, layout)],
-        undo: vec![intent::change_to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
+        undo: vec![change_to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
         ..Note::default()
     };
     note.encode_to_vec()

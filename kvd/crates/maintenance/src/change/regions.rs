@@ -1,6 +1,6 @@
 //! Validates the parts of a plan that concern regions.
 
-use super::intent::{ResolvedChanges, change_to_wire};
+use super::resolved::{ResolvedChanges, change_to_wire};
 use kvd_cluster::node::wire::{
     apply_regions, regions_from_wire, replica_count_from_wire, scope_from_wire,
 };

@@ -1,6 +1,6 @@
 //! Validates and describes the changes to the cluster settings.
 
-use super::intent::{ResolvedChanges, change_to_wire};
+use super::resolved::{ResolvedChanges, change_to_wire};
 use kvd_core::placement::layout::{
     Change, Layout, LayoutError, validate_fallbacks_max, validate_full_mesh_max,
 };

@@ -6,7 +6,7 @@
 
 use super::History;
 use crate::id::{KeyspaceId, LayoutId, Uid};
-use crate::placement::preference::find_holders;
+use crate::placement::holders::find_holders;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,10 @@
 //! Layout validation errors.
 
+use super::limits::FALLBACKS_MAX;
 use super::limits::*;
 use crate::id::Uid;
 use crate::placement::member::WEIGHT_MAX;
 use crate::placement::planner::PlanError;
-use crate::placement::preference::FALLBACKS_MAX;
 use proto_base::ttl::WANTED;
 
 /// The reason a layout is invalid. Each message states the offending value and what is allowed.

@@ -22,6 +22,12 @@ pub const N_MAX: u8 = 7;
 /// The maximum number of replicas of a keyspace in all regions together.
 pub const REPLICAS_MAX: u8 = 12;
 
+/// The maximum number of fallback nodes for a key. A write needs at most one fallback per replica,
+/// and the maximum replication factor is 7. A limit of 16 is therefore enough even if all primaries
+/// and 9 fallbacks are down. If more nodes are down, the write fails instead of trying every node
+/// in a mostly unavailable cluster. The limit also bounds the memory that a request allocates.
+pub const FALLBACKS_MAX: usize = 16;
+
 /// The maximum number of regions in a cluster. Status reports describe every pair of regions.
 pub const REGIONS_MAX: usize = 32;
 

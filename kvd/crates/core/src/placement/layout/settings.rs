@@ -1,9 +1,9 @@
 //! The cluster-wide settings. Each setting has its own stamp, so that a merge keeps concurrent
 //! changes to different settings.
 
+use super::limits::FALLBACKS_MAX;
 use super::limits::{FULL_MESH_DEFAULT, FULL_MESH_MAX, FULL_MESH_MIN};
 use super::{Layout, LayoutError};
-use crate::placement::preference::FALLBACKS_MAX;
 use std::cmp::max_by_key;
 
 /// The settings, each as `(value, stamp)`. The stamp is the depth of the layout that last changed
