@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 pub(crate) enum NodesCommand {
     /// List the nodes
     #[command(
-        after_help = "Examples:\n  kvctl nodes list\n  kvctl nodes list --state down -o name\n  kvctl nodes list --sort dev\n  kvctl nodes list --region eu --unhealthy\n  kvctl nodes list --limit 50 --after n50"
+        after_help = "Examples:\n  kvctl nodes list\n  kvctl nodes list --state down -o name\n  kvctl nodes list --sort dev\n  kvctl nodes list --unhealthy\n  kvctl nodes list --limit 50 --after n50"
     )]
     List(ListNodesArgs),
     /// Show detailed information about a node
