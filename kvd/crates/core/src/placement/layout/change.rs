@@ -93,6 +93,12 @@ impl Layout {
             replans |= child.apply_change(change, &mut members, &mut replacements)?;
         }
         child.members = members.into_values().collect();
+        // A transition reads the records of all active layouts, so only older ones may be trimmed.
+        let found = child.removed.values().filter(|it| it.stamp == child.depth).count();
+        let allowed = child.removal_records_max();
+        if found > allowed {
+            return Err(LayoutError::TooManyRemovals { found, allowed });
+        }
         child.trim_removal_records();
         // A merge may exceed the limit, but a change must not add to the excess.
         let found = child.regions().len();
@@ -226,13 +232,17 @@ impl Layout {
         Ok(())
     }
 
+    /// Returns the number of removed nodes that the layout may record. A lost region may have more
+    /// than [`REMOVED_MAX`] nodes. A changed setting proves that no member runs a release that
+    /// would trim the records, and so compute a different merge.
+    fn removal_records_max(&self) -> usize {
+        if self.settings == Settings::INITIAL { REMOVED_MAX } else { MEMBERS_MAX }
+    }
+
     /// Drops the oldest records of removed nodes and dropped keyspaces if there are more than the
     /// maximum number.
     fn trim_removal_records(&mut self) {
-        // Pending transitions need the record of every dead node, and a lost region may have more
-        // than `REMOVED_MAX` nodes. A changed setting proves that no member runs a release that
-        // would trim the records, and so compute a different merge.
-        let allowed = if self.settings == Settings::INITIAL { REMOVED_MAX } else { MEMBERS_MAX };
+        let allowed = self.removal_records_max();
         let mut by_age = Vec::from_iter(self.removed.iter().map(|(uid, it)| (it.stamp, *uid)));
         by_age.sort_unstable();
         for (_, uid) in &by_age[..by_age.len().saturating_sub(allowed)] {

@@ -214,6 +214,12 @@ pub enum LayoutError {
     /// factor.
     #[error("invalid zone spread {found}: must be between 1 and {N_MAX}")]
     Spread { found: u8 },
+    /// One operation removes more nodes than a layout can record.
+    #[error(
+        "cannot remove {found} nodes in one operation: a layout records at most {allowed} removed \
+         nodes; remove them in smaller batches"
+    )]
+    TooManyRemovals { found: usize, allowed: usize },
     /// The fallback limit is out of range.
     #[error("invalid fallbacks_max {found}: must be between 1 and {FALLBACKS_MAX}")]
     FallbacksMax { found: u32 },

@@ -492,3 +492,14 @@ fn oldest_removal_records_are_trimmed_until_a_setting_is_changed() {
         assert_eq!([Uid(0), Uid(1), uid].map(|it| child.is_lost(it)), [keeps_oldest, true, true]);
     }
 }
+
+#[test]
+fn change_that_would_trim_its_own_removal_records_is_rejected() {
+    let (found, allowed) = (REMOVED_MAX + 1, REMOVED_MAX);
+    let mut base = sample_layout(&[1; 3], 1);
+    let dead = sample_members(&vec![1; found], 1, 100);
+    let changes = Vec::from_iter(dead.iter().map(|it| Change::Remove { uid: it.uid, lost: true }));
+    base.members.extend(dead);
+    let error = base.with_changes(&changes, Vec::new(), None).unwrap_err();
+    assert_eq!(error, LayoutError::TooManyRemovals { found, allowed });
+}
