@@ -155,6 +155,33 @@ fn collection_waits_for_a_fallback_but_not_for_an_unrelated_node() {
 }
 
 #[test]
+fn quorum_errors_explain_the_fallback_limit() {
+    let mut setup = Setup::start();
+    let Setup { replicas: [first, second, third], fallback, outsider, .. } = setup;
+    setup.crash(&[first, second, third, fallback]);
+    let (simulation, key) = (&setup.simulation, || setup.key.clone());
+    let put = PutRequest {
+        keyspace: KEYSPACE.into(),
+        key: key().into(),
+        w: Some(2),
+        ..Default::default()
+    };
+    let get = GetRequest {
+        keyspace: KEYSPACE.into(),
+        key: key().into(),
+        r: Some(2),
+        ..Default::default()
+    };
+    let put = simulation.block_on(simulation.client(outsider).kv().put(put)).unwrap_err();
+    let get = simulation.block_on(simulation.client(outsider).kv().get(get)).unwrap_err();
+    for status in [put, get] {
+        let detail = proto::error::detail(&status).unwrap();
+        assert_eq!(detail.why.matches("2 per region (--fallbacks-max)").count(), 1, "{detail:?}");
+        assert!(detail.advice.contains("raise --fallbacks-max"), "{detail:?}");
+    }
+}
+
+#[test]
 fn rule_1_outsider_forwards_a_sloppy_write_to_a_fallback_and_never_keeps_it() {
     let mut setup = Setup::start();
     let Setup { replicas, fallback, outsider, .. } = setup;

@@ -686,7 +686,7 @@ impl GetAttempt {
                 replicas,
             );
         }
-        errors::quorum_unmet(UnmetQuorum {
+        let failure = errors::quorum_unmet(UnmetQuorum {
             verb: "get",
             key: self.key.bytes(),
             quorum: (
@@ -697,7 +697,12 @@ impl GetAttempt {
             replicas,
             waited_ms: self.started.elapsed().as_millis(),
             outcome: None,
-        })
+        });
+        let is_sloppy = self.repair_first.is_none();
+        match is_sloppy && failure.acks < failure.needed {
+            true => crate::fallback_limit::explain(&self.cluster.history, failure),
+            false => failure,
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 //! [`kvd_core::paxos`] over the local store and the peers.
 
 pub mod batch;
+mod fallback_limit;
 mod forward;
 pub mod get;
 mod preread;

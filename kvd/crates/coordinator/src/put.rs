@@ -308,7 +308,9 @@ async fn forward(
     });
     let request = (request, write.precedence());
     let result = forwarder.send(&write.cluster, &coordinators, request, write.deadline).await;
-    result.unwrap_or_else(|| Err(forwarder.exhausted_error(write.verb, write.key.bytes())))
+    result.unwrap_or_else(|| {
+        Err(write.explain_fallback_limit(forwarder.exhausted_error(write.verb, write.key.bytes())))
+    })
 }
 
 async fn coordinate_locally(
@@ -327,13 +329,13 @@ async fn coordinate_locally(
         write.intent.action != WriteAction::Touch || replica_sets.primaries.contains(&node.uid);
     let Some((state, steps)) = started.filter(|_| may_coordinate) else {
         let ValidatedWrite { cluster, verb, key, started, .. } = &write;
-        return Err(too_few_replicas_error(
+        return Err(write.explain_fallback_limit(too_few_replicas_error(
             cluster,
             (verb, key),
             &replica_sets,
             write.named_quorum(),
             *started,
-        ));
+        )));
     };
     if let Some(Value::Plain(sent)) = &write.intent.record.value {
         let stored =

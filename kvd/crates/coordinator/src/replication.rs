@@ -653,7 +653,7 @@ impl Replication {
     fn quorum_error(&self) -> Failure {
         let mut replicas = self.replica_statuses();
         mark_timed_out(&mut replicas, self.write.started, self.write.deadline);
-        errors::quorum_unmet(UnmetQuorum {
+        self.write.explain_fallback_limit(errors::quorum_unmet(UnmetQuorum {
             verb: self.write.verb,
             key: self.write.key.bytes(),
             quorum: self.write.named_quorum(),
@@ -661,7 +661,7 @@ impl Replication {
             replicas,
             waited_ms: self.write.started.elapsed().as_millis(),
             outcome: Some(Outcome::Unknown),
-        })
+        }))
     }
 }
 

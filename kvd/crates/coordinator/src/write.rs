@@ -647,6 +647,14 @@ impl ValidatedWrite {
             && self.cluster.keyspace(&self.keyspace).is_ok_and(|it| it.is_regional())
     }
 
+    /// Adds the cluster's fallback limit to a quorum error if the write is sloppy.
+    pub(crate) fn explain_fallback_limit(&self, failure: Failure) -> Failure {
+        match self.mode {
+            Mode::Sloppy => crate::fallback_limit::explain(&self.cluster.history, failure),
+            Mode::Strict => failure,
+        }
+    }
+
     /// Returns the name and the size of the write quorum, for an error message.
     pub(crate) fn named_quorum(&self) -> (&'static str, u8) {
         (if self.needs_each_region() { errors::EACH_REGION } else { "W" }, self.quorum.needed)
