@@ -45,6 +45,9 @@ pub(crate) struct ClusterSettingFlags {
 pub(crate) fn parse_fallbacks_max(text: &str) -> Result<u32, String> {
     match text.parse::<u32>() {
         Ok(max @ 1..) => Ok(max),
+        Ok(0) => Err("the limit must be at least 1; use `any` to remove the limit, or a strict \
+                      keyspace to keep fallbacks from counting toward quorums"
+            .to_owned()),
         _ if text == "any" => Ok(0),
         _ => Err("expected a positive number, or `any` for no limit".to_owned()),
     }
@@ -112,5 +115,11 @@ mod tests {
         let member = parse_member("n1=127.0.0.1:7400").unwrap();
         assert_eq!(member, ("n1".to_owned(), "127.0.0.1:7400".to_owned()));
         assert!(parse_member("n1").is_err() && parse_member("=x").is_err());
+    }
+
+    #[test]
+    fn zero_fallback_limit_is_rejected_with_alternatives() {
+        let error = parse_fallbacks_max("0").unwrap_err();
+        assert!(error.contains("`any`") && error.contains("strict keyspace"), "{error}");
     }
 }

@@ -333,14 +333,28 @@ fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
     {
         return Some(words);
     }
-    match &node.lag {
+    let reason = match &node.lag {
         Some(lag) if lag.since_ms > 0 => {
             let age = view.observed_at_ms.saturating_sub(lag.since_ms);
-            Some(format!("lags by {}", duration::format(Duration::from_millis(age))))
+            format!("lags by {}", duration::format(Duration::from_millis(age)))
         }
-        Some(lag) if lag::is_known(lag) => None,
-        _ => Some("may be missing writes".to_owned()),
+        Some(lag) if lag::is_known(lag) => return None,
+        _ => "may be missing writes".to_owned(),
+    };
+    Some(match node.lag.as_ref().filter(|lag| !lag.unheard.is_empty()) {
+        Some(lag) => format!("{reason}; {}", describe_blocking_nodes(&lag.unheard)),
+        None => reason,
+    })
+}
+
+/// Names the nodes that have not reported whether they hold hints for the awaited node.
+fn describe_blocking_nodes(names: &[String]) -> String {
+    const NAMES_MAX: usize = 8;
+    let mut list = names[..names.len().min(NAMES_MAX)].join(", ");
+    if names.len() > NAMES_MAX {
+        list += &format!(" and {} more", names.len() - NAMES_MAX);
     }
+    format!("{list} (down or unreachable) may hold hints for it")
 }
 
 /// Checks that `node` has a peer connection to and from every other live node. Returns a
@@ -419,7 +433,11 @@ mod tests {
         let missing = |node| find_unmet_condition_for_node(node, WaitCondition::InSync);
         assert_eq!(missing(node(lag(0, &[]))), None);
         assert_eq!(missing(node(lag(50_000, &[]))).unwrap(), "lags by 10s");
-        assert_eq!(missing(node(lag(0, &["n2"]))).unwrap(), "may be missing writes");
+        assert_eq!(
+            missing(node(lag(0, &["n2"]))).unwrap(),
+            "may be missing writes; n2 (down or unreachable) may hold hints for it"
+        );
+        assert!(missing(node(lag(50_000, &["n2"; 10]))).unwrap().contains("n2 and 2 more"));
         assert_eq!(missing(node(None)).unwrap(), "may be missing writes");
         let joining = Membership::Joining as i32;
         let joining = NodeView { membership: joining, ..node(lag(0, &[])) };
