@@ -52,10 +52,8 @@ pub(crate) fn compute_node_shares(
         copies[*slot as usize] += 1;
         first[*slot as usize] += u32::from(position % table.n as usize == 0);
     }
-    let fair = |name: &str| {
-        let node = view.nodes.iter().find(|node| node.name == name);
-        node.filter(|_| served).map(|node| node.fair_ratio)
-    };
+    let nodes = index_nodes_by_name(view);
+    let fair = |name: &str| nodes.get(name).filter(|_| served).map(|node| node.fair_ratio);
     let all = table.slots.len() as f64;
     let owner = |(slot, member): (usize, &v1::Member)| NodeShare {
         node: member.name.clone(),
@@ -69,6 +67,10 @@ pub(crate) fn compute_node_shares(
     let mut owners: Vec<NodeShare> = layout.members.iter().enumerate().map(owner).collect();
     natural::sort_by_name(&mut owners, |owner| &owner.node);
     owners
+}
+
+fn index_nodes_by_name(view: &ClusterView) -> BTreeMap<&str, &v1::NodeView> {
+    view.nodes.iter().map(|node| (node.name.as_str(), node)).collect()
 }
 
 fn has_default_table(view: &ClusterView, other: &Keyspace) -> bool {
@@ -110,8 +112,9 @@ pub(crate) fn build_node_table(
     let mut table =
         Table::new(&["NODE", "ZONE", "WEIGHT", "STATE", "COPIES", "FIRST", "SHARE", "FAIR", "DEV"])
             .with_optional_columns(&["FIRST", "FAIR", "WEIGHT", "ZONE", "COPIES"]);
+    let nodes = index_nodes_by_name(view);
     for owner in owners {
-        let seen = view.nodes.iter().find(|node| node.name == owner.node);
+        let seen = nodes.get(owner.node.as_str()).copied();
         let dash = || "-".to_owned();
         table.add_row(vec![
             owner.node.clone().into(),
