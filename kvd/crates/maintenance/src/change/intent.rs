@@ -17,9 +17,6 @@ use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetNode, change};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of joining nodes that are contacted concurrently.
-const IDENTIFY_CONCURRENCY: usize = 64;
-
 /// Lookup tables that save each change from scanning all members.
 struct MemberIndex<'a> {
     by_name: BTreeMap<&'a str, &'a Member>,
@@ -50,11 +47,9 @@ pub(super) async fn resolve_changes(
     limits::check_change_count(requested.len())?;
     let (node, mut intent) = (&planner.node, ResolvedChanges::default());
     let index = &MemberIndex::new(cluster);
-    for batch in list_blank_nodes(index, requested).chunks(IDENTIFY_CONCURRENCY) {
-        for found in forming::identify_candidates(node, batch).await? {
-            let key = (found.member.name.clone(), found.member.address.clone());
-            intent.candidates.insert(key, found);
-        }
+    for found in forming::identify_candidates(node, &list_blank_nodes(index, requested)).await? {
+        let key = (found.member.name.clone(), found.member.address.clone());
+        intent.candidates.insert(key, found);
     }
     for change in requested {
         let Some(change) = &change.change else {
