@@ -15,6 +15,7 @@ mod regions;
 mod replication;
 mod settings;
 mod sparse_status;
+mod sparse_tls;
 mod tombstone_gc;
 mod topology;
 mod upgrade;

@@ -1,10 +1,14 @@
 //! Runs clients against every keyspace kind under a seeded schedule of faults, and checks their
 //! histories.
 
-use super::{Simulation, make_keyspace};
+use super::{Simulation, make_keyspace, parse_regions};
 use bytes::Bytes;
 use proto::client::Client;
-use proto::v1::{Conflicts, GetRequest, Keyspace, Mode, Outcome, PutRequest, WriteReply};
+use proto::v1::replica_answer::Verdict;
+use proto::v1::{
+    ClusterSettings, Conflicts, Consistency, GetRequest, Keyspace, Mode, Outcome, PutRequest,
+    WriteReply,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +16,7 @@ use tests::check::assert_consistent;
 use tests::check::linearizability::{Observation, Step, check_linearizable};
 use tests::load::{Load, LoadOptions};
 use tests::rng::{Rng, choose_test_seed};
-use tests::{select_size, time};
+use tests::{eventually, select_size, time};
 use tokio::time::{Instant, sleep, timeout};
 
 const NODES: usize = 6;
@@ -21,14 +25,71 @@ const NODES: usize = 6;
 /// linearizability check fast.
 const REGISTER_PERIOD_MS: u64 = 4000;
 
+impl Simulation {
+    /// The region of each node in a small sparse cluster. Only `eu` has more nodes than a partition
+    /// has holders.
+    pub(crate) const SPARSE_REGIONS: [&'static str; 11] =
+        ["ap", "ap", "ap", "us", "us", "us", "eu", "eu", "eu", "eu", "eu"];
+
+    /// Makes the cluster sparse, and limits each partition to one fallback per region.
+    pub(crate) fn make_sparse(&self) {
+        self.configure(ClusterSettings { fallbacks_max: Some(1), full_mesh_max: Some(9) });
+        self.wait_for_all_nodes("the cluster to be sparse", |node, _| {
+            node.cluster().unwrap().is_sparse
+        });
+    }
+
+    pub(crate) fn assert_has_on_demand_links(&self) {
+        let has_links = self.running_nodes().iter().any(|node| node.links.counts().1 > 0);
+        assert!(has_links, "no node has an on-demand link");
+    }
+
+    /// Creates keyspaces, and waits until every node serves them.
+    pub(crate) fn create_keyspaces(&self, keyspaces: impl IntoIterator<Item = Keyspace>) {
+        let keyspaces = Vec::from_iter(keyspaces);
+        keyspaces.iter().for_each(|keyspace| self.create_keyspace(0, keyspace.clone()));
+        self.wait_for_all_nodes("the keyspaces to be created", |node, _| {
+            keyspaces.iter().all(|it| node.cluster().unwrap().keyspace(&it.name).is_ok())
+        });
+        self.wait_until_settled();
+    }
+}
+
 #[test(long)]
 fn histories_are_consistent_under_random_faults() {
     let seed = choose_test_seed();
-    let (mut rng, mut simulation) =
-        (Rng::new(seed), Simulation::start(NODES, seed, &["--gc-after", "30s"]));
+    let simulation = Simulation::start(NODES, seed, &["--gc-after", "30s"]);
     let loads = start_loads(&simulation, seed, 30);
     simulation.create_keyspace(0, make_keyspace("registers", Mode::Linearizable));
     simulation.wait_until_settled();
+    check_under_faults(simulation, loads, seed, select_size(12, 200));
+}
+
+#[test(long)]
+fn histories_of_a_sparse_cluster_are_consistent_under_random_faults() {
+    let (seed, round_trip) = (choose_test_seed(), Duration::from_millis(20));
+    let regions = Simulation::SPARSE_REGIONS;
+    let simulation =
+        Simulation::start_in_regions(&regions, round_trip, seed, &["--gc-after", "30s"]);
+    simulation.make_sparse();
+    // The default keyspace is replicated between regions. Each of the others is stored in one region,
+    // so its guarantees also apply to the requests that other regions forward.
+    let place = |name: &str, mode: Mode, regions: &str| Keyspace {
+        n: 0,
+        regions: parse_regions(regions),
+        ..make_keyspace(name, mode)
+    };
+    simulation.create_keyspaces([
+        place("strict", Mode::Strict, "eu=3"),
+        Keyspace { conflicts: Conflicts::Newest.into(), ..place("newest", Mode::Strict, "ap=3") },
+        place("registers", Mode::Linearizable, "us=3"),
+    ]);
+    let loads = start_loads_in_existing_keyspaces(&simulation, seed, 15);
+    check_under_faults(simulation, loads, seed, select_size(8, 100));
+}
+
+fn check_under_faults(mut simulation: Simulation, mut loads: Vec<Load>, seed: u64, faults: usize) {
+    let (mut rng, is_sparse) = (Rng::new(seed), simulation.node(0).cluster().unwrap().is_sparse);
     let (stop, began) = (Arc::new(AtomicBool::new(false)), time::now());
     let mut client = || FaultClient {
         addresses: simulation.addresses(),
@@ -37,7 +98,7 @@ fn histories_are_consistent_under_random_faults() {
     };
     let registers = [(); 3].map(|()| time::runtime().spawn(client().run_register_workload(began)));
     let chains = [0, 1, 2].map(|id| time::runtime().spawn(client().run_chain_workload(id)));
-    for _ in 0..select_size(12, 200) {
+    for _ in 0..faults {
         inject_fault(&mut simulation, &mut rng);
     }
     stop.store(true, Ordering::Relaxed);
@@ -46,17 +107,49 @@ fn histories_are_consistent_under_random_faults() {
     let chains: Vec<_> =
         chains.into_iter().flat_map(|it| simulation.block_on(it).unwrap()).collect();
     simulation.wait_until_healed();
+    if is_sparse {
+        simulation.assert_has_on_demand_links();
+        loads.iter_mut().for_each(Load::drain);
+        simulation.wait_until_healed();
+        repair_across_regions(&simulation);
+    }
     loads
         .into_iter()
         .for_each(|load| assert_consistent(&load.stop_and_read_all(3), simulation.dir()));
     check_registers(&steps);
     assert!(chains.len() >= 50, "only {} chains completed", chains.len());
     let client = simulation.client(0);
+    let consistency = if is_sparse { Consistency::Each } else { Consistency::Unspecified };
     for (key, replies) in chains {
-        let get = GetRequest { key: key.clone(), r: Some(3), ..Default::default() };
+        let get = GetRequest {
+            key: key.clone(),
+            r: Some(3),
+            consistency: consistency.into(),
+            ..Default::default()
+        };
         let siblings = simulation.block_on(client.kv().get(get)).unwrap().into_inner().siblings;
         let values = Vec::from_iter(siblings.iter().map(|sibling| &sibling.value));
         assert_eq!(values, ["third"], "{key:?} holds {siblings:?} after {replies:?}");
+    }
+}
+
+/// Reads the load's keys in the default keyspace until all regions agree. The load's final reads are
+/// local, and a coordinator may have crashed before it sent an acknowledged write to other regions.
+fn repair_across_regions(simulation: &Simulation) {
+    let mut kv = simulation.client(0).kv();
+    for number in 0..LoadOptions::default().keys {
+        let get = GetRequest {
+            key: format!("k{number}").into(),
+            r: Some(3),
+            consistency: Consistency::Each.into(),
+            explain: true,
+            ..Default::default()
+        };
+        eventually("the regions to converge", || {
+            let replicas = simulation.block_on(kv.get(get.clone())).ok()?.into_inner().replicas;
+            let all_are = |verdict: Verdict| replicas.iter().all(|it| it.verdict() == verdict);
+            (all_are(Verdict::Match) || all_are(Verdict::Absent)).then_some(())
+        });
     }
 }
 
@@ -66,6 +159,14 @@ pub(super) fn start_loads(simulation: &Simulation, seed: u64, per_second: u32) -
     simulation.create_keyspace(0, make_keyspace("strict", Mode::Strict));
     let conflicts = Conflicts::Newest.into();
     simulation.create_keyspace(0, Keyspace { conflicts, ..make_keyspace("newest", Mode::Strict) });
+    start_loads_in_existing_keyspaces(simulation, seed, per_second)
+}
+
+fn start_loads_in_existing_keyspaces(
+    simulation: &Simulation,
+    seed: u64,
+    per_second: u32,
+) -> Vec<Load> {
     let start = |(offset, keyspace): (u64, &str)| {
         let options = LoadOptions {
             seed: seed.wrapping_add(offset),
@@ -85,17 +186,18 @@ pub(super) fn start_loads(simulation: &Simulation, seed: u64, per_second: u32) -
 }
 
 fn inject_fault(simulation: &mut Simulation, rng: &mut Rng) {
-    let one = rng.below(NODES);
-    let other = (one + 1 + rng.below(NODES - 1)) % NODES;
+    let nodes = simulation.storage.len();
+    let one = rng.below(nodes);
+    let other = (one + 1 + rng.below(nodes - 1)) % nodes;
     let (kind, mut crashed) = (rng.below(7), Vec::new());
     match kind {
         0 => simulation.cut_one_way(&[one], &[other]),
-        1 => simulation.cut_one_way(&[one], &Vec::from_iter(0..NODES)),
+        1 => simulation.cut_one_way(&[one], &Vec::from_iter(0..nodes)),
         2 => simulation.isolate(&[one]),
         3 => simulation.isolate(&[one, other]),
         4 => crashed = vec![one],
         5 => crashed = vec![one, other],
-        _ => crashed = Vec::from_iter(0..NODES),
+        _ => crashed = Vec::from_iter(0..nodes),
     }
     crashed.iter().for_each(|node| simulation.crash(*node));
     // Some faults end before the failure detector notices them, and some outlast it.

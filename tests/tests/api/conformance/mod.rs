@@ -4,6 +4,7 @@
 //! - `sequential` sends one request at a time and compares each full response with a reference
 //!   model. The cluster has two regions.
 //! - `simulated` does the same on simulated nodes, with and without regions, but without kvctl.
+//!   It also covers a sparse cluster, with and without a node down.
 //! - `redis` interleaves Redis commands with HTTP and gRPC requests.
 //! - `faults` runs concurrent clients while nodes are paused, disconnected and restarted, and then
 //!   checks the recorded client histories.

@@ -25,6 +25,10 @@ const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(20);
 /// value.
 const IDS_PER_ITEM: usize = 1000;
 
+/// The maximum number of random key groups to try before giving up on finding one whose replicas are
+/// all up.
+const GROUP_ATTEMPTS_MAX: usize = 10_000;
+
 /// The values and expiry times that a dump or backup saved, indexed by key.
 type Snapshot = Vec<Vec<(Bytes, u64)>>;
 
@@ -104,7 +108,15 @@ struct SequenceRun<'a> {
 
 impl<'a> SequenceRun<'a> {
     fn new(spec: &'a Spec, keyspace: &'a Keyspace, clients: &'a mut Clients) -> Self {
-        let group = proto::format::hex(&random_bytes(8));
+        // The model verifies each write on all replicas, so a node that is down must not be one.
+        let has_all_replicas = |group: &String| {
+            (0..KEYS).all(|key| {
+                let (replicas, _) = clients.partition_nodes(keyspace, &format_key_name(group, key));
+                replicas.len() == keyspace.placement.replicas()
+            })
+        };
+        let mut groups = (0..GROUP_ATTEMPTS_MAX).map(|_| proto::format::hex(&random_bytes(8)));
+        let group = groups.find(has_all_replicas).expect("every key group has a replica down");
         let key = |key| TrackedKey {
             states: vec![KeyState::new(now_ms())],
             contexts: Vec::new(),
