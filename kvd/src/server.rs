@@ -1,8 +1,8 @@
 //! Node lifecycle: wires the components together, serves requests, drains and shuts down.
 
 use crate::api::{
-    AdminService, Daemon, EndpointSet, HttpLayer, KvService, RedisService, ReplicaService,
-    UsageService, WatchService,
+    AdminService, Daemon, EndpointSet, HttpLayer, KvService, RedisService, ReflectionService,
+    ReplicaService, UsageService, WatchService,
 };
 use crate::config::{Config, ConfigError};
 use crate::health::HealthPublisher;
@@ -310,7 +310,7 @@ pub(crate) async fn start_services(
     let tls = node.security.tls.clone();
     let acceptor = Listener::new(tls, config.limits, Arc::clone(&addresses) as _);
     let accepted = acceptor.start(source, client_threads.clone());
-    let routes = build_grpc_routes(&daemon, health_service)?;
+    let routes = build_grpc_routes(&daemon, health_service);
     let memory = ClientMemory::new(config.client_bytes);
     let serve = |incoming| {
         let (admission_control, stats) = (Arc::clone(&node.admission), Arc::clone(&node.stats));
@@ -510,12 +510,7 @@ fn build_grpc_routes(
     health: tonic_health::pb::health_server::HealthServer<
         impl tonic_health::pb::health_server::Health,
     >,
-) -> anyhow::Result<Routes> {
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
+) -> Routes {
     let daemon = || Arc::clone(daemon);
     let kv = KvServer::new(KvService { daemon: daemon() });
     let replica = ReplicaServer::new(ReplicaService { daemon: daemon() });
@@ -527,10 +522,9 @@ fn build_grpc_routes(
         .add_service(UsageServer::new(UsageService { daemon: daemon() }))
         .add_service(replica.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
         .add_service(health)
-        .add_service(reflection().build_v1()?)
-        // Many tools support only the v1alpha reflection API.
-        .add_service(reflection().build_v1alpha()?);
-    Ok(services.routes().prepare())
+        .add_service(ReflectionService::<false>)
+        .add_service(ReflectionService::<true>);
+    services.routes().prepare()
 }
 
 /// Runs the HTTP server for the metrics port until the node stops. This port serves only metrics

@@ -9,11 +9,11 @@ use kvd_net::listener::ConnectionSource;
 use kvd_runtime::clock;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 pub use kvd_cluster::node::Node;
+pub use kvd_net::listener::Pipe;
 pub use kvd_runtime::clock::now_ms;
 pub use kvd_storage::disk::{Disk, DiskFile};
 
@@ -29,7 +29,7 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 pub async fn start_node(
     flags: &[String],
     disk: Arc<dyn Disk>,
-    pipes: mpsc::Receiver<(DuplexStream, SocketAddr)>,
+    pipes: mpsc::Receiver<(Pipe, SocketAddr)>,
 ) -> anyhow::Result<Arc<Node>> {
     clock::simulate_wall_clock();
     let arguments = std::iter::once("kvd").chain(flags.iter().map(String::as_str));

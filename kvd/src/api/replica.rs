@@ -87,7 +87,8 @@ impl Replica for ReplicaService {
         }
         let (replies, stream) = mpsc::channel(4);
         let (this, daemon) = (Arc::clone(&node), Arc::clone(&self.daemon));
-        let (calls, replies) = (LinkReceiver::Grpc(calls.into_inner()), LinkSender::Grpc(replies));
+        let (calls, replies) =
+            (LinkReceiver::Grpc(Box::new(calls.into_inner())), LinkSender::Grpc(replies));
         node.spawn(inbound::serve(this, daemon, calls, replies));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }

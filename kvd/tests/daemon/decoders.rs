@@ -88,7 +88,7 @@ fn mutated_layout_histories_never_cause_a_panic() {
     let child = LAYOUT.with_changes(&[Change::Set(heavier)], Vec::new(), None).unwrap();
     let history = History::new(Layout::clone(&LAYOUT)).with_child(child).unwrap();
     let stored = |id| history.layouts().iter().find(|layout| layout.id() == id).cloned();
-    fuzz_decoder("history", &documents::encode(&history, MarkEncoding::Sparse).0, |bytes| {
+    fuzz_decoder("history", &documents::encode(&history, MarkEncoding::Sparse), |bytes| {
         documents::decode(bytes, stored).is_ok()
     });
 }

@@ -6,8 +6,7 @@ use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{
-    ClusterSettings, Conflicts, Consistency, GetRequest, Keyspace, Mode, Outcome, PutRequest,
-    WriteReply,
+    Conflicts, Consistency, GetRequest, Keyspace, Mode, Outcome, PutRequest, WriteReply,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,36 +23,6 @@ const NODES: usize = 6;
 /// The time after which the register clients move to a new key. Short histories keep the
 /// linearizability check fast.
 const REGISTER_PERIOD_MS: u64 = 4000;
-
-impl Simulation {
-    /// The region of each node in a small sparse cluster. Only `eu` has more nodes than a partition
-    /// has holders.
-    pub(crate) const SPARSE_REGIONS: [&'static str; 11] =
-        ["ap", "ap", "ap", "us", "us", "us", "eu", "eu", "eu", "eu", "eu"];
-
-    /// Makes the cluster sparse, and limits each partition to one fallback per region.
-    pub(crate) fn make_sparse(&self) {
-        self.configure(ClusterSettings { fallbacks_max: Some(1), full_mesh_max: Some(9) });
-        self.wait_for_all_nodes("the cluster to be sparse", |node, _| {
-            node.cluster().unwrap().is_sparse
-        });
-    }
-
-    pub(crate) fn assert_has_on_demand_links(&self) {
-        let has_links = self.running_nodes().iter().any(|node| node.links.counts().1 > 0);
-        assert!(has_links, "no node has an on-demand link");
-    }
-
-    /// Creates keyspaces, and waits until every node serves them.
-    pub(crate) fn create_keyspaces(&self, keyspaces: impl IntoIterator<Item = Keyspace>) {
-        let keyspaces = Vec::from_iter(keyspaces);
-        keyspaces.iter().for_each(|keyspace| self.create_keyspace(0, keyspace.clone()));
-        self.wait_for_all_nodes("the keyspaces to be created", |node, _| {
-            keyspaces.iter().all(|it| node.cluster().unwrap().keyspace(&it.name).is_ok())
-        });
-        self.wait_until_settled();
-    }
-}
 
 #[test(long)]
 fn histories_are_consistent_under_random_faults() {

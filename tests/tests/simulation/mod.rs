@@ -11,6 +11,7 @@ mod holders;
 mod leases;
 mod network;
 mod node_down;
+mod pipe;
 mod regions;
 mod scale;
 mod scans;
@@ -39,6 +40,9 @@ use tokio::runtime::{Builder, Runtime};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// All nodes share the blocking threads. More threads would only use more memory.
+const BLOCKING_THREADS: usize = 8;
+
 /// The running nodes, by index.
 type Nodes = Mutex<Vec<Option<Arc<Node>>>>;
 
@@ -54,6 +58,11 @@ pub(crate) struct Simulation {
 }
 
 impl Simulation {
+    /// The region of each node in a small sparse cluster. Only `eu` has more nodes than a partition
+    /// has holders.
+    pub(crate) const SPARSE_REGIONS: [&'static str; 11] =
+        ["ap", "ap", "ap", "us", "us", "us", "eu", "eu", "eu", "eu", "eu"];
+
     /// Starts `count` nodes with the given flags, and waits until they have formed a cluster.
     pub(crate) fn start(count: usize, seed: u64, flags: &[&str]) -> Self {
         Self::start_in_regions(&vec![""; count], Duration::ZERO, seed, flags)
@@ -67,13 +76,18 @@ impl Simulation {
         seed: u64,
         flags: &[&str],
     ) -> Self {
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .max_blocking_threads(BLOCKING_THREADS)
+            .build();
         let (runtime, nodes) = (Arc::new(runtime.unwrap()), Arc::<Nodes>::default());
         time::simulate(Arc::clone(&runtime), now_ms);
         runtime.spawn(hold_clock_for_storage(Arc::clone(&nodes)));
         let small = ["--cache-mib", "8", "--write-buffer-mib", "1"];
         let flags = small.iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
-        let (network, dir) = (Network::install(seed, round_trip), TempDir::new().unwrap());
+        let (network, dir) =
+            (Network::install(runtime.handle().clone(), seed, round_trip), TempDir::new().unwrap());
         let mut simulation = Self { network, runtime, nodes, storage: Vec::new(), flags, dir };
         let members = regions.iter().map(|region| simulation.start_blank_node_in(region)).collect();
         let request = InitClusterRequest { name: "test".into(), members, default_keyspace: None };
@@ -175,6 +189,29 @@ impl Simulation {
     pub(crate) fn configure(&self, settings: ClusterSettings) {
         self.apply(vec![Change { change: Some(change::Change::SetCluster(settings)) }], &[])
             .unwrap();
+        self.wait_until_settled();
+    }
+
+    /// Makes the cluster sparse, and limits each partition to one fallback per region.
+    pub(crate) fn make_sparse(&self) {
+        self.configure(ClusterSettings { fallbacks_max: Some(1), full_mesh_max: Some(9) });
+        self.wait_for_all_nodes("the cluster to be sparse", |node, _| {
+            node.cluster().unwrap().is_sparse
+        });
+    }
+
+    pub(crate) fn assert_has_on_demand_links(&self) {
+        let has_links = self.running_nodes().iter().any(|node| node.links.counts().1 > 0);
+        assert!(has_links, "no node has an on-demand link");
+    }
+
+    /// Creates keyspaces, and waits until every node serves them.
+    pub(crate) fn create_keyspaces(&self, keyspaces: impl IntoIterator<Item = Keyspace>) {
+        let keyspaces = Vec::from_iter(keyspaces);
+        keyspaces.iter().for_each(|keyspace| self.create_keyspace(0, keyspace.clone()));
+        self.wait_for_all_nodes("the keyspaces to be created", |node, _| {
+            keyspaces.iter().all(|it| node.cluster().unwrap().keyspace(&it.name).is_ok())
+        });
         self.wait_until_settled();
     }
 

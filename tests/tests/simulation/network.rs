@@ -3,34 +3,54 @@
 //! Like TCP, a connection never drops or reorders bytes. Bytes that were sent during a cut arrive
 //! after it has healed, even if their sender has closed the connection in the meantime.
 
+use super::pipe::Pipe;
 use futures_util::FutureExt;
 use proto::dial::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tests::rng::Rng;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
-use tokio::sync::{broadcast, mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
 
 /// The source address of all clients.
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-const SOCKET_BUFFER_BYTES: usize = 256 * 1024;
-const WAN_CHUNKS_MAX: usize = 1024;
+/// The maximum number of unread bytes on a connection, within a region and between regions.
+const WINDOW_BYTES: usize = 768 * 1024;
+const WAN_WINDOW_BYTES: usize = 16 * 1024 * 1024;
+
 const DELAY_MS_MAX: usize = 3;
 
 /// The maximum time between the end of a cut and the next retransmission on a connection.
 const RETRANSMIT_MS_MAX: usize = 3000;
 
-type Accepted = (DuplexStream, SocketAddr);
+type Accepted = (kvd::simulation::Pipe, SocketAddr);
 
-/// A running node's accept queue, and a token that resets its connections.
-type Host = (mpsc::Sender<Accepted>, CancellationToken);
+/// A running node's accept queue, and both directions of its connections.
+type Host = (mpsc::Sender<Accepted>, Vec<Weak<Flow>>);
+
+/// One direction of a connection.
+struct Flow {
+    from: IpAddr,
+    to: IpAddr,
+    crosses_regions: bool,
+    pipe: Mutex<Pipe>,
+}
+
+/// One end of a connection.
+struct Socket {
+    network: Arc<Network>,
+    inbound: Arc<Flow>,
+    outbound: Arc<Flow>,
+}
 
 pub(crate) struct Network {
     hosts: Mutex<BTreeMap<IpAddr, Host>>,
@@ -38,8 +58,7 @@ pub(crate) struct Network {
     cuts: watch::Sender<BTreeSet<(IpAddr, IpAddr)>>,
     /// Additional one-way delays, by source and destination.
     delays: Mutex<BTreeMap<(IpAddr, IpAddr), Duration>>,
-    /// Announces the source and destination of streams that must end now.
-    closing: broadcast::Sender<(IpAddr, IpAddr)>,
+    runtime: Handle,
     rng: Mutex<Rng>,
     peer_bytes: AtomicU64,
     peer_messages: AtomicU64,
@@ -51,14 +70,14 @@ pub(crate) struct Network {
 
 impl Network {
     /// Creates a network, and routes all connections of the calling thread through it.
-    pub(super) fn install(seed: u64, round_trip: Duration) -> Arc<Self> {
+    pub(super) fn install(runtime: Handle, seed: u64, round_trip: Duration) -> Arc<Self> {
         let (hosts, cuts, delays, peer_bytes, regions, wan_bytes) = Default::default();
-        let (closing, rng) = (broadcast::Sender::new(16), Mutex::new(Rng::new(seed)));
+        let rng = Mutex::new(Rng::new(seed));
         let network = Arc::new(Self {
             hosts,
             cuts,
             delays,
-            closing,
+            runtime,
             rng,
             peer_bytes,
             peer_messages: AtomicU64::new(0),
@@ -79,8 +98,7 @@ impl Network {
         self.peer_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of writes to connections between nodes. Writes that follow each other within
-    /// the network delay may count as one.
+    /// Returns the number of writes to connections between nodes.
     pub(crate) fn peer_messages(&self) -> u64 {
         self.peer_messages.load(Ordering::Relaxed)
     }
@@ -111,8 +129,10 @@ impl Network {
     }
 
     /// Ends the open streams from `from` to `to`. Bytes in the other direction still arrive.
-    pub(super) fn close(&self, from: IpAddr, to: IpAddr) {
-        self.closing.send((from, to)).unwrap();
+    pub(super) fn close(self: &Arc<Self>, from: IpAddr, to: IpAddr) {
+        let flows = self.hosts.lock().unwrap()[&from].1.clone();
+        let flows = flows.iter().filter_map(Weak::upgrade).filter(|flow| flow.to == to);
+        flows.for_each(|flow| self.send(&flow, &[]));
     }
 
     /// Stops the traffic from the first to the second address of each pair.
@@ -122,113 +142,145 @@ impl Network {
 
     pub(super) fn listen(&self, address: IpAddr) -> mpsc::Receiver<Accepted> {
         let (accept, accepted) = mpsc::channel(1024);
-        self.hosts.lock().unwrap().insert(address, (accept, CancellationToken::new()));
+        self.hosts.lock().unwrap().insert(address, (accept, Vec::new()));
         accepted
     }
 
     /// Resets all connections from and to `address`, and refuses new ones.
     pub(super) fn disconnect(&self, address: IpAddr) {
-        self.hosts.lock().unwrap().remove(&address).unwrap().1.cancel();
+        let _virtual_clock = self.runtime.enter();
+        let (_, flows) = self.hosts.lock().unwrap().remove(&address).unwrap();
+        flows.iter().filter_map(Weak::upgrade).for_each(|flow| flow.pipe.lock().unwrap().reset());
     }
 
     async fn connect(self: Arc<Self>, from: IpAddr, to: IpAddr) -> io::Result<Box<dyn Stream>> {
         self.transmit(from, to).await;
         self.transmit(to, from).await;
-        let find = |address| self.hosts.lock().unwrap().get(&address).cloned();
+        let crosses_regions = self.crosses_regions(from, to);
+        let flows = [(from, to), (to, from)]
+            .map(|(from, to)| Arc::new(Flow { from, to, crosses_regions, pipe: Mutex::default() }));
         let refused = || io::Error::other("Connection refused");
-        let (accept, reset) = find(to).ok_or_else(refused)?;
-        let local_reset = match from {
-            CLIENT => CancellationToken::new(),
-            _ => find(from).ok_or_else(refused)?.1,
-        };
-        let [(client, near), (server, far)] = [(); 2].map(|()| duplex(SOCKET_BUFFER_BYTES));
-        accept.send((server, SocketAddr::new(from, 0))).await.map_err(|_| refused())?;
-        let ((near_in, mut near_out), (far_in, mut far_out)) = (split(near), split(far));
-        if self.crosses_regions(from, to) {
-            sleep(self.round_trip).await; // the TCP handshake
-            [near_out, far_out] = [near_out, far_out].map(|out| self.add_wan_delay(out));
+        let accept = self.register(to, &flows).ok_or_else(refused)?;
+        if from != CLIENT {
+            self.register(from, &flows).ok_or_else(refused)?;
         }
-        tokio::spawn(async move {
-            let both = async {
-                tokio::join!(
-                    self.pump((from, near_in), (to, far_out)),
-                    self.pump((to, far_in), (from, near_out))
-                )
-            };
-            local_reset.run_until_cancelled(reset.run_until_cancelled(both)).await;
+        let [client, server] = [0, 1].map(|side| {
+            Box::new(Socket {
+                network: Arc::clone(&self),
+                outbound: Arc::clone(&flows[side]),
+                inbound: Arc::clone(&flows[1 - side]),
+            })
         });
-        Ok(Box::new(client))
+        accept.send((server, SocketAddr::new(from, 0))).await.map_err(|_| refused())?;
+        if crosses_regions {
+            sleep(self.round_trip).await; // the TCP handshake
+        }
+        Ok(client)
     }
 
-    /// Returns a stream whose bytes reach `destination` after half the round trip between regions.
-    fn add_wan_delay(
-        self: &Arc<Self>,
-        mut destination: WriteHalf<DuplexStream>,
-    ) -> WriteHalf<DuplexStream> {
-        let (network, (entrance, mut source)) = (Arc::clone(self), duplex(SOCKET_BUFFER_BYTES));
-        let (sender, mut in_flight) = mpsc::channel(WAN_CHUNKS_MAX);
-        tokio::spawn(async move {
-            let mut buffer = Vec::with_capacity(1024);
-            while let Ok(length @ 1..) = source.read_buf(&mut buffer).await {
-                network.wan_bytes.fetch_add(length as u64, Ordering::Relaxed);
-                let chunk = (Instant::now() + network.round_trip / 2, buffer.clone());
-                buffer.reserve(length); // grow the buffer if it was filled
-                buffer.clear();
-                if sender.send(chunk).await.is_err() {
-                    break;
-                }
-            }
-        });
-        tokio::spawn(async move {
-            while let Some((due, bytes)) = in_flight.recv().await {
-                sleep_until(due).await;
-                destination.write_all(&bytes).await?;
-            }
-            destination.shutdown().await
-        });
-        split(entrance).1
+    /// Adds a connection to the node at `address`. Returns its accept queue, unless it is down.
+    fn register(&self, address: IpAddr, flows: &[Arc<Flow>]) -> Option<mpsc::Sender<Accepted>> {
+        let mut hosts = self.hosts.lock().unwrap();
+        let (accept, known) = hosts.get_mut(&address)?;
+        if known.len() + flows.len() > known.capacity() {
+            known.retain(|flow| flow.strong_count() > 0);
+            known.reserve_exact(known.len() / 2);
+        }
+        known.extend(flows.iter().map(Arc::downgrade));
+        Some(accept.clone())
     }
 
-    /// Carries the bytes of one direction of a connection.
-    async fn pump(
-        &self,
-        (from, mut source): (IpAddr, ReadHalf<DuplexStream>),
-        (to, mut destination): (IpAddr, WriteHalf<DuplexStream>),
-    ) {
-        let mut bytes = Vec::with_capacity(1024);
-        let mut closing = self.closing.subscribe();
-        loop {
-            let is_open = tokio::select! {
-                biased;
-                () = async { while closing.recv().await != Ok((from, to)) {} } => false,
-                read = source.read_buf(&mut bytes) => read.is_ok_and(|read| read > 0),
-            };
-            self.transmit(from, to).await;
-            if ![from, to].contains(&CLIENT) {
-                self.peer_messages.fetch_add(1, Ordering::Relaxed);
-                self.peer_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-            }
-            if !is_open || destination.write_all(&bytes).await.is_err() {
-                return drop(destination.shutdown().await);
-            }
-            bytes.reserve(bytes.len()); // grow the buffer if it was filled
-            bytes.clear();
+    /// Sends `bytes`, or the end of the stream if `bytes` is empty.
+    fn send(self: &Arc<Self>, flow: &Arc<Flow>, bytes: &[u8]) {
+        let (Flow { from, to, .. }, mut pipe) = (&**flow, flow.pipe.lock().unwrap());
+        if pipe.is_closed() {
+            return;
+        }
+        if ![from, to].contains(&&CLIENT) {
+            self.peer_messages.fetch_add(1, Ordering::Relaxed);
+            self.peer_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        }
+        let mut wan_delay = Duration::ZERO;
+        if flow.crosses_regions {
+            self.wan_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            wan_delay = self.round_trip / 2;
+        }
+        let (is_held, is_cut) = (pipe.is_held(), self.cuts.borrow().contains(&(*from, *to)));
+        let arrival = Instant::now() + self.choose_delay(*from, *to) + wan_delay;
+        pipe.push((!is_held && !is_cut).then_some(arrival), bytes);
+        if is_cut && !is_held {
+            let (network, flow) = (Arc::clone(self), Arc::clone(flow));
+            tokio::spawn(async move {
+                network.transmit(flow.from, flow.to).await;
+                sleep(wan_delay).await;
+                flow.pipe.lock().unwrap().release();
+            });
         }
     }
 
     /// Waits for as long as a packet takes to get from `from` to `to`.
     async fn transmit(&self, from: IpAddr, to: IpAddr) {
-        let random_delay = |max_ms| {
-            sleep(Duration::from_millis(1 + self.rng.lock().unwrap().below(max_ms) as u64))
-        };
         while self.cuts.borrow().contains(&(from, to)) {
             drop(self.cuts.subscribe().wait_for(|cuts| !cuts.contains(&(from, to))).await);
-            random_delay(RETRANSMIT_MS_MAX).await;
+            sleep(self.random_delay(RETRANSMIT_MS_MAX)).await;
         }
-        let delay = self.delays.lock().unwrap().get(&(from, to)).copied();
-        if let Some(delay) = delay {
-            sleep(delay).await;
+        sleep(self.choose_delay(from, to)).await;
+    }
+
+    fn choose_delay(&self, from: IpAddr, to: IpAddr) -> Duration {
+        let extra = self.delays.lock().unwrap().get(&(from, to)).copied();
+        self.random_delay(DELAY_MS_MAX) + extra.unwrap_or_default()
+    }
+
+    fn random_delay(&self, max_ms: usize) -> Duration {
+        Duration::from_millis(1 + self.rng.lock().unwrap().below(max_ms) as u64)
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.inbound.pipe.lock().unwrap().poll_read(context, out).map(Ok)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut pipe = self.outbound.pipe.lock().unwrap();
+        if pipe.is_closed() {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        random_delay(DELAY_MS_MAX).await;
+        let window = if self.outbound.crosses_regions { WAN_WINDOW_BYTES } else { WINDOW_BYTES };
+        let length = ready!(pipe.poll_space(context, window)).min(bytes.len());
+        drop(pipe);
+        if length > 0 {
+            self.network.send(&self.outbound, &bytes[..length]);
+        }
+        Poll::Ready(Ok(length))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.network.send(&self.outbound, &[]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        // There is no current runtime if the test's thread is exiting.
+        if Handle::try_current().is_ok() {
+            self.network.send(&self.outbound, &[]);
+        }
     }
 }

@@ -99,9 +99,6 @@ impl Scenario {
     fn measure_idle_cost(&self) -> IdleCost {
         self.wait_for_down_count(0, self.down.len());
         let (nodes, network) = (self.simulation.running_nodes(), &self.simulation.network);
-        eventually("the protocol levels to spread", || {
-            nodes.iter().all(|it| it.features.digest() == nodes[0].features.digest()).then_some(())
-        });
         time::sleep(nodes[0].heartbeat_interval());
         let before = (network.peer_messages(), network.peer_bytes());
         time::sleep(Duration::from_secs(IDLE_SECONDS));

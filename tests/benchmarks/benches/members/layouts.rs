@@ -27,7 +27,8 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     fn new(history: History) -> Arc<Self> {
-        let digest = documents::encode(&history, ENCODING).1;
+        let is_sparse = history.head().members().len() > history.head().full_mesh_max();
+        let digest = documents::compute_digest(&history, ENCODING, is_sparse);
         Arc::new(Self { digest, without_layouts: encode_without_layouts(&history), history })
     }
 }

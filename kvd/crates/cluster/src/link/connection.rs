@@ -635,7 +635,7 @@ async fn connect_grpc(
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
     match client.link(ReceiverStream::new(outgoing).map_while(Result::ok)).await {
         Ok(replies) => {
-            let replies = LinkReceiver::Grpc(replies.into_inner());
+            let replies = LinkReceiver::Grpc(Box::new(replies.into_inner()));
             let (requests, peer_clock) = (LinkSender::Grpc(requests), PeerClock::default());
             Ok(Connection { requests, replies, peer_clock })
         }

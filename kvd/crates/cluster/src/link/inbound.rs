@@ -103,7 +103,7 @@ pub async fn serve(
     mut replies: LinkSender<LinkReply>,
 ) {
     let mut calls = IncomingMessages::new(calls);
-    let Some(first) = calls.next().await else { return };
+    let Some(first) = calls.next().await.map(Box::new) else { return };
     let from = first.stamp.as_ref().and_then(|stamp| Uid::from_slice(&stamp.uid)).unwrap_or(Uid(0));
     let (calls_max, answers_kib) = match first.bulk {
         false => (CALLS_MAX, RESPONSES_KIB_MAX),
@@ -140,7 +140,7 @@ pub async fn serve(
         Ok(StartCheck::Newer | StartCheck::Known) => {}
     }
     let rejection = tokio::select! {
-        rejection = link.receive_calls(&*handler, first, calls) => rejection,
+        rejection = link.receive_calls(&*handler, first, &mut calls) => rejection,
         () = send_responses(&node, from, waiting, &mut replies) => None,
     };
     if let Some(rejection) = rejection {
@@ -276,11 +276,11 @@ impl InboundConnection {
     async fn receive_calls(
         &self,
         answers: &impl CallHandler,
-        first: LinkRequest,
-        mut calls: IncomingMessages,
+        first: Box<LinkRequest>,
+        calls: &mut IncomingMessages,
     ) -> Option<Failure> {
         let start = first.stamp.as_ref().and_then(|stamp| stamp.start.clone());
-        let mut next = Some(first);
+        let mut next = Some(*first);
         // A bulk link follows a request link, which has already shown that the peer is reachable.
         if !self.is_bulk
             && let Some(peer) = self.node.cluster().ok()?.peers.get(&self.from)
@@ -307,6 +307,7 @@ impl InboundConnection {
                 return Some(failure);
             }
             answers.handle_calls(self, &cluster, &stamp, request.calls).await;
+            drop(cluster); // an idle link must not keep an old history in memory
             next = calls.next().await;
         }
         None

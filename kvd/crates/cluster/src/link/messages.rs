@@ -35,7 +35,7 @@ const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
 /// The receiving half of a link.
 pub enum LinkReceiver<M> {
     /// Messages arrive on a gRPC stream.
-    Grpc(Streaming<M>),
+    Grpc(Box<Streaming<M>>),
     /// Messages arrive in the native framing.
     Native(FrameReader),
 }
@@ -71,7 +71,8 @@ impl<M: Message> LinkSender<M> {
     /// Sends a message. Returns `false` if the connection has failed.
     pub async fn send(&mut self, message: M) -> bool {
         match self {
-            Self::Grpc(messages) => messages.send(Ok(message)).await.is_ok(),
+            // Boxed so that the futures of native links stay small.
+            Self::Grpc(messages) => Box::pin(messages.send(Ok(message))).await.is_ok(),
             Self::Native(writer) => writer.send(MESSAGE, &message).await.is_ok(),
         }
     }
@@ -79,7 +80,9 @@ impl<M: Message> LinkSender<M> {
     /// Rejects the link by sending `reason` to the peer as an error.
     pub async fn reject(&mut self, reason: &Failure) {
         match self {
-            Self::Grpc(messages) => drop(messages.send(Err(proto::error::status(reason))).await),
+            Self::Grpc(messages) => {
+                drop(Box::pin(messages.send(Err(proto::error::status(reason)))).await)
+            }
             Self::Native(writer) => drop(writer.send(REFUSAL, &**reason).await),
         }
     }

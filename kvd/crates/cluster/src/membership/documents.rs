@@ -229,13 +229,20 @@ fn decode_uid(bytes: &[u8]) -> Result<Uid, String> {
     Uid::from_slice(bytes).ok_or_else(|| "invalid node UID: expected 16 bytes".into())
 }
 
-/// Encodes the layout history for storage, with layouts referenced by ID only. Returns the encoded
-/// bytes and their digest.
-pub fn encode(history: &History, encoding: MarkEncoding) -> (Vec<u8>, u64) {
-    let bytes = to_wire_ids_only(history, encoding).encode_to_vec();
-    let digest: [u8; 32] = Sha256::digest(&bytes).into();
-    let digest = digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes");
-    (bytes, u64::from_be_bytes(*digest))
+/// Encodes the layout history for storage, with layouts referenced by ID only.
+pub fn encode(history: &History, encoding: MarkEncoding) -> Vec<u8> {
+    to_wire_ids_only(history, encoding).encode_to_vec()
+}
+
+/// Returns the digest with which nodes compare their histories. A full mesh hashes the whole encoded
+/// history, as earlier releases do. That would take too long in a sparse cluster.
+pub fn compute_digest(history: &History, encoding: MarkEncoding, is_sparse: bool) -> u64 {
+    if is_sparse {
+        return compute_digest(&history.without_progress(), encoding, false)
+            ^ history.progress_digest();
+    }
+    let digest: [u8; 32] = Sha256::digest(encode(history, encoding)).into();
+    u64::from_be_bytes(*digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes"))
 }
 
 /// Decodes a stored history. `stored` looks up a layout by its ID.
@@ -313,7 +320,7 @@ mod tests {
     #[test]
     fn stored_history_refers_to_layouts_by_id() {
         let (_, after) = make_histories_before_and_after_change();
-        let (bytes, _) = encode(&after, MarkEncoding::Sparse);
+        let bytes = encode(&after, MarkEncoding::Sparse);
         assert!(bytes.len() < 100);
         assert_eq!(decode(&bytes, |id| find_layout(&after, id)).unwrap(), after);
         let error = decode(&bytes, |_| None).unwrap_err();

@@ -21,7 +21,9 @@ use kvd_storage::StoreError;
 use proto::v1::{LayoutAnswer, LayoutCall, Level};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
 /// Time limit for a layout exchange with one peer.
@@ -69,8 +71,7 @@ pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
         cluster.split_at_checked(16).ok_or("the stored cluster identity is corrupt")?;
     let id = ClusterId::from_slice(id).ok_or("the stored cluster identity is corrupt")?;
     let secret = secret.try_into().map_err(|_| "the stored cluster identity is corrupt")?;
-    let digest = documents::encode(&history, MarkEncoding::for_node(node)).1;
-    snapshot::install(node, id, secret, (history, digest));
+    snapshot::install(node, id, secret, history);
     Ok(())
 }
 
@@ -79,11 +80,12 @@ pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
 pub(super) async fn refresh_digest(node: &Node) {
     let _changing = node.layouts.changing.lock().await;
     let Ok(cluster) = node.cluster() else { return };
-    let digest = documents::encode(&cluster.history, MarkEncoding::for_node(node)).1;
-    if digest != cluster.digest || snapshot::is_sparse(node, &cluster.history) != cluster.is_sparse
-    {
+    let is_sparse = snapshot::is_sparse(node, &cluster.history);
+    let digest =
+        documents::compute_digest(&cluster.history, MarkEncoding::for_node(node), is_sparse);
+    if digest != cluster.digest || is_sparse != cluster.is_sparse {
         let history = History::clone(&cluster.history);
-        snapshot::install(node, cluster.id, cluster.secret, (history, digest));
+        snapshot::install(node, cluster.id, cluster.secret, history);
     }
 }
 
@@ -97,8 +99,6 @@ pub(super) async fn persist_and_install(
 ) -> Result<(), Failure> {
     let mut cluster = id.to_bytes().to_vec();
     cluster.extend(secret);
-    let (encoded, digest) =
-        node.offload(|| documents::encode(&history, MarkEncoding::for_node(node)));
     let before = node.cluster().ok();
     // Persist the layouts before the history that refers to them. The cluster identity also
     // precedes the history, which is ignored without it. The identity never changes, so it is
@@ -121,9 +121,9 @@ pub(super) async fn persist_and_install(
     if before.is_none() {
         put_metadata(node, FACT_CLUSTER, cluster).await?;
     }
-    put_metadata(node, FACT_HISTORY, encoded).await?;
+    persist_history(node, &history).await?;
     let stays: BTreeSet<LayoutId> = history.layouts().iter().map(|it| it.id()).collect();
-    node.offload(|| snapshot::install(node, id, secret, (history, digest)));
+    node.offload(|| snapshot::install(node, id, secret, history));
     // Delete obsolete layouts after installing, without awaiting, so that this happens even if the
     // caller is cancelled. Otherwise the next change could assume that a layout about to be deleted
     // is still stored.
@@ -132,6 +132,23 @@ pub(super) async fn persist_and_install(
         drop(node.store.put_node_metadata(&layout_entry_name(gone.id()), Vec::new()));
     }
     Ok(())
+}
+
+async fn persist_history(node: &Node, history: &History) -> Result<(), Failure> {
+    let encoded = node.offload(|| documents::encode(history, MarkEncoding::for_node(node)));
+    put_metadata(node, FACT_HISTORY, encoded).await?;
+    node.layouts.has_unsaved_progress.store(false, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Blocks changes to the history, and persists any progress that exists only in memory. A node must
+/// do this before it drops a partition, or it could consider itself a replica again after a crash.
+pub async fn lock_and_persist(node: &Node) -> Result<MutexGuard<'_, ()>, Failure> {
+    let changing = node.layouts.changing.lock().await;
+    if node.layouts.has_unsaved_progress.load(Ordering::Relaxed) {
+        persist_history(node, &node.cluster()?.history).await?;
+    }
+    Ok(changing)
 }
 
 pub(super) async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Failure> {
@@ -240,8 +257,7 @@ pub(super) async fn merge_history_locked(
     replace_history(node, cluster, merged).await
 }
 
-/// Replaces the layout history with `next`, on disk and in memory, and schedules a push of the new
-/// history to the peers.
+/// Replaces the layout history with `next`, and schedules a push of the new history to the peers.
 async fn replace_history(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -250,7 +266,13 @@ async fn replace_history(
     let (before, depth) = (cluster.layout.id(), next.head().depth());
     let (was_settled, is_settled) = (cluster.history.is_settled(), next.is_settled());
     let is_new = next.head().id() != before;
-    persist_and_install(node, cluster.id, cluster.secret, next).await?;
+    if cluster.is_sparse && next.adds_only_progress_of_others(&cluster.history, node.uid) {
+        // Otherwise, every node would rewrite its whole history whenever any node made progress.
+        node.layouts.has_unsaved_progress.store(true, Ordering::Relaxed);
+        node.offload(|| snapshot::install(node, cluster.id, cluster.secret, next));
+    } else {
+        persist_and_install(node, cluster.id, cluster.secret, next).await?;
+    }
     if is_new {
         node.events.add(Level::Ok, format!("layout changed to ring {depth}"));
     }
@@ -293,7 +315,10 @@ pub async fn push_to_peers(node: &Arc<Node>) {
     // Connect to all of them at once, because only the pushes need much memory.
     behind.iter().for_each(|peer| peer.keep_linked_for(EXCHANGE_TIMEOUT));
     let pushes = behind.into_iter().map(|peer| async {
-        if let Err(reason) = push_layouts(node, &cluster, peer, until).await {
+        // Peers are expected to reject a node whose removal has settled.
+        if let Err(reason) = push_layouts(node, &cluster, peer, until).await
+            && cluster.history.region_of(node.uid).is_some()
+        {
             tracing::warn!(
                 peer = cluster.name_of(peer.uid),
                 why = reason,

@@ -16,7 +16,7 @@ use crate::node::{Cluster, Node};
 use bytes::Bytes;
 use kvd_core::delta;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::placement::history::History;
+use kvd_core::placement::history::{History, ProgressDelta};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
 use prost::Message;
@@ -59,16 +59,12 @@ pub(super) async fn send_history(
         }
     };
     if let Some(history) = history.clone().filter(|_| answer.digest != 0) {
-        node.layouts.progress_bases.insert(
-            peer.uid,
-            ExchangeRole::Caller,
-            (answer.digest, history),
-        );
+        node.layouts.progress_bases.insert(peer.uid, ExchangeRole::Caller, answer.digest, history);
     }
     Ok(HistoryResponse { history, is_merged: answer.missing.is_empty() })
 }
 
-/// Sends only the progress since the peer's previous response. Returns the response and the history
+/// Sends only the progress since the last exchange with `peer`. Returns the response and the history
 /// that the peer rebuilt, or `None` if the two nodes have no common base.
 async fn call_with_progress(
     node: &Node,
@@ -76,7 +72,7 @@ async fn call_with_progress(
     peer: &Peer,
     until: Instant,
 ) -> Result<Option<(LayoutAnswer, History)>, String> {
-    let prepare = |(progress_since, base): ProgressBase| {
+    let prepare = |ProgressBase { digest: progress_since, history: base, .. }| {
         let delta = cluster.history.progress_since(&base)?;
         let history = Some(documents::progress_to_wire(&delta));
         Some((
@@ -84,12 +80,15 @@ async fn call_with_progress(
             base.with_progress(&delta),
         ))
     };
-    let base = node.layouts.progress_bases.get(peer.uid, ExchangeRole::Caller);
-    let Some((request, sent)) = base.and_then(|base| node.offload(|| prepare(base))) else {
-        return Ok(None);
-    };
-    let answer = call_peer(node, peer, request, until).await?;
-    Ok((!answer.base_unknown).then_some((answer, sent)))
+    // The peer lacks the newest base if this node's last response did not reach it.
+    for base in node.layouts.progress_bases.list(peer.uid) {
+        let Some((request, sent)) = node.offload(|| prepare(base)) else { break };
+        let answer = call_peer(node, peer, request, until).await?;
+        if !answer.base_unknown {
+            return Ok(Some((answer, sent)));
+        }
+    }
+    Ok(None)
 }
 
 fn apply_progress(
@@ -97,7 +96,16 @@ fn apply_progress(
     base: &History,
     delta: &v1::History,
 ) -> Result<Arc<History>, String> {
-    node.offload(|| Ok(Arc::new(base.with_progress(&documents::progress_from_wire(delta)?))))
+    let cluster = node.cluster().map_err(|failure| failure.what)?;
+    node.offload(|| Ok(Arc::new(base.with_progress(&decode_progress(delta, &cluster.history)?))))
+}
+
+/// Decodes received progress. Records that `local` already has are shared with it, which keeps the
+/// cached bases small and quick to compare.
+fn decode_progress(received: &v1::History, local: &History) -> Result<ProgressDelta, String> {
+    let mut progress = documents::progress_from_wire(received)?;
+    progress.marks.share_records_with(local.marks());
+    Ok(progress)
 }
 
 async fn call_with_history(
@@ -190,8 +198,9 @@ pub(super) async fn serve_call<F: Future<Output = Result<(), Failure>>>(
     let (mut known, mut missing, mut rebuilt) = (BTreeSet::new(), Vec::new(), None);
     match received {
         Some(received) if request.progress_since != 0 => {
-            let base = node.layouts.progress_bases.get(from, ExchangeRole::Responder);
-            let Some((_, base)) = base.filter(|(digest, _)| *digest == request.progress_since)
+            let mut cached = node.layouts.progress_bases.list(from).into_iter();
+            let Some(base) =
+                cached.find(|it| it.digest == request.progress_since).map(|it| it.history)
             else {
                 return Ok(LayoutAnswer { base_unknown: true, ..LayoutAnswer::default() });
             };
@@ -226,8 +235,8 @@ fn build_response(
     let mut answer = LayoutAnswer::default();
     if cluster.is_sparse {
         answer.digest = cluster.digest;
-        let base = (cluster.digest, Arc::clone(&cluster.history));
-        node.layouts.progress_bases.insert(to, ExchangeRole::Responder, base);
+        let base = Arc::clone(&cluster.history);
+        node.layouts.progress_bases.insert(to, ExchangeRole::Responder, cluster.digest, base);
     }
     if let Some(delta) = rebuilt.and_then(|theirs| cluster.history.progress_since(&theirs)) {
         let history = Some(documents::progress_to_wire(&delta));
@@ -263,7 +272,7 @@ async fn decode_history(
     let decode = move || {
         // With the same layouts, the sender has already normalized the marks as this node would.
         if is_sparse && documents::has_same_layouts(&received, &local) {
-            let progress = documents::progress_from_wire(&received)?;
+            let progress = decode_progress(&received, &local)?;
             return Ok(DecodedHistory::Complete(local.without_progress().with_progress(&progress)));
         }
         let find_layout = |id| local.layouts().iter().find(|layout| layout.id() == id).cloned();

@@ -88,6 +88,9 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     for uid in former_members {
         drop(node.store.put_node_metadata(&announcement_entry_name(uid), Vec::new()));
     }
+    if !is_negotiating(node) {
+        return false;
+    }
 
     let differs = |peer: &&Arc<Peer>| {
         peer.is_usable() && peer.announcements_digest().is_some_and(|it| it != features.digest())
@@ -110,6 +113,13 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
         tracing::warn!(why = failure.why, "failed to activate protocol level {lowest}");
     }
     true
+}
+
+/// Returns whether this node collects the announcements of all members. In a sparse cluster, it does
+/// so only if it could activate a higher level, because every restart changes an announcement.
+fn is_negotiating(node: &Node) -> bool {
+    node.features.active_level() < node.features.supported
+        || !node.layouts.cluster().is_some_and(|cluster| cluster.is_sparse)
 }
 
 async fn try_activate_level(
@@ -178,7 +188,7 @@ pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
         commit: truncate_build_string(&beat.commit),
     };
     record_announcement(node, peer.uid, announcement);
-    if beat.announcements_digest != 0 && beat.announcements_digest != node.features.digest() {
+    if ![0, node.features.digest()].contains(&beat.announcements_digest) && is_negotiating(node) {
         node.features.changed.notify_one();
     }
 }

@@ -2,6 +2,7 @@
 //! [`kvd_core::membership::overlay`] for the choice of peers.
 
 use super::exchange;
+use crate::node::delta_bases::ExchangeRole;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use kvd_core::membership::overlay;
@@ -61,6 +62,10 @@ pub async fn run(node: Arc<Node>) {
         let neighbors = overlay::neighbors(node.uid, &Vec::from_iter(reachable.map(|it| *it.0)));
         let mut targets = Vec::from_iter(neighbors.iter().map(|uid| &cluster.peers[uid]));
         targets.retain(|peer| peer.is_usable() && is_diverged(&cluster, peer));
+        // An exchange updates both nodes, so skip the peers that have just started one themselves.
+        if targets.extract_if(.., |peer| has_recent_exchange(&node, &cluster, peer)).count() > 0 {
+            node.layouts.exchange_needed.notify_one();
+        }
         let mut others = cluster.linked_peers();
         others.retain(|it| {
             it.is_connected() && is_diverged(&cluster, it) && !neighbors.contains(&it.uid)
@@ -75,6 +80,14 @@ pub async fn run(node: Arc<Node>) {
         }
         targets.into_iter().for_each(|peer| start_exchange(&node, peer));
     }
+}
+
+fn has_recent_exchange(node: &Node, cluster: &Cluster, peer: &Peer) -> bool {
+    node.layouts.progress_bases.list(peer.uid).first().is_some_and(|base| {
+        base.role == ExchangeRole::Responder
+            && base.exchanged_at.elapsed() < node.scale_timeout(SPARSE_PROGRESS_INTERVAL)
+            && base.history.has_same_layouts(&cluster.history)
+    })
 }
 
 fn is_diverged(cluster: &Cluster, peer: &Peer) -> bool {

@@ -1,6 +1,7 @@
 //! Builds and installs the in-memory snapshot of the cluster.
 
-use super::witness;
+use super::mark_encoding::MarkEncoding;
+use super::{documents, witness};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use kvd_core::id::{ClusterId, Uid};
@@ -25,14 +26,10 @@ pub(super) fn is_sparse(node: &Node, history: &History) -> bool {
 
 /// Replaces the node's snapshot of the cluster. Existing peer connections are kept for members whose
 /// address has not changed.
-pub(super) fn install(
-    node: &Node,
-    id: ClusterId,
-    secret: [u8; 16],
-    (history, digest): (History, u64),
-) {
+pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: History) {
     let (before, history) = (node.layouts.cluster(), Arc::new(history));
     let is_sparse = is_sparse(node, &history);
+    let digest = documents::compute_digest(&history, MarkEncoding::for_node(node), is_sparse);
     // The store must enforce a layout before this node can report that it complies with it.
     node.store.set_key_filter(build_key_filter(node.uid, &history));
     if let Some(before) = &before

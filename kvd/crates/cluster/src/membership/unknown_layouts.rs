@@ -12,14 +12,15 @@ use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{Call, Stamp, call};
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Name of the node metadata entry that holds pairs of a layout ID and the UID of a peer that has it.
 const ENTRY: &str = "unknown layouts";
 
-/// The maximum number of layouts that are remembered.
-const LAYOUTS_MAX: usize = 1024;
+/// The maximum number of pairs. Each peer is recorded, because one that loses its disk no longer has
+/// the layout, although the others still do.
+const PAIRS_MAX: usize = 4096;
 
 /// Durably records the layout in the message header `stamp` if this node does not know it. Must
 /// succeed before `calls` are handled.
@@ -40,9 +41,7 @@ pub(crate) async fn record(
         Some(layout)
             if !cluster.history.contains_layout(layout) && !calls.iter().all(is_control) =>
         {
-            Box::pin(update(node, |unknown| _ = unknown.entry(layout).or_insert(from)))
-                .await
-                .map(drop)
+            Box::pin(update(node, |unknown| _ = unknown.insert((layout, from)))).await.map(drop)
         }
         _ => Ok(()),
     }
@@ -51,10 +50,12 @@ pub(crate) async fn record(
 /// Tries to fetch the recorded layouts, and fails if any of them remains unknown.
 pub async fn resolve(node: &Arc<Node>) -> Result<(), Failure> {
     for (layout, from) in update(node, |_| ()).await? {
-        match node.cluster()?.peers.get(&from) {
+        let cluster = node.cluster()?;
+        match cluster.peers.get(&from) {
+            _ if cluster.history.contains_layout(layout) => {}
             // If the exchange does not deliver the layout, the peer no longer has it either.
             Some(peer) if peer.is_usable() && exchange::exchange_layouts(node, peer).await => {
-                update(node, |unknown| _ = unknown.remove(&layout)).await?;
+                update(node, |unknown| _ = unknown.remove(&(layout, from))).await?;
             }
             _ => return Err(errors::layout_stale()),
         }
@@ -65,18 +66,20 @@ pub async fn resolve(node: &Arc<Node>) -> Result<(), Failure> {
 /// Applies `change` to the stored list, removes obsolete entries, and returns the result.
 async fn update(
     node: &Node,
-    change: impl FnOnce(&mut BTreeMap<LayoutId, Uid>),
-) -> Result<BTreeMap<LayoutId, Uid>, Failure> {
+    change: impl FnOnce(&mut BTreeSet<(LayoutId, Uid)>),
+) -> Result<BTreeSet<(LayoutId, Uid)>, Failure> {
     let _updating = node.layouts.updating_unknown.lock().await;
     let stored = node.store.node_metadata(ENTRY).map_err(|error| store_error_to_failure(&error))?;
     let stored = stored.unwrap_or_default();
     let decode = |pair: &[u8]| parse_layout_id(&pair[..16]).zip(Uid::from_slice(&pair[16..]));
-    let mut unknown: BTreeMap<LayoutId, Uid> = stored.chunks_exact(32).filter_map(decode).collect();
+    let mut unknown: BTreeSet<(LayoutId, Uid)> =
+        stored.chunks_exact(32).filter_map(decode).collect();
     change(&mut unknown);
     // Once a peer's removal has settled, all remaining members have reported their layouts.
     let history = Arc::clone(&node.cluster()?.history);
-    unknown.retain(|id, peer| !history.contains_layout(*id) && history.region_of(*peer).is_some());
-    if unknown.len() > LAYOUTS_MAX {
+    unknown
+        .retain(|(id, peer)| !history.contains_layout(*id) && history.region_of(*peer).is_some());
+    if unknown.len() > PAIRS_MAX {
         return Err(errors::layout_stale());
     }
     let pairs = unknown.iter().flat_map(|(layout, peer)| [layout.to_bytes(), peer.to_bytes()]);

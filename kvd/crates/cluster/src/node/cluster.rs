@@ -16,6 +16,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::metrics::AtomicCounter;
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -181,6 +182,8 @@ pub struct Layouts {
     changes: watch::Sender<()>,
     /// A lock that serializes changes to the cluster and its layouts.
     pub changing: tokio::sync::Mutex<()>,
+    /// Whether the history contains progress of other nodes that has not been persisted.
+    pub(crate) has_unsaved_progress: AtomicBool,
     /// Notified when the local history changes or a peer reports a different one.
     pub exchange_needed: Notify,
     /// The encoded histories against which the next exchanges are compressed.
@@ -205,6 +208,7 @@ impl Default for Layouts {
             cluster: ArcSwapOption::empty(),
             changes: watch::Sender::new(()),
             changing: tokio::sync::Mutex::new(()),
+            has_unsaved_progress: AtomicBool::new(false),
             exchange_needed: Notify::new(),
             delta_bases: DeltaBases::default(),
             progress_bases: ProgressBases::default(),

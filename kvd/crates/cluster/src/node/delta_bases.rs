@@ -4,9 +4,11 @@
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
+use kvd_runtime::clock;
 use sha2::{Digest, Sha256};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
+use tokio::time::Instant;
 
 /// Maximum number of cached encodings. A node needs two for each of its overlay neighbors.
 const ENTRIES_MAX: usize = 32;
@@ -63,26 +65,45 @@ impl DeltaBases {
     }
 }
 
-/// A history that a progress delta can refer to, with the digest that identifies it.
-pub type ProgressBase = (u64, Arc<History>);
+/// The history in the response of an earlier exchange, which a progress delta can refer to.
+#[derive(Clone)]
+pub struct ProgressBase {
+    peer: Uid,
+    /// The side of the exchange that this node was on.
+    pub role: ExchangeRole,
+    /// The time of the exchange.
+    pub exchanged_at: Instant,
+    /// The digest that identifies the history in messages.
+    pub digest: u64,
+    /// The history, which both nodes have.
+    pub history: Arc<History>,
+}
 
-/// The most recently used bases of progress deltas, keyed by peer and role. A progress delta costs
+/// The most recently used bases of progress deltas, one per peer and role. A progress delta costs
 /// much less CPU time than a compressed history, because neither side encodes the whole history.
 #[derive(Default)]
-pub struct ProgressBases(Mutex<VecDeque<((Uid, ExchangeRole), ProgressBase)>>);
+pub struct ProgressBases(Mutex<VecDeque<ProgressBase>>);
 
 impl ProgressBases {
-    /// Returns the history in the last response that was exchanged with `peer`, if it is cached.
-    pub fn get(&self, peer: Uid, role: ExchangeRole) -> Option<ProgressBase> {
+    /// Returns the cached bases for `peer`, newest first.
+    pub fn list(&self, peer: Uid) -> Vec<ProgressBase> {
         let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.iter().find(|(key, _)| *key == (peer, role)).map(|(_, base)| base.clone())
+        entries.iter().filter(|base| base.peer == peer).cloned().collect()
     }
 
     /// Caches the base for the next exchange with `peer`, and evicts the bases with other layouts.
-    pub fn insert(&self, peer: Uid, role: ExchangeRole, base: ProgressBase) {
+    pub fn insert(&self, peer: Uid, role: ExchangeRole, digest: u64, history: Arc<History>) {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.retain(|(key, other)| *key != (peer, role) && other.1.has_same_layouts(&base.1));
-        entries.push_front(((peer, role), base));
+        entries.retain(|it| {
+            (it.peer, it.role) != (peer, role) && it.history.has_same_layouts(&history)
+        });
+        entries.push_front(ProgressBase {
+            peer,
+            role,
+            exchanged_at: clock::now(),
+            digest,
+            history,
+        });
         entries.truncate(ENTRIES_MAX);
     }
 }

@@ -6,6 +6,7 @@ use kvd_core::key::Key;
 use kvd_core::paxos::{Ballot, Register};
 use proto::token::Token;
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use tokio::sync::{Mutex, MutexGuard};
 
 /// Number of lock stripes over which keys are distributed. Each stripe also caches one Paxos
@@ -30,23 +31,19 @@ pub struct LastDecision {
     pub known: KnownLayouts,
 }
 
-/// Striped per-key locks. A key's ring token determines which stripe it uses.
-#[derive(Debug)]
-pub struct KeyLocks(Vec<Mutex<Option<Box<LastDecision>>>>);
+/// Striped per-key locks. A key's ring token determines which stripe it uses. The stripes are
+/// allocated on first use, because many nodes never propose.
+#[derive(Debug, Default)]
+pub struct KeyLocks(OnceLock<Vec<Mutex<Option<Box<LastDecision>>>>>);
 
 /// A guard for a key lock, which gives access to the last decision cached in the lock's stripe.
 pub type KeyGuard<'a> = MutexGuard<'a, Option<Box<LastDecision>>>;
-
-impl Default for KeyLocks {
-    fn default() -> Self {
-        Self((0..LOCK_STRIPES).map(|_| Mutex::default()).collect())
-    }
-}
 
 impl KeyLocks {
     /// Acquires the lock stripe for the key whose ring token is `token`. Waiters acquire the lock
     /// in FIFO order.
     pub async fn lock(&self, token: Token) -> KeyGuard<'_> {
-        self.0[token.0 as usize % LOCK_STRIPES].lock().await
+        let stripes = self.0.get_or_init(|| (0..LOCK_STRIPES).map(|_| Mutex::default()).collect());
+        stripes[token.0 as usize % LOCK_STRIPES].lock().await
     }
 }

@@ -11,6 +11,7 @@
 //! | [`partners`] | The replicas that a moved copy must synchronize with |
 //! | [`preference`] | A key's replica sets and fallbacks |
 
+mod hashing;
 pub mod history;
 pub mod holders;
 pub mod layout;

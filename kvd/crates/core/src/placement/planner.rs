@@ -20,7 +20,6 @@
 //! requires fewer moves.
 
 mod flow;
-mod hashing;
 mod share;
 mod target;
 #[cfg(test)]
@@ -28,9 +27,9 @@ mod tests;
 
 pub use share::Share;
 
+use crate::placement::hashing::{hash_uid, splitmix64};
 use crate::placement::member::Member;
 use crate::placement::table::{EMPTY, Table};
-use hashing::{hash_uid, splitmix64};
 use share::{Zones, compute_shares};
 use target::{TargetInputs, Utilization};
 

@@ -268,6 +268,10 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
     };
     let beat = beat.unwrap_or_default();
     let (protocol_level, version, commit) = match node.features.announcement(cluster, peer.uid) {
+        // A sparse cluster spreads announcements only during an upgrade, so they may be out of date.
+        _ if cluster.is_sparse && beat.protocol_level > 0 => {
+            (beat.protocol_level, beat.version, beat.commit)
+        }
         Some(announced) => (announced.level.0, announced.version, announced.commit),
         None => (0, beat.version, beat.commit),
     };

@@ -68,7 +68,8 @@ pub(super) async fn drop_unowned_partitions(
         };
         // Block layout changes while dropping. This node may have become a replica again, and
         // writes that it has since acknowledged must be kept.
-        let layout_guard = node.layouts.changing.lock().await;
+        let layout_guard =
+            exchange::lock_and_persist(node).await.map_err(|failure| failure.what)?;
         if !is_unowned()? {
             continue;
         }
@@ -76,7 +77,8 @@ pub(super) async fn drop_unowned_partitions(
         let DropOutcome { damaged, .. } = drop_range(node, it.keyspace, range).await?;
         drop(layout_guard); // peers may need to exchange layouts with this node before they can respond
         repair_before_drop(node, &damaged).await;
-        let _layout_guard = node.layouts.changing.lock().await;
+        let _layout_guard =
+            exchange::lock_and_persist(node).await.map_err(|failure| failure.what)?;
         if is_unowned()? {
             remove_unchanged_records(node, &damaged).await?;
         }

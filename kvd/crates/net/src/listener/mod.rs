@@ -53,7 +53,7 @@ use std::num::NonZeroU32;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -184,16 +184,18 @@ pub struct Listener {
 }
 
 /// A plaintext or TLS stream. A plaintext stream is a socket or, in a simulation, an in-memory pipe.
-pub type Stream =
-    Either<Either<TcpStream, DuplexStream>, tokio_rustls::server::TlsStream<TcpStream>>;
+pub type Stream = Either<Either<TcpStream, Pipe>, Box<tokio_rustls::server::TlsStream<TcpStream>>>;
 
 /// A source of new connections.
 pub enum ConnectionSource {
     /// A listening socket.
     Socket(TcpListener),
     /// In-memory pipes with their remote addresses, for simulations.
-    Pipes(mpsc::Receiver<(DuplexStream, SocketAddr)>),
+    Pipes(mpsc::Receiver<(Pipe, SocketAddr)>),
 }
+
+/// An in-memory connection in a simulation.
+pub type Pipe = Box<dyn proto::dial::Stream + Sync>;
 
 /// An accepted connection.
 pub type IncomingConnection = CoalescingStream<GuardedStream<Stream>>;
@@ -283,7 +285,7 @@ impl Listener {
     /// limits.
     async fn accept_pipes(
         &self,
-        mut pipes: mpsc::Receiver<(DuplexStream, SocketAddr)>,
+        mut pipes: mpsc::Receiver<(Pipe, SocketAddr)>,
         senders: &AcceptSenders,
     ) {
         while let Some((pipe, from)) = pipes.recv().await {
@@ -465,7 +467,7 @@ impl Listener {
                 let chain = tls_stream.get_ref().1.peer_certificates();
                 let chain =
                     chain.map(|chain| chain.iter().map(|it| it.clone().into_owned()).collect());
-                (Either::Right(tls_stream), chain)
+                (Either::Right(Box::new(tls_stream)), chain)
             }
         };
         let chain: Option<Vec<CertificateDer<'static>>> = chain;

@@ -3,8 +3,9 @@
 
 use super::{History, RebalanceControl, TransitionMarks};
 use crate::id::{LayoutId, Uid};
+use crate::placement::hashing::{hash_uid, splitmix64};
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 /// The part of a history that changes while its layouts stay the same.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -47,7 +48,45 @@ impl History {
     /// Returns a history with the same layouts and no progress.
     pub fn without_progress(&self) -> Self {
         let ProgressDelta { marks, acknowledged, handed_off, control } = ProgressDelta::default();
-        Self { marks, acknowledged, handed_off, control, ..self.clone() }
+        Self {
+            layouts: self.layouts.clone(),
+            predecessors: self.predecessors.clone(),
+            head: self.head,
+            settled: self.settled.clone(),
+            index: Arc::clone(&self.index),
+            marks,
+            acknowledged,
+            handed_off,
+            control,
+        }
+    }
+
+    /// Returns a hash of everything that [`Self::without_progress`] omits. It is much cheaper than
+    /// hashing the encoded history.
+    pub fn progress_digest(&self) -> u64 {
+        let chain = |hash: u64, value: u64| splitmix64(hash ^ value);
+        let RebalanceControl { stamp, paused, bytes_per_second: rate } = self.control;
+        let control = [stamp, paused.into(), rate.is_some().into(), rate.unwrap_or(0)];
+        let marks = self.marks.iter().map(|((layout, keyspace, uid), mark)| {
+            let fields = [keyspace.0, mark.synced.digest(), mark.closed.digest()];
+            fields.into_iter().fold(hash_uid(*uid, layout.0 as u64), chain)
+        });
+        let reports = [&self.acknowledged, &self.handed_off].map(|reports| {
+            reports.iter().map(|(uid, layout)| hash_uid(*uid, layout.0 as u64)).fold(0, chain)
+        });
+        control.into_iter().chain(marks).chain(reports).fold(0, chain)
+    }
+
+    /// Returns whether this history adds nothing to `base` except the progress of nodes other than
+    /// `me`. Those nodes have persisted it, so losing it in a crash is equivalent to receiving it late.
+    pub fn adds_only_progress_of_others(&self, base: &Self, me: Uid) -> bool {
+        let keyspaces = self.keyspaces();
+        let mut own = self.ids().flat_map(|id| keyspaces.iter().map(move |it| (id, *it, me)));
+        self.has_same_layouts(base)
+            && self.control == base.control
+            && self.acknowledged.get(&me) == base.acknowledged.get(&me)
+            && self.handed_off.get(&me) == base.handed_off.get(&me)
+            && own.all(|key| self.marks.get(key) == base.marks.get(key))
     }
 
     /// Encodes the layout at index `at` as a delta against an active parent, and returns the
@@ -95,8 +134,30 @@ mod tests {
             let delta = next.progress_since(&history).unwrap();
             assert!(delta.marks.iter().all(|((_, _, author), _)| *author == me));
             assert!(delta.acknowledged.keys().eq([&me]));
+            assert_ne!(history.progress_digest(), next.progress_digest());
             history = history.with_progress(&delta);
             assert_eq!(history, next);
+            assert_eq!(history.progress_digest(), next.progress_digest());
+        }
+    }
+
+    #[test]
+    fn own_progress_and_operator_commands_change_the_digest_and_must_be_persisted() {
+        let first = History::new(sample_layout(&[1; 6], 1));
+        let [leaving, me, other] = [0, 1, 2].map(|at| first.members()[at].uid);
+        let removal = [Change::Remove { uid: leaving, lost: false }];
+        let child = first.head().with_changes(&removal, Vec::new(), None).unwrap();
+        let base = first.with_child(child).unwrap();
+        assert!(!base.adds_only_progress_of_others(&first, me));
+        for (next, is_progress) in [
+            (base.with_synced(me, &base.sync_tasks(me)), true),
+            (base.with_closed(me).unwrap(), true),
+            (base.clone().with_handed_off(&BTreeMap::from([(me, base.head().id())])), true),
+            (base.with_control(Some(true), None), false),
+        ] {
+            assert_ne!(next.progress_digest(), base.progress_digest());
+            assert!(!next.adds_only_progress_of_others(&base, me));
+            assert_eq!(next.adds_only_progress_of_others(&base, other), is_progress);
         }
     }
 }

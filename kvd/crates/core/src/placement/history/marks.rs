@@ -3,7 +3,7 @@
 
 use super::delta::find_changed_entries;
 use crate::id::{KeyspaceId, LayoutId, Uid};
-use roaring::RoaringBitmap;
+use crate::placement::hashing::splitmix64;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -13,27 +13,35 @@ const RING_BITS: RangeInclusive<u32> = 3..=20;
 
 /// A set of partitions of a ring with 2^`bits` partitions. Its size is proportional to the number of
 /// partitions in the set, because a node in a large cluster replicates a small part of the ring.
-#[derive(Clone, PartialEq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PartitionSet {
     /// 0 if the set is empty.
     bits: u32,
-    partitions: RoaringBitmap,
+    /// The sum of [`hash_partition`] over the set.
+    digest: u64,
+    /// Sorted in ascending order.
+    partitions: Vec<u32>,
 }
-
-impl Eq for PartitionSet {}
 
 impl PartitionSet {
     /// Builds a set from partition numbers in ascending order. Returns `None` if they are out of
     /// order or do not belong to a ring with 2^`bits` partitions.
     pub fn from_sorted(bits: u32, partitions: impl IntoIterator<Item = u32>) -> Option<Self> {
-        let partitions = RoaringBitmap::from_sorted_iter(partitions).ok()?;
-        let Some(last) = partitions.max() else { return Some(Self::default()) };
-        (RING_BITS.contains(&bits) && last < 1 << bits).then_some(Self { bits, partitions })
+        let mut partitions = Vec::from_iter(partitions);
+        partitions.shrink_to_fit();
+        let Some(last) = partitions.last() else { return Some(Self::default()) };
+        let is_valid = RING_BITS.contains(&bits)
+            && *last < 1 << bits
+            && partitions.is_sorted_by(|one, next| one < next);
+        is_valid.then(|| {
+            let hashes = partitions.iter().map(|partition| hash_partition(bits, *partition));
+            Self { bits, digest: hashes.fold(0, u64::wrapping_add), partitions }
+        })
     }
 
     /// Returns the partitions in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
-        self.partitions.iter()
+        self.partitions.iter().copied()
     }
 
     /// Returns whether the set contains no partitions.
@@ -44,9 +52,10 @@ impl PartitionSet {
     /// Returns whether the set covers the whole token range of `partition`. The partition number
     /// refers to a ring with 2^`bits` partitions.
     pub fn contains(&self, bits: u32, partition: u32) -> bool {
+        let is_listed = |partition: u32| self.partitions.binary_search(&partition).is_ok();
         match bits.checked_sub(self.bits) {
-            Some(shift) => self.partitions.contains(partition >> shift),
-            None => self.partitions.contains_range(split(partition, self.bits - bits)),
+            Some(shift) => is_listed(partition >> shift),
+            None => split(partition, self.bits - bits).all(is_listed),
         }
     }
 
@@ -57,7 +66,12 @@ impl PartitionSet {
             return false;
         }
         self.refine(bits);
-        self.partitions.extend(split(partition, self.bits - bits));
+        for partition in split(partition, self.bits - bits) {
+            if let Err(at) = self.partitions.binary_search(&partition) {
+                self.partitions.insert(at, partition);
+                self.digest = self.digest.wrapping_add(hash_partition(self.bits, partition));
+            }
+        }
         true
     }
 
@@ -76,7 +90,7 @@ impl PartitionSet {
         assert!(RING_BITS.contains(&bits), "a ring must have between 2^3 and 2^20 partitions");
         if bits > self.bits {
             let partitions = self.iter().flat_map(|it| split(it, bits - self.bits)).collect();
-            *self = Self { bits, partitions };
+            (self.bits, self.partitions) = (bits, partitions);
         }
     }
 
@@ -84,17 +98,41 @@ impl PartitionSet {
         if other.is_empty() {
             return;
         }
-        self.refine(other.bits);
-        match self.bits == other.bits {
-            true => self.partitions |= &other.partitions,
-            false => self.partitions |= other.refined(self.bits).partitions,
+        if self.is_empty() {
+            return self.clone_from(other);
         }
+        self.refine(other.bits);
+        let mut union = other.refined(self.bits).partitions;
+        union.extend(&self.partitions);
+        union.sort(); // the stable sort merges two sorted runs in linear time
+        union.dedup();
+        *self = Self::from_sorted(self.bits, union).expect("the union of valid sets is valid");
+    }
+
+    fn is_subset(&self, other: &Self) -> bool {
+        let mut rest = other.iter();
+        self.is_empty()
+            || (self.bits == other.bits
+                && self.partitions.len() <= other.partitions.len()
+                && self.iter().all(|partition| rest.any(|it| it == partition)))
+    }
+
+    /// Returns a hash of the token ranges that the set covers.
+    pub(super) fn digest(&self) -> u64 {
+        self.digest
     }
 
     /// Returns the base-2 logarithm of the number of partitions in the set's ring.
     pub fn bits(&self) -> u32 {
         self.bits
     }
+}
+
+/// Hashes a partition as the difference between the hashes of its boundaries. The hashes of its halves
+/// therefore add up to its own hash, and the digest of a set does not depend on the ring size.
+fn hash_partition(bits: u32, partition: u32) -> u64 {
+    let Range { start, end } = split(partition, RING_BITS.end() - bits);
+    splitmix64(end.into()).wrapping_sub(splitmix64(start.into()))
 }
 
 /// Returns the partitions that replace `partition` when the ring grows by a factor of 2^`shift`.
@@ -116,12 +154,7 @@ pub struct TransitionMark {
 impl TransitionMark {
     /// Returns whether merging `other` is known to change nothing.
     fn includes(&self, other: &Self) -> bool {
-        [(&self.synced, &other.synced), (&self.closed, &other.closed)].iter().all(
-            |(ours, theirs)| {
-                theirs.is_empty()
-                    || (ours.bits == theirs.bits && theirs.partitions.is_subset(&ours.partitions))
-            },
-        )
+        other.synced.is_subset(&self.synced) && other.closed.is_subset(&self.closed)
     }
 
     /// Returns the partitions that are synced or closed, out of 2^`bits`. `bits` must be at least
@@ -191,6 +224,15 @@ impl TransitionMarks {
                 Some(ours) if ours.includes(theirs) => {}
                 Some(ours) if !theirs.includes(ours) => self.merge_mark(*key, theirs),
                 _ => _ = self.all.insert(*key, Arc::clone(theirs)),
+            }
+        }
+    }
+
+    /// Replaces each record with a reference to the equal record in `other`, if there is one.
+    pub fn share_records_with(&mut self, other: &Self) {
+        for (key, ours) in &mut self.all {
+            if let Some(theirs) = other.all.get(key).filter(|theirs| *theirs == ours) {
+                *ours = Arc::clone(theirs);
             }
         }
     }

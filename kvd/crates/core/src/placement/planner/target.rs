@@ -3,9 +3,9 @@
 //! The target t of a node with share s always satisfies ⌊s⌋ - ⌊s⌋/100 <= t <= ⌈s⌉ + ⌊s⌋/100, using
 //! integer division. It follows that t <= max(⌈s⌉, 1.025·s), and that t >= 0.92·s for s >= 12.5.
 
-use super::hashing::hash_uid;
 use super::share::{Share, Zones};
 use crate::id::Uid;
+use crate::placement::hashing::hash_uid;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 

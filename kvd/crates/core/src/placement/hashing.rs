@@ -1,5 +1,5 @@
-//! Deterministic hash functions, which let every node make the same pseudo-random choices during
-//! planning.
+//! Deterministic hash functions, which let every node compute the same digests and make the same
+//! pseudorandom choices during planning.
 
 use crate::id::Uid;
 

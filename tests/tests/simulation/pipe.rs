@@ -1,0 +1,98 @@
+//! One direction of a simulated connection. A pipe has no task and keeps no buffer while it is idle,
+//! because a large cluster has hundreds of thousands of pipes.
+
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+use tokio::io::ReadBuf;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+#[derive(Default)]
+pub(super) struct Pipe {
+    /// The unread writes and their arrival times. An empty write ends the stream, and a write without
+    /// an arrival time is held up by a cut.
+    writes: VecDeque<(Option<Instant>, Bytes)>,
+    unread_bytes: usize,
+    is_closed: bool,
+    timer: Option<Pin<Box<Sleep>>>,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+impl Pipe {
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.writes.back().is_some_and(|(arrival, _)| arrival.is_none())
+    }
+
+    /// Waits until fewer than `window` bytes are unread, and returns the remaining space.
+    pub(super) fn poll_space(&mut self, context: &Context<'_>, window: usize) -> Poll<usize> {
+        if self.unread_bytes >= window {
+            self.writer = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(window - self.unread_bytes)
+    }
+
+    pub(super) fn push(&mut self, arrival: Option<Instant>, bytes: &[u8]) {
+        self.is_closed |= bytes.is_empty();
+        self.unread_bytes += bytes.len();
+        self.writes.push_back((arrival, Bytes::copy_from_slice(bytes)));
+        // Start the timer on behalf of the reader, so that it wakes up only once. A stream may end
+        // while the runtime shuts down, when timers no longer work.
+        if let Some(reader) = self.reader.take()
+            && (self.is_closed || self.poll_arrival(&mut Context::from_waker(&reader)).is_ready())
+        {
+            reader.wake();
+        }
+    }
+
+    /// Delivers the writes that were held up by a cut.
+    pub(super) fn release(&mut self) {
+        self.writes
+            .iter_mut()
+            .for_each(|(arrival, _)| _ = arrival.get_or_insert_with(Instant::now));
+        self.reader.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Discards the writes that have not arrived, and ends the stream immediately.
+    pub(super) fn reset(&mut self) {
+        let now = Instant::now();
+        let arrived = self.writes.iter().take_while(|(at, _)| at.is_some_and(|at| at <= now));
+        self.writes.truncate(arrived.count());
+        self.push(Some(now), &[]);
+        self.writer.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub(super) fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<()> {
+        ready!(self.poll_arrival(context));
+        let bytes = &mut self.writes[0].1;
+        let read = bytes.split_to(bytes.len().min(out.remaining()));
+        if bytes.is_empty() && !read.is_empty() {
+            self.writes.pop_front();
+        }
+        out.put_slice(&read);
+        self.unread_bytes -= read.len();
+        self.writer.take().into_iter().for_each(Waker::wake);
+        Poll::Ready(())
+    }
+
+    fn poll_arrival(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.reader = Some(context.waker().clone());
+        let Some(&(Some(arrival), _)) = self.writes.front() else { return Poll::Pending };
+        if arrival > Instant::now() {
+            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(arrival)));
+            ready!(timer.as_mut().poll(context));
+        }
+        self.timer = None;
+        Poll::Ready(())
+    }
+}
