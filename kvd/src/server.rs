@@ -337,8 +337,12 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let repair = RepairScheduler::new(node, &tree, config.repair_every);
     let moves = Rebalancer::new(node, (&tree, &scrub, &hints), config.transfer_bytes_per_second);
     {
-        let (moves, repair) = (Arc::clone(&moves), Arc::clone(&repair));
-        node.set_status_callback(move || status::collect_node_stats(&moves, &repair)); // sent to peers in heartbeats
+        // Both refer to the node, so strong references would keep a stopped node in memory.
+        let (moves, repair) = (Arc::downgrade(&moves), Arc::downgrade(&repair));
+        node.set_status_callback(move || match moves.upgrade().zip(repair.upgrade()) {
+            Some((moves, repair)) => status::collect_node_stats(&moves, &repair),
+            None => Default::default(),
+        });
     }
     let usage = UsageTracker::new(node);
     node.spawn(Arc::clone(&usage).run());

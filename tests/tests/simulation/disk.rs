@@ -1,17 +1,16 @@
-//! An in-memory disk that loses all unsynced writes in a crash.
+//! A simulated disk that loses all unsynced writes in a crash.
 
+use super::page::{PAGE_BYTES, Page};
 use kvd::simulation::{Disk, DiskFile};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-const PAGE_BYTES: u64 = 4096;
-
 /// A file's contents. Pages that were never written are absent and read as zeros.
 #[derive(Clone, Default, Debug)]
 struct Contents {
     len: u64,
-    pages: BTreeMap<u64, Arc<Vec<u8>>>,
+    pages: BTreeMap<u64, Arc<Page>>,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -22,9 +21,9 @@ struct File {
 
 /// Directory operations are durable immediately. The storage crate's crash tests cover their loss.
 #[derive(Default, Debug)]
-pub(super) struct MemoryDisk(Mutex<BTreeMap<String, Arc<Mutex<File>>>>);
+pub(super) struct SimulatedDisk(Mutex<BTreeMap<String, Arc<Mutex<File>>>>);
 
-impl MemoryDisk {
+impl SimulatedDisk {
     /// Returns the disk as it would be after a power failure.
     pub(super) fn after_crash(&self) -> Self {
         let files = self.0.lock().unwrap();
@@ -38,20 +37,20 @@ impl MemoryDisk {
         Self(Mutex::new(locked.iter().map(copy).collect()))
     }
 
-    fn find(&self, name: &str) -> io::Result<MemoryFile> {
+    fn find(&self, name: &str) -> io::Result<SimulatedFile> {
         let file = self.0.lock().unwrap().get(name).cloned();
-        file.map(MemoryFile).ok_or(io::ErrorKind::NotFound.into())
+        file.map(SimulatedFile).ok_or(io::ErrorKind::NotFound.into())
     }
 }
 
-impl Disk for MemoryDisk {
+impl Disk for SimulatedDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.0.lock().unwrap().keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let mut files = self.0.lock().unwrap();
-        Ok(Box::new(MemoryFile(Arc::clone(files.entry(name.into()).or_default()))))
+        Ok(Box::new(SimulatedFile(Arc::clone(files.entry(name.into()).or_default()))))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -79,7 +78,7 @@ impl Disk for MemoryDisk {
 }
 
 #[derive(Debug)]
-struct MemoryFile(Arc<Mutex<File>>);
+struct SimulatedFile(Arc<Mutex<File>>);
 
 /// Splits `len` bytes at `offset` into pieces that each lie within one page. Yields the page number,
 /// the offset in the page and the range in the caller's buffer.
@@ -94,7 +93,7 @@ fn split_into_pages(
     })
 }
 
-impl DiskFile for MemoryFile {
+impl DiskFile for SimulatedFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.lock().unwrap().current.len)
     }
@@ -104,10 +103,11 @@ impl DiskFile for MemoryFile {
         if offset + out.len() as u64 > contents.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        const ZEROS: &[u8] = &[0; PAGE_BYTES as usize];
         for (page, start, range) in split_into_pages(offset, out.len()) {
-            let page = contents.pages.get(&page).map_or(ZEROS, |page| page);
-            out[range.clone()].copy_from_slice(&page[start..][..range.len()]);
+            match contents.pages.get(&page) {
+                Some(page) => page.read(start, &mut out[range]),
+                None => out[range].fill(0),
+            }
         }
         Ok(())
     }
@@ -116,9 +116,8 @@ impl DiskFile for MemoryFile {
         let contents = &mut self.0.lock().unwrap().current;
         contents.len = contents.len.max(offset + data.len() as u64);
         for (page, start, range) in split_into_pages(offset, data.len()) {
-            let page = contents.pages.entry(page);
-            let page = page.or_insert_with(|| vec![0; PAGE_BYTES as usize].into());
-            Arc::make_mut(page)[start..][..range.len()].copy_from_slice(&data[range]);
+            let base = contents.pages.get(&page).map(Arc::as_ref);
+            contents.pages.insert(page, Arc::new(Page::patch(base, start, &data[range])));
         }
         Ok(())
     }
@@ -128,7 +127,8 @@ impl DiskFile for MemoryFile {
         contents.len = len;
         contents.pages.split_off(&len.div_ceil(PAGE_BYTES));
         if let Some(last) = contents.pages.get_mut(&(len / PAGE_BYTES)) {
-            Arc::make_mut(last)[(len % PAGE_BYTES) as usize..].fill(0);
+            let start = (len % PAGE_BYTES) as usize;
+            *last = Arc::new(Page::patch(Some(last), start, &[0; PAGE_BYTES as usize][start..]));
         }
         Ok(())
     }

@@ -247,23 +247,42 @@ fn rule_4_hint_from_before_the_limit_cannot_resurrect_a_value() {
     assert!(!setup.has_value(0));
 }
 
+/// Reads the key through `readers` with a layout that no other node has, and then crashes all nodes.
+fn read_with_unknown_layout_and_crash(setup: &mut Setup, readers: &[usize]) {
+    setup.put(0, 3).unwrap();
+    let others = (0..NODES).filter(|node| !readers.contains(node));
+    let nodes = Vec::from_iter(others.map(|node| setup.simulation.node(node)));
+    let _locks = Vec::from_iter(
+        nodes.iter().map(|it| setup.simulation.block_on(it.layouts.changing.lock())),
+    );
+    setup.simulation.create_keyspace(readers[0], make_keyspace("other", Mode::Strict));
+    assert!(readers.iter().all(|reader| setup.has_value(*reader)));
+    setup.crash(&Vec::from_iter(0..NODES));
+}
+
+fn assert_collection_waits_for(setup: &Setup, reader: usize) {
+    setup.restart(&Vec::from_iter((0..NODES).filter(|node| *node != reader)));
+    setup.delete();
+    setup.assert_tombstone_is_kept();
+    setup.restart(&[reader]);
+    setup.wait_until_collected();
+}
+
 #[test]
 fn rule_5_reader_with_an_unknown_layout_blocks_collection_across_restarts() {
     let mut setup = Setup::start();
     let outsider = setup.outsider;
-    setup.put(0, 3).unwrap();
-    // Keep the other nodes from installing the layout that the outsider creates.
-    let others = Vec::from_iter((0..NODES).filter(|node| *node != outsider));
-    let nodes = Vec::from_iter(others.iter().map(|node| setup.simulation.node(*node)));
-    let _locks = Vec::from_iter(
-        nodes.iter().map(|it| setup.simulation.block_on(it.layouts.changing.lock())),
-    );
-    setup.simulation.create_keyspace(outsider, make_keyspace("other", Mode::Strict));
-    assert!(setup.has_value(outsider));
-    setup.crash(&Vec::from_iter(0..NODES));
-    setup.restart(&others);
-    setup.delete();
-    setup.assert_tombstone_is_kept();
-    setup.restart(&[outsider]);
-    setup.wait_until_collected();
+    read_with_unknown_layout_and_crash(&mut setup, &[outsider]);
+    assert_collection_waits_for(&setup, outsider);
+}
+
+#[test]
+fn rule_5_second_reader_blocks_collection_after_the_first_has_lost_the_layout() {
+    let mut setup = Setup::start();
+    let (first, second) =
+        (setup.outsider, setup.simulation.preference_list(KEYSPACE, &setup.key)[6]);
+    let old_storage = setup.simulation.copy_storage(first);
+    read_with_unknown_layout_and_crash(&mut setup, &[first, second]);
+    setup.simulation.storage[first] = old_storage;
+    assert_collection_waits_for(&setup, second);
 }

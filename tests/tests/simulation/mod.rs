@@ -1,7 +1,7 @@
 //! Tests that run the daemon's code for many nodes in one process, on virtual time.
 //!
 //! All nodes and clients share one paused, single-threaded runtime, which runs whenever the test
-//! waits. The network and the disks are in memory. A seed determines the faults and the network
+//! waits. The network and the disks are simulated. A seed determines the faults and the network
 //! delays, but a run does not replay exactly, because each store has its own threads.
 
 mod disk;
@@ -11,6 +11,7 @@ mod holders;
 mod leases;
 mod network;
 mod node_down;
+mod page;
 mod pipe;
 mod regions;
 mod scale;
@@ -19,7 +20,7 @@ mod sparse;
 mod truncation;
 mod watches;
 
-use disk::MemoryDisk;
+use disk::SimulatedDisk;
 use kvd::simulation::{Node, now_ms, start_node};
 use kvd_core::key::Key;
 use network::Network;
@@ -52,7 +53,7 @@ pub(crate) struct Simulation {
     runtime: Arc<Runtime>,
     nodes: Arc<Nodes>,
     /// Each node's store and the directory that holds its identity file.
-    storage: Vec<(Arc<MemoryDisk>, PathBuf)>,
+    storage: Vec<(Arc<SimulatedDisk>, PathBuf)>,
     flags: Vec<String>,
     dir: TempDir,
 }
@@ -84,7 +85,7 @@ impl Simulation {
         let (runtime, nodes) = (Arc::new(runtime.unwrap()), Arc::<Nodes>::default());
         time::simulate(Arc::clone(&runtime), now_ms);
         runtime.spawn(hold_clock_for_storage(Arc::clone(&nodes)));
-        let small = ["--cache-mib", "8", "--write-buffer-mib", "1"];
+        let small = ["--cache-mib", "2", "--write-buffer-mib", "1"];
         let flags = small.iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
         let (network, dir) =
             (Network::install(runtime.handle().clone(), seed, round_trip), TempDir::new().unwrap());
@@ -131,11 +132,16 @@ impl Simulation {
         self.network.disconnect(ip_of(index));
         node.stop.cancel();
         // The stopped node still holds the lock on its data directory, so continue with a copy.
+        self.storage[index] = self.copy_storage(index);
+        node.store.close();
+    }
+
+    /// Returns a copy of a node's durable state.
+    fn copy_storage(&self, index: usize) -> (Arc<SimulatedDisk>, PathBuf) {
         let (disk, dir) = &self.storage[index];
         let copy = TempDir::new_in(self.dir.path()).unwrap().keep();
         std::fs::copy(dir.join("identity.toml"), copy.join("identity.toml")).unwrap();
-        self.storage[index] = (Arc::new(disk.after_crash()), copy);
-        node.store.close();
+        (Arc::new(disk.after_crash()), copy)
     }
 
     /// Stops the traffic from each node in `from` to each node in `to`.

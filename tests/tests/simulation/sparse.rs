@@ -1,5 +1,5 @@
 //! Tests a sparse cluster in three regions while 1% of its nodes are down. The cluster has 100 nodes,
-//! or 150 at full size. `KVD_SIMULATED_NODES` overrides the number.
+//! or 1,000 at full size. `KVD_SIMULATED_NODES` overrides the number.
 
 use super::faults::{FaultClient, check_registers};
 use super::{Simulation, make_keyspace, parse_regions};
@@ -43,7 +43,7 @@ struct IdleCost {
 }
 
 fn count_nodes() -> usize {
-    std::env::var("KVD_SIMULATED_NODES").map_or(select_size(100, 150), |it| it.parse().unwrap())
+    std::env::var("KVD_SIMULATED_NODES").map_or(select_size(100, 1000), |it| it.parse().unwrap())
 }
 
 impl Scenario {
@@ -264,4 +264,45 @@ fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
     }
     check_registers(&registers.map(|client| simulation.block_on(client).unwrap()).concat());
     scenario.report("checked");
+}
+
+#[test]
+fn node_that_dropped_a_partition_is_not_its_replica_after_a_crash() {
+    let (nodes, seed) = (10, choose_test_seed());
+    let mut simulation = Simulation::start(nodes, seed, &[]);
+    simulation.configure(ClusterSettings { full_mesh_max: Some(9), ..Default::default() });
+    let mut copies = Vec::new();
+    for name in (0..200).map(|number| format!("key{number}")) {
+        let (key, replicas) =
+            (simulation.stored_key("default", &name), simulation.preference_list("default", &name));
+        let put = PutRequest { key: name.into(), w: Some(3), ..Default::default() };
+        simulation.block_on(simulation.client(0).kv().put(put)).unwrap();
+        copies.extend(replicas[..3].iter().map(|replica| (*replica, key.clone())));
+    }
+    let member = simulation.start_blank_node();
+    // This node cannot acknowledge the layout. Settling it would persist the history anyway.
+    simulation.crash(nodes - 1);
+    simulation.apply(vec![Change { change: Some(change::Change::Add(member)) }], &[]).unwrap();
+    for node in 0..nodes - 1 {
+        let layout = Arc::clone(&simulation.node(0).cluster().unwrap().layout);
+        let (uid, table) = (simulation.node(node).uid, layout.keyspace("default").unwrap().table());
+        let moves_away = |key: &&Key| {
+            layout.replicas(&table, layout.partition_of(key.token())).all(|it| it.uid != uid)
+        };
+        let moved = Vec::from_iter(
+            copies.iter().filter(|it| it.0 == node).map(|it| &it.1).filter(moves_away),
+        );
+        eventually("the moved keys to be dropped", || {
+            moved
+                .iter()
+                .all(|key| simulation.node(node).store.read(key).unwrap().is_none())
+                .then_some(())
+        });
+        simulation.crash(node);
+        simulation.restart(node);
+        let history = Arc::clone(&simulation.node(node).cluster().unwrap().history);
+        assert!(!history.is_settled());
+        assert!(moved.iter().all(|key| history.is_foreign_key(uid, key.keyspace(), key.token())));
+    }
+    assert!(simulation.node(nodes).store.stats().keys > 0, "no key has moved");
 }

@@ -196,6 +196,10 @@ impl Script {
 
     /// Ignores a compressed history, which the daemon then resends uncompressed.
     fn handle_layout(&self, call: v1::LayoutCall) -> v1::LayoutAnswer {
+        if call.progress_since != 0 {
+            // The peers cache no bases, so the daemon has to exchange whole histories with them.
+            return v1::LayoutAnswer { base_unknown: true, ..Default::default() };
+        }
         let known = call.history.as_ref().map(documents::referenced_layout_ids).unwrap_or_default();
         let missing = call.history.map(|it| self.history.merge_received(it)).unwrap_or_default();
         v1::LayoutAnswer {

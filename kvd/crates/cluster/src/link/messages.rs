@@ -172,6 +172,9 @@ impl FrameReader {
                 if self.buffer.len() >= needed {
                     self.buffer.advance(HEADER_BYTES);
                     let message = self.buffer.split_to(length).freeze();
+                    if length > READ_BYTES_MAX && self.buffer.is_empty() {
+                        self.buffer = BytesMut::new(); // the link may stay idle for a long time
+                    }
                     return match kind {
                         MESSAGE => Ok(Some(message)),
                         _ => Err(FrameError::Refused(decode_rejection(message))),

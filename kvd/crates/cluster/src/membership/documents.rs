@@ -127,6 +127,11 @@ pub fn from_wire(
     wire: &v1::History,
     find_local: impl Fn(LayoutId) -> Option<Arc<Layout>>,
 ) -> Result<DecodedHistory, String> {
+    // Several peers may send the same new layout, and decoding a large one is expensive.
+    let local = wire.layout_ids.iter().map(|id| find_local(wire::parse_layout_id(id)?));
+    if let Some(layouts) = local.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty()) {
+        return build_history(layouts, wire).map(DecodedHistory::Complete);
+    }
     let mut result: BTreeMap<LayoutId, Arc<Layout>> = BTreeMap::new();
     let mut missing = BTreeSet::new();
     for bytes in &wire.layouts {

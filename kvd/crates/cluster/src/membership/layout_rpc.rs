@@ -22,7 +22,7 @@ use kvd_runtime::blocking;
 use prost::Message;
 use proto::v1::{self, LayoutAnswer, LayoutCall, answer, call};
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
 /// A peer's response to [`send_history`].
@@ -52,7 +52,7 @@ pub(super) async fn send_history(
         Some(sent) => Some(apply_progress(node, &sent, &theirs)?),
         None => {
             peer.set_layouts(documents::referenced_layout_ids(&theirs));
-            match decode_history(cluster, theirs).await? {
+            match decode_history(node, cluster, theirs).await? {
                 DecodedHistory::Complete(history) => Some(Arc::new(history)),
                 DecodedHistory::Missing(_) => None,
             }
@@ -210,7 +210,7 @@ pub(super) async fn serve_call<F: Future<Output = Result<(), Failure>>>(
         }
         Some(received) => {
             known = documents::referenced_layout_ids(&received);
-            match decode_history(&node.cluster()?, received).await.map_err(malformed)? {
+            match decode_history(node, &node.cluster()?, received).await.map_err(malformed)? {
                 DecodedHistory::Complete(history) => merge(Arc::new(history)).await?,
                 DecodedHistory::Missing(ids) => missing = ids,
             }
@@ -265,19 +265,27 @@ fn decompress_history(history_delta: &[u8], base: &[u8]) -> Result<(v1::History,
 
 /// Validates a received history on a blocking thread, so that a large one cannot delay heartbeats.
 async fn decode_history(
+    node: &Node,
     cluster: &Arc<Cluster>,
     received: v1::History,
 ) -> Result<DecodedHistory, String> {
     let (local, is_sparse) = (Arc::clone(&cluster.history), cluster.is_sparse);
+    let mut decoded_layouts = node.layouts.decoded.lock().await;
+    let recent = Vec::from_iter(decoded_layouts.iter().filter_map(Weak::upgrade));
+    let has_layouts = !received.layouts.is_empty() || !received.deltas.is_empty();
     let decode = move || {
         // With the same layouts, the sender has already normalized the marks as this node would.
         if is_sparse && documents::has_same_layouts(&received, &local) {
             let progress = decode_progress(&received, &local)?;
             return Ok(DecodedHistory::Complete(local.without_progress().with_progress(&progress)));
         }
-        let find_layout = |id| local.layouts().iter().find(|layout| layout.id() == id).cloned();
+        let find_layout =
+            |id| local.layouts().iter().chain(&recent).find(|layout| layout.id() == id).cloned();
         documents::from_wire(&received, find_layout)
     };
     let decoded = blocking::spawn(decode).await;
+    if has_layouts && let Ok(Ok(DecodedHistory::Complete(history))) = &decoded {
+        *decoded_layouts = history.layouts().iter().map(Arc::downgrade).collect();
+    }
     decoded.map_err(|_| "the task that decodes the layout history was aborted")?
 }

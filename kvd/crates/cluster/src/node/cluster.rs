@@ -17,7 +17,7 @@ use kvd_runtime::metrics::AtomicCounter;
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -190,6 +190,9 @@ pub struct Layouts {
     pub delta_bases: DeltaBases,
     /// The histories to which the next exchanges in a sparse cluster refer.
     pub progress_bases: ProgressBases,
+    /// The layouts that were last received, which may not be installed yet. The lock is held during
+    /// decoding, so that a layout that arrives from many peers at once is decoded only once.
+    pub(crate) decoded: tokio::sync::Mutex<Vec<Weak<Layout>>>,
     /// A lock that serializes updates to the stored list of unknown layouts.
     pub(crate) updating_unknown: tokio::sync::Mutex<()>,
     /// The number of layout history exchanges that this node has initiated.
@@ -212,6 +215,7 @@ impl Default for Layouts {
             exchange_needed: Notify::new(),
             delta_bases: DeltaBases::default(),
             progress_bases: ProgressBases::default(),
+            decoded: tokio::sync::Mutex::default(),
             updating_unknown: tokio::sync::Mutex::default(),
             exchanges: AtomicCounter::default(),
             exchange_bytes: AtomicCounter::default(),

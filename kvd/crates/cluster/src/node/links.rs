@@ -129,6 +129,12 @@ impl LinkPool {
         std::mem::take(&mut lock(&self.pending))
     }
 
+    /// Breaks the reference cycles between the pool and its peers.
+    pub(super) fn clear(&self) {
+        lock(&self.open).clear();
+        lock(&self.pending).clear();
+    }
+
     pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
         lock(&self.open).values().cloned().collect()
     }

@@ -57,6 +57,9 @@ impl LivenessTable {
     /// Updates the set of tracked members. New members start in the unknown state.
     pub fn sync_members<V>(&self, peers: &BTreeMap<Uid, V>) {
         let mut table = self.lock();
+        if table.keys().eq(peers.keys()) {
+            return;
+        }
         table.retain(|uid, _| peers.contains_key(uid));
         for uid in peers.keys() {
             table.entry(*uid).or_insert_with(PeerLiveness::unknown);

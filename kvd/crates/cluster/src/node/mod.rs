@@ -319,6 +319,12 @@ impl Node {
     }
 }
 
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.links.clear();
+    }
+}
+
 /// Returns the deadline of a request that arrived at `since`. A `timeout_ms` of zero selects the
 /// default timeout.
 pub fn compute_deadline(since: Instant, timeout_ms: u32) -> Instant {

@@ -33,6 +33,12 @@ pub fn neighbors(me: Uid, reachable: &[Uid]) -> Vec<Uid> {
     parent.into_iter().chain(children).filter_map(uid_at).collect()
 }
 
+/// Returns whether `me` is the root of the tree or one of its children. `reachable` lists the peers
+/// in ascending order.
+pub fn is_near_root(me: Uid, mut reachable: impl Iterator<Item = Uid>) -> bool {
+    reachable.nth(FANOUT).is_none_or(|uid| me < uid)
+}
+
 /// Interval between heartbeats in a small cluster.
 pub const SMALL_CLUSTER_HEARTBEAT: Duration = Duration::from_secs(1);
 

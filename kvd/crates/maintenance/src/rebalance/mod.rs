@@ -24,6 +24,7 @@ use kvd_cluster::membership::exchange;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
+use kvd_core::membership::overlay;
 use kvd_core::placement::history::{History, SyncTask};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
@@ -377,6 +378,12 @@ async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<bool, Failur
             Ok(can_leave.then(|| history.with_handoff_complete(me)))
         })
         .await?;
+    }
+    // Settling examines the whole ring, so a sparse cluster leaves it to the first nodes to receive
+    // all progress.
+    let reachable = cluster.peers.values().filter(|it| it.is_usable()).map(|it| it.uid);
+    if cluster.is_sparse && !overlay::is_near_root(me, reachable) {
+        return Ok(has_tasks || leaves);
     }
     let now_ms = clock::now_ms();
     let settles = move |history: &History| {
