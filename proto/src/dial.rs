@@ -178,7 +178,9 @@ impl Dial {
 
     async fn connect_tcp_to(&self, to: SocketAddr) -> io::Result<TcpStream> {
         let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        if let Some(from) = self.from.filter(|from| from.is_ipv4() == to.is_ipv4()) {
+        if let Some(from) = self.from.filter(|from| from.is_ipv4() == to.is_ipv4())
+            && find_default_source(to).ok() != Some(from)
+        {
             socket.bind(SocketAddr::new(from, 0))?;
         }
         let stream = socket.connect(to).await?;
@@ -186,6 +188,17 @@ impl Dial {
         stream.set_nodelay(true)?;
         Ok(stream)
     }
+}
+
+/// Returns the source address that the routing table selects for `to`. No packet is sent.
+///
+/// Binding a socket to that address is best avoided. A bound socket reserves its ephemeral port for
+/// all destinations, so a node that dials thousands of peers per minute would run out of ports.
+fn find_default_source(to: SocketAddr) -> io::Result<IpAddr> {
+    let any = if to.is_ipv4() { IpAddr::from([0_u8; 4]) } else { IpAddr::from([0_u8; 16]) };
+    let probe = std::net::UdpSocket::bind((any, 0))?;
+    probe.connect(to)?;
+    Ok(probe.local_addr()?.ip())
 }
 
 async fn with_timeout<T>(

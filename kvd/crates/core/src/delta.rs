@@ -15,6 +15,10 @@ pub const DECODED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// data.
 const WINDOW_LOG_MAX: u32 = 27;
 
+/// The base size above which long-distance matching is used. The regular match finder has too small
+/// a hash table to index a larger base.
+const LONG_BASE_BYTES: usize = 128 * 1024;
+
 /// Encodes `bytes` as a delta against `base`.
 pub fn encode(bytes: &[u8], base: &[u8]) -> Vec<u8> {
     let compress = || -> io::Result<Vec<u8>> {
@@ -22,6 +26,7 @@ pub fn encode(bytes: &[u8], base: &[u8]) -> Vec<u8> {
             zstd::stream::write::Encoder::with_ref_prefix(Vec::new(), COMPRESSION_LEVEL, base)?;
         let window_log = (bytes.len() + base.len()).next_power_of_two().ilog2();
         encoder.window_log(window_log.clamp(10, WINDOW_LOG_MAX))?;
+        encoder.long_distance_matching(base.len() > LONG_BASE_BYTES)?;
         encoder.write_all(bytes)?;
         encoder.finish()
     };
@@ -39,4 +44,19 @@ pub fn decode(delta: &[u8], base: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     decoder.take(DECODED_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).ok()?;
     (bytes.len() <= DECODED_BYTES_MAX).then_some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sha2::{Digest, Sha256};
+
+    #[test]
+    fn small_change_to_a_large_incompressible_base_has_a_small_delta() {
+        let base = Vec::from_iter((0..100_000_u32).flat_map(|it| Sha256::digest(it.to_be_bytes())));
+        let changed = [&base[..1000], b"new member", &base[1000..]].concat();
+        let delta = encode(&changed, &base);
+        assert!(delta.len() < 2000, "{} bytes", delta.len());
+        assert!(decode(&delta, &base) == Some(changed));
+    }
 }

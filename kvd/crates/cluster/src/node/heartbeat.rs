@@ -27,7 +27,7 @@ const DIVERGENT_CHECKS_MAX: usize = 8;
 pub struct StatsCache(Mutex<Option<(Instant, Arc<SharedStats>)>>);
 
 /// The statistics that all brief heartbeats share, and the anti-entropy results for all peers.
-type SharedStats = (NodeStats, Vec<PairCheck>);
+type SharedStats = (NodeStats, RepairResults);
 
 impl Node {
     /// Builds a heartbeat with this node's full statistics.
@@ -41,7 +41,7 @@ impl Node {
             return self.build_heartbeat();
         }
         let (shared, checks) = &*self.cached_stats();
-        let stats = NodeStats { checks: abbreviate(checks, peer.uid), ..shared.clone() };
+        let stats = NodeStats { checks: checks.abbreviate(peer.uid), ..shared.clone() };
         Beat { brief: true, ..self.heartbeat_with(stats) }
     }
 
@@ -94,7 +94,7 @@ impl Node {
         cache.take_if(|(collected_at, _)| collected_at.elapsed() >= STATS_CACHE_TTL);
         let collect = || {
             let mut stats = self.status();
-            let checks = std::mem::take(&mut stats.checks);
+            let checks = RepairResults::new(std::mem::take(&mut stats.checks));
             let hot = stats.hot.filter(|hot| hot.limits); // the health summary reports these
             let (get_latency, put_latency, opinions) = (None, None, Vec::new());
             (
@@ -106,23 +106,30 @@ impl Node {
     }
 }
 
-/// Returns the anti-entropy results that a brief heartbeat to `receiver` includes:
-///
-/// - The result for `receiver`.
-/// - The oldest result, which gives the time since which this node has synchronized with every
-///   peer.
-/// - Up to `DIVERGENT_CHECKS_MAX` results with unrepaired keys.
-fn abbreviate(all: &[PairCheck], receiver: Uid) -> Vec<PairCheck> {
-    let own = all.iter().find(|check| check.peer_uid[..] == receiver.to_bytes());
-    let stalest = all.iter().max_by_key(|check| (!check.ever, check.ago_ms));
-    let divergent = all.iter().filter(|check| check.differing > 0);
-    let mut checks: Vec<PairCheck> = Vec::new();
-    for check in own.into_iter().chain(stalest).chain(divergent.take(DIVERGENT_CHECKS_MAX)) {
-        if !checks.contains(check) {
-            checks.push(check.clone());
-        }
+/// This node's latest anti-entropy result for each peer.
+struct RepairResults {
+    /// Sorted by peer.
+    all: Vec<PairCheck>,
+    /// The results that every brief heartbeat includes: the oldest one, which gives the time since
+    /// which this node has synchronized with every peer, and a few that have unrepaired keys.
+    notable: Vec<PairCheck>,
+}
+
+impl RepairResults {
+    fn new(mut all: Vec<PairCheck>) -> Self {
+        all.sort_unstable_by(|one, other| one.peer_uid.cmp(&other.peer_uid));
+        let stalest = all.iter().max_by_key(|check| (!check.ever, check.ago_ms));
+        let divergent = all.iter().filter(|check| check.differing > 0 && Some(*check) != stalest);
+        let notable = stalest.into_iter().chain(divergent.take(DIVERGENT_CHECKS_MAX));
+        Self { notable: notable.cloned().collect(), all }
     }
-    checks
+
+    /// Returns the result for `receiver`, followed by the notable results.
+    fn abbreviate(&self, receiver: Uid) -> Vec<PairCheck> {
+        let at = self.all.binary_search_by(|check| check.peer_uid[..].cmp(&receiver.to_bytes()));
+        let own = at.ok().map(|at| &self.all[at]);
+        own.into_iter().chain(self.notable.iter().filter(|it| Some(*it) != own)).cloned().collect()
+    }
 }
 
 #[cfg(test)]
@@ -137,6 +144,7 @@ mod tests {
             ago_ms: peer as u64,
             ..PairCheck::default()
         };
+        let abbreviate = |all: &[PairCheck], to| RepairResults::new(all.to_vec()).abbreviate(to);
         let mut stats = NodeStats { checks: (0..1000).map(check).collect(), ..Default::default() };
         assert_eq!(abbreviate(&stats.checks, Uid(5)), [check(5), check(999)]);
         assert_eq!(abbreviate(&stats.checks, Uid(999)), [check(999)]);
