@@ -150,7 +150,10 @@ impl Network {
     pub(super) fn disconnect(&self, address: IpAddr) {
         let _virtual_clock = self.runtime.enter();
         let (_, flows) = self.hosts.lock().unwrap().remove(&address).unwrap();
-        flows.iter().filter_map(Weak::upgrade).for_each(|flow| flow.pipe.lock().unwrap().reset());
+        for flow in flows.iter().filter_map(Weak::upgrade) {
+            // Bytes that are already on their way to another region still arrive.
+            flow.pipe.lock().unwrap().reset(Instant::now() + self.wan_delay(&flow));
+        }
     }
 
     async fn connect(self: Arc<Self>, from: IpAddr, to: IpAddr) -> io::Result<Box<dyn Stream>> {
@@ -200,31 +203,40 @@ impl Network {
             self.peer_messages.fetch_add(1, Ordering::Relaxed);
             self.peer_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         }
-        let mut wan_delay = Duration::ZERO;
         if flow.crosses_regions {
             self.wan_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-            wan_delay = self.round_trip / 2;
         }
         let (is_held, is_cut) = (pipe.is_held(), self.cuts.borrow().contains(&(*from, *to)));
-        let arrival = Instant::now() + self.choose_delay(*from, *to) + wan_delay;
+        let arrival = self.choose_arrival(flow);
         pipe.push((!is_held && !is_cut).then_some(arrival), bytes);
         if is_cut && !is_held {
             let (network, flow) = (Arc::clone(self), Arc::clone(flow));
             tokio::spawn(async move {
-                network.transmit(flow.from, flow.to).await;
-                sleep(wan_delay).await;
-                flow.pipe.lock().unwrap().release();
+                network.wait_until_uncut(flow.from, flow.to).await;
+                flow.pipe.lock().unwrap().release(network.choose_arrival(&flow));
             });
         }
     }
 
     /// Waits for as long as a packet takes to get from `from` to `to`.
     async fn transmit(&self, from: IpAddr, to: IpAddr) {
+        self.wait_until_uncut(from, to).await;
+        sleep(self.choose_delay(from, to)).await;
+    }
+
+    async fn wait_until_uncut(&self, from: IpAddr, to: IpAddr) {
         while self.cuts.borrow().contains(&(from, to)) {
             drop(self.cuts.subscribe().wait_for(|cuts| !cuts.contains(&(from, to))).await);
             sleep(self.random_delay(RETRANSMIT_MS_MAX)).await;
         }
-        sleep(self.choose_delay(from, to)).await;
+    }
+
+    fn choose_arrival(&self, flow: &Flow) -> Instant {
+        Instant::now() + self.choose_delay(flow.from, flow.to) + self.wan_delay(flow)
+    }
+
+    fn wan_delay(&self, flow: &Flow) -> Duration {
+        if flow.crosses_regions { self.round_trip / 2 } else { Duration::ZERO }
     }
 
     fn choose_delay(&self, from: IpAddr, to: IpAddr) -> Duration {
@@ -254,7 +266,7 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut pipe = self.outbound.pipe.lock().unwrap();
-        if pipe.is_closed() {
+        if pipe.is_reset() {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let window = if self.outbound.crosses_regions { WAN_WINDOW_BYTES } else { WINDOW_BYTES };
@@ -280,6 +292,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         // There is no current runtime if the test's thread is exiting.
         if Handle::try_current().is_ok() {
+            self.inbound.pipe.lock().unwrap().close();
             self.network.send(&self.outbound, &[]);
         }
     }

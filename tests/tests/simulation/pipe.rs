@@ -15,6 +15,8 @@ pub(super) struct Pipe {
     writes: VecDeque<(Option<Instant>, Bytes)>,
     unread_bytes: usize,
     is_closed: bool,
+    /// Whether writes fail. Otherwise, a closed pipe silently discards them.
+    is_reset: bool,
     timer: Option<Pin<Box<Sleep>>>,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -25,12 +27,25 @@ impl Pipe {
         self.is_closed
     }
 
+    pub(super) fn is_reset(&self) -> bool {
+        self.is_reset
+    }
+
+    /// Discards all further writes.
+    pub(super) fn close(&mut self) {
+        self.is_closed = true;
+        self.writer.take().into_iter().for_each(Waker::wake);
+    }
+
     pub(super) fn is_held(&self) -> bool {
         self.writes.back().is_some_and(|(arrival, _)| arrival.is_none())
     }
 
     /// Waits until fewer than `window` bytes are unread, and returns the remaining space.
     pub(super) fn poll_space(&mut self, context: &Context<'_>, window: usize) -> Poll<usize> {
+        if self.is_closed {
+            return Poll::Ready(window);
+        }
         if self.unread_bytes >= window {
             self.writer = Some(context.waker().clone());
             return Poll::Pending;
@@ -39,7 +54,9 @@ impl Pipe {
     }
 
     pub(super) fn push(&mut self, arrival: Option<Instant>, bytes: &[u8]) {
-        self.is_closed |= bytes.is_empty();
+        if bytes.is_empty() {
+            self.close();
+        }
         self.unread_bytes += bytes.len();
         self.writes.push_back((arrival, Bytes::copy_from_slice(bytes)));
         // Start the timer on behalf of the reader, so that it wakes up only once. A stream may end
@@ -51,21 +68,18 @@ impl Pipe {
         }
     }
 
-    /// Delivers the writes that were held up by a cut.
-    pub(super) fn release(&mut self) {
-        self.writes
-            .iter_mut()
-            .for_each(|(arrival, _)| _ = arrival.get_or_insert_with(Instant::now));
+    /// Schedules the writes that were held up by a cut.
+    pub(super) fn release(&mut self, arrival: Instant) {
+        self.writes.iter_mut().for_each(|(at, _)| _ = at.get_or_insert(arrival));
         self.reader.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Discards the writes that have not arrived, and ends the stream immediately.
-    pub(super) fn reset(&mut self) {
-        let now = Instant::now();
-        let arrived = self.writes.iter().take_while(|(at, _)| at.is_some_and(|at| at <= now));
-        self.writes.truncate(arrived.count());
-        self.push(Some(now), &[]);
-        self.writer.take().into_iter().for_each(Waker::wake);
+    /// Ends the stream at `end`, and discards the writes that would arrive later.
+    pub(super) fn reset(&mut self, end: Instant) {
+        let arriving = self.writes.iter().take_while(|(at, _)| at.is_some_and(|at| at <= end));
+        self.writes.truncate(arriving.count());
+        (self.is_reset, self.timer) = (true, None);
+        self.push(Some(end), &[]);
     }
 
     pub(super) fn poll_read(

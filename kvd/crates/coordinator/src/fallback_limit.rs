@@ -6,14 +6,14 @@ use kvd_net::errors::Failure;
 /// Adds the fallback limit, if there is one, to the error for an unmet sloppy quorum. The error
 /// would otherwise not explain why the request failed although other nodes are up.
 pub(crate) fn explain(history: &History, mut failure: Failure) -> Failure {
-    // The lowest limit applies until a change of the limit has completed.
+    // The lowest limit applies until a change to the limit has completed.
     let limits = history.layouts().iter().filter_map(|layout| layout.fallbacks_max());
     let Some(limit) = limits.min() else { return failure };
     if !failure.why.is_empty() {
         failure.why += "; ";
     }
     failure.why += &format!(
-        "the cluster limits the fallbacks of a key to {limit} per region (--fallbacks-max), so no \
+        "the cluster limits each key's fallbacks to {limit} per region (--fallbacks-max), so no \
          other node can substitute for a replica"
     );
     if failure.advice.is_empty() {

@@ -240,9 +240,9 @@ pub fn encode(history: &History, encoding: MarkEncoding) -> Vec<u8> {
 }
 
 /// Returns the digest with which nodes compare their histories. A full mesh hashes the whole encoded
-/// history, as earlier releases do. That would take too long in a sparse cluster.
+/// history, as earlier releases do. That would take too long while a sparse cluster rebalances.
 pub fn compute_digest(history: &History, encoding: MarkEncoding, is_sparse: bool) -> u64 {
-    if is_sparse {
+    if is_sparse && !history.is_settled() {
         return compute_digest(&history.without_progress(), encoding, false)
             ^ history.progress_digest();
     }

@@ -64,8 +64,8 @@ pub(super) async fn send_history(
     Ok(HistoryResponse { history, is_merged: answer.missing.is_empty() })
 }
 
-/// Sends only the progress since the last exchange with `peer`. Returns the response and the history
-/// that the peer rebuilt, or `None` if the two nodes have no common base.
+/// Sends only the progress since the last exchange with `peer`. Returns the response and the
+/// history that the peer rebuilt, or `None` if the two nodes have no common base.
 async fn call_with_progress(
     node: &Node,
     cluster: &Cluster,
@@ -270,9 +270,9 @@ async fn decode_history(
     received: v1::History,
 ) -> Result<DecodedHistory, String> {
     let (local, is_sparse) = (Arc::clone(&cluster.history), cluster.is_sparse);
-    let mut decoded_layouts = node.layouts.decoded.lock().await;
-    let recent = Vec::from_iter(decoded_layouts.iter().filter_map(Weak::upgrade));
     let has_layouts = !received.layouts.is_empty() || !received.deltas.is_empty();
+    let cache = if has_layouts { Some(node.layouts.decoded.lock().await) } else { None };
+    let recent = Vec::from_iter(cache.as_deref().into_iter().flatten().filter_map(Weak::upgrade));
     let decode = move || {
         // With the same layouts, the sender has already normalized the marks as this node would.
         if is_sparse && documents::has_same_layouts(&received, &local) {
@@ -284,8 +284,10 @@ async fn decode_history(
         documents::from_wire(&received, find_layout)
     };
     let decoded = blocking::spawn(decode).await;
-    if has_layouts && let Ok(Ok(DecodedHistory::Complete(history))) = &decoded {
-        *decoded_layouts = history.layouts().iter().map(Arc::downgrade).collect();
+    if let Some(mut cache) = cache
+        && let Ok(Ok(DecodedHistory::Complete(history))) = &decoded
+    {
+        *cache = history.layouts().iter().map(Arc::downgrade).collect();
     }
     decoded.map_err(|_| "the task that decodes the layout history was aborted")?
 }

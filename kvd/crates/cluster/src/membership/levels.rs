@@ -117,7 +117,7 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
 
 /// Returns whether this node collects the announcements of all members. In a sparse cluster, it does
 /// so only if it could activate a higher level, because every restart changes an announcement.
-fn is_negotiating(node: &Node) -> bool {
+pub fn is_negotiating(node: &Node) -> bool {
     node.features.active_level() < node.features.supported
         || !node.layouts.cluster().is_some_and(|cluster| cluster.is_sparse)
 }

@@ -13,13 +13,12 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{Call, Stamp, call};
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 /// Name of the node metadata entry that holds pairs of a layout ID and the UID of a peer that has it.
 const ENTRY: &str = "unknown layouts";
 
-/// The maximum number of pairs. Each peer is recorded, because one that loses its disk no longer has
-/// the layout, although the others still do.
+/// The maximum number of pairs. Every peer is recorded, because any one of them may lose its disk.
 const PAIRS_MAX: usize = 4096;
 
 /// Durably records the layout in the message header `stamp` if this node does not know it. Must
@@ -41,6 +40,7 @@ pub(crate) async fn record(
         Some(layout)
             if !cluster.history.contains_layout(layout) && !calls.iter().all(is_control) =>
         {
+            lock_waiting(node).insert((layout, from));
             Box::pin(update(node, |unknown| _ = unknown.insert((layout, from)))).await.map(drop)
         }
         _ => Ok(()),
@@ -75,6 +75,7 @@ async fn update(
     let mut unknown: BTreeSet<(LayoutId, Uid)> =
         stored.chunks_exact(32).filter_map(decode).collect();
     change(&mut unknown);
+    unknown.append(&mut lock_waiting(node));
     // Once a peer's removal has settled, all remaining members have reported their layouts.
     let history = Arc::clone(&node.cluster()?.history);
     unknown
@@ -88,4 +89,8 @@ async fn update(
         exchange::put_metadata(node, ENTRY, encoded).await?;
     }
     Ok(unknown)
+}
+
+fn lock_waiting(node: &Node) -> MutexGuard<'_, BTreeSet<(LayoutId, Uid)>> {
+    node.layouts.waiting_unknown.lock().unwrap_or_else(PoisonError::into_inner)
 }

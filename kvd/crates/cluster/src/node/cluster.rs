@@ -195,6 +195,8 @@ pub struct Layouts {
     pub(crate) decoded: tokio::sync::Mutex<Vec<Weak<Layout>>>,
     /// A lock that serializes updates to the stored list of unknown layouts.
     pub(crate) updating_unknown: tokio::sync::Mutex<()>,
+    /// The additions to that list that are waiting for the lock. They share one disk write.
+    pub(crate) waiting_unknown: Mutex<BTreeSet<(LayoutId, Uid)>>,
     /// The number of layout history exchanges that this node has initiated.
     pub exchanges: AtomicCounter,
     /// The total size of the calls and responses in those exchanges, in bytes.
@@ -217,6 +219,7 @@ impl Default for Layouts {
             progress_bases: ProgressBases::default(),
             decoded: tokio::sync::Mutex::default(),
             updating_unknown: tokio::sync::Mutex::default(),
+            waiting_unknown: Mutex::default(),
             exchanges: AtomicCounter::default(),
             exchange_bytes: AtomicCounter::default(),
             authored: Mutex::default(),

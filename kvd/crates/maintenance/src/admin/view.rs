@@ -5,6 +5,7 @@ use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views};
 use super::zones::build_zone_views;
 use crate::change::ops;
+use kvd_cluster::membership::levels;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire};
@@ -267,11 +268,10 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
         _ => health.unavailable_reason,
     };
     let beat = beat.unwrap_or_default();
+    // Except during an upgrade, only the announcements of neighbors are kept up to date.
+    let is_current = cluster.neighbors.contains(&peer.uid) || levels::is_negotiating(node);
     let (protocol_level, version, commit) = match node.features.announcement(cluster, peer.uid) {
-        // A sparse cluster spreads announcements only during an upgrade, so they may be out of date.
-        _ if cluster.is_sparse && beat.protocol_level > 0 => {
-            (beat.protocol_level, beat.version, beat.commit)
-        }
+        _ if !is_current => (beat.protocol_level, beat.version, beat.commit),
         Some(announced) => (announced.level.0, announced.version, announced.commit),
         None => (0, beat.version, beat.commit),
     };
