@@ -279,8 +279,8 @@ fn rule_5_reader_with_an_unknown_layout_blocks_collection_across_restarts() {
 #[test]
 fn rule_5_second_reader_blocks_collection_after_the_first_has_lost_the_layout() {
     let mut setup = Setup::start();
-    let (first, second) =
-        (setup.outsider, setup.simulation.preference_list(KEYSPACE, &setup.key)[6]);
+    let (first, holders) = (setup.outsider, setup.simulation.preference_list(KEYSPACE, &setup.key));
+    let second = (1..NODES).find(|node| *node != first && !holders.contains(node)).unwrap();
     let old_storage = setup.simulation.copy_storage(first);
     read_with_unknown_layout_and_crash(&mut setup, &[first, second]);
     setup.simulation.storage[first] = old_storage;
