@@ -267,7 +267,10 @@ pub(crate) async fn wait(
             );
             return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", message)
                 .why(missing)
-                .advice(format!("increase --timeout\nkvctl nodes show {}", quoted(&args.node))));
+                .advice(format!(
+                    "start any node that is down, or increase --timeout\nkvctl nodes show {}",
+                    quoted(&args.node)
+                )));
         }
     }
 }

@@ -38,7 +38,10 @@ pub(super) async fn require_protocol_level(
     Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
         .why(format!("they require protocol level {level} on every node"))
         .state("nothing was changed")
-        .advice("kvctl nodes list -o wide"))
+        .advice(
+            "upgrade the nodes that are below that level, or raise their --protocol-level-max\n\
+             kvctl nodes list -o wide",
+        ))
 }
 
 /// Plans the changes and applies the plan if the user confirms it.

@@ -13,8 +13,8 @@ pub(crate) fn explain(history: &History, mut failure: Failure) -> Failure {
         failure.why += "; ";
     }
     failure.why += &format!(
-        "the cluster limits each key's fallbacks to {limit} per region (--fallbacks-max), so no \
-         other node can substitute for a replica"
+        "the cluster limits each key's fallbacks to {limit} per region (--fallbacks-max), and too \
+         few of this key's replicas and fallbacks are available"
     );
     if failure.advice.is_empty() {
         failure.advice = "retry when the key's replicas or fallbacks are available".into();
