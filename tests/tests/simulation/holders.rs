@@ -250,13 +250,20 @@ fn rule_4_hint_from_before_the_limit_cannot_resurrect_a_value() {
 /// Reads the key through `readers` with a layout that no other node has, and then crashes all nodes.
 fn read_with_unknown_layout_and_crash(setup: &mut Setup, readers: &[usize]) {
     setup.put(0, 3).unwrap();
-    let others = (0..NODES).filter(|node| !readers.contains(node));
-    let nodes = Vec::from_iter(others.map(|node| setup.simulation.node(node)));
-    let _locks = Vec::from_iter(
-        nodes.iter().map(|it| setup.simulation.block_on(it.layouts.changing.lock())),
+    // A node cannot install the layout while its lock is held.
+    let nodes = setup.simulation.running_nodes();
+    let mut locks = Vec::from_iter(
+        nodes.iter().map(|it| Some(setup.simulation.block_on(it.layouts.changing.lock()))),
     );
+    locks[readers[0]] = None;
     setup.simulation.create_keyspace(readers[0], make_keyspace("other", Mode::Strict));
-    assert!(readers.iter().all(|reader| setup.has_value(*reader)));
+    for &reader in readers {
+        locks[reader] = None;
+        eventually("the reader to install the layout", || {
+            nodes[reader].cluster().unwrap().keyspace("other").ok().map(drop)
+        });
+        assert!(setup.has_value(reader));
+    }
     setup.crash(&Vec::from_iter(0..NODES));
 }
 
