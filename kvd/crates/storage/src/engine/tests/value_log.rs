@@ -103,7 +103,10 @@ fn space_of_overwritten_and_deleted_values_is_reclaimed() {
             store.coordinate(make_key(&format!("k{name}")), intent, None, 1000, Actor(7));
         synced.blocking_recv().unwrap().unwrap();
     }
-    let is_small = || list_segment_files(dir.path()).len() as u64 * OPTIONS.segment_bytes < 7 << 20;
+    // Each checkpoint ends a segment early, so the number of files varies. Their size is bounded by
+    // the live data, two segments of dead data, the active segment and their unused tails.
+    let size = |path| std::fs::metadata(path).map_or(0, |file| file.len());
+    let is_small = || list_segment_files(dir.path()).into_iter().map(size).sum::<u64>() < 5 << 20;
     let until = clock::now() + Duration::from_secs(60);
     while !is_small() {
         run_checkpoint(&store);
