@@ -266,6 +266,14 @@ impl SyscallFault {
         Self::inject(pid, call, &fault, Some(file)).expect("failed to attach strace")
     }
 
+    /// Kills process `pid` when it invokes the system call `call` on `file`, before the call takes
+    /// effect. The file does not have to exist yet.
+    pub fn kill_at(pid: u32, call: &str, file: &Path) -> Self {
+        STRACE.assert_declared();
+        Self::inject(pid, call, "error=EIO:signal=KILL", Some(file))
+            .expect("failed to attach strace")
+    }
+
     /// Checks that strace is permitted to attach to a sibling process, which fault injection
     /// requires.
     pub(crate) fn probe() -> Result<(), UnmetRequirement> {

@@ -5,10 +5,12 @@ use proto::v1::{DeleteRequest, GetReply, GetRequest, PutRequest};
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
+use tests::eventually;
+use tests::faults::SyscallFault;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::topology::{apply_changes, make_quorum_change, make_remove_change, wait_until_op_done};
-use tests::{eventually, try_three_times};
 
 /// Returns a distinctive value that can be located in a data file.
 pub(super) fn make_marker_value(i: usize) -> String {
@@ -481,38 +483,32 @@ fn compaction_reclaims_space_while_the_node_serves_requests() {
     assert_value(&cluster, &client, KEYS, Some(&make_large_value(KEYS, round, 50_000)));
 }
 
-#[test]
+#[test(needs(STRACE))]
 fn crash_during_compaction_loses_no_data_and_leaves_no_temp_files() {
     const KEYS: usize = 300;
+    // Small values are stored in the database files, and large values in the log.
+    let value = |i| make_large_value(i, 1, [100, 150_000][i % 2]);
     let (mut cluster, client) = start_single_node();
     for i in 0..KEYS {
-        overwrite_by_index(&cluster, &client, i, make_large_value(i, 1, 150_000));
+        overwrite_by_index(&cluster, &client, i, value(i));
     }
     let store = cluster.nodes[0].data_dir.join("store");
-    // Retry until the kill interrupts a file, because one may have just been finished.
-    try_three_times("killing the node during a compaction", || {
-        run_ok(cluster.kvctl(&["compact", "start"]));
-        eventually("the compaction to create a temporary file", || {
-            (!list_compaction_temp_files(&store).is_empty()).then_some(())
-        });
-        cluster.nodes[0].kill();
-        if list_compaction_temp_files(&store).is_empty() {
-            cluster.nodes[0].start();
-            return Err("the file had just been finished".into());
+    // Interrupt one copy while it is being written, and one just before it replaces the original.
+    for (call, copy) in [("fdatasync", "shard-1.redb.new"), ("/^rename", "shard-2.redb.new")] {
+        let _fault = SyscallFault::kill_at(cluster.nodes[0].pid(), call, &store.join(copy));
+        run(cluster.kvctl(&["compact", "start"])); // the node may be killed before it responds
+        assert_eq!(cluster.nodes[0].wait_for_exit().signal(), Some(9));
+        assert_eq!(list_compaction_temp_files(&store), [copy]);
+
+        cluster.nodes[0].start();
+        cluster.wait_until_up(0, &["n1"]);
+        assert!(list_compaction_temp_files(&store).is_empty());
+        let status = fetch_compaction_status(&cluster);
+        assert_eq!(status["state"], "never", "the compaction must not resume");
+        let client = cluster.client(0);
+        for i in 0..KEYS {
+            assert_value(&cluster, &client, i, Some(&value(i)));
         }
-        Ok(())
-    });
-    cluster.nodes[0].start();
-    cluster.wait_until_up(0, &["n1"]);
-    assert!(list_compaction_temp_files(&store).is_empty());
-    assert_eq!(
-        fetch_compaction_status(&cluster)["state"],
-        "never",
-        "the compaction must not resume"
-    );
-    let client = cluster.client(0);
-    for i in 0..KEYS {
-        assert_value(&cluster, &client, i, Some(&make_large_value(i, 1, 150_000)));
     }
 }
 
