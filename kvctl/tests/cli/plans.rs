@@ -528,7 +528,7 @@ fn drain_and_wait_commands_poll_until_node_reaches_state() {
     let late = run_kvctl(&node.address, &args);
     assert_failure(&late, 7);
     assert!(
-        stderr_text(&late).contains("  why    may be missing writes\n"),
+        stderr_text(&late).contains("  why    n1 may be missing writes\n"),
         "{}",
         stderr_text(&late)
     );
@@ -541,7 +541,7 @@ fn drain_and_wait_commands_poll_until_node_reaches_state() {
     };
     let list = run_kvctl(&node.address, &["nodes", "list"]);
     assert!(as_utf8(&list.stdout).contains("up, joining, draining"), "{}", as_utf8(&list.stdout));
-    assert!(stderr_text(&run_kvctl(&node.address, &args)).contains("  why    is joining\n"));
+    assert!(stderr_text(&run_kvctl(&node.address, &args)).contains("  why    n1 is joining\n"));
     node.plans.lock().unwrap().node.membership = Membership::Member as i32;
     assert_exit(&run_kvctl(&node.address, &args), 0);
 }

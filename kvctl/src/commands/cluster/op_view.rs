@@ -6,16 +6,19 @@ use crate::output::table::{Cell, Table, Tone};
 use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use proto::duration;
-use proto::format::{counted, percent, size, size_progress};
+use proto::format::{counted, size, size_progress};
 use proto::op::{is_over, progress, stuck_count};
-use proto::plan::SUMMARIZED_ABOVE_NODES;
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, Stuck};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Prefix of the operation names that kvctl generates.
 pub(crate) const GENERATED_NAME_PREFIX: &str = "kvctl-";
+
+/// Maximum number of entries shown in each of an operation's lists without `-o wide`.
+const ENTRIES_SHOWN: usize = 12;
 
 /// The JSON output for an admin operation, such as adding a node.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -322,32 +325,66 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
         head += &format!("  ring {}", layout.depth);
     }
     let mut lines = vec![head];
-    lines.extend(op.lines.iter().map(|line| format!("  {line}")));
+    lines.extend(format_list(settings, &op.lines, "change", String::clone));
     if op.state() != OpState::Cancelled {
         let done = format!("  {}%  {}", progress_percent(op), format_progress_details(op));
         lines.push(done.trim_end().to_owned());
     }
     let (warning, arrow) = if settings.ascii { ("!", "->") } else { ("▲", "→") };
-    let share = |node: &MoveNode| {
-        let shares = [node.share_before, node.share_now, node.share_after].map(percent);
-        format!("  share  {}  {}", node.node, shares.join(&format!(" {arrow} ")))
-    };
+    let change = |node: &MoveNode| (node.share_after - node.share_before).abs();
     let mut nodes = Vec::from_iter(&op.nodes);
-    if nodes.len() > SUMMARIZED_ABOVE_NODES && settings.format != Format::Wide {
-        let change = |node: &MoveNode| (node.share_after - node.share_before).abs();
+    if settings.format != Format::Wide {
+        nodes.retain(|node| change(node) > f64::EPSILON);
         proto::sort::by(&mut nodes, |a, b| change(b).total_cmp(&change(a)));
-        nodes.truncate(SUMMARIZED_ABOVE_NODES);
     }
-    let more = op.nodes.len() - nodes.len();
-    lines.extend(nodes.into_iter().map(share));
-    lines.extend((more > 0).then(|| format!("  ({more} more with -o wide)")));
+    lines.extend(format_list(settings, &nodes, "share", |node| format_share(node, arrow)));
     let stuck =
-        |stuck: &Stuck| format!("  {warning} stuck  {}", describe_stall(settings, stuck, now_ms));
-    lines.extend(op.stuck.iter().map(stuck));
+        |stuck: &Stuck| format!("{warning} stuck  {}", describe_stall(settings, stuck, now_ms));
+    lines.extend(format_list(settings, &op.stuck, "stall", stuck));
     if !op.unheard.is_empty() {
-        lines.push(format!("  {warning} no response  {}", op.unheard.join(", ")));
+        let (names, note) = limit_entries(settings, &op.unheard, "node");
+        lines.push(format!("  {warning} no response  {}", names.join(", ")));
+        lines.extend(note.map(|note| format!("  {note}")));
     }
     lines.iter().map(|line| escape_control_chars(line) + "\n").collect()
+}
+
+/// Returns the entries to show and, if any are omitted, a note that counts them.
+fn limit_entries<'a, T>(
+    settings: &Settings,
+    entries: &'a [T],
+    noun: &str,
+) -> (&'a [T], Option<String>) {
+    if settings.format == Format::Wide || entries.len() <= ENTRIES_SHOWN {
+        return (entries, None);
+    }
+    let omitted = counted((entries.len() - ENTRIES_SHOWN) as u64, &format!("more {noun}"));
+    (&entries[..ENTRIES_SHOWN], Some(format!("({omitted} with -o wide)")))
+}
+
+/// Formats a bounded list with one indented line per entry.
+fn format_list<T>(
+    settings: &Settings,
+    entries: &[T],
+    noun: &str,
+    describe: impl Fn(&T) -> String,
+) -> Vec<String> {
+    let (shown, note) = limit_entries(settings, entries, noun);
+    shown.iter().map(describe).chain(note).map(|line| format!("  {line}")).collect()
+}
+
+/// Formats a node's initial, current and final share with enough decimals to show the change. With
+/// thousands of nodes, one decimal would round every share to 0.0%.
+fn format_share(node: &MoveNode, arrow: &str) -> String {
+    let change = (node.share_after - node.share_before).abs();
+    let smallest = if change > f64::EPSILON { change } else { node.share_after };
+    let decimals = match smallest > 0.0 {
+        true => (-(smallest * 100.0).log10()).ceil().clamp(1.0, 6.0) as usize,
+        false => 1,
+    };
+    let shares = [node.share_before, node.share_now, node.share_after]
+        .map(|share| format!("{:.decimals$}%", share * 100.0));
+    format!("share  {}  {}", node.node, shares.join(&format!(" {arrow} ")))
 }
 
 /// Returns the operation's name if the user chose it, or `None` if kvctl generated the name.
@@ -366,10 +403,19 @@ fn describe_state(op: &Op) -> &'static str {
 }
 
 /// Builds a table of an operation's data transfers, grouped by source and destination node.
-pub(crate) fn build_transfer_table(settings: &Settings, op: &Op) -> Table {
+/// Also returns a note that counts the omitted rows, if there are any.
+pub(crate) fn build_transfer_table(settings: &Settings, op: &Op) -> (Table, Option<String>) {
+    let mut pairs = Vec::from_iter(&op.pairs);
+    if pairs.len() > ENTRIES_SHOWN {
+        // Blocked and active transfers come first so that they are the last to be omitted.
+        proto::sort::by_key(&mut pairs, |pair| {
+            (pair.copies_done >= pair.copies_total, pair.why.is_empty(), pair.moving.is_empty())
+        });
+    }
+    let (shown, note) = limit_entries(settings, &pairs, "row");
     let mut table = Table::new(&["FROM", "TO", "COPIES", "DATA", "RATE", "ETA", "STATE"])
         .with_optional_columns(&["RATE", "DATA", "ETA"]);
-    for pair in &op.pairs {
+    for &pair in shown {
         let done = pair.copies_done >= pair.copies_total;
         let eta = (pair.eta_ms > 0).then(|| duration::format(Duration::from_millis(pair.eta_ms)));
         table.add_row(vec![
@@ -382,7 +428,7 @@ pub(crate) fn build_transfer_table(settings: &Settings, op: &Op) -> Table {
             format_transfer_state_cell(settings, pair),
         ]);
     }
-    table
+    (table, note)
 }
 
 fn format_transfer_state_cell(settings: &Settings, pair: &MovePair) -> Cell {
@@ -395,8 +441,18 @@ fn format_transfer_state_cell(settings: &Settings, pair: &MovePair) -> Cell {
     }
     match pair.moving.as_slice() {
         [] => "waiting".into(),
-        moving => moving.iter().map(describe_transfer).collect::<Vec<_>>().join(", ").into(),
+        [only] => describe_transfer(only).into(),
+        several => count_transfers_by_state(several).into(),
     }
+}
+
+/// Summarizes transfers in progress, such as `40 comparing, 2 copying`.
+fn count_transfers_by_state(transfers: &[Moving]) -> String {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for transfer in transfers {
+        *counts.entry(transfer.state.as_str()).or_default() += 1;
+    }
+    Vec::from_iter(counts.iter().map(|(state, count)| format!("{count} {state}"))).join(", ")
 }
 
 /// Describes a transfer in progress, such as `#77 copying 68%`.
@@ -515,8 +571,55 @@ n12   n13  3/10    3.0/11.0 GiB   9.0 MiB/s  ?    ▲ disk queue full
 ";
         let (settings, op) = (make_settings(false), sample_op());
         let text = format_heading(&settings, &op, 2_000_000)
-            + &build_transfer_table(&settings, &op).render_aligned(false, false);
+            + &build_transfer_table(&settings, &op).0.render_aligned(false, false);
         assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn transfers_between_two_nodes_are_counted_by_state() {
+        let moving = |state: &str| Moving { state: state.into(), ..Default::default() };
+        let moving = [vec![moving("copying"); 2], vec![moving("comparing"); 40]].concat();
+        let pair = MovePair { copies_total: 50, moving, ..Default::default() };
+        let cell = format_transfer_state_cell(&make_settings(true), &pair);
+        assert_eq!(cell, Cell::from("40 comparing, 2 copying"));
+    }
+
+    #[test]
+    fn unchanged_shares_are_omitted_and_small_changes_are_visible() {
+        let node = |name: &str, share_after: f64| MoveNode {
+            node: name.into(),
+            share_before: 0.000_05,
+            share_now: 0.000_05,
+            share_after,
+            ..Default::default()
+        };
+        let op = Op { nodes: vec![node("n1", 0.000_05), node("n2", 0.000_047)], ..sample_op() };
+        let mut settings = make_settings(true);
+        let text = format_heading(&settings, &op, 0);
+        assert!(text.contains("share  n2  0.0050% -> 0.0050% -> 0.0047%\n"), "{text}");
+        assert!(!text.contains("share  n1"), "{text}");
+        settings.format = Format::Wide;
+        assert!(format_heading(&settings, &op, 0).contains("share  n1  0.005% "));
+    }
+
+    #[test]
+    fn output_is_bounded_with_20000_nodes() {
+        const NODES: usize = 20_000;
+        let mut op = sample_op();
+        op.lines = vec![op.lines[0].clone(); NODES];
+        op.nodes = vec![op.nodes[0].clone(); NODES];
+        op.stuck = vec![op.stuck[0].clone(); NODES];
+        op.unheard = vec!["n2".to_owned(); NODES];
+        op.pairs = [vec![op.pairs[1].clone(); NODES - 3], op.pairs.clone()].concat();
+        let mut settings = make_settings(true);
+        let (table, note) = build_transfer_table(&settings, &op);
+        assert_eq!(note.unwrap(), "(19988 more rows with -o wide)");
+        let text = format_heading(&settings, &op, 0) + &table.render_aligned(false, false);
+        assert!(text.lines().count() < 60 && text.lines().all(|line| line.len() <= 100), "{text}");
+        assert_eq!(text.matches("(19988 more ").count(), 4, "{text}");
+        assert!(text.contains("! disk queue full") && text.contains("#77 copying"), "{text}");
+        settings.format = Format::Wide;
+        assert_eq!(limit_entries(&settings, &op.pairs, "row").0.len(), NODES);
     }
 
     #[test]

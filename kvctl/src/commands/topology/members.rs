@@ -2,6 +2,7 @@
 
 use super::init::build_new_members;
 use super::propose;
+use crate::args::format::Format;
 use crate::args::{
     AddNodesArgs, ApplyOptions, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs,
     ReplaceNodeArgs, SetNodeArgs, WaitCondition, WaitNodeArgs,
@@ -47,6 +48,31 @@ pub(crate) struct WaitResult {
     #[serde(rename = "for")]
     target: &'static str,
     waited_ms: u64,
+}
+
+/// The reason why the condition of `nodes wait` is not met.
+#[derive(Debug, PartialEq)]
+enum WaitReason {
+    /// The state of the awaited node, without the node's name, such as `is down`.
+    Node(String),
+    /// A complete sentence about other nodes, such as `n2 is stopping`.
+    Cluster(String),
+}
+
+impl WaitReason {
+    fn to_sentence(&self, node: &str) -> String {
+        match self {
+            Self::Node(state) => format!("{node} {state}"),
+            Self::Cluster(sentence) => sentence.clone(),
+        }
+    }
+
+    /// Returns the `why` field of the JSON error, which omits the awaited node's name.
+    fn into_json_text(self) -> String {
+        match self {
+            Self::Node(text) | Self::Cluster(text) => text,
+        }
+    }
 }
 
 pub(crate) async fn add(
@@ -241,7 +267,7 @@ pub(crate) async fn wait(
     let mut noted = start;
     loop {
         let view = fetch_wait_view(connection, &args).await;
-        let mut missing = "no node is responding".to_owned();
+        let mut missing = WaitReason::Cluster("no node is responding".to_owned());
         if let Some(view) = poller.handle_poll_result(connection, view).await? {
             match find_unmet_condition(&view, &args)? {
                 None => return print_wait_result(settings, &view, args, start.elapsed()),
@@ -255,7 +281,7 @@ pub(crate) async fn wait(
             noted = Instant::now();
             print_note(
                 settings,
-                &format!("{} {} {missing}", format_time_of_day(now_ms()), args.node),
+                &format!("{} {}", format_time_of_day(now_ms()), missing.to_sentence(&args.node)),
             );
         }
         if !poller.sleep_until_next_poll().await {
@@ -265,12 +291,16 @@ pub(crate) async fn wait(
                 args.node,
                 describe_wait_condition(args.target)
             );
-            return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", message)
-                .why(missing)
-                .advice(format!(
+            let why = match settings.format {
+                Format::Json | Format::Jsonl => missing.into_json_text(),
+                _ => missing.to_sentence(&args.node),
+            };
+            return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", message).why(why).advice(
+                format!(
                     "start any node that is down, or increase --timeout\nkvctl nodes show {}",
                     quoted(&args.node)
-                )));
+                ),
+            ));
         }
     }
 }
@@ -292,14 +322,14 @@ async fn fetch_wait_view(
 fn find_unmet_condition(
     view: &ClusterView,
     args: &WaitNodeArgs,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<WaitReason>, Failure> {
     if args.target == WaitCondition::Left {
         let there = view.nodes.iter().any(|node| node.name == args.node);
-        return Ok(there.then(|| "is still in the cluster".to_owned()));
+        return Ok(there.then(|| WaitReason::Node("is still in the cluster".to_owned())));
     }
     let node = nodes::find_node(view, &args.node)?;
     Ok(match args.target {
-        WaitCondition::Up | WaitCondition::Left => explain_not_up(node),
+        WaitCondition::Up | WaitCondition::Left => explain_not_up(node).map(WaitReason::Node),
         WaitCondition::InSync => explain_not_in_sync(view, node),
     })
 }
@@ -318,23 +348,24 @@ fn explain_not_up(node: &NodeView) -> Option<String> {
     fresh_view::describe_unreliability(node)
 }
 
-fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
-    if let Some(words) = explain_not_up(node) {
-        return Some(words);
+fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<WaitReason> {
+    if let Some(state) = explain_not_up(node) {
+        return Some(WaitReason::Node(state));
     }
     let membership = nodes::membership_name(node.membership());
     if membership != nodes::MEMBER {
-        return Some(format!("is {membership}"));
+        return Some(WaitReason::Node(format!("is {membership}")));
     }
     if node.stats.as_ref().is_some_and(|stats| stats.lost_data) {
-        return Some("lost data and is not in sync yet".to_owned());
+        return Some(WaitReason::Node("lost data and is not in sync yet".to_owned()));
     }
-    // An unresponsive node may hold hints for this node. A node without a connection to this node
-    // cannot tolerate the loss of another node.
-    if let Some(words) =
-        fresh_view::describe_unreliable_nodes(view).or_else(|| describe_missing_link(view, node))
-    {
-        return Some(words);
+    // An unresponsive node may hold hints for this node.
+    if let Some(sentence) = fresh_view::describe_unreliable_nodes(view) {
+        return Some(WaitReason::Cluster(sentence));
+    }
+    // A node without a connection to this node cannot tolerate the loss of another node.
+    if let Some(state) = describe_missing_link(view, node) {
+        return Some(WaitReason::Node(state));
     }
     let reason = match &node.lag {
         Some(lag) if lag.since_ms > 0 => {
@@ -344,10 +375,10 @@ fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
         Some(lag) if lag::is_known(lag) => return None,
         _ => "may be missing writes".to_owned(),
     };
-    Some(match node.lag.as_ref().filter(|lag| !lag.unheard.is_empty()) {
+    Some(WaitReason::Node(match node.lag.as_ref().filter(|lag| !lag.unheard.is_empty()) {
         Some(lag) => format!("{reason}; {}", describe_blocking_nodes(&lag.unheard)),
         None => reason,
-    })
+    }))
 }
 
 /// Names the nodes that have not reported whether they hold hints for the awaited node.
@@ -421,7 +452,23 @@ mod tests {
     }
 
     fn find_unmet_condition_for_node(node: NodeView, target: WaitCondition) -> Option<String> {
-        find_unmet_condition(&make_view(node), &WaitNodeArgs { node: "n1".into(), target }).unwrap()
+        let args = WaitNodeArgs { node: "n1".into(), target };
+        find_unmet_condition(&make_view(node), &args).unwrap().map(WaitReason::into_json_text)
+    }
+
+    #[test]
+    fn wait_reason_has_exactly_one_subject() {
+        let explain = |view: &ClusterView, target: WaitCondition| {
+            let args = WaitNodeArgs { node: "n1".into(), target };
+            find_unmet_condition(view, &args).unwrap().unwrap().to_sentence("n1")
+        };
+        let down = make_view(NodeView { state: NodeState::Down as i32, ..Default::default() });
+        assert_eq!(explain(&down, WaitCondition::Up), "n1 is down");
+        assert_eq!(explain(&down, WaitCondition::Left), "n1 is still in the cluster");
+        let up = NodeView { state: NodeState::Up as i32, ..Default::default() };
+        let mut view = make_view(up.clone());
+        view.nodes.push(NodeView { name: "n2".into(), silent: "timed out".into(), ..up });
+        assert_eq!(explain(&view, WaitCondition::InSync), "n2 is not responding: timed out");
     }
 
     #[test]

@@ -23,17 +23,22 @@ pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Resu
         );
     }
     let heading = op_view::format_heading(settings, op, now_ms());
-    if op.pairs.is_empty() && matches!(settings.format, Format::Table | Format::Wide | Format::Raw)
-    {
+    let is_text = matches!(settings.format, Format::Table | Format::Wide | Format::Raw);
+    if op.pairs.is_empty() && is_text {
         return output::write(heading.as_bytes());
     }
+    let (table, note) = op_view::build_transfer_table(settings, op);
     let answer = CommandResult {
         envelope: &Envelope::from_view(SCHEMA, view, OpJson::from_proto(op)),
         heading,
-        table: op_view::build_transfer_table(settings, op),
+        table,
         names: vec![op.id.clone()],
     };
-    answer.print(settings)
+    answer.print(settings)?;
+    match note {
+        Some(note) if is_text => output::write(format!("{note}\n").as_bytes()),
+        _ => Ok(()),
+    }
 }
 
 /// Prints a newly started operation when the command does not wait for completion. In
