@@ -26,6 +26,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
 
 /// Capacity of the channel that carries events to the UI event loop. The network task blocks while
 /// the channel is full.
@@ -367,14 +368,25 @@ async fn connect_to_node(
             return Err((endpoint, reason));
         }
     };
-    let request = proto::page::GetClusterPage(GetClusterRequest::default(), page.to_proto());
-    let response = timeout(RESPONSE_TIMEOUT, client.call(request, None)).await;
+    let response = timeout(RESPONSE_TIMEOUT, fetch_first_sample(&client, page)).await;
     match response {
         Ok(Ok(view)) => Ok(NodeConnection { endpoint, client, view }),
         Ok(Err(status)) => Err((endpoint, status.message().to_owned())),
         Err(_) => {
             Err((endpoint, format!("did not respond within {} s", RESPONSE_TIMEOUT.as_secs())))
         }
+    }
+}
+
+/// Fetches `page`, or the default page if the node rejects it. The page's region or zone may have
+/// been removed, which the dashboard can learn only from a sample.
+async fn fetch_first_sample(client: &Client, page: &PageQuery) -> Result<ClusterView, Status> {
+    let request = |page| proto::page::GetClusterPage(GetClusterRequest::default(), page);
+    match client.call(request(page.to_proto()), None).await {
+        Err(status) if status.code() == Code::InvalidArgument => {
+            client.call(request(PageQuery::default().to_proto()), None).await
+        }
+        response => response,
     }
 }
 

@@ -6,6 +6,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod details;
+mod failures;
 mod filter;
 mod history;
 mod lag;

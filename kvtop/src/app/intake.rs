@@ -67,6 +67,7 @@ impl App {
                     Some(cluster) => cluster.apply_sample(*view, self.now, self.interval),
                     None => self.live = Some(Cluster::new(*view, self.now)),
                 }
+                self.reset_obsolete_page();
                 self.update_order();
             }
         }

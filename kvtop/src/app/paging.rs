@@ -70,6 +70,16 @@ impl App {
         }
     }
 
+    /// Returns to the first page if the chosen region or zone has been removed or renamed, because
+    /// every node would reject the next request for it.
+    pub(super) fn reset_obsolete_page(&mut self) {
+        let Some(live) = &self.live else { return };
+        if !live.zone_summary().iter().any(|row| self.paging.query.is_narrowed_to(row)) {
+            self.paging = Paging::default();
+            self.show_notice("the selected region or zone no longer exists".into());
+        }
+    }
+
     pub(super) fn change_page(&mut self, action: PageAction) {
         let Some(live) = self.live.as_mut().filter(|live| live.view.sparse) else { return };
         if self.permissions == Permissions::None {

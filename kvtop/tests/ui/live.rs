@@ -7,7 +7,7 @@ use kvtop::change::{AdminAction, AdminRequest, AdminResponse};
 use kvtop::event::{Event, FeedEvent};
 use kvtop::feed;
 use kvtop::keymap::Action;
-use kvtop::state::Millis;
+use kvtop::state::{DetailQuery, Millis, PageQuery};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Plan, Rebalance};
 use std::sync::Arc;
@@ -228,4 +228,13 @@ async fn wait_for_response(feed: &mut feed::FeedHandle, request_id: u64) -> Admi
         }
     });
     answered.await.expect("timed out waiting for the response")
+}
+
+#[tokio::test]
+async fn feed_connects_even_if_its_page_is_rejected() {
+    let (fakes, _scene) = cluster(&[]);
+    let mut session = HeadlessDashboard::start(&fakes[0].address, 250);
+    let page = PageQuery { region: "removed".into(), ..Default::default() };
+    session.feed.set_details(DetailQuery { page, ..Default::default() });
+    session.run_until("a sample", |app| app.samples > 0).await;
 }

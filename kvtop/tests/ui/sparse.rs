@@ -164,3 +164,62 @@ fn replicas_outside_the_page_are_not_unknown_or_leaving() {
     let ring = frame(&app, 160, 50);
     assert!(ring.contains("n2 ") && !ring.contains("n2?") && !ring.contains("leaving"), "{ring}");
 }
+
+fn app_with_view(view: ClusterView) -> App {
+    let mut app = App::new(&[], 1_000, START);
+    sample(&mut app, view, START);
+    app
+}
+
+#[test]
+fn many_zones_do_not_displace_nodes_or_hide_an_unhealthy_region() {
+    let zone = |at: u32| ZoneView {
+        region: format!("r{}", at / 5),
+        zone: format!("z{}", at % 5),
+        nodes: 10,
+        nodes_up: 10 - u32::from(at == 39),
+        ..Default::default()
+    };
+    let mut view = ClusterView { zones: (0..40).map(zone).collect(), ..page(0..12, 0) };
+    view.verdict = Scene::new(12, &[7]).view(0).verdict;
+    let app = app_with_view(view);
+    for (width, height) in [(60, 24), (80, 24), (80, 28), (110, 32), (120, 37), (160, 50)] {
+        let frame = frame(&app, width, height);
+        let is_listed = |node: &u32| frame.contains(&format!("\n│ n{node} "));
+        assert!((1..=12).filter(is_listed).count() >= 6, "{frame}");
+        assert!(frame.contains("\n r7 "), "{frame}");
+    }
+}
+
+#[test]
+fn failing_partitions_are_marked_although_default_has_all_replicas() {
+    let mut view = page(0..12, 0);
+    let mut other = view.keyspaces[0].clone();
+    other.keyspace.as_mut().unwrap().name = "orders".into();
+    other.puts_fail = 1;
+    view.keyspaces.push(other);
+    let older_kvd = frame(&app_with_view(view.clone()), 110, 32);
+    assert!(older_kvd.contains(" 00 ??????") && older_kvd.contains("? may fail"), "{older_kvd}");
+
+    let mut bitmap = vec![0_u8; 16];
+    bitmap[1] = 0b10; // Partition 9, which is in the fifth cell.
+    view.failing_partitions = bitmap.into();
+    let app = app_with_view(view);
+    let (large, small) = (frame(&app, 110, 32), frame(&app, 80, 24));
+    assert!(large.contains(" 00 ····F···") && large.contains("F failing"), "{large}");
+    assert!(large.contains("Live replicas: keyspace default"), "{large}");
+    assert!(small.contains("failing partitions✖ 1 "), "{small}");
+}
+
+#[test]
+fn page_is_reset_when_its_zone_is_removed() {
+    let mut app = app_with_page(0..4);
+    press(&mut app, Action::Page(PageAction::PreviousZone));
+    sample(&mut app, page(0..4, 3), START + 3_000);
+    assert_eq!(app.required_details().page.zone, "b");
+    let mut view = page(0..0, 4);
+    view.zones.pop();
+    sample(&mut app, view, START + 4_000);
+    assert_eq!(app.required_details().page, PageQuery::default());
+    assert!(app.notice().is_some());
+}

@@ -20,6 +20,13 @@ use ratatui_core::style::Style;
 /// omitted nodes.
 const TABLE_MIN: u16 = 3;
 
+/// Minimum height of the node table in a sparse cluster, where it competes with the zone table. It
+/// fits six nodes.
+const SPARSE_TABLE_MIN: u16 = 8;
+
+/// Number of lines that a layout with several panes must leave for the zone table.
+const ZONES_MIN: u16 = 4;
+
 /// Number of lines reserved for charts, regardless of the number of nodes.
 const CHARTS_MIN: u16 = 5;
 
@@ -59,11 +66,10 @@ fn draw_single_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) 
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
-    let body = zones::draw(app, cluster, theme, body, buf);
     draw_summary_and_table(app, cluster, theme, false, body, buf);
 }
 
-/// Draws a line of request rates and a line of live replica counts, followed by the node table.
+/// Draws the zone table, a line of request rates, a line of live replica counts and the node table.
 fn draw_summary_and_table(
     app: &App,
     cluster: &Cluster,
@@ -72,6 +78,8 @@ fn draw_summary_and_table(
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
+    // Reserve the two summary lines and the node table with its borders.
+    let body = zones::draw(app, cluster, theme, 4 + SPARSE_TABLE_MIN, body, buf);
     let max_width = usize::from(body.width);
     draw_text(
         buf,
@@ -104,16 +112,36 @@ fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
-    let body = zones::draw(app, cluster, theme, body, buf);
+    draw_standard_panes(app, cluster, theme, body, buf);
+}
+
+fn min_table_height(cluster: &Cluster) -> u16 {
+    if cluster.view.sparse { SPARSE_TABLE_MIN } else { TABLE_MIN }
+}
+
+fn draw_standard_panes(
+    app: &App,
+    cluster: &Cluster,
+    theme: &Theme,
+    body: Rect,
+    buf: &mut Canvas<'_>,
+) {
     let copies = ring_health::replicas_pane_height(cluster).clamp(4, 6);
-    let strip = 1;
-    if body.height < 5 + copies + strip + TABLE_MIN {
+    let (strip, table_min) = (1, min_table_height(cluster));
+    // The log pane is excluded, because it yields to the zone table.
+    let fixed = 4 + copies + strip;
+    let spare_min = if cluster.view.sparse { ZONES_MIN } else { 1 };
+    if body.height < fixed + table_min + spare_min {
         return draw_summary_and_table(app, cluster, theme, true, body, buf);
     }
-    let free = body.height.saturating_sub(5 + copies + strip);
-    let table = nodes::preferred_height(app).min(free.saturating_sub(2)).max(TABLE_MIN);
-    let events = free.saturating_sub(table);
-    let bands = [
+    let body = zones::draw(app, cluster, theme, fixed + table_min, body, buf);
+    let free = body.height - fixed;
+    let has_log = !cluster.view.sparse || free >= table_min + 2;
+    let table = match has_log {
+        true => nodes::preferred_height(app).min(free.saturating_sub(3)).max(table_min),
+        false => free,
+    };
+    let mut bands = vec![
         PaneRow::pair(
             ring_health::format_replicas_title(cluster),
             request_rates::format_title(app, cluster),
@@ -121,14 +149,18 @@ fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         ),
         PaneRow::single(chrome::format_list_title(app, "Nodes", "problems first"), table),
         PaneRow::single(format_strip_title(cluster, body, strip), strip),
-        PaneRow::single("Log, newest first", events),
     ];
+    if has_log {
+        bands.push(PaneRow::single("Log, newest first", free.saturating_sub(table + 1)));
+    }
     let inside = draw_panes(app, &bands, true, body, theme, buf);
     ring_health::draw_replica_histogram(cluster, theme, inside[0], buf);
     request_rates::render(app, cluster, theme, inside[1], buf);
     nodes::render(app, cluster, theme, inside[2], false, buf);
     ring_health::draw_strip(cluster, theme, inside[3], buf);
-    event_log::render(cluster, theme, inside[4], buf);
+    if has_log {
+        event_log::render(cluster, theme, inside[4], buf);
+    }
     dim_if_stale(app, body, buf);
 }
 
@@ -138,15 +170,17 @@ fn draw_with_charts(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) 
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
-    let body = zones::draw(app, cluster, theme, body, buf);
     let copies = ring_health::replicas_pane_height(cluster).clamp(4, 8);
     let strip = ring_health::strip_height(cluster, body.width.saturating_sub(2)).min(8);
-    // Subtract the borders of all panes except the charts.
-    let free = body.height.saturating_sub(4 + copies + strip);
-    if cluster.view.sparse && free < TABLE_MIN + CHARTS_MIN {
-        return draw_summary_and_table(app, cluster, theme, true, body, buf);
+    // Include the borders of all panes except the charts.
+    let (fixed, table_min) = (4 + copies + strip, min_table_height(cluster));
+    let reserved = fixed + table_min + CHARTS_MIN;
+    if cluster.view.sparse && body.height < reserved + ZONES_MIN {
+        return draw_standard_panes(app, cluster, theme, body, buf);
     }
-    let table = nodes::preferred_height(app).min(free.saturating_sub(CHARTS_MIN)).max(TABLE_MIN);
+    let body = zones::draw(app, cluster, theme, reserved, body, buf);
+    let free = body.height.saturating_sub(fixed);
+    let table = nodes::preferred_height(app).min(free.saturating_sub(CHARTS_MIN)).max(table_min);
     let trends = Trends::for_cluster(app, cluster);
     let charts = trends.build_pane_rows(body.width, free.saturating_sub(table));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();

@@ -13,6 +13,7 @@ use std::ops::Range;
 /// Returns the title of the live replicas pane.
 pub(crate) fn format_replicas_title(cluster: &Cluster) -> String {
     match cluster.live_replicas() {
+        Some(_) if cluster.view.keyspaces.len() > 1 => "Live replicas: keyspace default".into(),
         Some(replicas) => format!("Live replicas of {} partitions", replicas.partition_count()),
         None => "Live replicas".into(),
     }
@@ -48,7 +49,7 @@ pub(crate) fn draw_replica_histogram(
 
 /// Formats a one-line histogram of partitions by live replica count. For example, `replicas 3/3 96
 /// 2/3▲ 32` means that 96 partitions have three live replicas and 32 have two. Empty buckets are
-/// omitted.
+/// omitted. The number of failing partitions, if any, comes first.
 pub(crate) fn format_summary_line(cluster: &Cluster) -> String {
     let Some(replicas) = cluster.live_replicas() else {
         return "replicas ?".into();
@@ -62,7 +63,11 @@ pub(crate) fn format_summary_line(cluster: &Cluster) -> String {
             format!("{live}/{}{mark} {}", replicas.n, replicas.count[live])
         })
         .collect();
-    format!("replicas {}", counted.join("  "))
+    let failing = match cluster.failing_partition_count() {
+        0 => String::new(),
+        count => format!("failing partitions{} {count}  ", severity_symbol(Severity::Critical)),
+    };
+    format!("{failing}replicas {}", counted.join("  "))
 }
 
 /// Formats the title of the partition strip. A legend is included if it fits in `max_width`
@@ -79,6 +84,11 @@ pub(crate) fn format_strip_title(
     let description = match partitions_per_cell(replicas.partition_count(), area_width, rows) {
         0 | 1 => "Ring 00..ff".to_owned(),
         each => format!("Ring 00..ff, cell = worst of {each}"),
+    };
+    let description = match cluster.failing_partition_count() {
+        0 if cluster.has_unlocated_failures() => format!("{description}   ? may fail"),
+        0 => description,
+        _ => format!("{description}   F failing"),
     };
     let full = format!("{description}   {}", format_legend(&replicas));
     if width(&full) <= max_width { full } else { description }
@@ -101,15 +111,22 @@ pub(crate) fn partitions_per_cell(partitions: usize, width: u16, rows: u16) -> u
 }
 
 /// Draws the ring as rows of cells. Each cell shows the lowest live replica count among the
-/// partitions that it covers.
+/// partitions that it covers, unless requests fail in one of them despite its live replicas.
 pub(crate) fn draw_strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let (Some(replicas), false) = (cluster.live_replicas(), area.is_empty()) else {
         return;
     };
     let live = &cluster.view.live_copies;
+    let is_uncertain = cluster.has_unlocated_failures();
     draw_cells(live.len(), theme, area, buf, |part| {
+        let is_failing = part.clone().any(|at| cluster.is_partition_failing(at));
         let worst = usize::from(live[part].iter().copied().min().unwrap_or(0)).min(replicas.n);
-        (select_glyph(&replicas, worst), theme.severity_style(replicas.severity(worst)))
+        let (glyph, severity) = match replicas.severity(worst) {
+            _ if is_failing && worst > 0 => ("F", Severity::Critical),
+            Severity::Ok if is_uncertain => ("?", Severity::Unknown),
+            severity => (select_glyph(&replicas, worst), severity),
+        };
+        (glyph, theme.severity_style(severity))
     });
 }
 

@@ -48,19 +48,29 @@ fn format_problems(nodes: u32) -> Cell {
     }
 }
 
-/// Draws the table in at most 40% of `body` if the cluster is sparse. Returns the remaining area.
+fn is_healthy(row: &ZoneView) -> bool {
+    row.nodes_up >= row.nodes && row.nodes_disk_full == 0 && row.nodes_lost_data == 0
+}
+
+/// Draws the table if the cluster is sparse, and returns the remaining area. The table uses at most
+/// 40% of `body`, and shrinks or disappears to leave `reserved` lines.
 pub(crate) fn draw(
     app: &App,
     cluster: &Cluster,
     theme: &Theme,
+    reserved: u16,
     body: Rect,
     buf: &mut Canvas<'_>,
 ) -> Rect {
-    let height_max = body.height.saturating_mul(2) / 5;
+    let height_max = (body.height.saturating_mul(2) / 5).min(body.height.saturating_sub(reserved));
     if !cluster.view.sparse || height_max < HEIGHT_MIN {
         return body;
     }
-    let rows = cluster.zone_summary();
+    let mut rows = cluster.zone_summary();
+    // While the user steps through the zones, the rows must stay in the order of the steps.
+    if rows.len() >= usize::from(height_max) && app.paging.query.is_narrowed_to(&rows[0]) {
+        proto::sort::by_key(&mut rows, is_healthy);
+    }
     let height = (rows.len() + 1).min(usize::from(height_max)) as u16;
     let selected = rows.iter().position(|row| app.paging.query.is_narrowed_to(row));
     let table = RowTable { rows: &rows, from: 0, selected, noun: "rows", columns: &COLUMNS };

@@ -8,6 +8,7 @@ use super::availability::{NodeStates, NodeStatesView, Partition, iter_view_regio
 use super::summary::{QuorumMargins, compute_margins};
 use crate::placement::history::History;
 use crate::placement::layout::{Keyspace, Member, Mode, REPLICAS_MAX, RegionId};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of bits that one replica occupies in a pattern.
@@ -90,6 +91,32 @@ pub fn compute_keyspace_margins(
     compute_margins(keyspace, all)
 }
 
+/// Returns a bitmap, least significant bit first, of the partitions in which some requests of any
+/// keyspace fail. It is empty if `margins` count no failures, so a healthy ring needs no sweep.
+pub fn find_failing_partitions(
+    history: &History,
+    margins: &[(&Keyspace, QuorumMargins)],
+    states: &NodeStates,
+) -> Vec<u8> {
+    let failing = margins.iter().filter(|(_, it)| it.gets_fail + it.puts_fail > 0);
+    let failing = BTreeSet::from_iter(failing.map(|(keyspace, _)| keyspace.id()));
+    let bitmap = RefCell::new(Vec::<u8>::new());
+    map_keyspaces(history, |keyspace| {
+        if !failing.contains(&keyspace.id()) {
+            return;
+        }
+        let flags = map_partitions(history, keyspace, states, |partition, nodes| {
+            partition.availability(nodes).has_failures()
+        });
+        let mut bitmap = bitmap.borrow_mut();
+        bitmap.resize(flags.len().div_ceil(8), 0);
+        for (at, fails) in flags.into_iter().enumerate() {
+            bitmap[at / 8] |= u8::from(fails) << (at % 8);
+        }
+    });
+    bitmap.into_inner()
+}
+
 /// Returns the pairs of a keyspace and a region in which some of that keyspace's requests fail.
 pub fn find_failing_keyspaces<'a>(
     history: &'a History,
@@ -170,6 +197,24 @@ mod tests {
                 assert_equivalent(&history, &states, |it, nodes| {
                     (it.is_below_quorum(nodes), it.count_live_copies(&states.up))
                 });
+            }
+        }
+    }
+
+    #[test]
+    fn partition_fails_if_one_region_has_no_quorum() {
+        let [_, history] = build_histories(Mode::Strict, false);
+        let keyspace = history.head().keyspace("default").unwrap();
+        for down in [0, 1] {
+            let up = build_states(&history, down).up;
+            let states = NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() };
+            let margins = [(keyspace, compute_keyspace_margins(&history, keyspace, &states))];
+            let bitmap = find_failing_partitions(&history, &margins, &states);
+            assert_eq!(bitmap.is_empty(), down == 0);
+            // The failed node is in the region that needs both of its replicas.
+            for (at, partition) in iter_partitions(&history, keyspace).enumerate() {
+                let fails = bitmap.get(at / 8).is_some_and(|byte| (byte >> (at % 8)) & 1 == 1);
+                assert_eq!(fails, partition.count_live_copies(&states.up) < 5, "partition {at}");
             }
         }
     }

@@ -13,7 +13,7 @@ use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::count_live_copies;
 use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
-use kvd_core::health::sweep::{compute_keyspace_margins, map_keyspaces};
+use kvd_core::health::sweep::{compute_keyspace_margins, find_failing_partitions, map_keyspaces};
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use kvd_core::placement::layout::{Keyspace, Layout, Member, TableKey};
@@ -53,7 +53,7 @@ pub(super) fn build_selected_view(
 }
 
 /// Builds the cluster view for a metrics scrape. It omits events, `seen_by` lists, the lag of other
-/// nodes, live copies and the keyspaces that need each region. The caller must offload the call.
+/// nodes, per-partition data and the keyspaces that need each region. The caller must offload it.
 pub fn build_local_view(node: &Node) -> ClusterView {
     let Ok(cluster) = node.cluster() else { return build_blank_node_view(node, u64::MAX) };
     let mut view = build_view(node, &cluster, u64::MAX, Detail::Metrics);
@@ -99,6 +99,10 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         verdict: Some(add_hot_key_warning(add_stalled_operation_warning(verdict, &ops), &nodes)),
         live_copies: match detail {
             Detail::Status => count_live_copies(history, reference, &present.up).into(),
+            Detail::Metrics => Default::default(),
+        },
+        failing_partitions: match detail {
+            Detail::Status => find_failing_partitions(history, &keyspaces, &present).into(),
             Detail::Metrics => Default::default(),
         },
         keyspaces: build_keyspace_views(&keyspaces, layout),

@@ -1,0 +1,24 @@
+//! The partitions in which requests fail. Live replica counts cannot identify them, because the
+//! counts cover only the `default` keyspace and add up regions that have separate quorums.
+
+use super::Cluster;
+
+impl Cluster {
+    /// Returns whether the connected node reports that some requests fail in `partition`.
+    pub fn is_partition_failing(&self, partition: usize) -> bool {
+        let byte = self.view.failing_partitions.get(partition / 8);
+        byte.is_some_and(|byte| (byte >> (partition % 8)) & 1 == 1)
+    }
+
+    pub fn failing_partition_count(&self) -> usize {
+        self.view.failing_partitions.iter().map(|byte| byte.count_ones() as usize).sum()
+    }
+
+    /// Returns whether a keyspace other than `default` fails in unknown partitions. An older kvd
+    /// reports only the number of failing partitions.
+    pub fn has_unlocated_failures(&self) -> bool {
+        let failing = self.view.keyspaces.iter().filter(|it| it.gets_fail > 0 || it.puts_fail > 0);
+        self.view.failing_partitions.is_empty()
+            && failing.filter_map(|it| it.keyspace.as_ref()).any(|it| it.name != "default")
+    }
+}
