@@ -27,6 +27,21 @@ fn count_stored_records(cluster: &Cluster) -> Option<u64> {
     view.into_inner().nodes.iter().map(|node| Some(node.stats.as_ref()?.keys)).sum()
 }
 
+/// Writes a value with a TTL of 2 seconds, and returns the output of the kvctl command `read`. Both
+/// steps are repeated if the machine stalled for so long that the value may have expired.
+fn put_and_read_before_expiry(cluster: &Cluster, key: &str, value: &str, read: &[&str]) -> Vec<u8> {
+    tests::try_three_times("reading a value before it expires", || {
+        let sent_ms = tests::time::now_ms();
+        run_ok(cluster.kvctl(&["put", key, value, "--ttl", "2s"]));
+        let output = run(cluster.kvctl(read));
+        if tests::time::now_ms() >= sent_ms + 2_000 {
+            return Err(format!("the TTL elapsed before the read finished: {output:?}"));
+        }
+        assert!(output.status.success(), "{output:?}");
+        Ok(output.stdout)
+    })
+}
+
 #[test]
 fn stale_replica_does_not_resurrect_old_value_after_new_value_expires() {
     let mut cluster = start_cluster();
@@ -35,8 +50,8 @@ fn stale_replica_does_not_resurrect_old_value_after_new_value_expires() {
         (count_stored_records(&cluster)? == 3).then_some(())
     });
     cluster.nodes[2].kill();
-    run_ok(cluster.kvctl(&["put", "session", "new", "--ttl", "2s"]));
-    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl(&["get", "session"]))), "new");
+    let read = put_and_read_before_expiry(&cluster, "session", "new", &["get", "session"]);
+    assert_eq!(to_string_lossy(&read), "new");
     let gone = |cluster: &Cluster, via| {
         (kvctl_get_exit_code(cluster, via, "session") == Some(3)).then_some(())
     };
@@ -55,8 +70,7 @@ fn stale_replica_does_not_resurrect_old_value_after_new_value_expires() {
 fn dump_and_load_preserve_expiry_times() {
     let cluster = start_cluster();
     run_ok(cluster.kvctl(&["put", "long", "v", "--ttl", "1h"]));
-    run_ok(cluster.kvctl(&["put", "short", "v", "--ttl", "2s"]));
-    let dump = run_ok(cluster.kvctl(&["dump"]));
+    let dump = put_and_read_before_expiry(&cluster, "short", "v", &["dump"]);
     assert_eq!(
         to_string_lossy(&dump).matches("expires_at_ms").count(),
         2,

@@ -489,13 +489,22 @@ fn appends_are_linearizable_despite_clock_skew() {
 #[test]
 fn lock_is_released_after_its_ttl_and_not_before() {
     let cluster = start_cluster(3);
-    let lock = |client_id: &str| {
-        let args = ["-k", "locks", "put", "leader", client_id, "--if-absent", "--ttl", "2s"];
+    let lock = |client_id: &str, ttl: &str| {
+        let args = ["-k", "locks", "put", "leader", client_id, "--if-absent", "--ttl", ttl];
         run(cluster.kvctl(&args)).status.code()
     };
-    let taken = Instant::now();
-    assert_eq!((lock("ann"), lock("bob")), (Some(0), Some(4)));
-    eventually("the lock to be free", || (lock("bob") == Some(0)).then_some(()));
+    let taken = tests::try_three_times("requesting a lock before it expires", || {
+        let taken = Instant::now();
+        let codes = (lock("ann", "2s"), lock("bob", "1m"));
+        if codes == (Some(0), Some(0)) && taken.elapsed() >= Duration::from_secs(2) {
+            run_ok(cluster.kvctl(&["-k", "locks", "delete", "leader"]));
+            return Err("the TTL elapsed before the second request finished".into());
+        }
+        assert_eq!(codes, (Some(0), Some(4)));
+        Ok(taken)
+    });
+    // The second holder's TTL is long, so that its lock cannot expire before the renewal.
+    eventually("the lock to be free", || (lock("bob", "1m") == Some(0)).then_some(()));
     assert!(taken.elapsed() >= Duration::from_secs(2), "{:?}", taken.elapsed());
     // Only the holder of the current context can renew the lock.
     let context = cluster.dir().join("context");
