@@ -1,0 +1,160 @@
+//! Errors that report the state of the node or of its storage.
+
+use super::{Failure, mark_not_applied, new_failure};
+use proto::shell;
+use proto::shell::quoted;
+use proto::v1::{ErrorCode, Outcome};
+
+/// Returns the error for a node that does not belong to a cluster yet.
+pub fn node_not_initialized() -> Failure {
+    let mut blank = new_failure(
+        ErrorCode::Blank,
+        "this node does not belong to a cluster yet",
+        "a new node must be explicitly initialized or added to a cluster; this prevents a node \
+         that lost its disk from forming a new cluster by accident",
+    );
+    blank.advice = shell::advise_blank_node();
+    mark_not_applied(blank)
+}
+
+/// Returns the error for a blank node at the address of the member `name`. `replace` is the command
+/// that replaces the member with this node.
+pub fn node_lost_its_data(name: &str, cluster: &str, replace: String) -> Failure {
+    let mut blank = new_failure(
+        ErrorCode::Blank,
+        format!("this node has lost the data directory of {name}"),
+        format!(
+            "cluster {cluster} expects {name} at this address, but the node started with an empty \
+             data directory; restart it with the original volume, or replace {name}"
+        ),
+    );
+    blank.advice = replace;
+    mark_not_applied(blank)
+}
+
+/// Returns the readiness error for a restarted node that is connected to too few peers.
+pub fn node_not_rejoined(reason: &str) -> Failure {
+    let message = "this node has not rejoined its cluster since it started";
+    let mut waiting = new_failure(ErrorCode::NodeUnreachable, message, reason);
+    waiting.advice = "start the other nodes, and check that they can reach this node's advertised \
+                      address\nkvctl nodes list"
+        .into();
+    waiting
+}
+
+/// Returns the readiness error for a restarted node that is recovering lost data.
+pub fn node_recovering() -> Failure {
+    let mut recovering = new_failure(
+        ErrorCode::QuorumUnmet,
+        "this node has not rejoined its cluster since it started",
+        "it lost data and does not count toward read quorums until it is in sync",
+    );
+    recovering.advice = "kvctl repair status".into();
+    recovering
+}
+
+/// Returns the error for a node that is shutting down.
+pub fn node_shutting_down() -> Failure {
+    let mut draining = new_failure(ErrorCode::Draining, "this node is shutting down", "");
+    draining.advice = "retry on another node".into();
+    mark_not_applied(draining)
+}
+
+/// Returns the error for an admin request that was interrupted by the node shutting down.
+pub fn interrupted_by_shutdown() -> Failure {
+    let mut stopped = new_failure(
+        ErrorCode::Draining,
+        "this node shut down",
+        "the request was still in progress",
+    );
+    stopped.outcome = Outcome::Unknown.into();
+    stopped.state = "the operation may or may not have completed (outcome: unknown)".into();
+    stopped.advice =
+        "check on another node whether the operation completed, and retry if it did not\nkvctl \
+         ops list"
+            .into();
+    stopped
+}
+
+/// Returns the error for a client request to a node that an operator has drained.
+pub fn node_drained(name: &str) -> Failure {
+    let mut draining = new_failure(
+        ErrorCode::Draining,
+        format!("{name} is drained"),
+        "an operator has disabled client requests on this node",
+    );
+    draining.advice = format!("kvctl nodes undrain {}", quoted(name));
+    mark_not_applied(draining)
+}
+
+/// Returns the error for a request that was rejected because the node is overloaded.
+pub fn node_overloaded(reason: &str) -> Failure {
+    let mut overloaded = new_failure(ErrorCode::Overloaded, "this node is overloaded", reason);
+    overloaded.advice = "retry after a short delay, or use another node".into();
+    mark_not_applied(overloaded)
+}
+
+/// Returns the error for a forwarded write whose deadline passed before this node could apply it.
+pub fn forwarded_write_expired() -> Failure {
+    node_overloaded("the forwarded write was delayed for too long to be applied safely")
+}
+
+/// Returns the error for a write whose precedence was not chosen before its `Kvd-Not-After` time.
+pub fn write_window_expired() -> Failure {
+    let reason =
+        "the write was delayed past its Kvd-Not-After time and could replace a later write";
+    let mut expired = new_failure(ErrorCode::Overloaded, proto::window::EXPIRED, reason);
+    expired.advice = "retry the write".into();
+    mark_not_applied(expired)
+}
+
+/// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the
+/// watermark.
+pub fn disk_full(name: &str) -> Failure {
+    let reason = "the node's disk is full or nearly full; gets, deletes and repair still work";
+    let mut full = new_failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), reason);
+    full.advice =
+        "use another node and free disk space on this one; it resumes accepting puts automatically"
+            .into();
+    mark_not_applied(full)
+}
+
+/// Returns the error for an unexpected condition that indicates a bug.
+pub fn internal_error(message: impl Into<String>) -> Failure {
+    new_failure(ErrorCode::Internal, message, "this is a bug in kvd")
+}
+
+/// Returns the error for a node whose storage engine has stopped. An in-flight write may or may not
+/// have been persisted.
+pub fn storage_stopped(reason: &str) -> Failure {
+    let mut stopped =
+        new_failure(ErrorCode::StorageFailed, "this node's storage has stopped", reason);
+    stopped.outcome = Outcome::Unknown.into();
+    stopped.state = "the node no longer takes part in quorums and will exit".into();
+    stopped.advice = "use another node, and check this node's disk".into();
+    stopped
+}
+
+/// Returns the error for a write that was still pending when the storage writer thread exited.
+pub fn storage_writer_exited() -> Failure {
+    storage_stopped("the storage writer exited before completing the write")
+}
+
+/// Returns the error for a locally stored record that is corrupt and cannot currently be repaired.
+pub fn corrupt_copy(reason: impl Into<String>) -> Failure {
+    let mut damaged =
+        new_failure(ErrorCode::RecordBad, "the stored copy of the key is corrupt", reason);
+    damaged.advice = "retry when the other replicas are available\nkvctl nodes list".into();
+    mark_not_applied(damaged)
+}
+
+/// Returns the error for a Paxos request sent to a replica that has lost data. Such a replica is
+/// excluded from quorums because it may have lost the Paxos promises it made.
+pub fn node_excluded_from_quorums() -> Failure {
+    let reason = "the node lost data and is not yet in sync with the other replicas";
+    mark_not_applied(new_failure(
+        ErrorCode::RecordBad,
+        "this node is excluded from quorums",
+        reason,
+    ))
+}
