@@ -45,7 +45,7 @@ pub struct ScrubConfig {
 pub struct Scrubber {
     node: Arc<Node>,
     tree: Arc<MerkleTree>,
-    lock_view: Mutex<ScrubView>,
+    view: Mutex<ScrubView>,
     wakeup: Notify,
     config: ScrubConfig,
     /// A lock that makes all record verification share one rate limit. It is held while a page is
@@ -97,15 +97,15 @@ impl Scrubber {
         Arc::new(Self {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
-            lock_view: Mutex::default(),
+            view: Mutex::default(),
             wakeup: Notify::new(),
             config,
             rate_lock: tokio::sync::Mutex::new(()),
         })
     }
 
-    /// Starts a scrub unless one is already running.
-    fn start(&self) {
+    /// Starts a scrub unless one is already running. Returns its status before it can finish.
+    fn start(&self) -> ScrubView {
         let mut view = self.lock_view();
         if !view.running {
             *view = ScrubView {
@@ -117,6 +117,7 @@ impl Scrubber {
             };
             self.wakeup.notify_one();
         }
+        view.clone()
     }
 
     /// Runs scrubs until the node stops.
@@ -270,14 +271,12 @@ impl Scrubber {
 
     /// Reports the scrub progress on this node, after starting a scrub if requested.
     pub fn handle_local_call(&self, params: ScrubCall) -> ScrubView {
-        if params.start {
-            self.start();
-        }
-        ScrubView { node: self.node.name(), ..self.lock_view().clone() }
+        let view = if params.start { self.start() } else { self.lock_view().clone() };
+        ScrubView { node: self.node.name(), ..view }
     }
 
     fn lock_view(&self) -> MutexGuard<'_, ScrubView> {
-        self.lock_view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
