@@ -1,6 +1,6 @@
 //! Tests for value-log storage of large records and for value-log garbage collection.
 
-use super::{OPTIONS, drop_and_wait, make_key, open_store, put};
+use super::{drop_and_wait, make_key, open_store, put};
 use crate::engine::Store;
 use crate::engine::job::Job;
 use crate::engine::value_log_gc::{find_live_records, find_live_records_by_full_scan};
