@@ -424,6 +424,19 @@ mod tests {
         assert_eq!(why(sending_away("TLS is spoken here").leak()).await, "TLS is spoken here");
     }
 
+    #[cfg(target_os = "linux")] // other systems have only one IPv4 loopback address
+    #[tokio::test]
+    async fn connection_has_the_requested_source_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = listener.local_addr().unwrap();
+        let [default, other] = [1, 2].map(|host| IpAddr::from([127, 0, 0, host]));
+        assert_eq!(find_default_source(to).unwrap(), default);
+        for from in [default, other] {
+            let _stream = Dial { tls: None, from: Some(from) }.connect_tcp_to(to).await.unwrap();
+            assert_eq!(listener.accept().await.unwrap().1.ip(), from);
+        }
+    }
+
     #[tokio::test]
     async fn preface_is_not_sent_twice() {
         let (near, mut far) = tokio::io::duplex(64);

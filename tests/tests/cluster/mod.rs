@@ -14,6 +14,7 @@ mod rebalancing;
 mod regions;
 mod replication;
 mod settings;
+mod sparse_rebalancing;
 mod sparse_status;
 mod sparse_tls;
 mod tombstone_gc;
