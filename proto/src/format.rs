@@ -66,6 +66,13 @@ pub fn percent(ratio: f64) -> String {
     format!("{:.1}%", ratio * 100.0)
 }
 
+/// Formats a share of the ring as a percentage. Below 1%, it keeps two significant digits, because
+/// every node of a large cluster has a small share.
+pub fn share_percent(ratio: f64) -> String {
+    let leading_zeros = [1e-2, 1e-3, 1e-4].iter().filter(|limit| ratio > 0.0 && ratio < **limit);
+    format!("{:.*}%", 1 + leading_zeros.count(), ratio * 100.0)
+}
+
 /// Formats a latency: `80us`, `0.42ms`, `4.1ms`, `412ms`, `1.2s`.
 pub fn latency(micros: u64) -> String {
     match micros {
@@ -123,6 +130,12 @@ fn format_three_significant_digits(value: f64, unit: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_shares_keep_two_significant_digits() {
+        let shares = [0.0, 0.083, 0.001_23, 0.000_05].map(share_percent);
+        assert_eq!(shares, ["0.0%", "8.3%", "0.12%", "0.0050%"]);
+    }
 
     #[test]
     fn sizes_use_the_largest_fitting_unit() {

@@ -1,7 +1,7 @@
 //! Formats cluster change plans as text for kvctl and kvtop. The caller is responsible for layout
 //! and colour.
 
-use crate::format::{counted, percent, size};
+use crate::format::{counted, share_percent, size};
 use crate::v1::{Plan, PlanLoss, PlanNode};
 use crate::{duration, sort};
 use std::cmp::Reverse;
@@ -134,7 +134,7 @@ pub fn nodes_by_change(plan: &Plan) -> Vec<&PlanNode> {
 /// Formats one node's row in the plan table. The columns are the node's name, its share of the
 /// ring, its replica count, and its projected data size and disk usage.
 pub fn node_row(node: &PlanNode, ascii: bool) -> [String; 5] {
-    let share = |ratio: f64| if ratio == 0.0 { "0".to_owned() } else { percent(ratio) };
+    let share = |ratio: f64| if ratio == 0.0 { "0".to_owned() } else { share_percent(ratio) };
     let disk = match node.disk_ratio_after {
         ratio if ratio > 0.0 => format!("{:.0}%", ratio * 100.0),
         _ => "?".to_owned(),

@@ -14,7 +14,7 @@ use crate::output::{CommandResult, Envelope, print_note};
 use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use proto::duration;
-use proto::format::{hex, percent, size};
+use proto::format::{hex, share_percent, size};
 use proto::histogram::{dense, quantile};
 use proto::natural;
 use proto::v1::{ClusterView, Histogram, Membership, NodeState, NodeStats, NodeView, SeenBy};
@@ -230,8 +230,8 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
             node.name.clone().into(),
             node.zone.clone().into(),
             format_node_state_cell(settings, node),
-            percent(node.share_ratio).into(),
-            percent(node.fair_ratio).into(),
+            share_percent(node.share_ratio).into(),
+            share_percent(node.fair_ratio).into(),
             format_deviation_cell(settings, node.share_ratio, node.fair_ratio),
             lag::format_node_lag_cell(node.lag.as_ref(), now_ms),
             lag::format_age_cell(last_verified_at_ms(node), now_ms),
@@ -391,8 +391,8 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
     field("state age", lasting.unwrap_or_else(|| "?".into()).into());
     field("why", dash_if_empty(&node.why).into());
     field("seen by", format_peer_views(settings, &node.seen_by, usize::MAX).into());
-    field("share", percent(node.share_ratio).into());
-    field("fair", percent(node.fair_ratio).into());
+    field("share", share_percent(node.share_ratio).into());
+    field("fair", share_percent(node.fair_ratio).into());
     field("dev", format_deviation_cell(settings, node.share_ratio, node.fair_ratio));
     field("copies", node.copies.to_string().into());
     let ring = node.layout.as_ref().map(|layout| format!("{} ({})", layout.depth, hex(&layout.id)));

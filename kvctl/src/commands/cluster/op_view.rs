@@ -333,7 +333,7 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     let (warning, arrow) = if settings.ascii { ("!", "->") } else { ("▲", "→") };
     let change = |node: &MoveNode| (node.share_after - node.share_before).abs();
     let mut nodes = Vec::from_iter(&op.nodes);
-    if settings.format != Format::Wide {
+    if is_abridged(settings) {
         nodes.retain(|node| change(node) > f64::EPSILON);
         proto::sort::by(&mut nodes, |a, b| change(b).total_cmp(&change(a)));
     }
@@ -349,13 +349,18 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     lines.iter().map(|line| escape_control_chars(line) + "\n").collect()
 }
 
+/// Returns whether the output may omit entries. Formats that scripts parse must be complete.
+fn is_abridged(settings: &Settings) -> bool {
+    matches!(settings.format, Format::Table | Format::Raw)
+}
+
 /// Returns the entries to show and, if any are omitted, a note that counts them.
 fn limit_entries<'a, T>(
     settings: &Settings,
     entries: &'a [T],
     noun: &str,
 ) -> (&'a [T], Option<String>) {
-    if settings.format == Format::Wide || entries.len() <= ENTRIES_SHOWN {
+    if !is_abridged(settings) || entries.len() <= ENTRIES_SHOWN {
         return (entries, None);
     }
     let omitted = counted((entries.len() - ENTRIES_SHOWN) as u64, &format!("more {noun}"));
@@ -406,7 +411,7 @@ fn describe_state(op: &Op) -> &'static str {
 /// Also returns a note that counts the omitted rows, if there are any.
 pub(crate) fn build_transfer_table(settings: &Settings, op: &Op) -> (Table, Option<String>) {
     let mut pairs = Vec::from_iter(&op.pairs);
-    if pairs.len() > ENTRIES_SHOWN {
+    if is_abridged(settings) && pairs.len() > ENTRIES_SHOWN {
         // Blocked and active transfers come first so that they are the last to be omitted.
         proto::sort::by_key(&mut pairs, |pair| {
             (pair.copies_done >= pair.copies_total, pair.why.is_empty(), pair.moving.is_empty())
@@ -441,8 +446,8 @@ fn format_transfer_state_cell(settings: &Settings, pair: &MovePair) -> Cell {
     }
     match pair.moving.as_slice() {
         [] => "waiting".into(),
-        [only] => describe_transfer(only).into(),
-        several => count_transfers_by_state(several).into(),
+        several @ [_, _, ..] if is_abridged(settings) => count_transfers_by_state(several).into(),
+        moving => moving.iter().map(describe_transfer).collect::<Vec<_>>().join(", ").into(),
     }
 }
 
@@ -618,8 +623,10 @@ n12   n13  3/10    3.0/11.0 GiB   9.0 MiB/s  ?    ▲ disk queue full
         assert!(text.lines().count() < 60 && text.lines().all(|line| line.len() <= 100), "{text}");
         assert_eq!(text.matches("(19988 more ").count(), 4, "{text}");
         assert!(text.contains("! disk queue full") && text.contains("#77 copying"), "{text}");
-        settings.format = Format::Wide;
-        assert_eq!(limit_entries(&settings, &op.pairs, "row").0.len(), NODES);
+        for format in [Format::Wide, Format::Tsv] {
+            settings.format = format;
+            assert_eq!(limit_entries(&settings, &op.pairs, "row").0.len(), NODES);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::nodes::{format_deviation_cell, format_node_state_cell, format_state_cell};
 use crate::config::Settings;
 use crate::output::table::Table;
-use proto::format::percent;
+use proto::format::share_percent;
 use proto::natural;
 use proto::v1::{self, ClusterView, Keyspace, LayoutView, NodeState};
 use schemars::JsonSchema;
@@ -126,8 +126,8 @@ pub(crate) fn build_node_table(
             ),
             owner.copies.to_string().into(),
             owner.first.to_string().into(),
-            percent(owner.share_ratio).into(),
-            owner.fair_ratio.map_or_else(dash, percent).into(),
+            share_percent(owner.share_ratio).into(),
+            owner.fair_ratio.map_or_else(dash, share_percent).into(),
             format_deviation_cell(
                 settings,
                 owner.share_ratio,
@@ -148,8 +148,8 @@ pub(crate) fn build_zone_table(settings: &Settings, zones: &[ZoneShare]) -> Tabl
             zone.weight.to_string().into(),
             zone.copies.to_string().into(),
             zone.first.to_string().into(),
-            percent(zone.share_ratio).into(),
-            zone.fair_ratio.map_or_else(|| "-".to_owned(), percent).into(),
+            share_percent(zone.share_ratio).into(),
+            zone.fair_ratio.map_or_else(|| "-".to_owned(), share_percent).into(),
             format_deviation_cell(settings, zone.share_ratio, zone.fair_ratio.unwrap_or_default()),
             zone.nodes.join(" ").into(),
         ]);

@@ -10,7 +10,7 @@ use crate::connection::views::Freshness;
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
 use crate::printable::escape_control_chars;
-use proto::format::percent;
+use proto::format::share_percent;
 use proto::natural;
 use proto::shell::quoted;
 use proto::v1::{ClusterView, NodePage, NodeView, ZoneView};
@@ -74,7 +74,7 @@ pub(super) fn build_zone_table(view: &ClusterView) -> Table {
             or(&zone.region, "default"),
             or(&zone.zone, "-"),
             Cell::with_tone(format!("{}/{}", zone.nodes_up, zone.nodes), tone),
-            percent(zone.share_ratio).into(),
+            share_percent(zone.share_ratio).into(),
             or(&describe_states(zone).join(", "), "-"),
         ]);
     }

@@ -2,7 +2,6 @@
 
 use super::init::build_new_members;
 use super::propose;
-use crate::args::format::Format;
 use crate::args::{
     AddNodesArgs, ApplyOptions, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs,
     ReplaceNodeArgs, SetNodeArgs, WaitCondition, WaitNodeArgs,
@@ -291,9 +290,9 @@ pub(crate) async fn wait(
                 args.node,
                 describe_wait_condition(args.target)
             );
-            let why = match settings.format {
-                Format::Json | Format::Jsonl => missing.into_json_text(),
-                _ => missing.to_sentence(&args.node),
+            let why = match settings.format.is_json() {
+                true => missing.into_json_text(),
+                false => missing.to_sentence(&args.node),
             };
             return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", message).why(why).advice(
                 format!(

@@ -35,10 +35,7 @@ pub(crate) fn print_op(settings: &Settings, view: &ClusterView, op: &Op) -> Resu
         names: vec![op.id.clone()],
     };
     answer.print(settings)?;
-    match note {
-        Some(note) if is_text => output::write(format!("{note}\n").as_bytes()),
-        _ => Ok(()),
-    }
+    note.map_or(Ok(()), |note| output::write(format!("{note}\n").as_bytes()))
 }
 
 /// Prints a newly started operation when the command does not wait for completion. In

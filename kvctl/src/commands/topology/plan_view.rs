@@ -7,7 +7,7 @@ use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Envelope, print_json};
 use crate::plan_file::{Node, Plan, SCHEMA};
 use crate::printable::escape_control_chars;
-use proto::format::percent;
+use proto::format::share_percent;
 use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change, zone_rows};
 use proto::v1::{self, ClusterView, PlanNode};
 use std::collections::{BTreeMap, BTreeSet};
@@ -168,7 +168,7 @@ fn build_node_table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
         cells.extend([
             becomes(&node.zone, &node.zone_after, settings.ascii),
             becomes(&node.weight.to_string(), &node.weight_after.to_string(), settings.ascii),
-            percent(node.fair_ratio_after),
+            share_percent(node.fair_ratio_after),
             node.copies_in.to_string(),
             node.address.clone(),
         ]);
@@ -178,7 +178,7 @@ fn build_node_table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
 }
 
 fn describe_share_after(node: &Node) -> String {
-    format!("{} share, {} copies", percent(node.share_ratio_after), node.copies_after)
+    format!("{} share, {} copies", share_percent(node.share_ratio_after), node.copies_after)
 }
 
 #[cfg(test)]
