@@ -1,11 +1,12 @@
-//! Tests that a cluster stays manageable while one member is down.
+//! Tests that a cluster stays manageable and serves requests while one member is down.
 
 use super::faults::start_loads;
-use super::{Simulation, make_keyspace};
+use super::{Simulation, ip_of, make_keyspace};
 use proto::v1::{
-    Change, GetManyRequest, GetPartitionsRequest, MakePlanRequest, Mode, OpState, OpsRequest,
-    PutManyRequest, PutRequest,
+    Change, GetManyRequest, GetPartitionsRequest, GetRequest, MakePlanRequest, Mode, OpState,
+    OpsRequest, PutManyRequest, PutRequest, Verdict,
 };
+use std::time::Duration;
 use tests::check::assert_consistent;
 use tests::eventually;
 use tests::rng::choose_test_seed;
@@ -139,4 +140,27 @@ fn batches_cost_no_more_traffic_while_changes_are_pending() {
     });
     let pending = measure("new");
     assert!(pending < settled * 6 / 5, "{pending} bytes, compared with {settled}");
+}
+
+#[test]
+fn sloppy_get_waits_for_a_slow_replica_but_survives_a_hung_one() {
+    let simulation = start_with_a_node_down();
+    let mut keys = (0..).map(|number| format!("k{number}"));
+    let key = keys.find(|key| simulation.preference_list("", key)[2] == DOWN).unwrap();
+    let nodes = simulation.preference_list("", &key);
+    let (via, slow, slow_name) = (nodes[0], nodes[1], format!("n{}", nodes[1] + 1));
+    let mut kv = simulation.client(via).kv();
+    let put = PutRequest { key: key.clone().into(), w: Some(3), ..Default::default() };
+    simulation.block_on(kv.put(put)).unwrap();
+    let mut includes_slow_replica = |timeout_ms| {
+        let get =
+            GetRequest { key: key.clone().into(), timeout_ms, explain: true, ..Default::default() };
+        let reply = simulation.block_on(kv.get(get)).unwrap().into_inner();
+        assert_eq!(reply.siblings.len(), 1);
+        reply.replicas.iter().any(|it| it.node == slow_name && it.verdict() == Verdict::Match)
+    };
+    simulation.network.delay(ip_of(slow), ip_of(via), Duration::from_millis(300));
+    assert!(includes_slow_replica(4_000));
+    simulation.isolate(&[slow]);
+    assert!(!includes_slow_replica(600));
 }

@@ -377,6 +377,7 @@ impl GetAttempt {
                         timer.as_mut().reset(next());
                         kvd_cluster::replica::selection::mark_late(&self.cluster, self.read.waiting());
                         self.request_values(true);
+                        self.read.record_elapsed(self.started.elapsed(), deadline - self.started);
                         self.read.hedge()
                     }
                 }

@@ -28,6 +28,7 @@ use crate::quorum::sizes::Quorum;
 use crate::small_map::SmallMap;
 use crate::version::object::Object;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The parameters of a get.
 #[derive(Clone, Debug)]
@@ -94,6 +95,8 @@ pub struct Read {
     /// gets a response. The list is populated when the read quorum is met.
     required_sets: Vec<WriteSet>,
     phase: Phase,
+    /// Whether fallbacks may substitute for replicas that have neither responded nor failed.
+    is_overdue: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,6 +129,7 @@ impl Read {
             repaired: BTreeSet::new(),
             required_sets: Vec::new(),
             phase: Phase::Querying,
+            is_overdue: false,
             spec,
         };
         let steps = (0..read.spec.quorum.needed).flat_map(|_| read.query_next()).collect();
@@ -236,15 +240,20 @@ impl Read {
     /// slow.
     pub fn hedge(&mut self) -> Vec<ReadStep> {
         match self.phase {
-            Phase::Querying if self.next < self.spec.order.len() => self.query_next(),
+            Phase::Querying => self.query_next(),
             Phase::BlockingRepair => {
                 let all: Vec<Uid> =
                     self.required_sets.iter().flat_map(|set| set.members.clone()).collect();
                 self.repair_idle_replicas(1, &all)
             }
-            Phase::Querying => Vec::new(),
             Phase::Finished => Vec::new(),
         }
+    }
+
+    /// Records how much of the timeout has elapsed. After half of it, a hedged query may go to a
+    /// fallback, so that a hung replica does not make a sloppy get fail.
+    pub fn record_elapsed(&mut self, elapsed: Duration, timeout: Duration) {
+        self.is_overdue = elapsed >= timeout / 2;
     }
 
     /// Records the result of a read repair. `stored` indicates whether the replica persisted the
@@ -308,13 +317,26 @@ impl Read {
 
     fn query_next(&mut self) -> Vec<ReadStep> {
         let next = match self.spec.regions.is_empty() {
-            true => self.spec.order.iter().chain(&self.spec.fallbacks).nth(self.next).copied(),
+            true if self.next < self.spec.order.len() => Some(self.spec.order[self.next]),
+            true if self.needs_fallback(self.spec.quorum.needed, |_| true) => {
+                self.spec.fallbacks.get(self.next - self.spec.order.len()).copied()
+            }
+            true => None,
             false => self.find_next_in_regions(),
         };
         let Some(node) = next else { return Vec::new() };
         self.next += 1;
         self.waiting.insert(node);
         vec![ReadStep::Query(node)]
+    }
+
+    /// Returns whether the nodes that satisfy `is_member` need a fallback to supply `needed`
+    /// responses. A fallback must not race a slow replica, because its empty response would complete
+    /// the quorum and hide a write that the replica has.
+    fn needs_fallback(&self, needed: u8, is_member: impl Fn(&Uid) -> bool) -> bool {
+        let is_awaited = |uid: &&Uid| !self.is_overdue || !self.spec.order.contains(uid);
+        let expected = self.copies.keys().chain(self.waiting.iter().filter(is_awaited));
+        self.waiting.is_empty() || expected.filter(|uid| is_member(uid)).count() < needed.into()
     }
 
     /// Returns an unqueried node, preferably in a region with too few queries in flight, and
@@ -325,8 +347,14 @@ impl Read {
                 && !self.copies.contains_key(uid)
         };
         let find = |with_waiting| {
-            let short = self.spec.regions.iter().filter(|it| self.shortfall(it, with_waiting) > 0);
-            short.flat_map(|region| &region.members).copied().find(is_unqueried)
+            let mut short =
+                self.spec.regions.iter().filter(|it| self.shortfall(it, with_waiting) > 0);
+            short.find_map(|WriteSet { members, needed }| {
+                members.iter().copied().find(is_unqueried).filter(|uid| {
+                    self.spec.order.contains(uid)
+                        || self.needs_fallback(*needed, |it| members.contains(it))
+                })
+            })
         };
         find(true).or_else(|| find(false))
     }
@@ -542,6 +570,49 @@ mod tests {
         assert_eq!(read.record_reply(Uid(10), make_object_with_siblings(0)), []);
         assert_eq!(read.record_failure(A), [ReadStep::Query(Uid(11))]);
         assert_eq!(read.record_reply(Uid(11), make_object_with_siblings(0)), [ReadStep::Fail]);
+    }
+
+    /// Returns a local and a regional get in which A is stale, B is slow and C is down.
+    fn start_reads_with_a_failed_hedge() -> [Read; 2] {
+        let region = WriteSet { members: vec![A, B, C, Uid(10), Uid(11)], needed: 2 };
+        [Vec::new(), vec![region]].map(|regions| {
+            let (mut read, _) = Read::start(ReadSpec {
+                quorum: Quorum { n: 3, needed: 2 },
+                order: vec![A, B, C],
+                fallbacks: vec![Uid(10), Uid(11)],
+                blocking_repair: None,
+                other_sets: Vec::new(),
+                regions,
+            });
+            assert_eq!(read.record_reply(A, make_object_with_siblings(0)), []);
+            assert_eq!(read.hedge(), [ReadStep::Query(C)]);
+            assert_eq!(read.record_failure(C), [], "an empty fallback could respond before B");
+            read
+        })
+    }
+
+    #[test]
+    fn fallback_does_not_replace_a_replica_that_is_only_slow() {
+        for mut read in start_reads_with_a_failed_hedge() {
+            read.record_elapsed(Duration::from_millis(999), Duration::from_secs(2));
+            assert_eq!(read.hedge(), []);
+            let steps = read.record_reply(B, make_object_with_siblings(1));
+            assert_eq!(steps, [ReadStep::Respond, ReadStep::Repair(A)]);
+        }
+    }
+
+    #[test]
+    fn one_fallback_replaces_a_slow_replica_that_fails_or_is_overdue() {
+        for mut read in start_reads_with_a_failed_hedge() {
+            assert_eq!(read.record_failure(B), [ReadStep::Query(Uid(10))]);
+        }
+        for mut read in start_reads_with_a_failed_hedge() {
+            read.record_elapsed(Duration::from_secs(1), Duration::from_secs(2));
+            assert_eq!(read.hedge(), [ReadStep::Query(Uid(10))]);
+            assert_eq!(read.hedge(), []);
+            let steps = read.record_reply(Uid(10), make_object_with_siblings(0));
+            assert_eq!(steps, [ReadStep::Respond]);
+        }
     }
 
     #[test]
