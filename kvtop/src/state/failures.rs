@@ -14,8 +14,8 @@ impl Cluster {
         self.view.failing_partitions.iter().map(|byte| byte.count_ones() as usize).sum()
     }
 
-    /// Returns whether a keyspace other than `default` fails in unknown partitions. An older kvd
-    /// reports only the number of failing partitions.
+    /// Returns whether a keyspace other than `default` has failing partitions that the connected
+    /// node does not identify. An older kvd reports only their number.
     pub fn has_unlocated_failures(&self) -> bool {
         let failing = self.view.keyspaces.iter().filter(|it| it.gets_fail > 0 || it.puts_fail > 0);
         self.view.failing_partitions.is_empty()

@@ -208,7 +208,7 @@ fn failing_partitions_are_marked_although_default_has_all_replicas() {
     let (large, small) = (frame(&app, 110, 32), frame(&app, 80, 24));
     assert!(large.contains(" 00 ····F···") && large.contains("F failing"), "{large}");
     assert!(large.contains("Live replicas: keyspace default"), "{large}");
-    assert!(small.contains("failing partitions✖ 1 "), "{small}");
+    assert!(small.contains("✖ failing partitions: 1 "), "{small}");
 }
 
 #[test]

@@ -493,7 +493,7 @@ fn crash_during_compaction_loses_no_data_and_leaves_no_temp_files() {
         overwrite_by_index(&cluster, &client, i, value(i));
     }
     let store = cluster.nodes[0].data_dir.join("store");
-    // Interrupt one copy while it is being written, and one just before it replaces the original.
+    // Kill the node once while it syncs a temporary file, and once just before the rename.
     for (call, copy) in [("fdatasync", "shard-1.redb.new"), ("/^rename", "shard-2.redb.new")] {
         let _fault = SyscallFault::kill_at(cluster.nodes[0].pid(), call, &store.join(copy));
         run(cluster.kvctl(&["compact", "start"])); // the node may be killed before it responds

@@ -128,7 +128,7 @@ fn draw_standard_panes(
 ) {
     let copies = ring_health::replicas_pane_height(cluster).clamp(4, 6);
     let (strip, table_min) = (1, min_table_height(cluster));
-    // The log pane is excluded, because it yields to the zone table.
+    // The log pane is excluded, because the zone table takes priority.
     let fixed = 4 + copies + strip;
     let spare_min = if cluster.view.sparse { ZONES_MIN } else { 1 };
     if body.height < fixed + table_min + spare_min {

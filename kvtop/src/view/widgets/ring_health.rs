@@ -65,7 +65,7 @@ pub(crate) fn format_summary_line(cluster: &Cluster) -> String {
         .collect();
     let failing = match cluster.failing_partition_count() {
         0 => String::new(),
-        count => format!("failing partitions{} {count}  ", severity_symbol(Severity::Critical)),
+        count => format!("{} failing partitions: {count}  ", severity_symbol(Severity::Critical)),
     };
     format!("{failing}replicas {}", counted.join("  "))
 }
@@ -111,7 +111,7 @@ pub(crate) fn partitions_per_cell(partitions: usize, width: u16, rows: u16) -> u
 }
 
 /// Draws the ring as rows of cells. Each cell shows the lowest live replica count among the
-/// partitions that it covers, unless requests fail in one of them despite its live replicas.
+/// partitions that it covers, or `F` if they all have live replicas but some requests fail.
 pub(crate) fn draw_strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let (Some(replicas), false) = (cluster.live_replicas(), area.is_empty()) else {
         return;

@@ -67,7 +67,7 @@ pub(crate) fn draw(
         return body;
     }
     let mut rows = cluster.zone_summary();
-    // While the user steps through the zones, the rows must stay in the order of the steps.
+    // Keep the rows in navigation order while a region or zone is selected.
     if rows.len() >= usize::from(height_max) && app.paging.query.is_narrowed_to(&rows[0]) {
         proto::sort::by_key(&mut rows, is_healthy);
     }
