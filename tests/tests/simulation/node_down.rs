@@ -4,7 +4,7 @@ use super::faults::start_loads;
 use super::{Simulation, ip_of, make_keyspace};
 use proto::v1::{
     Change, GetManyRequest, GetPartitionsRequest, GetRequest, MakePlanRequest, Mode, OpState,
-    OpsRequest, PutManyRequest, PutRequest, Verdict,
+    OpsRequest, PutManyRequest, PutRequest, replica_answer::Verdict,
 };
 use std::time::Duration;
 use tests::check::assert_consistent;
