@@ -7,6 +7,7 @@
 
 use crate::faults::{Mount, SyscallFault};
 use std::collections::BTreeMap;
+use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -62,6 +63,17 @@ pub const PRELOAD: Requirement = Requirement {
 
 /// Requires process statistics in `/proc`.
 pub const PROCFS: Requirement = Requirement { name: "/proc", probe: require_linux };
+
+/// Requires that `localhost` resolves. A minimal Debian root has no `/etc/hosts`.
+pub const LOCALHOST: Requirement = Requirement {
+    name: "the host name localhost",
+    probe: || {
+        ("localhost", 0).to_socket_addrs().map(drop).map_err(|error| UnmetRequirement {
+            reason: error.to_string(),
+            ci_waiver: Some("KVD_CI_NO_REAL_FAULTS"),
+        })
+    },
+};
 
 /// Requires the `curl` program.
 pub const CURL: Requirement =

@@ -142,7 +142,7 @@ fn client_threads_have_lower_priority_than_peer_threads() {
     }
 }
 
-#[test(needs(PROCFS))]
+#[test(needs(PROCFS, LOCALHOST))]
 fn members_with_hostnames_are_recognized_by_resolved_address() {
     let named = |address: &str| address.replace("127.0.0.1:", "localhost:");
     let mut cluster = Cluster::start_blank_with(2, |node| {

@@ -99,7 +99,7 @@ fn check_memory_limit(address: &str) {
     );
 }
 
-#[test]
+#[test(needs(LOCALHOST))]
 fn tls_and_tokens_apply_to_the_redis_port() {
     let tokens = Tokens::create();
     let cluster = Cluster::start_tls_with(1, |node| {
