@@ -108,6 +108,12 @@ pub const PYTHON: Requirement =
 pub const PYTHON_GRPC: Requirement =
     Requirement { name: "Python with gRPC", probe: || require_python_modules("grpc, grpc_tools") };
 
+/// Requires [`PYTHON`] with the packages `gunicorn` and `pyuwsgi`.
+pub const PYTHON_WSGI: Requirement = Requirement {
+    name: "Python with WSGI servers",
+    probe: || require_python_modules("gunicorn, pyuwsgi"),
+};
+
 /// Requires the Redis server and its tools. See [`crate::redis`].
 pub const REDIS: Requirement = Requirement {
     name: "Redis",

@@ -75,3 +75,13 @@ fn python_library_authenticates_with_certificates_and_tokens() {
     command.env("TEST_CERTS", cluster.dir().join("certs")).env("TEST_TOKEN", tokens.path("app"));
     assert_tests_pass(&mut command);
 }
+
+#[test(needs(PYTHON, PYTHON_WSGI))]
+fn python_client_can_be_shared_by_forked_wsgi_workers() {
+    let cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    wait_until_all_up(&cluster);
+    wait_until_protocol_level_active(&cluster);
+    assert_tests_pass(&mut system_test_command(&cluster, "wsgi_test.py"));
+}

@@ -1,7 +1,6 @@
 """Runs one request with failover and the retry rules of docs/guides/retries.md."""
 
 import contextlib
-import random
 import ssl
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +21,7 @@ from ._errors import (
     parse_error,
 )
 from ._node import Node
+from ._process import rng
 from ._window import Windows, is_window_unsupported, parse_clock
 
 T = TypeVar("T")
@@ -79,12 +79,12 @@ class Backoff:
 
     def pause(self) -> bool:
         """Sleeps before the next attempt. Returns False if there must be no further attempt."""
-        delay = self._limit * random.uniform(0.25, 1)
+        delay = self._limit * rng.uniform(0.25, 1)
         self._limit = min(self._limit * 2, _BACKOFF_MAX_S)
         if time.monotonic() + delay >= self.deadline:
             return False
         if self._interrupt is not None:
-            return not self._interrupt.event.wait(delay)
+            return not self._interrupt.wait(delay)
         time.sleep(delay)
         return True
 
@@ -144,7 +144,7 @@ class Call:
         return self._scope.cluster.has_request_history(self._scope.keyspace)
 
     def _is_interrupted(self) -> bool:
-        return self._scope.interrupt is not None and self._scope.interrupt.event.is_set()
+        return self._scope.interrupt is not None and self._scope.interrupt.is_triggered
 
     def _iterate_nodes(self) -> Iterator[Node]:
         """Yields each candidate once, and repeats that after a backoff until the deadline."""

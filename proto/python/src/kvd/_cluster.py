@@ -9,11 +9,8 @@ are unreachable from the client's network do not delay requests.
 import contextlib
 import json
 import logging
-import os
-import random
 import threading
 import time
-import weakref
 import zlib
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +19,7 @@ from dataclasses import dataclass
 from ._connection import NETWORK_ERRORS, Connection, Interrupt, Response
 from ._encoding import MALFORMED
 from ._node import Node
+from ._process import ProcessLocal, is_uwsgi_master, rng
 from ._ring import Ring
 from ._security import Address, Credentials, parse_address
 from ._window import parse_clock
@@ -71,15 +69,14 @@ class Cluster:
         self._cluster_id: str | None = None
         self._refreshed_at: float | None = None
         self._is_refresh_urgent = False
-        self._mutex = threading.Lock()
-        self._probing: set[Node] = set()
-        _clusters.add(self)
+        self._mutex = ProcessLocal(threading.Lock)
+        self._probing: ProcessLocal[set[Node]] = ProcessLocal(set)
 
     def choose_nodes(self, route: Route) -> Iterator[Node]:
         """Yields the nodes for one round of attempts, best first. A node can occur repeatedly."""
         ring, region, members = self.ring, self._region, self._members
         # The same key goes to the same node, and different keys are spread over all candidates.
-        spread = random.getrandbits(30) if route.key is None else zlib.crc32(route.key)
+        spread = rng.getrandbits(30) if route.key is None else zlib.crc32(route.key)
         replicas = []
         if ring is not None and route.key is not None:
             found = ring.find_replicas(route.keyspace, route.key, region or "")
@@ -154,12 +151,6 @@ class Cluster:
         for node in self._list_nodes():
             node.close()
 
-    def reset_after_fork(self) -> None:
-        self._mutex = threading.Lock()
-        self._probing = set()
-        for node in self._list_nodes():
-            node.reset_after_fork()
-
     def _list_nodes(self) -> list[Node]:
         return list(dict.fromkeys([*self._seeds, *self._members.values()]))
 
@@ -173,7 +164,7 @@ class Cluster:
             self._refreshed_at, self._is_refresh_urgent = now, False
             up = [node for node in self._list_nodes() if node.is_up]
             sources = [node for node in up if node.region == self._region] or up
-            due[:0] = random.sample(sources, min(1, len(sources)))
+            due[:0] = rng.sample(sources, min(1, len(sources)))
             due += self._find_spares_to_probe()
         for node in due:
             self._start_probe(node)
@@ -183,24 +174,27 @@ class Cluster:
         now = time.monotonic()
         local = [node for node in self._members.values() if node.region == self._region]
         due = [node for node in local if not node.is_up and node.probe_at <= now]
-        return random.sample(due, min(_SPARE_NODES, len(due)))
+        return rng.sample(due, min(_SPARE_NODES, len(due)))
 
     def _start_probe(self, node: Node) -> None:
-        with self._mutex:
-            if node in self._probing or len(self._probing) >= _PROBES_MAX or self.is_closed:
+        if is_uwsgi_master():
+            return
+        probing = self._probing.get()
+        with self._mutex.get():
+            if node in probing or len(probing) >= _PROBES_MAX or self.is_closed:
                 return
-            self._probing.add(node)
+            probing.add(node)
 
         def run() -> None:
             try:
                 self._probe(node, time.monotonic() + _PROBE_TIMEOUT_S)
             finally:
-                self._probing.discard(node)
+                probing.discard(node)
 
         try:
             threading.Thread(target=run, name="kvd-probe", daemon=True).start()
         except RuntimeError:  # the interpreter is exiting, or the process has no threads left
-            self._probing.discard(node)
+            probing.discard(node)
 
     def _probe(self, node: Node, deadline: float) -> None:
         connection = None
@@ -231,7 +225,7 @@ class Cluster:
         node.clock = parse_clock(response.headers, time.monotonic() - sent_at) or node.clock
         cluster_id, region = (response.headers.get(it) for it in ("kvd-cluster-id", "kvd-region"))
         ring = _parse_ring(response) if cluster_id and response.status == 200 else None
-        with self._mutex:
+        with self._mutex.get():
             self._cluster_id = self._cluster_id or cluster_id
             if cluster_id is not None and cluster_id != self._cluster_id:
                 connection.is_reusable = False
@@ -288,15 +282,3 @@ def _parse_ring(response: Response) -> Ring | None:
     except MALFORMED as error:
         _log.warning("ignoring a malformed ring: %r", error)
         return None
-
-
-_clusters: weakref.WeakSet[Cluster] = weakref.WeakSet()
-
-
-def _reset_after_fork() -> None:
-    for cluster in _clusters:
-        cluster.reset_after_fork()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from ._encoding import MALFORMED, Json
+from ._process import ProcessLocal
 from ._security import Address, Credentials
 
 RESPONSE_BYTES_MAX = 256 << 20
@@ -49,33 +50,46 @@ class Response:
         return {"what": f"unexpected HTTP status {self.status}", "why": text}
 
 
-class Interrupt:
-    """A signal with which one thread aborts the requests of another."""
-
+class _InterruptState:
     def __init__(self) -> None:
         self.event = threading.Event()
-        self._mutex = threading.RLock()  # a signal handler may call trigger()
-        self._socket: socket.socket | None = None
+        self.mutex = threading.RLock()  # a signal handler may call trigger()
+        self.socket: socket.socket | None = None
+
+
+class Interrupt:
+    """A signal with which one thread aborts the requests of another in the same process."""
+
+    def __init__(self) -> None:
+        self.is_triggered = False
+        self._state = ProcessLocal(_InterruptState)
 
     def trigger(self) -> None:
-        with self._mutex:
-            self.event.set()
-            if self._socket is not None:
+        state = self._state.get()
+        with state.mutex:
+            self.is_triggered = True
+            state.event.set()
+            if state.socket is not None:
                 with contextlib.suppress(OSError):
                     # SSLSocket.shutdown() would discard TLS state that the other thread is using.
-                    socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+                    socket.socket.shutdown(state.socket, socket.SHUT_RDWR)
+
+    def wait(self, timeout: float) -> bool:
+        """Returns whether the signal is triggered within `timeout`."""
+        return self.is_triggered or self._state.get().event.wait(timeout)
 
     @contextlib.contextmanager
     def covering(self, sock: socket.socket) -> Iterator[None]:
-        with self._mutex:
-            if self.event.is_set():
+        state = self._state.get()
+        with state.mutex:
+            if self.is_triggered:
                 raise InterruptedError("the request was cancelled")
-            self._socket = sock
+            state.socket = sock
         try:
             yield
         finally:
-            with self._mutex:
-                self._socket = None
+            with state.mutex:
+                state.socket = None
 
 
 def _limit_to(sock: socket.socket, deadline: float) -> None:

@@ -4,7 +4,6 @@ import dataclasses
 import logging
 import math
 import os
-import random
 import socket
 import threading
 import time
@@ -26,6 +25,7 @@ from ._errors import (
     is_from_truncation,
     mark_unknown,
 )
+from ._process import rng
 from ._watch import WAIT_S, Watch
 
 _LEASE_SHARE = 0.9
@@ -65,6 +65,10 @@ class _Lease:
         self._mutex = threading.RLock()
         self._stop = Interrupt()
         self._renewer = threading.Thread(target=self._renew, name="kvd-lock-renewal", daemon=True)
+        # The loss is reported by a separate thread, which a blocked request cannot delay.
+        self._reporter = threading.Thread(
+            target=self._monitor, name="kvd-lock-monitor", daemon=True
+        )
 
     def try_acquire(self) -> bool:
         """Returns False if another client holds the lock."""
@@ -98,8 +102,7 @@ class _Lease:
         ) from unknown
 
     def start(self) -> None:
-        # The loss is reported by a separate thread, which a blocked request cannot delay.
-        threading.Thread(target=self._monitor, name="kvd-lock-monitor", daemon=True).start()
+        self._reporter.start()
         self._renewer.start()
 
     def is_valid(self) -> bool:
@@ -117,6 +120,7 @@ class _Lease:
         if not was_valid:
             return False
         self._renewer.join(self._ttl)
+        self._reporter.join(self._ttl)  # the caller may be about to fork
         scope = dataclasses.replace(self._scope, interrupt=Interrupt())
         for _ in range(_UNRESOLVED_ATTEMPTS_MAX):
             try:
@@ -160,7 +164,7 @@ class _Lease:
 
     def _renew(self) -> None:
         backoff = Backoff(math.inf, self._stop)
-        while not self._stop.event.wait(max(0.0, self._renew_at - _now())) and self.is_valid():
+        while not self._stop.wait(max(0.0, self._renew_at - _now())) and self.is_valid():
             sent_at = _now()
             timeout = min(self._scope.timeout, self._valid_until - sent_at)
             try:
@@ -188,7 +192,7 @@ class _Lease:
     def _monitor(self) -> None:
         while self.is_valid():
             # Short waits, because the timeout of an event does not count time spent suspended.
-            self._stop.event.wait(min(1.0, max(0.0, self._valid_until - _now())))
+            self._stop.wait(min(1.0, max(0.0, self._valid_until - _now())))
         self._stop.trigger()
         if not self._is_released:
             self._report_loss()
@@ -309,11 +313,11 @@ class Lock:
                         # A node can be at its limit of watchers and still serve reads.
                         entries = [_operations.read(self._scope, self._key)]
                 else:
-                    time.sleep(min(remaining, _POLL_INTERVAL_S * random.uniform(0.5, 1.5)))
+                    time.sleep(min(remaining, _POLL_INTERVAL_S * rng.uniform(0.5, 1.5)))
                     entries = [_operations.read(self._scope, self._key)]
                 if entries and entries[-1].values in ([], [own_value]):
                     if not has_waited:
-                        time.sleep(random.uniform(0, _CONTENTION_DELAY_S))
+                        time.sleep(rng.uniform(0, _CONTENTION_DELAY_S))
                     return True
                 has_waited = True
         return False

@@ -1,10 +1,10 @@
 """The client's state for one address: its health and its bounded connection pool."""
 
-import random
 import threading
 import time
 
 from ._connection import Connection
+from ._process import ProcessLocal, rng
 from ._security import Address
 from ._window import ClockSample
 
@@ -14,6 +14,13 @@ IDLE_MAX_S = 30.0
 _PROBE_DELAY_MIN_S = 0.1
 _PROBE_DELAY_MAX_S = 5.0
 _UNREACHED_PROBE_DELAY_MAX_S = 60.0
+
+
+class _Pool:
+    def __init__(self, connections_max: int) -> None:
+        self.mutex = threading.Lock()
+        self.slots = threading.BoundedSemaphore(connections_max)
+        self.idle: list[Connection] = []
 
 
 class Node:
@@ -30,14 +37,11 @@ class Node:
         self._failures = 0
         self._connections_max = connections_max
         self._is_closed = False
-        self._idle: list[Connection] = []
-        self.reset_after_fork()
+        self._pool = ProcessLocal(lambda: _Pool(connections_max))
 
-    def reset_after_fork(self) -> None:
-        """Forgets the parent's connections, and any lock that one of its threads held."""
-        self._mutex = threading.Lock()
-        self.slots = threading.BoundedSemaphore(self._connections_max)
-        self.drop_idle_connections()
+    @property
+    def slots(self) -> threading.BoundedSemaphore:
+        return self._pool.get().slots
 
     @property
     def has_failed(self) -> bool:
@@ -54,31 +58,34 @@ class Node:
         is_expected_back = self.was_ever_up or self.is_seed
         limit = _PROBE_DELAY_MAX_S if is_expected_back else _UNREACHED_PROBE_DELAY_MAX_S
         delay = min(_PROBE_DELAY_MIN_S * 2**self._failures, limit)
-        self.probe_at = time.monotonic() + delay * random.uniform(0.5, 1)
+        self.probe_at = time.monotonic() + delay * rng.uniform(0.5, 1)
         self.drop_idle_connections()
 
     def take_idle_connection(self) -> Connection | None:
         """Returns the most recently used connection that is still open."""
+        pool = self._pool.get()
         while True:
-            with self._mutex:
-                if not self._idle:
+            with pool.mutex:
+                if not pool.idle:
                     return None
-                connection = self._idle.pop()
+                connection = pool.idle.pop()
             if time.monotonic() - connection.last_used < IDLE_MAX_S and not connection.is_stale():
                 return connection
             connection.close()
 
     def return_connection(self, connection: Connection) -> None:
-        with self._mutex:
-            has_capacity = not self._is_closed and len(self._idle) < self._connections_max
+        pool = self._pool.get()
+        with pool.mutex:
+            has_capacity = not self._is_closed and len(pool.idle) < self._connections_max
             if has_capacity and connection.is_reusable:
-                self._idle.append(connection)
+                pool.idle.append(connection)
                 return
         connection.close()
 
     def drop_idle_connections(self) -> None:
-        with self._mutex:
-            idle, self._idle = self._idle, []
+        pool = self._pool.get()
+        with pool.mutex:
+            idle, pool.idle = pool.idle, []
         for connection in idle:
             connection.close()
 

@@ -10,21 +10,21 @@ import os
 from collections import deque
 from collections.abc import Iterator
 
+from ._process import ProcessLocal
+
 _IDLE_MAX = 1024
 
-_idle: deque[tuple[str, int]] = deque(maxlen=_IDLE_MAX)
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_idle.clear)
+_idle: ProcessLocal[deque[tuple[str, int]]] = ProcessLocal(lambda: deque(maxlen=_IDLE_MAX))
 
 
 @contextlib.contextmanager
 def borrow_request_id() -> Iterator[str]:
+    idle = _idle.get()
     try:
-        client, sequence = _idle.pop()
+        client, sequence = idle.pop()
     except IndexError:
         client, sequence = os.urandom(8).hex(), 1
     try:
         yield f"{client}{sequence:016x}"
     finally:
-        _idle.append((client, sequence + 1))
+        idle.append((client, sequence + 1))

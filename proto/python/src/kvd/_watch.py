@@ -66,7 +66,7 @@ class Watch:
 
     @property
     def is_closed(self) -> bool:
-        return self._interrupt.event.is_set()
+        return self._interrupt.is_triggered
 
     def close(self) -> None:
         """Ends the iteration, even if another thread is waiting for a change."""

@@ -11,7 +11,7 @@ from unittest import mock
 
 import kvd
 from fake_node import FOUND, STORED, FakeClusterTest, eventually, failure, make_ring
-from kvd._connection import Connection
+from kvd._connection import Connection, Interrupt
 from kvd._security import Address, Credentials
 
 KEYS = [f"key{number}" for number in range(30)]
@@ -165,6 +165,23 @@ class PoolTest(FakeClusterTest):
         client.put("k", "v")
         self.assertEqual(len(node.connections), 2)
         self.assertEqual(len(set(self.sent("Kvd-Request-Id"))), 3)
+
+    def test_changed_process_id_is_detected_without_fork_hooks(self):
+        [node] = self.start_nodes(1)
+        client = self.connect([node], direct=False)
+        client.put("k", "v")
+        with mock.patch("os.getpid", return_value=os.getpid() + 1):
+            client.put("k", "v")
+        self.assertEqual(len(node.connections), 2)
+        self.assertEqual(len({it[:16] for it in self.sent("Kvd-Request-Id")}), 2)
+
+    def test_child_process_does_not_interrupt_a_request_of_its_parent(self):
+        interrupt = Interrupt()
+        ours, peer = socket.socketpair()
+        with ours, peer, interrupt.covering(ours):
+            with mock.patch("os.getpid", return_value=os.getpid() + 1):
+                interrupt.trigger()
+            self.assertEqual(ours.send(b"x"), 1)
 
     def test_closed_client_fails(self):
         client = self.scripted_client()
