@@ -19,7 +19,7 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{ClusterName, CommandResult, Envelope};
 use crate::time::format_rfc3339;
-use catalog::{Catalog, StoredBackup};
+use catalog::{Catalog, Entry, StoredBackup, warn_about_unfinished};
 use manifest::Manifest;
 use proto::format::size;
 use schemars::JsonSchema;
@@ -40,8 +40,10 @@ pub(crate) struct BackupJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     finished_at: Option<String>,
     cluster: ClusterName,
-    /// Whether all data was read from enough replicas.
+    /// Whether all data was read from enough replicas, and all files are present.
     complete: bool,
+    /// Number of data files that are missing or have the wrong size.
+    absent_files: usize,
     /// Nodes that were unavailable while some of the data was read.
     missing: Vec<String>,
     keyspaces: Vec<KeyspaceJson>,
@@ -57,8 +59,16 @@ struct KeyspaceJson {
     value_bytes: String,
 }
 
+/// A row in a list of backups.
+struct ListedBackup {
+    stored: StoredBackup,
+    /// A copy of a backup can receive the manifest before the data files.
+    absent_files: usize,
+}
+
 impl BackupJson {
-    fn from_backup(StoredBackup { id, manifest, .. }: &StoredBackup) -> Self {
+    fn from_backup(ListedBackup { stored, absent_files }: &ListedBackup) -> Self {
+        let StoredBackup { id, manifest, .. } = stored;
         let keyspace = |keyspace_backup: &manifest::KeyspaceBackup| KeyspaceJson {
             keyspace: keyspace_backup.policy.name.clone(),
             keys: keyspace_backup.key_count().to_string(),
@@ -72,7 +82,8 @@ impl BackupJson {
                 name: manifest.cluster.clone(),
                 id: manifest.cluster_id.clone(),
             },
-            complete: manifest.complete,
+            complete: manifest.complete && *absent_files == 0,
+            absent_files: *absent_files,
             missing: manifest.missing.clone(),
             keyspaces: manifest.keyspaces.iter().map(keyspace).collect(),
             file_bytes: manifest.file_bytes().to_string(),
@@ -100,19 +111,24 @@ fn open_catalog(settings: &Settings, location: &Path) -> Result<Catalog, Failure
 
 async fn list_backups(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
     let catalog = open_catalog(settings, dir)?;
-    let all: Vec<_> = storage::run_blocking(move || {
-        catalog.list_ids()?.iter().map(|id| catalog.try_read(id)).collect()
-    })
-    .await?;
+    let settings = settings.clone();
+    storage::run_blocking(move || print_catalog(&settings, &catalog)).await
+}
+
+fn print_catalog(settings: &Settings, catalog: &Catalog) -> Result<Exit, Failure> {
     let keyspace = settings.has_keyspace_flag.then_some(settings.keyspace.as_str());
     let (mut listed, mut unreadable) = (Vec::new(), Vec::new());
-    for stored in all {
-        match stored {
-            Ok(stored) => {
-                stored.warn_if_manifest_corrupt(settings);
-                listed.extend(stored.filter_by_keyspace(keyspace));
+    for id in catalog.list_ids()? {
+        match catalog.inspect(&id)? {
+            Entry::Committed(stored) => {
+                stored.print_warnings(settings);
+                let Some(stored) = stored.filter_by_keyspace(keyspace) else { continue };
+                let files = catalog.storage.list_files(&id)?;
+                let absent_files = stored.manifest.list_absent_files(&files).len();
+                listed.push(ListedBackup { stored, absent_files });
             }
-            Err(failure) => unreadable.push(failure.report(settings.error_format())),
+            Entry::Unfinished(_) => warn_about_unfinished(settings, &id),
+            Entry::Unreadable(failure) => unreadable.push(failure.report(settings.error_format())),
         }
     }
     print_backups(settings, "kvctl.backup.list/v1", &listed)?;
@@ -122,25 +138,25 @@ async fn list_backups(settings: &Settings, dir: &Path) -> Result<Exit, Failure> 
 fn print_backups(
     settings: &Settings,
     schema: &'static str,
-    stored: &[StoredBackup],
+    listed: &[ListedBackup],
 ) -> Result<(), Failure> {
     let answer = CommandResult {
         envelope: &Envelope::without_cluster(
             schema,
-            stored.iter().map(BackupJson::from_backup).collect::<Vec<_>>(),
+            listed.iter().map(BackupJson::from_backup).collect::<Vec<_>>(),
         ),
         heading: String::new(),
-        table: build_backup_table(stored),
-        names: stored.iter().map(|stored| stored.id.clone()).collect(),
+        table: build_backup_table(listed),
+        names: listed.iter().map(|it| it.stored.id.clone()).collect(),
     };
     answer.print(settings)
 }
 
-fn build_backup_table(stored: &[StoredBackup]) -> Table {
+fn build_backup_table(listed: &[ListedBackup]) -> Table {
     let mut table =
         Table::new(&["BACKUP", "CLUSTER", "KEYSPACES", "KEYS", "VALUES", "FILES", "STATE"])
             .with_optional_columns(&["CLUSTER", "FILES"]);
-    for StoredBackup { id, manifest, .. } in stored {
+    for ListedBackup { stored: StoredBackup { id, manifest, .. }, absent_files } in listed {
         let Manifest { keyspaces, complete, .. } = manifest;
         let names: Vec<&str> =
             keyspaces.iter().map(|keyspace_backup| keyspace_backup.policy.name.as_str()).collect();
@@ -157,6 +173,7 @@ fn build_backup_table(stored: &[StoredBackup]) -> Table {
             size(keyspaces.iter().map(manifest::KeyspaceBackup::value_bytes).sum()).into(),
             size(manifest.file_bytes()).into(),
             match complete {
+                _ if *absent_files > 0 => Cell::with_tone("files missing", Tone::Warning),
                 true => "complete".into(),
                 false => Cell::with_tone("incomplete", Tone::Warning),
             },

@@ -4,6 +4,7 @@ use super::{assert_contains, assert_stored_values, create_backup, list_data_file
 use super::{run_kvctl, run_kvctl_ok};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use tests::process::Cluster;
 use tests::topology::{assert_exit_code, parse_json_output};
 
@@ -86,4 +87,33 @@ fn prune_protects_backups_that_it_cannot_safely_delete() {
     assert_prune(&own, 11, "is corrupt", &all);
     fs::write(&newest_file, intact).unwrap();
     assert_prune(&own, 12, "the backup was kept", &[0, 1, 2, 3, 5]);
+}
+
+/// rsync copies one file at a time, and by default does not propagate renames or deletions.
+#[test]
+fn partly_copied_backups_do_not_displace_intact_ones() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run_kvctl_ok(&cluster, "put k v");
+    let leftovers = ["default", "other"].map(|keyspace| {
+        let leftover = dir.path().join(format!(".unfinished-{keyspace}"));
+        fs::create_dir(&leftover).unwrap();
+        let file = File::create(leftover.join(format!("{keyspace}.00001.0.jsonl.zst"))).unwrap();
+        file.set_modified(UNIX_EPOCH).unwrap();
+        leftover
+    });
+    let backups = [(); 3].map(|()| create_backup(&cluster, dir.path(), &[]));
+    let file = list_data_files(&backups[1]).pop().unwrap();
+    let partial = backups[1].join(".partial");
+    fs::rename(&file, &partial).unwrap();
+    let prune = format!("backup prune {} --keep-last 2 --yes -o name", dir.path().display());
+    assert_exit_code(&run_kvctl(&cluster, &prune), 11);
+    assert_eq!(list_existing(&backups), [0, 1, 2]);
+    assert_eq!(list_existing(&leftovers), [0, 1]);
+
+    fs::rename(&partial, &file).unwrap();
+    let names = run_kvctl_ok(&cluster, &prune);
+    let deleted = Vec::from_iter(names.lines().map(|name| dir.path().join(name)));
+    assert_eq!(deleted, [leftovers[0].clone(), backups[0].clone()]);
+    assert_eq!(list_existing(&backups), [1, 2]);
+    assert_eq!(list_existing(&leftovers), [1], "no backup supersedes the other keyspace");
 }

@@ -63,6 +63,19 @@ impl Fixture {
         to_string_lossy(&output.stdout).lines().map(str::to_owned).collect()
     }
 
+    fn list_data_files(&self, backup: &str) -> Vec<String> {
+        let mut files = self.server.list(&format!("prod/{backup}"));
+        files.retain(|name| name.ends_with(".zst"));
+        files
+    }
+
+    /// Makes all objects appear to be years old.
+    fn backdate(&self) {
+        self.proxy.set_rule(|it| {
+            if it.contains("list-type=") { Action::Backdate } else { Action::Forward }
+        });
+    }
+
     /// Stores enough incompressible data in one partition to need a multipart upload.
     fn put_large_group(&self) {
         run_kvctl_ok(&self.cluster, "keyspaces create large --n 1 --group-by /");
@@ -86,7 +99,7 @@ impl Fixture {
 fn incremental_backup_survives_pruning_its_base_across_paged_listings() {
     let s3 = Fixture::start();
     let first = s3.create();
-    let first_files = s3.server.list(&format!("prod/{first}")).len() - 2;
+    let first_files = s3.list_data_files(&first).len();
     // A page has 1,000 entries, and these names sort before the backups and their files.
     for number in 0..1_010 {
         s3.server.put_object(&format!("prod/0-{number}"), b"");
@@ -106,7 +119,7 @@ fn incremental_backup_survives_pruning_its_base_across_paged_listings() {
     assert_eq!(s3.server.list("prod").len(), 1_010 + 1, "other objects must be kept");
     s3.assert_restorable(&format!("{URL}/{second}"), "default");
 
-    let files = s3.server.list(&format!("prod/{second}"));
+    let files = s3.list_data_files(second);
     s3.server.put_object(&format!("prod/{second}/{}", files[0]), b"corrupt");
     s3.server.delete_object(&format!("prod/{second}/{}", files[1]));
     let verify = s3.run(&format!("verify {URL}"), 11);
@@ -170,7 +183,7 @@ fn unfinished_backups_are_hidden_and_removed_only_when_abandoned() {
         (s3.proxy.count(|_, it| it == Action::Stall) > 0).then_some(())
     });
     let entries = s3.server.list("prod");
-    assert_eq!(entries.len(), 5, "expected three directories and two markers: {entries:?}");
+    assert_eq!(entries.len(), 3, "expected three directories: {entries:?}");
     s3.run(&format!("prune {URL} --keep-last 1 --yes"), 0);
     assert_eq!(s3.server.list("prod"), entries);
     running.kill().unwrap();
@@ -179,19 +192,60 @@ fn unfinished_backups_are_hidden_and_removed_only_when_abandoned() {
     s3.assert_restorable(URL, "default");
 
     // An interrupted prune hides the backup that it was deleting.
-    s3.proxy.set_rule(|head| match head.starts_with("DELETE") && head.contains("manifest.json") {
+    s3.proxy.set_rule(|head| match head.starts_with("DELETE") && head.contains(".zst") {
         true => Action::Reject(403, "AccessDenied"),
         false => Action::Forward,
     });
     let second = s3.create();
-    s3.run(&format!("prune {URL} --keep-last 1 --yes"), 10);
+    let denied = s3.run(&format!("prune {URL} --keep-last 1 --yes"), 10);
+    assert_contains(&denied.stderr, &format!("{first} may be partly deleted"));
     assert_eq!(s3.list(), [second.as_str()]);
 
-    s3.proxy
-        .set_rule(|it| if it.contains("list-type=") { Action::Backdate } else { Action::Forward });
-    s3.run(&format!("prune {URL} --keep-last 1 --yes"), 0);
+    s3.backdate();
+    let pruned = s3.run(&format!("prune {URL} --keep-last 1 --yes"), 0);
+    assert_eq!(to_string_lossy(&pruned.stdout).matches("abandoned").count(), 3);
     assert_eq!(s3.server.list("prod"), [second]);
     s3.run(&format!("verify {URL}"), 0);
+}
+
+/// A replica receives objects late and in any order, and receives no deletions.
+#[test(needs(SEAWEEDFS))]
+fn backups_in_a_replicated_bucket_are_listed_and_kept() {
+    let s3 = Fixture::start();
+    let mut ids = vec![s3.create(), s3.create(), s3.create()];
+    let delete = |id: &str, name: &str| s3.server.delete_object(&format!("prod/{id}/{name}"));
+    // Convert the backups to the layout of earlier releases, with the markers that those deleted.
+    for id in &ids {
+        let files = s3.server.list(&format!("prod/{id}"));
+        files.iter().filter(|name| name.starts_with('.')).for_each(|name| delete(id, name));
+        s3.server.put_object(&format!("prod/.unfinished-{id}_00ff"), b"");
+    }
+    s3.server.put_object(&format!("prod/.deleting-{}", ids[0]), b"");
+    s3.backdate();
+    ids.push(s3.create());
+    let prune = |last: u32, exit| s3.run(&format!("prune {URL} --keep-last {last} --yes"), exit);
+    prune(5, 0);
+    assert_eq!(s3.list(), ids);
+    s3.assert_restorable(&format!("{URL} --backup {}", ids[0]), "default");
+
+    // A manifest has arrived before a data file.
+    delete(&ids[2], &s3.list_data_files(&ids[2])[0]);
+    assert_contains(&s3.run(&format!("list {URL}"), 0).stdout, "files missing");
+    assert_contains(&prune(2, 11).stderr, &format!("retained backup {}", ids[2]));
+
+    // The data files have arrived, but the manifests are delayed.
+    let manifests = ["manifest.json", "manifest.copy.json"];
+    manifests.iter().for_each(|name| delete(&ids[2], name));
+    assert_contains(&prune(3, 0).stdout, "unfinished");
+    assert_eq!(s3.proxy.count(|head, _| head.starts_with("DELETE")), 0);
+
+    assert_contains(&prune(1, 0).stderr, "deleted 3 of 4 backups");
+    assert_eq!(s3.server.list("prod"), ids[3..]);
+
+    // A backup that has lost its manifests must not be mistaken for an unfinished one.
+    let newest = s3.create();
+    manifests.iter().for_each(|name| delete(&newest, name));
+    s3.run(&format!("restore {URL} --yes"), 11);
 }
 
 #[test(needs(SEAWEEDFS))]

@@ -2,7 +2,9 @@
 
 use super::files::BackupFiles;
 use super::manifest::{self, CorruptFile, Manifest};
-use super::storage::{Storage, describe_damage, format_backup_id, is_backup_id};
+use super::storage::{
+    Storage, StoredFile, UNFINISHED_PREFIX, describe_damage, format_backup_id, is_backup_id,
+};
 use crate::advice;
 use crate::config::Settings;
 use crate::error::Failure;
@@ -19,15 +21,32 @@ pub(super) struct StoredBackup {
     pub manifest: Manifest,
     /// Details of the corrupt file, if only one of the backup's two manifest copies could be read.
     pub corrupt_manifest: Option<CorruptFile>,
+    /// The newer, unfinished backups that were skipped to select this one.
+    pub skipped: Vec<String>,
+}
+
+/// The contents of a backup's directory.
+pub(super) enum Entry {
+    Committed(Box<StoredBackup>),
+    /// The files of a backup whose creation, replication or deletion has not finished.
+    Unfinished(Vec<StoredFile>),
+    /// A backup whose manifest is lost or corrupt.
+    Unreadable(Failure),
+}
+
+pub(super) fn warn_about_unfinished(settings: &Settings, id: &str) {
+    let cause = "it is still being written or copied, or a command was interrupted";
+    print_note(settings, &format!("warning: ignoring unfinished backup {id}: {cause}"));
 }
 
 impl StoredBackup {
     fn read(id: String, files: BackupFiles) -> Result<Self, Failure> {
         let (manifest, corrupt_manifest) = files.read_manifest()?;
-        Ok(Self { id, files, manifest, corrupt_manifest })
+        Ok(Self { id, files, manifest, corrupt_manifest, skipped: Vec::new() })
     }
 
-    pub(super) fn warn_if_manifest_corrupt(&self, settings: &Settings) {
+    pub(super) fn print_warnings(&self, settings: &Settings) {
+        self.skipped.iter().for_each(|id| warn_about_unfinished(settings, id));
         if let Some(CorruptFile { file, problem }) = &self.corrupt_manifest {
             let path = self.files.path_of(file);
             print_note(
@@ -114,19 +133,21 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// Returns the names of all backups, oldest first.
+    /// Returns the names of all backups, including unfinished ones, oldest first.
     pub(super) fn list_ids(&self) -> Result<Vec<String>, Failure> {
         let mut ids = Vec::new();
         for name in self.storage.list_directories()? {
             // Checking the name ensures that a backup is still recognized after losing its
             // manifest. Otherwise, a restore would skip it and silently use an older backup.
-            if is_backup_id(&name) {
+            if is_backup_id(&name) || name.starts_with(UNFINISHED_PREFIX) {
                 ids.push((name.clone(), name));
             } else if self.has_manifest(&name)? {
                 // The name of a renamed backup says nothing about its age.
-                let created =
-                    self.try_read(&name)?.map(|it| format_backup_id(it.manifest.made_at_ms));
-                ids.push((created.unwrap_or_else(|_| name.clone()), name));
+                let created = match self.inspect(&name)? {
+                    Entry::Committed(stored) => format_backup_id(stored.manifest.made_at_ms),
+                    _ => name.clone(),
+                };
+                ids.push((created, name));
             }
         }
         ids.sort();
@@ -137,22 +158,33 @@ impl Catalog {
         StoredBackup::read(id.to_owned(), BackupFiles::new(&self.storage, id))
     }
 
-    /// Reads a backup, and separates an unusable manifest (the inner error) from unavailable
-    /// storage (the outer error).
-    pub(super) fn try_read(&self, id: &str) -> Result<Result<StoredBackup, Failure>, Failure> {
-        match self.read(id) {
-            Err(failure) if failure.code() != "BACKUP_DAMAGED" => Err(failure),
-            read => Ok(read),
+    /// Determines what a directory contains. Fails only if the storage is unavailable.
+    pub(super) fn inspect(&self, id: &str) -> Result<Entry, Failure> {
+        let read = || match self.read(id) {
+            Err(failure) if failure.code() == "BACKUP_DAMAGED" => Ok(Entry::Unreadable(failure)),
+            read => read.map(|stored| Entry::Committed(Box::new(stored))),
+        };
+        if !id.starts_with(UNFINISHED_PREFIX)
+            && let entry @ Entry::Committed(_) = read()?
+        {
+            return Ok(entry);
+        }
+        match self.storage.list_files(id) {
+            Ok(files) if self.storage.is_unfinished(id, &files)? => Ok(Entry::Unfinished(files)),
+            // The manifest may have been written since the first attempt.
+            Ok(_) => read(),
+            Err(failure) if failure.code() == "FILE" => Ok(Entry::Unreadable(failure)),
+            Err(failure) => Err(failure),
         }
     }
 
     /// Returns the newest backup of a cluster, skipping unreadable backups.
     pub(super) fn find_newest(&self, cluster_id: &str) -> Result<Option<StoredBackup>, Failure> {
         for id in self.list_ids()?.iter().rev() {
-            if let Ok(found) = self.try_read(id)?
+            if let Entry::Committed(found) = self.inspect(id)?
                 && found.manifest.cluster_id == cluster_id
             {
-                return Ok(Some(found));
+                return Ok(Some(*found));
             }
         }
         Ok(None)
@@ -161,9 +193,12 @@ impl Catalog {
     /// Returns the timestamp for a new backup. The timestamp is later than that of every existing
     /// backup, even if the system clock has moved backwards.
     pub(super) fn next_timestamp_ms(&self) -> Result<u64, Failure> {
-        let Some(last) = self.list_ids()?.pop() else { return Ok(now_ms()) };
-        let newest = self.try_read(&last)?.map_or(0, |stored| stored.manifest.made_at_ms);
-        Ok(now_ms().max(newest + 1))
+        for id in self.list_ids()?.iter().rev() {
+            if let Entry::Committed(newest) = self.inspect(id)? {
+                return Ok(now_ms().max(newest.manifest.made_at_ms + 1));
+            }
+        }
+        Ok(now_ms())
     }
 
     /// Returns whether the location is the directory of one backup rather than a directory of
@@ -187,8 +222,17 @@ impl Catalog {
             query.preferred_cluster.as_ref().is_none_or(|id| *id == stored.manifest.cluster_id)
         };
         let mut foreign = None;
+        let mut skipped = Vec::new();
         for id in ids.iter().rev().filter(|id| !query.is_too_new(id)) {
-            match query.apply(self.read(id)?) {
+            let stored = match self.inspect(id)? {
+                Entry::Committed(stored) => StoredBackup { skipped: skipped.clone(), ..*stored },
+                Entry::Unreadable(failure) => return Err(failure),
+                Entry::Unfinished(_) => {
+                    skipped.push(id.clone());
+                    continue;
+                }
+            };
+            match query.apply(stored) {
                 Some(stored) if is_preferred(&stored) => return Ok(stored),
                 other => foreign = foreign.or(other),
             }
@@ -198,6 +242,7 @@ impl Catalog {
         {
             return Ok(stored);
         }
+        ids.retain(|id| !skipped.contains(id));
         Err(self.no_match_error(query, &ids))
     }
 

@@ -1,6 +1,7 @@
 //! `backup create`: reads each keyspace partition by partition, with limited concurrency. A
 //! partition that exists in an earlier backup is backed up incrementally.
 
+use super::ListedBackup;
 use super::catalog::StoredBackup;
 use super::files::BackupFiles;
 use super::manifest::{KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, RedisMapping};
@@ -101,8 +102,12 @@ pub(super) async fn run(
     let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
     let id = format_backup_id(manifest.made_at_ms);
     let files = BackupFiles::new(&storage, &id);
-    let found = StoredBackup { id, files, manifest, corrupt_manifest: None };
-    super::print_backups(settings, "kvctl.backup.create/v1", std::slice::from_ref(&found))?;
+    let found = StoredBackup { id, files, manifest, corrupt_manifest: None, skipped: Vec::new() };
+    super::print_backups(
+        settings,
+        "kvctl.backup.create/v1",
+        &[ListedBackup { stored: found, absent_files: 0 }],
+    )?;
     print_note(
         settings,
         &format!(

@@ -2,8 +2,8 @@
 
 mod retention;
 
-use super::catalog::Catalog;
-use super::storage::{is_backup_id, run_blocking};
+use super::catalog::{Catalog, Entry};
+use super::storage::{StorageWriter, is_backup_id, run_blocking};
 use super::verify;
 use crate::args::PruneArgs;
 use crate::config::Settings;
@@ -12,6 +12,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{ClusterName, CommandResult, Envelope, print_note};
+use crate::time::now_ms;
 use proto::format::counted;
 use retention::{Candidate, KeepReason, Retention};
 use schemars::JsonSchema;
@@ -28,17 +29,23 @@ pub(crate) struct PruneDecision {
     cluster: Option<ClusterName>,
     /// Whether the backup was deleted, or would be deleted without `--dry-run`.
     delete: bool,
-    /// `newest`, `keep-last`, `keep-daily`, `not-superseded`, `other-cluster`, `renamed` or
-    /// `unreadable` for a backup that is kept, and `superseded` for one that is deleted.
+    /// `newest`, `keep-last`, `keep-daily`, `not-superseded`, `other-cluster`, `renamed`,
+    /// `unreadable` or `unfinished` for a backup that is kept, and `superseded` or `abandoned` for
+    /// one that is deleted.
     reason: &'static str,
 }
 
 const NEWEST: &str = "newest";
 
+const DAMAGE_ADVICE: &str = "if the backup is still being copied or replicated, repeat the command \
+                             later; otherwise, remove the backup and create a new one";
+
 /// The decision for every backup, oldest first, and the errors of the unreadable backups.
 struct Plan {
     decisions: Vec<PruneDecision>,
     unreadable: Vec<Failure>,
+    /// The backups that the retention rules keep.
+    retained: Vec<String>,
 }
 
 impl Plan {
@@ -64,6 +71,7 @@ pub(super) async fn run(settings: &Settings, args: PruneArgs) -> Result<Exit, Fa
     let deleted = plan.list_deleted();
     if !deleted.is_empty() {
         verify_newest(&catalog, &plan).await?;
+        require_retained(&catalog, &plan).await?;
     }
     if !args.dry_run {
         if !deleted.is_empty() {
@@ -75,16 +83,16 @@ pub(super) async fn run(settings: &Settings, args: PruneArgs) -> Result<Exit, Fa
         let still_deletable = BTreeSet::from_iter(compute_plan().await?.list_deleted());
         if !deleted.iter().all(|id| still_deletable.contains(id)) {
             return Err(Failure::new(Exit::Conflict, "PLAN_STALE", "the backups have changed")
-                .why("another process deleted backups after this command had listed them")
+                .why("another process changed the backups after this command had listed them")
                 .state("nothing was changed")
                 .advice("repeat the command"));
         }
+        if !deleted.is_empty() {
+            // The prompt may have been open for a long time.
+            require_retained(&catalog, &plan).await?;
+        }
         let ids = deleted.clone();
-        run_blocking(move || ids.iter().try_for_each(|id| writer.delete_backup(id)))
-            .await
-            .map_err(|it| {
-                it.state("some backups may have been deleted; the kept backups are unaffected")
-            })?;
+        run_blocking(move || delete_backups(&*writer, &ids)).await?;
     }
     let answer = CommandResult {
         envelope: &Envelope::without_cluster("kvctl.backup.prune/v1", &plan.decisions),
@@ -100,6 +108,19 @@ pub(super) async fn run(settings: &Settings, args: PruneArgs) -> Result<Exit, Fa
     Ok(Exit::from_outcomes((plan.decisions.len() - exits.len()) as u64, &exits))
 }
 
+fn delete_backups(writer: &dyn StorageWriter, ids: &[String]) -> Result<(), Failure> {
+    for (index, id) in ids.iter().enumerate() {
+        writer.delete_backup(id).map_err(|failure| {
+            let deleted =
+                String::from_iter(ids[..index].iter().map(|id| format!("deleted {id}; ")));
+            let state =
+                format!("{deleted}{id} may be partly deleted; the other backups are unaffected");
+            failure.state(state).field("deleted", ids[..index].into())
+        })?;
+    }
+    Ok(())
+}
+
 fn build_plan(
     catalog: &Catalog,
     retention: Retention,
@@ -112,9 +133,10 @@ fn build_plan(
             .advice("specify the directory that contains the backups"));
     }
     let (mut decisions, mut unreadable, mut readable) = (Vec::new(), Vec::new(), Vec::new());
+    let mut unfinished = Vec::new();
     for backup in catalog.list_ids()? {
-        let (cluster, reason) = match catalog.try_read(&backup)? {
-            Ok(stored) => {
+        let (cluster, reason) = match catalog.inspect(&backup)? {
+            Entry::Committed(stored) => {
                 let manifest = stored.manifest;
                 let keyspaces = manifest.keyspaces.into_iter();
                 let keyspaces =
@@ -126,7 +148,11 @@ fn build_plan(
                 let cluster = ClusterName { name: manifest.cluster, id: manifest.cluster_id };
                 (Some(cluster), if is_renamed { "renamed" } else { "other-cluster" })
             }
-            Err(failure) => {
+            Entry::Unfinished(files) => {
+                unfinished.push((decisions.len(), files));
+                (None, "unfinished")
+            }
+            Entry::Unreadable(failure) => {
                 unreadable.push(failure.state("the backup was kept").advice(""));
                 (None, "unreadable")
             }
@@ -138,7 +164,9 @@ fn build_plan(
         decisions[*index].cluster.as_ref().map(|it| &it.id) == selected.as_ref()
     });
     let (indexes, candidates): (Vec<usize>, Vec<Candidate>) = readable.into_iter().unzip();
+    let mut retained = Vec::new();
     for (index, reason) in indexes.into_iter().zip(retention::apply(retention, &candidates)) {
+        retained.extend(reason.map(|_| decisions[index].backup.clone()));
         decisions[index].delete = reason.is_none();
         decisions[index].reason = match reason {
             Some(KeepReason::Newest) => NEWEST,
@@ -148,7 +176,19 @@ fn build_plan(
             None => "superseded",
         };
     }
-    Ok(Plan { decisions, unreadable })
+    // Only the manifest identifies the cluster of a backup.
+    let is_shared =
+        decisions.iter().flat_map(|it| &it.cluster).any(|it| Some(&it.id) != selected.as_ref());
+    for (index, files) in unfinished {
+        let decision = &mut decisions[index];
+        if !is_shared
+            && retention::is_abandoned(retention, &candidates, &decision.backup, &files, now_ms())
+        {
+            decision.delete = true;
+            decision.reason = "abandoned";
+        }
+    }
+    Ok(Plan { decisions, unreadable, retained })
 }
 
 /// Returns the ID of the one cluster whose ID starts with `prefix`, or `None` if there are no
@@ -185,10 +225,30 @@ async fn verify_newest(catalog: &Catalog, plan: &Plan) -> Result<(), Failure> {
     for decision in plan.decisions.iter().filter(|it| it.reason == NEWEST) {
         let (catalog, id) = (catalog.clone(), decision.backup.clone());
         let stored = run_blocking(move || catalog.read(&id)).await?;
-        let advice = "create a new backup or remove the corrupt one, and repeat the command";
-        verify::require_intact(&stored, advice).await?;
+        verify::require_intact(&stored, DAMAGE_ADVICE).await?;
     }
     Ok(())
+}
+
+/// Checks that every retained backup has all its files, including those reused from its base.
+async fn require_retained(catalog: &Catalog, plan: &Plan) -> Result<(), Failure> {
+    let catalog = catalog.clone();
+    let ids = plan.retained.clone();
+    let check = run_blocking(move || {
+        for id in ids {
+            let manifest = catalog.read(&id)?.manifest;
+            if let Some(file) =
+                manifest.list_absent_files(&catalog.storage.list_files(&id)?).first()
+            {
+                let message = format!("retained backup {id} cannot be restored");
+                return Err(Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", message)
+                    .why(format!("{} is missing or has the wrong size", file.name))
+                    .advice(DAMAGE_ADVICE));
+            }
+        }
+        Ok(())
+    });
+    check.await.map_err(|failure| failure.state("nothing was changed"))
 }
 
 fn build_prompt(plan: &Plan) -> ConfirmationPrompt {

@@ -198,7 +198,7 @@ async fn select_backup(
         }
     })
     .await?;
-    stored.warn_if_manifest_corrupt(settings);
+    stored.print_warnings(settings);
     if !is_forced {
         stored.check_complete(Exit::Refused, !args.exact)?;
     }

@@ -8,7 +8,7 @@ mod s3;
 
 use super::manifest::{DataFile, Manifest};
 use crate::error::Failure;
-use crate::time::format_rfc3339;
+use crate::time::{format_rfc3339, parse_rfc3339};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,8 +16,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Name prefix that marks a backup as still being written.
-const UNFINISHED_PREFIX: &str = ".unfinished-";
+/// Name prefix of a local directory while its backup is being written or deleted.
+pub(super) const UNFINISHED_PREFIX: &str = ".unfinished-";
+
+/// An entry of a directory listing.
+pub(super) struct StoredFile {
+    pub name: String,
+    pub bytes: u64,
+    pub modified_ms: Option<u64>,
+}
 
 pub(super) type FileReader = Box<dyn Read + Send>;
 
@@ -26,15 +33,21 @@ pub(super) trait Storage: Send + Sync {
     /// Returns the path or URL of the location, for use in messages.
     fn location(&self) -> &Path;
 
-    /// Returns the names of the subdirectories, except for backups that are being written or
-    /// deleted.
+    /// Returns the names of the subdirectories that may hold a backup.
     fn list_directories(&self) -> Result<Vec<String>, Failure>;
+
+    /// Returns the files in a subdirectory, or none if it does not exist.
+    fn list_files(&self, directory: &str) -> Result<Vec<StoredFile>, Failure>;
+
+    /// Returns whether a subdirectory with these files is a backup whose creation or deletion has
+    /// not finished, as opposed to a backup that has lost its manifest.
+    fn is_unfinished(&self, directory: &str, files: &[StoredFile]) -> Result<bool, Failure>;
 
     /// Opens a file in a subdirectory, or in the location itself if `directory` is empty. Use
     /// [`describe_damage`] to distinguish a missing file from unavailable storage.
     fn open(&self, directory: &str, file: &str) -> io::Result<FileReader>;
 
-    /// Obtains write access, and removes whatever interrupted commands have left behind.
+    /// Obtains write access.
     fn open_writer(&self) -> Result<Box<dyn StorageWriter>, Failure>;
 }
 
@@ -43,7 +56,7 @@ pub(super) trait StorageWriter: Send + Sync {
     /// Starts a backup whose creation time is `earliest_ms`, or later if that name is taken.
     fn begin_backup(&self, earliest_ms: u64) -> Result<Arc<dyn Draft>, Failure>;
 
-    /// Deletes a backup. An interruption leaves the backup either intact or hidden.
+    /// Deletes a backup. An interruption leaves the backup either intact or unfinished.
     fn delete_backup(&self, id: &str) -> Result<(), Failure>;
 }
 
@@ -92,6 +105,11 @@ fn parse_scheme(location: &str) -> Option<&str> {
 /// do not allow them.
 pub(super) fn format_backup_id(made_at_ms: u64) -> String {
     format_rfc3339(made_at_ms).replace(':', "")
+}
+
+/// Returns the creation timestamp in a backup name.
+pub(super) fn parse_backup_id(id: &str) -> Option<u64> {
+    parse_rfc3339(&format!("{}:{}:{}", id.get(..13)?, id.get(13..15)?, id.get(15..)?))
 }
 
 /// Returns whether `name` has the form that [`format_backup_id`] produces.

@@ -1,6 +1,6 @@
 //! `backup verify`: checks the integrity of backup files.
 
-use super::catalog::{BackupQuery, StoredBackup};
+use super::catalog::{BackupQuery, StoredBackup, warn_about_unfinished};
 use super::manifest::{CorruptFile, DataFile};
 use super::records::corrupt_file_error;
 use super::storage::{describe_damage, run_blocking};
@@ -37,6 +37,7 @@ pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result
     let catalog = super::open_catalog(settings, &selector.dir)?;
     let query = BackupQuery::new(settings, selector.backup);
     let stored = run_blocking(move || catalog.find(&query)).await?;
+    stored.skipped.iter().for_each(|id| warn_about_unfinished(settings, id));
     let mut damaged = find_corrupt_files(&stored).await?;
     let complete = stored.manifest.complete;
     let accepted = match selector.force {

@@ -1,5 +1,6 @@
 //! Decides which backups of one cluster to keep. This module performs no I/O.
 
+use crate::commands::bulk::backup::storage::{StoredFile, UNFINISHED_PREFIX, parse_backup_id};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DAY_MS: u64 = 86_400_000;
@@ -15,6 +16,7 @@ pub(super) struct Retention {
 }
 
 /// The properties of a backup that affect its retention.
+#[derive(Clone)]
 pub(super) struct Candidate {
     pub made_at_ms: u64,
     /// The name of each keyspace, and whether it was backed up completely.
@@ -69,6 +71,31 @@ pub(super) fn apply(retention: Retention, backups: &[Candidate]) -> Vec<Option<K
         }
     }
     reasons
+}
+
+/// Returns whether the unfinished backup `id` can be deleted. Its manifest may only be delayed, so
+/// the backup must have been idle for a day, and `backups` must supersede it even if it is complete.
+pub(super) fn is_abandoned(
+    retention: Retention,
+    backups: &[Candidate],
+    id: &str,
+    files: &[StoredFile],
+    now_ms: u64,
+) -> bool {
+    let modified_ms = files.iter().map(|it| it.modified_ms.unwrap_or(now_ms)).max();
+    let name = id.trim_start_matches(UNFINISHED_PREFIX).split('_').next();
+    let made_at_ms = name.and_then(parse_backup_id).or(modified_ms).unwrap_or(0);
+    if now_ms.saturating_sub(modified_ms.unwrap_or(made_at_ms)) <= DAY_MS {
+        return false;
+    }
+    // A data file is named KEYSPACE.PARTITION.NUMBER.jsonl.zst.
+    let names = files.iter().filter_map(|it| it.name.strip_suffix(".jsonl.zst"));
+    let names = BTreeSet::from_iter(names.filter_map(|it| it.rsplitn(3, '.').nth(2)));
+    let keyspaces = names.into_iter().map(|name| (name.to_owned(), true)).collect();
+    let index = backups.partition_point(|it| it.made_at_ms < made_at_ms);
+    let mut backups = backups.to_vec();
+    backups.insert(index, Candidate { made_at_ms, keyspaces });
+    apply(retention, &backups)[index].is_none()
 }
 
 #[cfg(test)]

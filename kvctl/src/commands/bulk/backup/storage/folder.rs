@@ -1,13 +1,16 @@
 //! Backups in a local directory. A backup is written under a temporary name and then renamed, and
 //! unchanged files are shared through hard links.
 
-use super::{Draft, FileReader, Storage, StorageWriter, UNFINISHED_PREFIX, format_backup_id};
+use super::{
+    Draft, FileReader, Storage, StorageWriter, StoredFile, UNFINISHED_PREFIX, format_backup_id,
+};
 use crate::commands::bulk::backup::manifest::{self, DataFile, Manifest};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::time::now_ms;
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -40,11 +43,40 @@ impl Storage for Folder {
         for entry in fs::read_dir(&self.path).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if !name.starts_with('.') && entry.path().is_dir() {
+            let is_ignored = name.starts_with('.') && !name.starts_with(UNFINISHED_PREFIX);
+            if !is_ignored && entry.path().is_dir() {
                 names.push(name);
             }
         }
         Ok(names)
+    }
+
+    fn list_files(&self, directory: &str) -> Result<Vec<StoredFile>, Failure> {
+        let path = self.path.join(directory);
+        let failed = |error: io::Error| Failure::file(&path, &error);
+        let entries = match fs::read_dir(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.map_err(failed)?,
+        };
+        let mut files = Vec::new();
+        for entry in entries {
+            let entry = entry.map_err(failed)?;
+            let metadata = match fs::metadata(entry.path()) {
+                // Another process has renamed or deleted the file since it was listed.
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                metadata => metadata.map_err(failed)?,
+            };
+            files.push(StoredFile {
+                name: entry.file_name().to_string_lossy().into_owned(),
+                bytes: metadata.len(),
+                modified_ms: u64::try_from(metadata.mtime().saturating_mul(1000)).ok(),
+            });
+        }
+        Ok(files)
+    }
+
+    fn is_unfinished(&self, directory: &str, _: &[StoredFile]) -> Result<bool, Failure> {
+        Ok(directory.starts_with(UNFINISHED_PREFIX))
     }
 
     fn open(&self, directory: &str, file: &str) -> io::Result<FileReader> {
@@ -71,12 +103,6 @@ impl Storage for Folder {
             Err(TryLockError::Error(error)) if error.kind() == ErrorKind::Unsupported => {}
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        for entry in fs::read_dir(path).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
-            if entry.file_name().to_string_lossy().starts_with(UNFINISHED_PREFIX) {
-                fs::remove_dir_all(entry.path()).map_err(failed)?;
-            }
-        }
         Ok(Box::new(LockedFolder { path: path.clone(), _lock: lock }))
     }
 }
@@ -90,7 +116,7 @@ struct LockedFolder {
 impl StorageWriter for LockedFolder {
     fn begin_backup(&self, earliest_ms: u64) -> Result<Arc<dyn Draft>, Failure> {
         let created = tempfile::Builder::new()
-            .prefix(UNFINISHED_PREFIX)
+            .prefix(&format!("{UNFINISHED_PREFIX}{}_", format_backup_id(earliest_ms)))
             .permissions(Permissions::from_mode(DIRECTORY_MODE))
             .tempdir_in(&self.path);
         let new = created.map_err(|error| Failure::file(&self.path, &error))?;
@@ -98,8 +124,12 @@ impl StorageWriter for LockedFolder {
     }
 
     fn delete_backup(&self, id: &str) -> Result<(), Failure> {
-        let (path, hidden) =
-            (self.path.join(id), self.path.join(UNFINISHED_PREFIX.to_owned() + id));
+        let path = self.path.join(id);
+        if id.starts_with(UNFINISHED_PREFIX) {
+            return fs::remove_dir_all(&path).map_err(|error| Failure::file(&path, &error));
+        }
+        // A copy of this directory can contain both a backup and the remains of its deletion.
+        let hidden = self.path.join(format!("{UNFINISHED_PREFIX}{id}_{}", now_ms()));
         fs::rename(&path, &hidden)
             .and_then(|()| sync_directory(&self.path))
             .and_then(|()| fs::remove_dir_all(&hidden))
@@ -178,15 +208,19 @@ mod tests {
         // A killed process does not run destructors.
         std::mem::forget(writer.begin_backup(2).unwrap());
         let draft = writer.begin_backup(1_795_442_527_250).unwrap();
-        assert!(folder.list_directories().unwrap().is_empty());
+        let list_committed = || {
+            let names = folder.list_directories().unwrap().into_iter();
+            Vec::from_iter(names.filter(|name| !folder.is_unfinished(name, &[]).unwrap()))
+        };
+        assert!(list_committed().is_empty());
         draft.commit(&Manifest::new("test".into(), "c1".into(), draft.made_at_ms())).unwrap();
         drop(draft);
-        assert_eq!(folder.list_directories().unwrap(), ["2026-11-23T140207.250Z"]);
+        assert_eq!(list_committed(), ["2026-11-23T140207.250Z"]);
         assert!(folder.open_writer().is_err(), "the directory must be locked");
 
         assert_eq!(count_entries(), 3);
         drop(writer);
         drop(folder.open_writer().unwrap());
-        assert_eq!(count_entries(), 2, "the next writer must remove the unfinished backup");
+        assert_eq!(count_entries(), 3, "opening a writer must not delete anything");
     }
 }

@@ -1,9 +1,11 @@
 //! Backups under a prefix in an S3 bucket.
 //!
-//! S3 cannot rename or lock a directory. Instead, an empty marker object next to a backup's
-//! directory hides the backup while it is being written or deleted, and removing the marker commits
-//! the change. Unchanged files are copied on the server, so backups never share objects and writers
-//! do not need to exclude each other.
+//! Uploading the manifest commits a backup, and deleting the manifest starts its removal. A
+//! replica of the bucket receives objects late and in any order, and may never receive deletions.
+//! Marker objects therefore only explain why a manifest is absent, and never override one.
+//!
+//! Unchanged files are copied on the server, so backups never share objects and writers do not need
+//! to exclude each other.
 
 mod client;
 mod config;
@@ -11,27 +13,33 @@ mod download;
 mod transport;
 
 use super::{
-    Draft, FileReader, Storage, StorageWriter, UNFINISHED_PREFIX, format_backup_id, is_backup_id,
+    Draft, FileReader, Storage, StorageWriter, StoredFile, UNFINISHED_PREFIX, format_backup_id,
+    is_backup_id,
 };
 use crate::commands::bulk::backup::manifest::{self, DataFile, Manifest};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::time::now_ms;
 use client::{Client, Listing};
 use config::{S3Config, S3Url};
 use download::Download;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Name prefix of the marker of a backup that is being deleted.
-const DELETING_PREFIX: &str = ".deleting-";
+/// Name prefix of the marker that a process puts in a backup's directory before changing it. Earlier
+/// releases would delete a backup if one of their own markers remained next to it.
+const CLAIM_PREFIX: &str = ".claim-";
 
-/// Time without any upload after which an unfinished backup is considered abandoned.
-const ABANDONED_AFTER_MS: u64 = 24 * 3_600_000;
+/// The marker that follows the manifest, so that a lost manifest is reported as corruption.
+const COMMITTED: &str = ".committed";
+
+/// The objects that show that a backup was committed, in the order of their deletion.
+const COMMIT_FILES: [&str; 3] = [COMMITTED, manifest::COPY_NAME, manifest::NAME];
+
+/// Name prefix of the marker that earlier releases put next to a backup before deleting it.
+const DELETING_PREFIX: &str = ".deleting-";
 
 /// Size of the largest object that S3 copies in one request.
 const COPY_BYTES_MAX: u64 = 5 << 30;
@@ -68,17 +76,18 @@ impl S3Storage {
         self.client.list(&self.key_of(directory, ""))
     }
 
-    fn put_marker(&self, marker: &str) -> Result<(), Failure> {
-        self.client.upload(&self.key_of("", marker), &mut io::empty(), 0)
+    fn put_marker(&self, id: &str, marker: &str) -> Result<(), Failure> {
+        self.client.upload(&self.key_of(id, marker), &mut io::empty(), 0)
     }
 
-    fn delete_marker(&self, marker: &str) -> Result<(), Failure> {
-        self.client.delete(&self.key_of("", marker))
+    /// Returns the markers that earlier releases put next to a backup's directory.
+    fn list_legacy_markers(&self, id: &str) -> Result<Vec<StoredFile>, Failure> {
+        let mut markers = self.list("")?.objects;
+        markers.retain(|it| parse_marker(&it.name) == Some(id));
+        Ok(markers)
     }
 
-    /// Deletes the directory of a hidden backup, and then the marker that hides it.
-    fn delete_hidden(&self, id: &str, marker: &str) -> Result<(), Failure> {
-        let objects = self.list(id)?.objects;
+    fn delete_objects(&self, id: &str, objects: &[StoredFile]) -> Result<(), Failure> {
         let share = objects.len().div_ceil(PARALLEL_DELETES).max(1);
         std::thread::scope(|scope| {
             let workers = Vec::from_iter(objects.chunks(share).map(|objects| {
@@ -89,18 +98,7 @@ impl S3Storage {
             workers.into_iter().try_for_each(|worker| {
                 worker.join().unwrap_or_else(|_| Err(Failure::internal("a delete thread panicked")))
             })
-        })?;
-        // Servers that are backed by a file system keep listing a directory after it is emptied.
-        self.client.delete(&self.key_of(id, ""))?;
-        self.delete_marker(marker)
-    }
-
-    /// Returns whether nothing has been uploaded to an unfinished backup for a long time.
-    fn is_abandoned(&self, id: &str, started_at_ms: Option<u64>) -> Result<bool, Failure> {
-        let is_old = |at_ms: Option<u64>| {
-            at_ms.is_some_and(|at_ms| now_ms().saturating_sub(at_ms) > ABANDONED_AFTER_MS)
-        };
-        Ok(is_old(started_at_ms) && self.list(id)?.objects.iter().all(|it| is_old(it.modified_ms)))
+        })
     }
 }
 
@@ -110,10 +108,22 @@ impl Storage for S3Storage {
     }
 
     fn list_directories(&self) -> Result<Vec<String>, Failure> {
-        let Listing { objects, mut directories } = self.list("")?;
-        let hidden = BTreeSet::from_iter(objects.iter().filter_map(|it| parse_marker(&it.name)));
-        directories.retain(|name| !name.starts_with('.') && !hidden.contains(name.as_str()));
+        let mut directories = self.list("")?.directories;
+        directories.retain(|name| !name.starts_with('.'));
         Ok(directories)
+    }
+
+    fn list_files(&self, directory: &str) -> Result<Vec<StoredFile>, Failure> {
+        Ok(self.list(directory)?.objects)
+    }
+
+    fn is_unfinished(&self, directory: &str, files: &[StoredFile]) -> Result<bool, Failure> {
+        if files.iter().any(|it| COMMIT_FILES.contains(&it.name.as_str())) {
+            return Ok(false);
+        }
+        Ok(files.is_empty()
+            || files.iter().any(is_claim)
+            || !self.list_legacy_markers(directory)?.is_empty())
     }
 
     fn open(&self, directory: &str, file: &str) -> io::Result<FileReader> {
@@ -121,14 +131,6 @@ impl Storage for S3Storage {
     }
 
     fn open_writer(&self) -> Result<Box<dyn StorageWriter>, Failure> {
-        for marker in self.list("")?.objects {
-            let Some(id) = parse_marker(&marker.name) else { continue };
-            if marker.name.starts_with(DELETING_PREFIX)
-                || self.is_abandoned(id, marker.modified_ms)?
-            {
-                self.delete_hidden(id, &marker.name)?;
-            }
-        }
         Ok(Box::new(self.clone()))
     }
 }
@@ -139,16 +141,15 @@ impl StorageWriter for S3Storage {
         for _ in 0..NAME_ATTEMPTS_MAX {
             let nonce = getrandom::u64().map_err(|error| Failure::internal(error.to_string()))?;
             let id = format_backup_id(made_at_ms);
-            let marker = format!("{UNFINISHED_PREFIX}{id}_{nonce:016x}");
+            let claim = format!("{CLAIM_PREFIX}{nonce:016x}");
             // Scheduled backups of several clusters can start in the same millisecond. Each process
             // writes its marker before it lists the others, so at most one of them keeps the name.
-            self.put_marker(&marker)?;
-            let Listing { objects, directories } = self.list("")?;
-            let is_claimed = |name: &str| name != marker && parse_marker(name) == Some(&id);
-            if !directories.contains(&id) && !objects.iter().any(|it| is_claimed(&it.name)) {
-                return Ok(Arc::new(S3Draft { storage: self.clone(), id, marker, made_at_ms }));
+            self.put_marker(&id, &claim)?;
+            if self.list_files(&id)?.iter().all(|it| it.name == claim)
+                && self.list_legacy_markers(&id)?.is_empty()
+            {
+                return Ok(Arc::new(S3Draft { storage: self.clone(), id, made_at_ms }));
             }
-            self.delete_marker(&marker)?;
             made_at_ms += 1 + nonce % 100;
         }
         let message = format!("{} is in use", self.location.display());
@@ -159,13 +160,25 @@ impl StorageWriter for S3Storage {
     }
 
     fn delete_backup(&self, id: &str) -> Result<(), Failure> {
-        let marker = format!("{DELETING_PREFIX}{id}");
-        self.put_marker(&marker)?;
-        self.delete_hidden(id, &marker)
+        self.put_marker(id, &format!("{CLAIM_PREFIX}delete"))?;
+        for name in COMMIT_FILES {
+            self.client.delete(&self.key_of(id, name))?;
+        }
+        let (claims, files): (Vec<_>, Vec<_>) =
+            self.list_files(id)?.into_iter().partition(is_claim);
+        self.delete_objects(id, &files)?;
+        self.delete_objects("", &self.list_legacy_markers(id)?)?;
+        self.delete_objects(id, &claims)?;
+        // Servers that are backed by a file system keep listing a directory after it is emptied.
+        self.client.delete(&self.key_of(id, ""))
     }
 }
 
-/// Returns the name of the backup that a marker hides, or `None` if the object is not a marker.
+fn is_claim(file: &StoredFile) -> bool {
+    file.name.starts_with(CLAIM_PREFIX)
+}
+
+/// Returns the backup that a legacy marker refers to, or `None` if the object is not such a marker.
 fn parse_marker(name: &str) -> Option<&str> {
     let unfinished = || Some(name.strip_prefix(UNFINISHED_PREFIX)?.split_once('_')?.0);
     name.strip_prefix(DELETING_PREFIX).or_else(unfinished).filter(|id| is_backup_id(id))
@@ -174,7 +187,6 @@ fn parse_marker(name: &str) -> Option<&str> {
 struct S3Draft {
     storage: S3Storage,
     id: String,
-    marker: String,
     made_at_ms: u64,
 }
 
@@ -210,11 +222,9 @@ impl Draft for S3Draft {
     }
 
     fn commit(&self, manifest: &Manifest) -> Result<(), Failure> {
-        let Self { storage, id, marker, .. } = self;
+        let Self { storage, id, .. } = self;
         // If this process was suspended for long enough, another one has deleted its files.
-        let stored = storage.list(id)?.objects.into_iter().map(|it| (it.name, it.bytes));
-        let stored = BTreeMap::from_iter(stored);
-        if let Some(lost) = manifest.files().find(|it| stored.get(&it.name) != Some(&it.bytes)) {
+        if let Some(lost) = manifest.list_absent_files(&storage.list_files(id)?).first() {
             let path = storage.location.join(id).join(&lost.name);
             let message = format!("{} is missing or truncated after its upload", path.display());
             return Err(Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", message)
@@ -223,11 +233,17 @@ impl Draft for S3Draft {
                 .advice("repeat the command"));
         }
         let text = crate::output::to_pretty_json(manifest)?;
-        for name in [manifest::COPY_NAME, manifest::NAME] {
-            let key = storage.key_of(id, name);
-            storage.client.upload(&key, &mut text.as_bytes(), text.len() as u64)?;
-        }
-        storage.delete_marker(marker)
+        let upload = |name| {
+            storage.client.upload(
+                &storage.key_of(id, name),
+                &mut text.as_bytes(),
+                text.len() as u64,
+            )
+        };
+        upload(manifest::NAME)?;
+        upload(manifest::COPY_NAME).and_then(|()| storage.put_marker(id, COMMITTED)).map_err(|it| {
+            it.state(format!("backup {id} was created, but may have only one copy of its manifest"))
+        })
     }
 }
 

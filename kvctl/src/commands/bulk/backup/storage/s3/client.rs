@@ -3,7 +3,7 @@
 
 use super::config::S3Config;
 use super::transport::Transport;
-use crate::commands::bulk::backup::storage::describe_damage;
+use crate::commands::bulk::backup::storage::{StoredFile, describe_damage};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::time::parse_rfc3339;
@@ -52,14 +52,8 @@ pub(super) struct Client {
 /// The immediate children of a key prefix. All names are relative to the prefix.
 #[derive(Default)]
 pub(super) struct Listing {
-    pub objects: Vec<Object>,
+    pub objects: Vec<StoredFile>,
     pub directories: Vec<String>,
-}
-
-pub(super) struct Object {
-    pub name: String,
-    pub bytes: u64,
-    pub modified_ms: Option<u64>,
 }
 
 /// The parts of a request that an [`S3Action`] does not define.
@@ -140,7 +134,7 @@ impl Client {
             listing.objects.extend(page.contents.iter().filter_map(|object| {
                 let modified_ms = object.last_modified.as_deref().and_then(parse_rfc3339);
                 let bytes = object.size.unwrap_or_default();
-                Some(Object { name: relative(&object.key)?, bytes, modified_ms })
+                Some(StoredFile { name: relative(&object.key)?, bytes, modified_ms })
             }));
             let directories = page.common_prefixes.iter().filter_map(|it| relative(&it.prefix));
             listing.directories.extend(directories);
