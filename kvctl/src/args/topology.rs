@@ -410,7 +410,7 @@ pub(crate) enum OpsCommand {
         rate: u64,
     },
     /// Cancel a running operation and revert its changes. Data that has not been transferred yet
-    /// stays on its current nodes
+    /// stays on its current nodes. A joining node that is down is removed as dead
     #[command(after_help = "Examples:\n  kvctl ops cancel op-7f3a1b2c")]
     Cancel {
         /// Operation ID, or the name given with --op-id

@@ -270,8 +270,6 @@ fn resolve_leaving_node(
     name: &str,
     dead: bool,
 ) -> Result<(Uid, Option<Member>), Failure> {
-    let is_up =
-        |uid: &Uid| *uid == node.uid || cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
     let found = match index.by_name.get(name).copied() {
         Some(member) => (member.uid, Some(member.clone())),
         // The node is already leaving, and died before it finished.
@@ -284,17 +282,24 @@ fn resolve_leaving_node(
         }
         None => return Err(errors::node_not_found(name)),
     };
-    match (dead, is_up(&found.0)) {
+    match (dead, is_up(node, cluster, found.0)) {
         (true, true) => Err(errors::plan_rejected(
             format!("{name} is up"),
             "omit --dead so that the node hands off its data, or stop the node first",
         )),
         (false, false) => Err(errors::plan_rejected(
             format!("{name} is not up and cannot hand off its data"),
-            "start the node, or use --dead and review the data loss in the plan",
+            &format!(
+                "start the node, or remove or replace it with --dead and review the data loss in \
+                 the plan\nkvctl nodes remove {name} --dead --dry-run"
+            ),
         )),
         _ => Ok(found),
     }
+}
+
+fn is_up(node: &Node, cluster: &Cluster, uid: Uid) -> bool {
+    uid == node.uid || cluster.peers.get(&uid).is_some_and(|peer| peer.is_usable())
 }
 
 fn resolve_set_node(
@@ -360,7 +365,13 @@ async fn resolve_cancellation(
         let undo = format!("kvctl plan create --undo {op} --out {file}");
         return Err(errors::plan_rejected(reason, &undo));
     };
-    for change in load_undo_changes(node, op).await? {
+    for mut change in load_undo_changes(node, op).await? {
+        // A joining node that is down cannot hand off its data. The plan reports any resulting loss.
+        if let change::Change::Remove(RemoveNode { node: name, dead })
+        | change::Change::Replace(ReplaceNode { node: name, dead, .. }) = &mut change
+        {
+            *dead = index.by_name.get(&name[..]).is_some_and(|it| !is_up(node, cluster, it.uid));
+        }
         resolve_change(node, cluster, index, &change, intent).await?;
     }
     intent.lines.insert(0, format!("cancel {}", ops::format_operation_id(id)));

@@ -19,13 +19,13 @@ use kvd_runtime::blocking;
 use kvd_storage::record;
 use proto::token::Token;
 use proto::v1::Level;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Drops the partitions that no active layout assigns to this node. A partition is dropped only
-/// after its new replicas are in sync with this node. If `fresh` is set, a storage checkpoint runs
-/// first so that the most recent writes are taken into account.
+/// after a write quorum of its replicas and all of its new replicas are in sync with this node. If
+/// `fresh` is set, a storage checkpoint runs first so that the most recent writes are included.
 pub(super) async fn drop_unowned_partitions(
     rebalancer: &Rebalancer,
     fresh: bool,
@@ -36,28 +36,44 @@ pub(super) async fn drop_unowned_partitions(
     if fresh {
         rebalancer.tree.refresh().await.map_err(|failure| failure.what)?;
     }
-    let mut owed = Vec::new();
+    let (mut owed, mut unsynced, mut waiting) = (Vec::new(), BTreeSet::new(), 0);
     for keyspace in cluster.history.keyspaces() {
         for partition in find_unowned_partitions(rebalancer, &cluster, keyspace).await? {
             let configs = cluster.history.partition_configs(keyspace, partition);
-            let Some(newest) = configs.last() else { continue };
-            owed.push(SyncRequirement {
+            let Some((newest, earlier)) = configs.split_last() else { continue };
+            let successors = newest.successors(earlier);
+            // Anti-entropy is not rate limited, so it must not overtake a successor's transfer.
+            if let Some(uid) = successors.iter().find(|uid| !newest.has_complete_copy(**uid)) {
+                unsynced.insert(*uid);
+                waiting += 1;
+                continue;
+            }
+            let require = |needed, candidates| SyncRequirement {
                 keyspace,
                 partition,
                 origin: None,
                 under: newest.origin,
-                candidates: newest.members.clone(),
-                needed: newest.write_quorum(newest.w).into(),
-            });
+                candidates,
+                needed,
+            };
+            owed.push([
+                require(successors.len(), successors),
+                require(newest.write_quorum(newest.w).into(), newest.members.clone()),
+            ]);
         }
     }
     // Verify first: a copy repaired by verification may lack writes that only this node has, which
     // anti-entropy then finds.
-    let unverified = verify::verify_new_owners(rebalancer, &cluster, &mut owed).await;
+    let unverified = verify::verify_new_owners(rebalancer, &cluster, owed.as_flattened_mut()).await;
     let SyncOutcome { done, mut why } =
-        synchronize::sync_partitions(rebalancer, &cluster, &owed).await;
+        synchronize::sync_partitions(rebalancer, &cluster, owed.as_flattened()).await;
     why.extend(unverified);
-    for it in owed.iter().zip(&done).filter_map(|(it, done)| done.then_some(it)) {
+    why.extend(unsynced.into_iter().map(|uid| (uid, "it has not received them yet".to_owned())));
+    for ([it, _], done) in owed.iter().zip(done.chunks(2)) {
+        if done.contains(&false) {
+            waiting += 1;
+            continue;
+        }
         let is_unowned = || {
             let now = node.cluster().map_err(|failure| failure.what)?;
             let (history, me) = (&now.history, node.uid);
@@ -85,7 +101,7 @@ pub(super) async fn drop_unowned_partitions(
         rebalancer.record_progress();
     }
     purge_dropped_keyspaces(rebalancer).await?;
-    match done.iter().filter(|done| !**done).count() {
+    match waiting {
         0 => Ok(()),
         left => {
             let reason =

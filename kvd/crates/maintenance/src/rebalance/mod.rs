@@ -21,7 +21,6 @@ use crate::repair::merkle_tree::MerkleTree;
 use crate::repair::scrub::Scrubber;
 use bytes::Bytes;
 use kvd_cluster::membership::exchange;
-use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::membership::overlay;
@@ -416,10 +415,7 @@ async fn fetch_and_sync_partitions(
     for task in tasks {
         let id = (task.keyspace, bits, task.partition, task.origin);
         if !task.is_new {
-            // Let new replicas that are up get their copy first; see `History::unsynced_new_replicas`.
-            let is_available = |peer: &Arc<Peer>| peer.is_usable() || peer.is_new();
-            let is_up = |uid: &Uid| cluster.peers.get(uid).is_some_and(is_available);
-            if !cluster.history.unsynced_new_replicas(&task).iter().any(is_up) {
+            if cluster.history.unsynced_new_replicas(&task).is_empty() {
                 ready.push(task);
             }
             continue;

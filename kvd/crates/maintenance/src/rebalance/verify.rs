@@ -94,7 +94,10 @@ pub(super) async fn verify_new_owners(
     let turn = rebalancer.verification_rounds.fetch_add(1, Ordering::Relaxed);
     for need in requirements.iter() {
         let up = need.candidates.iter().filter_map(usable);
-        let (verified, others): (Vec<_>, Vec<_>) = up.partition(|peer| has(peer, need.partition));
+        let (verified, others): (Vec<_>, Vec<_>) = up.partition(|peer| {
+            has(peer, need.partition)
+                || requested.get(&peer.uid).is_some_and(|it| it.contains(&need.partition))
+        });
         let lacking = need.needed.saturating_sub(verified.len()).min(others.len());
         // Rotate through the candidates on each pass, in case one keeps failing.
         for step in 0..lacking {

@@ -95,6 +95,13 @@ impl ReplicaConfig {
         at.is_some_and(|at| other.predecessors.contains(at))
     }
 
+    /// Returns the replicas that are missing from any of the `earlier` configs. They succeed the
+    /// former replicas, which must keep their copies until every successor holds the partition.
+    pub fn successors(&self, earlier: &[Self]) -> Vec<Uid> {
+        let is_new = |uid: &Uid| earlier.iter().any(|config| !config.members.contains(uid));
+        self.members.iter().copied().filter(is_new).collect()
+    }
+
     /// Returns the replicas that still serve reads under this config.
     pub fn readable_members(&self) -> impl Iterator<Item = Uid> {
         let off = |uid: &Uid| self.closed.contains(uid) || self.lost.contains(uid);
@@ -502,8 +509,9 @@ impl History {
     /// Returns the replicas that are new to the task's partition and have not synced yet.
     ///
     /// Reads should not switch to the new replica configuration until these replicas have synced.
-    /// The switch allows the old replicas to drop their data, so switching earlier would leave the
-    /// partition with fewer complete replicas.
+    /// The old replicas stop receiving writes after the switch, so switching earlier would leave the
+    /// partition with fewer complete replicas. This applies to a new replica that is down too, until
+    /// it is removed as dead.
     pub fn unsynced_new_replicas(&self, task: &SyncTask) -> Vec<Uid> {
         let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
         let held = |uid: &Uid| {
@@ -514,7 +522,7 @@ impl History {
         let members = config
             .into_iter()
             .flat_map(|config| config.members.iter().filter(|uid| !config.synced.contains(uid)));
-        members.copied().filter(|uid| !held(uid)).collect()
+        members.copied().filter(|uid| !held(uid) && !self.is_lost(*uid)).collect()
     }
 
     /// Returns a copy of the history in which node `me` is marked as synced for each task in
