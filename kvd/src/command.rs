@@ -1,7 +1,7 @@
 //! The entry point of the `kvd` command, which either runs a subcommand or starts a node.
 
 use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, TokenCommand, inspect};
-use crate::{certs, dev, exit, server, token};
+use crate::{certs, dev, exit, fork, server, token};
 use kvd_runtime::threads::worker_count;
 use kvd_runtime::{logging, preemption, stderr};
 use std::process::ExitCode;
@@ -13,6 +13,7 @@ pub fn run() -> ExitCode {
     let _end = stderr::start();
     match cli.command {
         Some(Command::Dev(flags)) => report_outcome(block_on(dev::run(flags))),
+        Some(Command::Fork(flags)) => report_outcome(block_on(fork::run(flags))),
         Some(Command::Certs { what: CertsCommand::Dev(flags) }) => {
             report_outcome(certs::run(&flags))
         }

@@ -12,8 +12,8 @@ mod values;
 
 pub use error::ConfigError;
 pub use flags::{
-    CertsCommand, CertsFlags, Cli, Command, ConfigCommand, DevFlags, Flags, TokenCommand,
-    TokenFlags,
+    CertsCommand, CertsFlags, Cli, Command, ConfigCommand, DevFlags, Flags, ForkFlags,
+    TokenCommand, TokenFlags,
 };
 pub use values::{AdvertisedAddress, Interval, ListenAddress};
 

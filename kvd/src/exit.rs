@@ -3,6 +3,7 @@
 
 use crate::config::ConfigError;
 use kvd_net::access::AccessError;
+use kvd_net::errors::Failure;
 use kvd_storage::identity::DirectoryError;
 use proto::tls::TlsError;
 use std::io::{self, ErrorKind};
@@ -13,10 +14,16 @@ pub(crate) const FAILURE: u8 = 1;
 /// The exit code for invalid flags, an invalid configuration, or an unusable file that it names.
 pub(crate) const CONFIGURATION: u8 = 2;
 
+/// The rejection of a process that runs on a copy of another node's data directory.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {}; {}; {}", .0.what, .0.why, .0.state, .0.advice)]
+pub(crate) struct DuplicateNode(pub(crate) Failure);
+
 /// Returns the exit code for an error that prevented a node from starting or that stopped it.
 pub(crate) fn classify(error: &anyhow::Error) -> u8 {
     let is_configuration = |cause: &(dyn std::error::Error + 'static)| {
         cause.is::<ConfigError>()
+            || cause.is::<DuplicateNode>()
             || cause.is::<TlsError>()
             || cause.is::<AccessError>()
             || matches!(cause.downcast_ref(), Some(DirectoryError::NotDataDirectory(..)))

@@ -11,6 +11,7 @@ pub mod command;
 pub mod config;
 mod dev;
 mod exit;
+mod fork;
 pub mod health;
 mod server;
 pub mod simulation;

@@ -5,6 +5,7 @@ use crate::api::{
     ReplicaService, UsageService, WatchService,
 };
 use crate::config::{Config, ConfigError};
+use crate::exit::DuplicateNode;
 use crate::health::HealthPublisher;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
@@ -174,13 +175,14 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             Ok(())
         }
         () = daemon.planner.rebalancer.wait_until_departed() => Ok(()),
+        rejection = node.duplicates.own_rejection.wait() => Err(DuplicateNode(rejection.clone()).into()),
         why = wait_for_storage_failure(&store) => {
             tracing::error!(why, "storage stopped after an error; shutting down the node");
             Err(anyhow!("storage stopped: {why}"))
         }
     };
     systemd::notify_stopping();
-    // Skip the drain if storage has stopped, because requests then fail with the storage error.
+    // Skip the drain after an error, because the node can no longer serve requests.
     if outcome.is_ok() {
         node.admission.stop();
         daemon.watches.wake_all();

@@ -39,6 +39,7 @@ pub mod runner;
 pub mod s3;
 pub mod scenario;
 pub mod siege;
+pub mod snapshots;
 pub mod sources;
 pub mod time;
 pub mod topology;

@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} restarted with an empty data directory and no longer holds its replicas"
           description: "Restore its volume, or run: kvctl nodes replace NODE --dead --with NODE=HOST:PORT"
+      - alert: KvdDuplicateNode
+        expr: max(kvd_duplicate_nodes) > 0
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: "A process at another address claims the identity of a member"
+          description: "kvctl events"
       - alert: KvdNodeNotReady
         expr: kvd_ready == 0
         for: 15m

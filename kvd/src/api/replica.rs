@@ -63,6 +63,7 @@ impl Replica for ReplicaService {
             disk_total_bytes: disk.usable_bytes(),
             disk_free_bytes: disk.free_bytes,
             protocol_level: node.features.supported.0,
+            process_id: node.process_id,
         }))
     }
 

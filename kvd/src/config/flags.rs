@@ -42,6 +42,11 @@ pub enum Command {
     /// Press Ctrl-C to stop all nodes. The data is kept, and is reused when you run the command
     /// again with the same directory.
     Dev(DevFlags),
+    /// Move a copy of a node's data directory to a new, separate cluster.
+    ///
+    /// Run this command on a copy of each member, with the same name and addresses, before you start
+    /// the copies. Never run it on an original data directory, because it cannot be undone.
+    Fork(ForkFlags),
     /// Generate TLS certificates.
     Certs {
         /// The certificate subcommand to run.
@@ -60,6 +65,25 @@ pub enum Command {
         #[command(subcommand)]
         what: ConfigCommand,
     },
+}
+
+/// Flags of `kvd fork`.
+#[derive(Clone, Debug, Args)]
+pub struct ForkFlags {
+    /// Path of the copied data directory.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// Name of the new cluster.
+    #[arg(long)]
+    pub name: String,
+    /// Name and new address of each member.
+    #[arg(value_name = "NAME=HOST:PORT", required = true, value_parser = parse_member)]
+    pub members: Vec<(String, String)>,
+}
+
+fn parse_member(text: &str) -> Result<(String, String), String> {
+    let (name, address) = text.split_once('=').ok_or("expected NAME=HOST:PORT")?;
+    Ok((name.to_owned(), address.parse::<AdvertisedAddress>()?.0))
 }
 
 /// The `config` subcommands. They resolve the configuration in the same way as a starting

@@ -4,6 +4,7 @@
 use std::path::Path;
 use tests::eventually;
 use tests::process::{Cluster, run_ok};
+use tests::snapshots::copy_dir;
 
 fn fetch_incarnation(cluster: &Cluster, node: &str) -> String {
     let via = usize::from(node == "n1"); // query a different node
@@ -20,18 +21,6 @@ fn restart_node(cluster: &mut Cluster, position: usize, while_stopped: impl FnOn
     cluster.nodes[position].start();
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
-    }
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy_dir(&entry.path(), &target),
-            false => drop(std::fs::copy(entry.path(), target).unwrap()),
-        }
     }
 }
 

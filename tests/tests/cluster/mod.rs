@@ -2,6 +2,7 @@
 
 mod anti_entropy;
 mod background_traffic;
+mod copied_disks;
 mod data_loss;
 mod empty_volume;
 mod hinted_handoff;

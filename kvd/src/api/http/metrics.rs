@@ -254,6 +254,11 @@ impl MetricsCollector {
             "Whether rebalancing on this node is stalled",
             is_stuck,
         )?;
+        writer.write_gauge(
+            "kvd_duplicate_nodes",
+            "Processes that this node recently rejected because they may be copies of a member",
+            stats.duplicates.len() as f64,
+        )?;
         let votes = f64::from(u8::from(!stats.lost_data));
         writer.write_gauge(
             "kvd_has_vote",

@@ -48,6 +48,16 @@ fn node_with_an_empty_volume_raises_alerts_until_it_is_replaced() {
 }
 
 #[test(needs(PROMETHEUS))]
+fn copy_of_a_running_node_raises_an_alert() {
+    let cluster = Cluster::start(2);
+    let prometheus = Prometheus::watch(&cluster);
+    let mut copy = tests::snapshots::copy_node(&cluster, 1);
+    copy.try_start();
+    copy.wait_for_exit();
+    prometheus.expect(&[("KvdDuplicateNode", "identity of a member")]);
+}
+
+#[test(needs(PROMETHEUS))]
 fn lost_quorum_raises_alerts() {
     let mut cluster = Cluster::start(2);
     let prometheus = Prometheus::watch(&cluster);

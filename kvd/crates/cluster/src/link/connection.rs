@@ -6,7 +6,7 @@
 //! responsive.
 
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
-use crate::membership::{levels, witness};
+use crate::membership::{claims, levels, witness};
 use crate::node::Node;
 use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::links::BACKGROUND_IDLE_TIMEOUT;
@@ -296,8 +296,12 @@ impl Link {
                 }
                 Ok(None) => return "closed the connection".to_owned(),
                 Err(status) => {
-                    if is_removed_error(&status) {
-                        self.record_removal_report();
+                    match proto::error::detail(&status) {
+                        Some(it) if it.code() == ErrorCode::Removed => self.record_removal_report(),
+                        Some(it) if it.code() == ErrorCode::ClusterExists => {
+                            Box::pin(claims::stop_as_duplicate(&self.node, it.into())).await;
+                        }
+                        _ => {}
                     }
                     return format_status(&status);
                 }
@@ -332,6 +336,7 @@ impl Link {
             return Err("reported that this node has lost writes".into());
         }
         if !self.peer.mark_confirmed() {
+            claims::on_accepted(&self.node);
             witness::on_peer_confirmed(&self.node);
         }
         Ok(())
@@ -394,16 +399,17 @@ impl Link {
     async fn send(&self, requests: &mut LinkSender<LinkRequest>, calls: Vec<Call>) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
         let mut stamp = self.node.build_stamp(&cluster, self.peer.uid);
-        {
+        let claim = {
             let mut activity = lock_ignoring_poison(&self.activity);
             stamp.recipient_uptime_ms = activity.peer_clock.estimate(stamp.uptime_ms);
             activity.sending_since = Some(clock::now());
             if std::mem::take(&mut activity.is_monitor_parked) {
                 self.wake_monitor.notify_one();
             }
-        }
+            (!activity.ever_received).then(|| claims::build_claim(&self.node))
+        };
         let (stamp, bulk) = (Some(stamp), self.lane == Lane::Bulk);
-        let sent = requests.send(LinkRequest { stamp, calls, bulk }).await;
+        let sent = requests.send(LinkRequest { stamp, calls, bulk, claim }).await;
         let mut activity = lock_ignoring_poison(&self.activity);
         (activity.sending_since, activity.last_sent) = (None, clock::now());
         sent
@@ -547,11 +553,6 @@ pub(super) struct ConnectError {
     /// Whether the peer is running but uninitialized, for example because it missed the request to
     /// join the cluster.
     pub blank: bool,
-}
-
-/// Returns whether a peer's error reports that this node was removed from the cluster.
-fn is_removed_error(status: &Status) -> bool {
-    proto::error::detail(status).is_some_and(|detail| detail.code() == ErrorCode::Removed)
 }
 
 impl From<String> for ConnectError {

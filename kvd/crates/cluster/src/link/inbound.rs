@@ -2,7 +2,7 @@
 //! [`CallHandler`], and sends the responses, batching those that are ready at the same time.
 
 use super::messages::{self, LinkReceiver, LinkSender};
-use crate::membership::{levels, unknown_layouts, witness};
+use crate::membership::{claims, levels, unknown_layouts, witness};
 use crate::node::wire::{is_same_start, start_from_wire};
 use crate::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, Uid};
@@ -250,7 +250,6 @@ impl InboundConnection {
         let cluster = self.node.cluster()?;
         let stamp = first.stamp.clone().unwrap_or_default();
         validate_stamp(&self.node, &cluster, self.from, &stamp)?;
-        levels::check_message_levels(&self.node, self.from, &stamp).await?;
         let reported = start_from_wire(stamp.start.as_ref());
         let reported = reported.ok_or_else(|| {
             errors::sender_not_a_member(
@@ -259,6 +258,11 @@ impl InboundConnection {
         })?;
         let peer = cluster.peers.get(&self.from);
         let peer = peer.ok_or_else(|| errors::sender_not_a_member("the sender is not a member"))?;
+        if !self.is_bulk {
+            // This comes first, because a copy must not raise the protocol level either.
+            claims::check_claim(&self.node, &cluster, peer, first, reported).await?;
+        }
+        levels::check_message_levels(&self.node, self.from, &stamp).await?;
         match self.is_bulk {
             false => {
                 witness::wait_for_check_in(&self.node, self.from).await;
@@ -280,6 +284,7 @@ impl InboundConnection {
         calls: &mut IncomingMessages,
     ) -> Option<Failure> {
         let start = first.stamp.as_ref().and_then(|stamp| stamp.start.clone());
+        let announced = start_from_wire(start.as_ref())?;
         let mut next = Some(*first);
         // A bulk link follows a request link, which has already shown that the peer is reachable.
         if !self.is_bulk
@@ -300,6 +305,9 @@ impl InboundConnection {
             }
             if !is_same_start(stamp.start.as_ref(), start.as_ref()) {
                 return None; // the peer has a new incarnation and will open a new link
+            }
+            if !witness::is_known_start(cluster.peers.get(&self.from)?, announced) {
+                return None; // another process has been accepted as this member
             }
             let recorded =
                 unknown_layouts::record((&self.node, &cluster), self.from, &stamp, &request.calls);

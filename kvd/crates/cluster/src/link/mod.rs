@@ -9,7 +9,7 @@ mod connection;
 pub mod inbound;
 pub mod messages;
 
-use crate::membership::{forming, witness};
+use crate::membership::{claims, forming, witness};
 use crate::node::Node;
 use crate::node::lane::{CallReceiver, Lane};
 use crate::node::links::LaneReceivers;
@@ -32,6 +32,7 @@ const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs each requested link in its own task until the node stops.
 pub async fn run(node: Arc<Node>) {
+    claims::check_own_directory(&node).await;
     witness::connect_to_witnesses(&node);
     loop {
         for (peer, LaneReceivers { requests, bulk }) in node.links.take_pending().await {

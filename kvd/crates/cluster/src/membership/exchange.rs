@@ -101,8 +101,7 @@ pub(super) async fn persist_and_install(
     cluster.extend(secret);
     let before = node.cluster().ok();
     // Persist the layouts before the history that refers to them. The cluster identity also
-    // precedes the history, which is ignored without it. The identity never changes, so it is
-    // written only once.
+    // precedes the history, which is ignored without it. Only a fork changes the identity.
     // The layouts of a history in transition are known to be stored, and are too large to read back.
     let installed =
         before.iter().filter(|it| !it.history.is_settled()).flat_map(|it| it.history.layouts());
@@ -118,7 +117,7 @@ pub(super) async fn persist_and_install(
             put_metadata(node, &name, node.offload(|| layout.encode())).await?;
         }
     }
-    if before.is_none() {
+    if before.as_ref().is_none_or(|before| before.id != id) {
         put_metadata(node, FACT_CLUSTER, cluster).await?;
     }
     persist_history(node, &history).await?;

@@ -210,7 +210,7 @@ async fn connect_replica_client(
     Ok(ReplicaClient::new(channel))
 }
 
-async fn request_identity(node: &Node, address: &str) -> Result<IdentifyReply, String> {
+pub(super) async fn request_identity(node: &Node, address: &str) -> Result<IdentifyReply, String> {
     let mut client = connect_replica_client(node, address).await?;
     let reply = client.identify(IdentifyRequest {}).await;
     Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())

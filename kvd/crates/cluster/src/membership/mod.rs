@@ -15,17 +15,23 @@
 //! | `unknown_layouts` | Tracking layouts that peers use and this node lacks |
 //! | `addresses` | Resolving the IP addresses of members |
 //! | `own_address` | Updating the layout when this node's address changes |
+//! | `claims` | Rejecting processes that run on a copy of a member's disk |
+//! | `probe` | Identifying the process at a member's address |
+//! | `fork` | Moving a copied disk to a separate cluster |
 
 pub mod addresses;
+pub mod claims;
 pub mod detector;
 mod directory;
 pub mod documents;
 pub mod exchange;
+pub mod fork;
 pub mod forming;
 mod layout_rpc;
 pub mod levels;
 pub mod mark_encoding;
 pub mod own_address;
+mod probe;
 pub mod propagation;
 mod snapshot;
 pub mod unknown_layouts;

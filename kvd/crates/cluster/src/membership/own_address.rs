@@ -5,7 +5,9 @@
 //! assigned by an operator are left unchanged.
 
 use super::exchange;
+use super::probe::probe_address;
 use crate::node::{Cluster, Node};
+use kvd_core::membership::claim::Occupant;
 use kvd_core::placement::layout::{Change, Member};
 use kvd_net::errors;
 use kvd_runtime::clock;
@@ -14,7 +16,7 @@ use proto::v1::{Change as WireChange, Level, Note, SetNode, change};
 use std::sync::Arc;
 use std::time::Duration;
 
-const ADDRESS_HISTORY_ENTRY: &str = "places";
+pub(super) const ADDRESS_HISTORY_ENTRY: &str = "places";
 
 /// Maximum number of this node's previous addresses to persist. When the limit is exceeded, the
 /// oldest address is dropped.
@@ -35,6 +37,12 @@ struct AddressHistory {
 }
 
 impl AddressHistory {
+    fn load(node: &Node) -> Self {
+        // A storage failure stops the node.
+        let stored = node.store.node_metadata(ADDRESS_HISTORY_ENTRY).ok().flatten();
+        stored.and_then(|bytes| Self::decode(&bytes[..]).ok()).unwrap_or_default()
+    }
+
     fn with_address(mut self, own: &str) -> Self {
         self.all.retain(|address| address != own);
         self.all.push(own.to_owned());
@@ -51,11 +59,16 @@ impl AddressHistory {
     }
 }
 
+/// Returns this node's address in the layout, if the node has since started at another address.
+pub(super) fn find_outdated_address(node: &Node) -> Option<String> {
+    let listed = node.layouts.cluster()?.layout.member(node.uid)?.address.clone();
+    (listed != node.address && AddressHistory::load(node).has_moved(&node.address, &listed))
+        .then_some(listed)
+}
+
 /// Keeps this node's address in the layout up to date until the node stops.
 pub async fn run(node: Arc<Node>) {
-    let Ok(stored) = node.store.node_metadata(ADDRESS_HISTORY_ENTRY) else { return };
-    let before =
-        stored.and_then(|bytes| AddressHistory::decode(&bytes[..]).ok()).unwrap_or_default();
+    let before = AddressHistory::load(&node);
     let addresses = before.clone().with_address(&node.address);
     if addresses != before {
         let stored =
@@ -96,6 +109,9 @@ fn is_in_sync_with_a_peer(cluster: &Cluster) -> bool {
 
 async fn update_address(node: &Arc<Node>, listed: &Member) -> Result<(), String> {
     let (name, from, to) = (&listed.name, &listed.address, &node.address);
+    if probe_address(node, from, node.uid, node.process_id).await == Occupant::OtherProcess {
+        return Err(format!("another process is running as {name} at that address"));
+    }
     let set = SetNode { node: name.clone(), address: Some(from.clone()), ..SetNode::default() };
     let note = Note {
         by: name.clone(),

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 /// Name of the node metadata entry that holds pairs of a layout ID and the UID of a peer that has it.
-const ENTRY: &str = "unknown layouts";
+pub(super) const ENTRY: &str = "unknown layouts";
 
 /// The maximum number of pairs. Every peer is recorded, because any one of them may lose its disk.
 const PAIRS_MAX: usize = 4096;

@@ -3,6 +3,7 @@
 
 mod cluster;
 pub mod delta_bases;
+mod duplicates;
 pub mod events;
 pub mod features;
 pub mod heartbeat;
@@ -28,6 +29,7 @@ pub use read_eligibility::ReadEligibility;
 pub use security::Security;
 
 use crate::node::events::EventLog;
+use duplicates::Duplicates;
 use features::Features;
 use futures_util::future::{BoxFuture, FutureExt};
 use key_locks::KeyLocks;
@@ -71,6 +73,8 @@ const INVITATIONS_MAX: usize = 64;
 pub struct Node {
     /// The node's UID, generated when its data directory was created.
     pub uid: Uid,
+    /// A random ID that distinguishes this process from others with the same UID.
+    pub process_id: u64,
     /// The address that the node advertises to its peers.
     pub address: String,
     /// The node's data directory and its startup record (startup count and incarnation).
@@ -91,6 +95,8 @@ pub struct Node {
     pub liveness: LivenessTable,
     /// Whether this node has rejoined its cluster since it started.
     pub rejoin: Rejoin,
+    /// The processes that run on copies of members' data directories.
+    pub duplicates: Duplicates,
     /// The lost member that this node must replace, if the node is blank.
     pub(crate) predecessor: Predecessor,
     /// The TLS configuration, access control list and audit log.
@@ -144,6 +150,7 @@ impl Node {
         features.init_typed_counters_timestamp(&store);
         Arc::new(Self {
             uid: directory.uid(),
+            process_id: clock::random_u64(),
             address,
             read_eligibility: ReadEligibility::from_directory(&directory),
             features,
@@ -155,6 +162,7 @@ impl Node {
             invitations: Semaphore::new(INVITATIONS_MAX),
             liveness: LivenessTable::default(),
             rejoin: Rejoin::default(),
+            duplicates: Duplicates::default(),
             predecessor: Predecessor::default(),
             security,
             admission: Arc::default(),

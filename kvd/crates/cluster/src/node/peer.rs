@@ -8,7 +8,7 @@
 use super::lane::{CallError, Lane};
 use super::latency::LatencyTracker;
 use super::links::{BACKGROUND_IDLE_TIMEOUT, LinkPool, LinkSlot, REQUEST_IDLE_TIMEOUT};
-use kvd_core::id::{LayoutId, Uid};
+use kvd_core::id::{Incarnation, LayoutId, Uid};
 use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::liveness::State;
 use kvd_core::membership::round_trip::RoundTripFilter;
@@ -52,6 +52,8 @@ pub struct PeerHealth {
     gossiped: Option<MemberStatus>,
     /// The start count in the peer's last response, or 0 if it has not responded yet.
     responded_start: u64,
+    /// The incarnation in the peer's last response.
+    responded_incarnation: Option<Incarnation>,
 }
 
 impl PeerHealth {
@@ -174,6 +176,7 @@ impl Peer {
                 polled: None,
                 gossiped: None,
                 responded_start: 0,
+                responded_incarnation: None,
             }),
         })
     }
@@ -330,6 +333,13 @@ impl Peer {
     /// that the peer reported.
     pub fn latest_start(&self) -> Option<RecordedStart> {
         *lock_ignoring_poison(&self.latest_start)
+    }
+
+    /// Returns the incarnation of the process that last responded at the peer's address, unless the
+    /// link to it has since failed or closed.
+    pub(crate) fn linked_incarnation(&self) -> Option<Incarnation> {
+        let health = lock_ignoring_poison(&self.health);
+        health.responded_incarnation.filter(|_| health.connected_ms != 0 && !self.is_dormant())
     }
 
     /// Records that the peer has restarted.
@@ -580,6 +590,8 @@ impl Peer {
         self.history_digest.store(stamp.history, Ordering::Relaxed);
         let mut health = lock_ignoring_poison(&self.health);
         let start = stamp.start.as_ref().map_or(0, |start| start.count);
+        health.responded_incarnation =
+            stamp.start.as_ref().and_then(|start| Incarnation::from_slice(&start.incarnation));
         if ![0, start].contains(&std::mem::replace(&mut health.responded_start, start)) {
             health.connected_ms = clock::now_ms(); // the peer may have restarted while dormant
         }

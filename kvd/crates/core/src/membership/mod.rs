@@ -9,11 +9,13 @@
 //! | [`overlay`] | The tree along which layout updates spread, and the heartbeat interval |
 //! | [`peer_clock`] | Estimation of the age of a peer's message |
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
+//! | [`claim`] | Telling a node that has moved from a copy of its disk |
 //! | [`starvation`] | Longer timeouts on a node that lacks CPU time |
 //! | [`read_eligibility`] | Readmission to read quorums after data loss |
 //! | [`rejoin`] | Readiness of a restarted node |
 //! | [`feature`] | Protocol levels and feature gates |
 
+pub mod claim;
 pub mod directory;
 pub mod feature;
 pub mod gossip;

@@ -38,6 +38,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         log_position: node.store.log_position(),
         draining: node.admission.is_closed(),
         stopping: node.admission.is_stopping(),
+        duplicates: node.duplicates.list(),
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
         stuck: rebalancer.prolonged_stall(),

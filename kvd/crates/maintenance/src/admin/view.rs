@@ -5,7 +5,7 @@ use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views};
 use super::zones::build_zone_views;
 use crate::change::ops;
-use kvd_cluster::membership::levels;
+use kvd_cluster::membership::{claims, levels};
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire};
@@ -88,6 +88,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &present, detail);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
+    let verdict = add_duplicate_warning(verdict, &nodes);
     let verdict = add_unreachable_regions(verdict, &regions);
     ClusterView {
         name: layout.cluster_name().to_owned(),
@@ -391,6 +392,19 @@ fn add_hot_key_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     }
     if verdict.next.is_empty() {
         verdict.next = "kvctl hot".into();
+    }
+    verdict
+}
+
+/// Adds a warning to the health summary if a node has recently rejected a copy of a member.
+fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let duplicates = up.flat_map(|node| &node.stats).flat_map(|stats| &stats.duplicates);
+    let descriptions = BTreeSet::from_iter(duplicates.map(claims::describe_duplicate));
+    if let Some(text) = summary::format_names(&Vec::from_iter(descriptions), "", "") {
+        verdict.headline += &format!("; {text}");
+        verdict.set_level(verdict.level().max(v1::Level::Degraded));
+        verdict.next = "kvctl events".into();
     }
     verdict
 }

@@ -220,3 +220,29 @@ pub fn node_already_in_cluster(message: impl Into<String>) -> Failure {
     exists.advice = "use nodes that were started with new, empty data directories".into();
     mark_not_applied(exists)
 }
+
+/// Returns the error for a process that runs on a copy of the data directory of the member `name`.
+pub fn duplicate_node(name: &str, recorded: &str) -> Failure {
+    let mut duplicate = new_failure(
+        ErrorCode::ClusterExists,
+        format!("this data directory is a copy of {name}"),
+        format!(
+            "another process was found running as {name}, whose recorded address is {recorded}"
+        ),
+    );
+    duplicate.state = "this process was rejected, and the recorded address was kept".into();
+    duplicate.advice = format!(
+        "to start copied disks as a separate cluster, see kvd fork --help; to replace {name} with \
+         this copy, stop the original and run kvctl nodes set {name} --address HOST:PORT"
+    );
+    duplicate
+}
+
+/// Returns the error for a process that may be a copy of the member `name`.
+pub fn move_not_accepted(name: &str, recorded: &str, reason: &str) -> Failure {
+    new_failure(
+        ErrorCode::NodeUnreachable,
+        format!("cannot confirm that {name} has moved from {recorded}"),
+        format!("{reason}; if it has moved, run kvctl nodes set {name} --address HOST:PORT"),
+    )
+}

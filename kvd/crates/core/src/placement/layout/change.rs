@@ -110,6 +110,25 @@ impl Layout {
         child.finalize()
     }
 
+    /// Creates the layout of a separate cluster that runs on copies of this cluster's disks. Only the
+    /// cluster name and the members' addresses differ. `addresses` is keyed by member name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name or an address is invalid, or if two members share an address.
+    pub fn fork(
+        &self,
+        name: &str,
+        addresses: &BTreeMap<String, String>,
+    ) -> Result<Self, LayoutError> {
+        let mut child = self.with_changes(&[], Vec::new(), None)?;
+        name.clone_into(&mut child.cluster_name);
+        for member in &mut child.members {
+            member.address = addresses.get(&member.name).cloned().unwrap_or_default();
+        }
+        child.finalize()
+    }
+
     /// Applies one layout change and returns whether the partition tables must be recomputed.
     fn apply_change(
         &mut self,

@@ -1,0 +1,39 @@
+//! Takes and restores snapshots of data directories, as a volume manager does.
+
+use crate::process::{Cluster, Node};
+use rustix::process::Signal;
+use std::fs;
+use std::path::Path;
+
+/// Takes an atomic snapshot of a running node. Returns a node, which has not been started, with the
+/// snapshot as its data directory and a new address.
+pub fn copy_node(cluster: &Cluster, position: usize) -> Node {
+    let original = &cluster.nodes[position];
+    let mut copy = Node::new(cluster.dir(), &format!("{}-copy", original.name));
+    copy.env.clone_from(&original.env);
+    original.signal(Signal::STOP);
+    copy_dir(&original.data_dir, &copy.data_dir);
+    original.signal(Signal::CONT);
+    copy
+}
+
+/// Kills `node`, and replaces its data directory with that of `snapshot`.
+pub fn roll_back(node: &mut Node, snapshot: &Node) {
+    node.kill();
+    fs::remove_dir_all(&node.data_dir).expect("failed to remove the data directory");
+    fs::rename(&snapshot.data_dir, &node.data_dir).expect("failed to restore the snapshot");
+}
+
+/// Copies a directory recursively.
+pub fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("failed to create the directory");
+    for entry in fs::read_dir(from).expect("failed to list the directory") {
+        let entry = entry.expect("failed to list the directory");
+        let target = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_dir(&entry.path(), &target);
+        } else {
+            fs::copy(entry.path(), target).expect("failed to copy a file");
+        }
+    }
+}
